@@ -150,7 +150,7 @@ def _size_and_time(size_bytes: int, seconds: float) -> str:
 def _uploader(url: str, *, force: bool) -> Callable[[Path], None]:
     """Return a function that uploads a file to a URL.
 
-    The destination is listed immediately, so that an unusable one fails before the backup starts.
+    This function lists the destination first, so an unusable URL fails before the backup starts.
     """
     destination, name = files.split_url(url)
     if name in [file.name for file in destination.list_files()] and not force:
@@ -169,7 +169,7 @@ def _check_integrity(path: Path, node_id: int) -> None:
 
 
 def _convert(copy: Path, out: IO[bytes], options: argparse.Namespace) -> None:
-    """Write the backup to `out`, as SQL or compressed if the options ask for it."""
+    """Write the backup file `copy` to `out`, applying the --sql and compression options."""
     method = options.compression
     with files.compressed(method, out) if method else nullcontext(out) as output:
         if not options.sql:
@@ -258,7 +258,7 @@ def _restore_file(admin: AdminClient, path: Path, name: str, options: argparse.N
 
 
 def _check_header(path: Path, name: str) -> None:
-    """Reject a file that is not a SQLite database, without waiting for a node to receive it."""
+    """Raise CommandError if the file is not a SQLite database. The check runs before the upload."""
     with files.open_decompressed(path) as (file, size):
         start = file.read(FILE_HEADER_BYTES)
     if problem := header_problem(start, size):
@@ -300,8 +300,10 @@ DIFFERENT: Final = 1
 """The exit code of `verify` if the data differs."""
 
 INCOMPLETE: Final = 3
-"""The exit code of `verify` if a node provided no checksum. Other commands use the same code for
-an unreachable node."""
+"""The exit code of `verify` if a node provided no checksum.
+
+Other commands exit with this code if a node is unreachable.
+"""
 
 MAX_TIMEOUT_SECONDS: Final = 1_000_000
 
@@ -396,7 +398,7 @@ def _print_verify(report: dict[str, Any]) -> None:
 # Archives.
 
 MAX_HISTORY_CHARACTERS: Final = 100
-"""Maximum number of characters that `history` prints of a statement, except with --json."""
+"""Maximum number of characters of each statement that `history` prints without --json."""
 
 
 def _point_in_time_flags(parser: argparse.ArgumentParser, *, required: bool) -> None:
@@ -443,7 +445,7 @@ def _time(text: str) -> int:
 
 
 def _archive(admin: AdminClient, options: argparse.Namespace) -> Archive:
-    """Return the archive that --from names, or else the cluster's configured archive."""
+    """Return the archive given with --from, or the cluster's configured archive by default."""
     source, cluster = options.source, options.cluster
     if source is None:
         leader = admin.leader()
@@ -481,7 +483,7 @@ def _point_in_time(admin: AdminClient, options: argparse.Namespace) -> tuple[Arc
 
 @contextmanager
 def _rebuilt_backup(archive: Archive, point: PointInTime, directory: Path) -> Iterator[Path]:
-    """Rebuild a point in time as a temporary backup file in `directory`, and yield its path."""
+    """Rebuild the database as of `point` in a temporary file in `directory`, and yield its path."""
     with TemporaryDirectory(prefix=files.TEMPORARY_PREFIX, dir=directory) as scratch:
         path = Path(scratch) / "database.db"
         with Progress() as progress:

@@ -22,7 +22,7 @@ RENEW_BEFORE: Final = timedelta(days=30)
 """Certificates that expire within this time are replaced at the next start."""
 
 _BACKDATE: Final = timedelta(days=1)
-"""Certificates become valid this long before they are created, in case the clock is set back."""
+"""Time by which new certificates are backdated, in case the system clock is set back."""
 
 _LOCAL_NAMES: Final = (
     x509.DNSName("localhost"),
@@ -122,7 +122,7 @@ class DevelopmentCertificates(NamedTuple):
 
 
 def certificates_in(directory: Path) -> DevelopmentCertificates:
-    """Return the certificates in a directory, creating them if they are missing or expire soon."""
+    """Return the certificate paths in `directory`, replacing missing or expiring certificates."""
     files = DevelopmentCertificates(
         directory / "node.crt", directory / "node.key", directory / "ca.crt"
     )

@@ -171,7 +171,7 @@ def _remove(admin: AdminClient, options: argparse.Namespace) -> Output:
 
 
 def _number_argument(name: str, description: str, *, optional: bool = False) -> Flags:
-    """Declare a positional argument for a positive integer. If it is omitted, its value is 0."""
+    """Declare a positional argument for a positive integer. An optional argument defaults to 0."""
     default = {"nargs": "?", "default": 0} if optional else {}
     return {name: {"type": _number, "help": description, **default}}
 

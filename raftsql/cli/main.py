@@ -46,7 +46,7 @@ COMMANDS = {
 _SERVER_COMMANDS: Final = frozenset(
     {"serve", "up", "backup", "restore", "history", "branch", "verify", "version", "recover"}
 )
-"""The commands that need `raftsql[server]`. All others need only `raftsql[shell]`."""
+"""The commands that require `raftsql[server]`. Other commands require only `raftsql[shell]`."""
 
 _PROMPT_PACKAGES: Final = frozenset({"prompt_toolkit", "pygments"})
 
@@ -58,7 +58,7 @@ _GRPC_ENVIRONMENT: Final = {
     # Resolve names with getaddrinfo, as the driver does.
     "GRPC_DNS_RESOLVER": "native",
 }
-"""Settings that grpcio reads only from the environment. A user's own values take precedence."""
+"""Default environment variables for grpcio. Variables that the user has set are not changed."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -114,7 +114,7 @@ def open_missing_streams() -> None:
 
 
 def discard_unwritten_output() -> None:
-    """Discard output that cannot be written, so that Python does not report it again at exit."""
+    """Discard unwritable buffered output, to prevent a second error message when Python exits."""
     try:
         sys.stdout.flush()
     except OSError:

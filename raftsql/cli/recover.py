@@ -104,7 +104,7 @@ def newest_membership(stores: Stores) -> Membership:
 
 
 def _restore_warnings(stores: Stores) -> Iterator[str]:
-    """Yield a warning for each unapplied RESTORE entry, and another if its file is missing."""
+    """Yield a warning for each unapplied RESTORE entry and for each missing restore file."""
     for entry in _unapplied(stores):
         if entry.kind is not EntryKind.COMMAND or kind_of(entry.payload) is not CommandKind.RESTORE:
             continue

@@ -26,7 +26,7 @@ from raftsql.cli.certificates import DevelopmentCertificates, certificates_in
 from raftsql.storage.files import Files
 
 PEER_PORT_OFFSET = 1_000
-"""The offset from a node's port to its peer port, which is the default of `raftsql serve`."""
+"""The default offset from a node's client port to its peer port in `raftsql serve`."""
 
 CONSOLE_PORT_OFFSET = 4_000
 """The offset from a node's port to its console port."""
@@ -38,7 +38,7 @@ STOP_TIMEOUT_SECONDS = 15.0
 POLL_SECONDS = 0.05
 
 MAX_RESTARTS = 5
-"""Maximum average number of restarts per node within RESTARTS_SECONDS."""
+"""Maximum number of restarts within RESTARTS_SECONDS, averaged over all nodes."""
 
 RESTARTS_SECONDS = 60.0
 
@@ -99,7 +99,10 @@ def run(name: str, parser: argparse.ArgumentParser, arguments: list[str]) -> int
 
 
 def _port_problem(options: argparse.Namespace, offset: int) -> str:
-    """Return an error message if the number of nodes or their ports are invalid, or ""."""
+    """Validate --nodes and --port.
+
+    Return an error message, or an empty string if both are valid.
+    """
     if options.nodes < 1:
         return "--nodes must be at least 1"
     if not 0 <= options.port <= 65536 - options.nodes:
@@ -167,7 +170,10 @@ def _url(addresses: list[str], certificates: DevelopmentCertificates | None) -> 
 
 
 def _ports(first: int, count: int, offsets: list[int]) -> list[int]:
-    """Return the nodes' ports. If `first` is 0, choose ports that are free at all `offsets`."""
+    """Return `count` consecutive ports starting at `first`, or free ports if `first` is 0.
+
+    A free port is chosen only if `port + offset` is also free for every offset in `offsets`.
+    """
     if first:
         return list(range(first, first + count))
     ports: list[int] = []
@@ -183,7 +189,10 @@ def _ports(first: int, count: int, offsets: list[int]) -> list[int]:
 
 
 def _reserve(stack: ExitStack, port: int) -> int:
-    """Bind a port (any free port for 0) until `stack` closes. Return it, or 0 if it is in use."""
+    """Bind `port` until `stack` closes, and return the bound port number.
+
+    If `port` is 0, bind any free port. Return 0 if the port is already in use.
+    """
     sock = stack.enter_context(socket.socket())
     try:
         sock.bind(("127.0.0.1", port))
@@ -249,8 +258,10 @@ def _wait_until_writable(nodes: Nodes, url: str, directory: Path, new: set[str])
 
 
 def _has_locked(node: subprocess.Popen[bytes], directory: Path) -> bool:
-    """Return whether a node has locked its data directory. By then it has also opened its port and
-    found its cluster."""
+    """Return whether a node has locked its data directory.
+
+    A node takes the lock only after opening its port and finding its cluster.
+    """
     lock = directory / "lock"
     return lock.exists() and lock.read_text().strip() == str(node.pid)
 
@@ -267,7 +278,7 @@ def _exit_message(path: Path) -> str:
 
 
 def _shell(url: str, nodes: Nodes, directory: Path) -> int:
-    """Run the SQL shell. Meanwhile, supervisor messages go to up.log instead of the terminal."""
+    """Run the SQL shell, and redirect supervisor messages to up.log while the shell is open."""
     from raftsql_shell.program import main
 
     stop = threading.Event()

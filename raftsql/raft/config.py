@@ -22,7 +22,10 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     heartbeat_interval_ms: int = 75
     """Interval between the leader's heartbeats."""
     election_timeout_ms: int = 750
-    """Minimum election timeout. Each timeout is randomized between this value and twice it."""
+    """Minimum election timeout.
+
+    The actual timeout is random, between one and two times this value.
+    """
     lease_ms: int = 300
     """Time for which a voter ignores vote requests after a message from the leader.
 
@@ -31,23 +34,23 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     max_drift_ms: int = 30
     """Maximum time that a voter's clock may gain on the leader's clock during one lease."""
     disk_timeout_ms: int = 3_000
-    """Time after which an unfinished save means that the disk has stalled.
+    """Maximum duration of a journal write before the disk is considered stalled.
 
-    A node with a stalled disk neither leads nor campaigns. As leader it would complete no request,
-    and its heartbeats would prevent the election of another node.
+    A node with a stalled disk neither leads nor campaigns. A stalled leader could not complete any
+    request, but its heartbeats would prevent the election of another node.
     """
     down_stagger_ms: int = 40
     """Delay between the campaigns of successive voters after the leader's process has exited."""
     commit_notice_ms: int = 50
     """Maximum delay before the leader sends a new commit index to an idle follower.
 
-    Reads on a follower don't wait for this delay, because they request the index themselves.
+    The delay does not affect reads, because a follower requests the commit index for its reads.
     """
     max_backlog_entries: int = 1_000
-    """Maximum number of committed but unapplied entries before a node counts as behind.
+    """Maximum number of committed but unapplied entries before a node is considered lagging.
 
-    A node that is behind delays its campaign and isn't promoted to voter. As leader it would keep
-    all clients waiting until it had applied its backlog.
+    A lagging node delays its campaign and is not promoted to voter. A lagging leader would block
+    all clients until its backlog was applied.
     """
     max_promote_rounds: int = 10
     """Number of catch-up rounds after which a slow learner is promoted anyway."""
@@ -82,11 +85,14 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     max_tail_entries: int = 20_000
     """Maximum number of stored and applied entries that are cached for slow followers."""
     max_read_rounds: int = 4
-    """Maximum number of ReadIndex rounds in flight. Further reads share the next round."""
-    read_quorum_ms: int = 3
-    """Time for which a ReadIndex round contacts only a quorum, before it contacts all peers.
+    """Maximum number of ReadIndex rounds in flight.
 
-    The leader starts no second round during this time.
+    At this limit, new reads wait for the next round.
+    """
+    read_quorum_ms: int = 3
+    """Time that the leader waits for a quorum to confirm a ReadIndex round before asking all peers.
+
+    The leader does not start another round during this time.
     """
     max_waiting_reads: int = 100_000
     """Maximum number of reads that wait for a round. Further reads are rejected."""

@@ -59,7 +59,7 @@ class NonLeader:
         """The time of the next campaign."""
 
     def reset_timeouts(self) -> None:
-        """Extend the deadline after a process pause, since messages may still be in the socket."""
+        """Postpone the election after a process pause, to allow time to read buffered messages."""
         self.deadline = max(
             self.deadline, self.node.now + 2 * self.node.config.heartbeat_interval_ms
         )
@@ -71,7 +71,7 @@ class NonLeader:
         """Handle the completion of a save."""
 
     def flush(self) -> None:
-        """Create the messages that are batched between two calls to `Node.ready`."""
+        """Queue the outgoing messages that were deferred since the last call to `Node.ready`."""
 
 
 class Follower(NonLeader):
@@ -89,7 +89,7 @@ class Follower(NonLeader):
         self.postpone()
 
     def _randomize_timeout(self) -> None:
-        """Choose a random election timeout, and extend it if a voter has a higher priority."""
+        """Choose a random election timeout. Extend it if another voter has a higher priority."""
         node = self.node
         self._timeout = node.config.election_timeout_ms + node.random_below(
             node.config.election_timeout_ms
@@ -112,10 +112,10 @@ class Follower(NonLeader):
 
     @property
     def _campaigns_at(self) -> int:
-        """The time of the next campaign, including a delay while this node is behind.
+        """The time of the next campaign, which is delayed while this node is lagging.
 
-        The delay ends as soon as the node catches up. Under load, every node has a backlog when the
-        leader fails, but only briefly.
+        The delay ends as soon as the node catches up. Under load, every node lags briefly when the
+        leader fails, so a fixed delay would slow down every election.
         """
         delay = self.node.config.election_timeout_ms if self.node.is_behind else 0
         return self.deadline + delay
@@ -143,7 +143,10 @@ class Follower(NonLeader):
         return self.node.read_requests.sent_at + 3 * self.node.config.heartbeat_interval_ms
 
     def leader_died(self) -> None:
-        """Schedule a campaign for the end of the dead leader's lease, staggered between voters."""
+        """Schedule a campaign for when the exited leader's lease expires.
+
+        Each voter adds a different delay, to avoid a split vote.
+        """
         node = self.node
         others = [v for v in node.membership.voters if v != node.leader]
         if node.id not in others:
@@ -173,7 +176,7 @@ class Follower(NonLeader):
         return self.node.read_requests.take_all()
 
     def flush(self) -> None:
-        """Send a ReadIndex request for all waiting reads, unless one is already in flight."""
+        """Send one ReadIndex request for all waiting reads, unless a request is in flight."""
         if self.node.read_requests.waiting and not self.node.read_requests.in_flight:
             self._request_read_index()
 
@@ -321,7 +324,7 @@ class Candidate(NonLeader):
         super().__init__(node)
         self.pre = pre
         self.forced = forced
-        """Whether the leader requested this election. If so, voters ignore the leader's lease."""
+        """Whether this election is a leadership transfer, so voters ignore the leader's lease."""
         self.votes: dict[NodeId, bool | None] = dict.fromkeys(node.membership.voters)
         self.deadline = node.now + self._retry_ms()
 
@@ -350,7 +353,7 @@ class Candidate(NonLeader):
             self._count(node.id, granted=True)
 
     def stored(self) -> None:
-        """Count this node's own vote once it is durable."""
+        """Count this node's vote for itself, once the vote is durable."""
         own = self.votes.get(self.node.id, False)
         if not self.pre and own is None and self.node.state_is_durable():
             self._count(self.node.id, granted=True)

@@ -88,7 +88,10 @@ class Leader:
         self.sequences = ReadSequences()
         self.reads = ReadRounds()
         self.first_index = node.log.last.index + 1
-        """The index of this term's first entry, which must commit before any read is granted."""
+        """The index of this term's first entry.
+
+        The leader grants no reads until that entry commits.
+        """
         self.heartbeat_at = node.now
         self.check_at = node.now + node.config.heartbeat_interval_ms
         """The time of the next periodic check of the peers.
@@ -98,13 +101,13 @@ class Leader:
         self.notice_at: int | None = None
         """The time at which idle followers are sent a new commit index."""
         self.quorum_seen_at = node.now
-        """The earliest time from which the CheckQuorum timeout is measured."""
+        """The earliest start time of the CheckQuorum timeout, after which the leader steps down."""
         self.transfer: Transfer | None = None
         self.lease_ms = node.config.lease_ms - node.config.max_drift_ms
-        """The duration of this leader's lease.
+        """The duration of this leader's lease in milliseconds.
 
-        The lease never grows during a term, because a peer may have sent its last response before
-        it restarted with a longer lease.
+        The duration never increases during a term. A peer that now reports a longer lease may have
+        sent its last response before restarting, under the shorter lease.
         """
         self.lease_revoked = False
         """Whether the lease is permanently invalid because TimeoutNow was sent in this term."""
@@ -116,9 +119,9 @@ class Leader:
         self.leaving: dict[NodeId, int] = {}
         """Nodes whose removal is not committed yet, mapped to the index of the removal entry."""
         self.broadcast_at: int | None = None
-        """The time at which an unconfirmed read round is extended from a quorum to all peers."""
+        """The time at which the leader asks all peers to confirm a still pending read round."""
         self._opened = False
-        """Whether a read round has started whose heartbeats have not been sent yet."""
+        """Whether the heartbeats for the newest read round still have to be sent."""
         self._cached_append: tuple[int, Append, int] | None = None
         """The latest append of this flush, as (first index, message, size in bytes).
 
@@ -143,14 +146,14 @@ class Leader:
         self.limit_lease()
 
     def limit_lease(self) -> None:
-        """Shorten the lease to the shortest one that a member has reported."""
+        """Reduce this leader's lease to the shortest duration that any member has reported."""
         for peer in self.progress:
             self.lease_ms = min(self.lease_ms, self.node.max_leases.get(peer, self.lease_ms))
 
     # Proposals.
 
     def propose(self, payloads: Sequence[bytes]) -> Proposed:
-        """Append commands to the log, or raise `ProposalDropped` if the leader can't take them."""
+        """Append commands to the log, or raise `ProposalDropped` if the leader must reject them."""
         config = self.node.config
         if self.transfer is not None:
             raise ProposalDropped(DropReason.TRANSFERRING, self.node.id)
@@ -192,12 +195,13 @@ class Leader:
         return proposed
 
     def _check_voters(self, voters: list[NodeId]) -> None:
-        """Reject a membership change if the resulting voters could not keep the cluster running.
+        """Raise `ProposalDropped` if `voters`, the proposed voter set, could not run the cluster.
 
-        A majority of the new voters must be responsive. Otherwise the change could be neither
-        committed nor undone, and no leader could be elected. One responsive voter must also be
-        caught up, because the others may be waiting for a restore file that only the removed node
-        has.
+        A majority of `voters` must be responsive. Otherwise the change could be neither committed
+        nor undone, and no leader could be elected.
+
+        At least one responsive voter must also be caught up. Lagging voters may be waiting for a
+        restore file that exists only on the node being removed.
         """
         node = self.node
         responsive = [v for v in voters if v == node.id or self._is_responsive(self.progress[v])]
@@ -208,7 +212,7 @@ class Leader:
 
     @property
     def disks_are_full(self) -> bool:
-        """Whether low disk space leaves no quorum of responsive voters that can store entries."""
+        """Whether low disk space prevents a quorum of responsive voters from storing entries."""
         voters = self.node.membership.voters
         peers = [self.progress[v] for v in voters if v != self.node.id]
         if not (self.node.low_on_disk or any(peer.low_on_disk for peer in peers)):
@@ -264,7 +268,10 @@ class Leader:
             self._notify_removed()
 
     def _notify_removed(self) -> None:
-        """Notify nodes whose removal has committed, and step down if no longer a voter."""
+        """Notify each node whose removal has committed.
+
+        Step down if this node is no longer a voter.
+        """
         node = self.node
         for removed_id in [n for n, index in self.leaving.items() if index <= node.log.committed]:
             del self.leaving[removed_id]
@@ -287,7 +294,7 @@ class Leader:
     # Time.
 
     def tick(self) -> None:
-        """Step down without a quorum. Otherwise send due heartbeats and check the peers."""
+        """Send due heartbeats and check the peers. Step down if a quorum is unresponsive."""
         node = self.node
         quorum_seen_at = max(
             self.quorum_seen_at, self.sequences.confirmed_at or self.quorum_seen_at
@@ -366,7 +373,7 @@ class Leader:
                 return
 
     def _prefer_priority(self) -> None:
-        """Transfer leadership to a caught-up voter with a higher priority, if there is one."""
+        """Transfer leadership if a caught-up voter has a higher priority than this node."""
         node = self.node
         member_self = node.membership.members.get(node.id)
         if member_self is None or node.now < self.priority_at or self.transfer is not None:
@@ -390,7 +397,10 @@ class Leader:
         return NO_NODE if self.transfer is None else self.transfer.target
 
     def transfer_leadership(self, target: NodeId) -> None:
-        """Stop accepting proposals, wait for the target to catch up, and tell it to campaign."""
+        """Start a leadership transfer to `target`.
+
+        The leader stops accepting proposals, waits for `target` to catch up, and sends TimeoutNow.
+        """
         node = self.node
         if target == node.id:
             self.transfer = None
@@ -414,7 +424,10 @@ class Leader:
     # Reads.
 
     def read(self, request: int, *, lease: bool) -> int | None:
-        """Return the read index if `lease` is set and the lease is valid, or queue the read."""
+        """Queue a read and return None, or return its read index if the lease can be used.
+
+        The lease is used only if `lease` is true and the lease is still valid.
+        """
         if lease and self.lease_valid():
             return self.node.log.committed
         if len(self.reads.waiting) >= self.node.config.max_waiting_reads:
@@ -439,8 +452,8 @@ class Leader:
     def _open_round(self) -> None:
         """Start one ReadIndex round for all waiting reads.
 
-        No round starts until an entry of this term is committed. Before that, the leader may not
-        know how far its predecessor committed (Raft 8).
+        No round starts until an entry of this term is committed. Until then, this leader's commit
+        index may be lower than the previous leader's (Raft 8).
         """
         in_flight, config = len(self.reads.rounds), self.node.config
         late = self.broadcast_at is None and in_flight < config.max_read_rounds
@@ -457,10 +470,10 @@ class Leader:
             self.sequences.send(self.node.now)
 
     def _contact_quorum(self) -> None:
-        """Send the round's sequence number to just enough voters to form a quorum.
+        """Send the read round's sequence number to just enough voters to form a quorum.
 
-        Prefer voters that already received the number in an append, then the voters that responded
-        most recently.
+        Voters that already received the number in an append are chosen first, followed by the
+        voters that responded most recently.
         """
         node, newest = self.node, self.sequences.newest
         voters = node.membership.voters
@@ -478,7 +491,7 @@ class Leader:
                 self._send_heartbeat(-number)
 
     def _confirm(self) -> None:
-        """Grant the reads of every round whose sequence number a quorum has acknowledged."""
+        """Grant the reads of each round that a quorum has acknowledged."""
         node = self.node
         acknowledged = [
             self.sequences.newest if voter == node.id else self.progress[voter].read_sequence
@@ -635,7 +648,10 @@ class Leader:
                 pass
 
     def _on_rejected(self, source: NodeId, progress: Progress, message: AppendRejected) -> None:
-        """Move the peer's next index back past the conflicting terms, or request a snapshot."""
+        """Handle a rejected append by moving the peer's next index back past the conflicting terms.
+
+        Request a snapshot instead if the entries that the peer needs were compacted.
+        """
         log = self.node.log
         match progress.state:
             case StateSnapshot():

@@ -28,7 +28,7 @@ from collections.abc import Callable, Sequence
 from raftsql.raft.messages import ORIGIN, Entry, EntryKind, Position
 
 ReadEntries = Callable[[int, int, int], Sequence[Entry]]
-"""A callback `(first, last, max_bytes)` that reads at least one entry of a range from disk."""
+"""A callback `(first, last, max_bytes)` that reads entries from disk and returns at least one."""
 
 
 def read_nothing(first: int, last: int, max_bytes: int) -> Sequence[Entry]:
@@ -53,7 +53,10 @@ class Log:
         applied: int | None = None,
         read: ReadEntries = read_nothing,
     ) -> None:
-        """Describe a stored log. `runs` has the first position of each term after `base`."""
+        """Initialize the view of a log on disk.
+
+        `runs` lists the position of the first entry of each term after `base`.
+        """
         self.base = base
         self._run_firsts = [run.index for run in runs]
         self._run_terms = [run.term for run in runs]
@@ -88,13 +91,16 @@ class Log:
         return self.term(position.index) == position.term
 
     def up_to_date(self, other: Position) -> bool:
-        """Return whether a log ending at `other` is at least as up to date as this (Raft 5.4.1)."""
+        """Return whether a log that ends at `other` is at least as up to date as this log.
+
+        Raft 5.4.1 defines the comparison.
+        """
         return (other.term, other.index) >= (self.last.term, self.last.index)
 
     def newest_at_most(self, limit: Position) -> Position:
-        """Return the last position at or below `limit.index` whose term is at most `limit.term`.
+        """Return the last position whose index and term do not exceed those of `limit`.
 
-        The leader and the follower both use this to skip whole terms when they resolve a conflict.
+        Leaders and followers call this method to skip whole terms when resolving a log conflict.
         """
         index = min(limit.index, self.last.index)
         while index > self.base.index:
@@ -144,7 +150,10 @@ class Log:
         self.stored = min(self.stored, first - 1)
 
     def slice(self, first: int, last: int, *, max_bytes: int, max_entries: int) -> Sequence[Entry]:
-        """Return entries from `first` to `last` up to the given limits, but at least one entry."""
+        """Return the entries from `first` to `last`, stopping at `max_bytes` or `max_entries`.
+
+        The first entry is always returned, even if it exceeds `max_bytes`.
+        """
         assert self.base.index < first <= last <= self.last.index, f"no entries {first}..{last}"
         last = min(last, first + max_entries - 1)
         if first < self._tail_first:
@@ -179,7 +188,7 @@ class Log:
         self._release(upto)
 
     def exceeds(self, *, max_bytes: int, max_entries: int) -> bool:
-        """Return whether the entries in memory exceed either limit."""
+        """Return whether the entries in memory exceed `max_bytes` or `max_entries`."""
         return self._tail_bytes > max_bytes or len(self._tail) > max_entries
 
     def release_stored(self) -> None:
@@ -187,7 +196,10 @@ class Log:
         self._release(self.stored)
 
     def trim_tail(self, *, max_bytes: int, max_entries: int) -> None:
-        """Evict the oldest stored and applied entries if the tail exceeds either limit."""
+        """Evict the oldest entries from memory if the tail exceeds `max_bytes` or `max_entries`.
+
+        Only entries that are both stored and applied are evicted.
+        """
         if self._tail_bytes <= max_bytes and len(self._tail) <= max_entries:
             return
         limit = min(self.applied, self.stored)

@@ -31,7 +31,7 @@ def majority(voters: int) -> int:
 def quorum_value(values: Collection[int]) -> int:
     """Return the highest value that a majority of voters has reached, given one value per voter.
 
-    This is the lower median, or 0 if there are no voters.
+    The result is the lower median of `values`, or 0 if there are no voters.
     """
     return sorted(values)[(len(values) - 1) // 2] if values else 0
 
@@ -56,7 +56,10 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
     promote: bool = True
     """Whether to promote this learner to voter automatically once it has caught up."""
     priority: int = 0
-    """Leadership priority. The leader hands over to a caught-up voter with a higher value."""
+    """Leadership priority.
+
+    The leader transfers leadership to a caught-up voter with a higher value.
+    """
 
 
 class Membership(msgspec.Struct, frozen=True, array_like=True, dict=True):
@@ -82,7 +85,10 @@ class Membership(msgspec.Struct, frozen=True, array_like=True, dict=True):
         return member is not None and member.voter
 
     def encode(self) -> bytes:
-        """Encode the membership for a log entry or snapshot. Equal memberships encode equally."""
+        """Encode the membership for a log entry or snapshot.
+
+        Equal memberships produce identical bytes.
+        """
         members = dict(sorted(self.members.items()))
         return _encode(Membership(members, tuple(sorted(self.removed))))
 
@@ -92,12 +98,15 @@ decode = msgspec.msgpack.Decoder(Membership).decode
 
 
 def first_membership_entry(membership: Membership) -> Entry:
-    """Return the first log entry of every node that bootstraps a cluster."""
+    """Return the first log entry of a new cluster, which contains the initial membership."""
     return Entry(term=1, index=1, kind=EntryKind.MEMBERSHIP, payload=membership.encode())
 
 
 class AddMember(msgspec.Struct, frozen=True, tag=True):
-    """Add a node as a learner. With `promote`, it becomes a voter once it has caught up."""
+    """Add a node as a learner.
+
+    If `promote` is set, the learner becomes a voter after catching up.
+    """
 
     node: NodeId
     address: str
@@ -115,7 +124,7 @@ class DemoteMember(msgspec.Struct, frozen=True, tag=True):
 
 
 class RemoveMember(msgspec.Struct, frozen=True, tag=True):
-    """Remove a node permanently. Its ID can't be reused."""
+    """Remove a node permanently. The node's ID cannot be reused."""
 
     node: NodeId
 
@@ -213,11 +222,14 @@ class History:
         return self._steps[-1][0]
 
     def at(self, index: int) -> Membership:
-        """Return the membership in effect at `index`, which must not have been released."""
+        """Return the membership in effect at `index`.
+
+        Memberships discarded by `release` are unavailable.
+        """
         return next(membership for start, membership in reversed(self._steps) if start <= index)
 
     def since(self, index: int) -> list[Membership]:
-        """Return the membership in effect at `index`, followed by all later ones."""
+        """Return the membership in effect at `index`, followed by all later memberships."""
         first = max(position for position, step in enumerate(self._steps) if step[0] <= index)
         return [membership for _, membership in self._steps[first:]]
 

@@ -47,7 +47,10 @@ class Entry(Struct, frozen=True, array_like=True, gc=False):
 
 
 class HardState(Struct, frozen=True, gc=False):
-    """The current term and vote, which must be durable before any message that depends on them."""
+    """The current term and vote.
+
+    A node saves both before sending a message that depends on them.
+    """
 
     term: int
     vote: NodeId
@@ -84,7 +87,7 @@ class Append(Struct, frozen=True):
 
 
 class AppendAccepted(Struct, frozen=True, gc=False):
-    """A response that the follower's durable log matches the leader's log up to index `match`."""
+    """A follower's confirmation that its durable log matches the leader's up to index `match`."""
 
     term: int
     match: int
@@ -92,7 +95,7 @@ class AppendAccepted(Struct, frozen=True, gc=False):
 
 
 class AppendRejected(Struct, frozen=True):
-    """A response that the follower's log doesn't match the leader's log at `prev_index`.
+    """A follower's rejection of an append, because the two logs differ at `prev_index`.
 
     `hint` is the last position at which the two logs could match.
     """
@@ -152,15 +155,15 @@ class InstallSnapshot(Struct, frozen=True):
 
 
 class TimeoutNow(Struct, frozen=True, gc=False):
-    """A request from the leader to campaign immediately, to transfer leadership (thesis 3.10)."""
+    """A leader's request that the recipient campaign immediately and take over (thesis 3.10)."""
 
     term: int
 
 
 class ReadIndexRequest(Struct, frozen=True, gc=False):
-    """A follower's request for the index that it must apply before it serves a batch of reads.
+    """A follower's request for a read index, which the follower applies before serving its reads.
 
-    `round` identifies the request. If `lease` is set, the leader may respond from its lease without
+    `round` identifies the request. If `lease` is set, the leader may rely on its lease instead of
     contacting a quorum.
     """
 

@@ -69,9 +69,9 @@ class Node:
     role: Follower | Candidate | Leader
 
     is_leaving = False
-    """Whether the process is shutting down, and so should neither lead nor be promoted."""
+    """Whether the process is shutting down. A stopping node should not lead or be promoted."""
     can_apply = True
-    """Whether the state machine is applying entries. False while it is being repaired."""
+    """Whether the state machine is applying entries, which is false during a database repair."""
     low_on_disk = False
     """Whether this node's disk is almost full."""
     awaits_file = False
@@ -100,7 +100,7 @@ class Node:
         self.tick_at = now
         """The time by which the caller must call `tick`."""
         self.batch_until = now
-        """The time until which a leader delays saving and sending entries, to batch them."""
+        """The time until which a leader batches new entries instead of saving and sending them."""
         self.has_ready = True
         """Whether `ready()` may return work."""
         self.role_is_new = True
@@ -118,16 +118,18 @@ class Node:
         self.heard_at = now
         """The time of the last message from a leader.
 
-        Startup counts as such a message, because a lease that this node confirmed before it crashed
-        may still be valid.
+        The initial value is the startup time, because a lease that this node confirmed before a
+        crash may still be valid.
         """
         self.down_leader = NO_NODE
         """The ID of the leader if its process is known to have exited, or `NO_NODE`."""
         self.max_leases: dict[NodeId, int] = {}
-        """For each peer, the longest lease in milliseconds that a leader may assume after a
-        response from that peer."""
+        """The maximum lease duration in milliseconds that each peer honors, by node ID."""
         self.installing: SnapshotMeta | None = None
-        """The snapshot being installed. No entries are appended or applied while this is set."""
+        """The snapshot being installed.
+
+        No entries are appended or applied during the installation.
+        """
         self.to_install: SnapshotMeta | None = None
         self.read_requests = ReadIndexRequests(first_round=random_below(1 << 40))
         self.queue = MessageQueue()
@@ -135,7 +137,7 @@ class Node:
         self.reads: list[ReadGranted] = []
         self.reads_rejected: list[int] = []
         self.snapshots_needed: list[NodeId] = []
-        """Peers found to need compacted entries since the last `Ready`."""
+        """The peers that need a snapshot, to be reported in the next `Ready`."""
         self._find_memberships()
         self.applying_index = log.applied
         """The last index that was returned in `Ready.committed`."""
@@ -146,7 +148,7 @@ class Node:
         self.tick_at = self.role.wake_at()
 
     def _is_sole_voter(self) -> bool:
-        """Return whether no membership since the applied index has any other voter."""
+        """Return whether this node has been the only voter since the applied index."""
         known = self.history.since(self.log.applied)
         return self.promotable and all(m.voters in ([], [self.id]) for m in known)
 
@@ -169,7 +171,7 @@ class Node:
     def committed_in_term(self) -> bool:
         """Whether this node is the leader and has committed an entry of its current term.
 
-        A leader can't serve reads or change the membership before that.
+        A new leader cannot serve reads or change the membership until such an entry commits.
         """
         return isinstance(self.role, Leader) and self.role.committed_in_term
 
@@ -296,7 +298,10 @@ class Node:
         return self.role.read(request, lease=lease)
 
     def saved(self, number: int) -> list[Envelope]:
-        """Record that saves up to `number` are durable, and return the messages held for them."""
+        """Record that the saves up to `number` are durable.
+
+        Return the messages that were waiting for those saves.
+        """
         stored = self.saves.finish(number)
         if stored > self.log.stored:
             self.log.stored = stored
@@ -319,10 +324,10 @@ class Node:
         log.applied = index
 
     def apply_again(self, *, after: int) -> None:
-        """Return committed entries again, after the state machine was replaced.
+        """Make `ready` return committed entries again, because the state machine was replaced.
 
-        `after` is the applied index of the new state machine, which must skip any entries that it
-        has already applied.
+        `after` is the applied index of the new state machine. The state machine must skip any
+        returned entries that it has already applied.
         """
         assert after >= self.log.base.index, "cannot reapply compacted entries"
         self.applying_index = self.log.applied = min(self.log.applied, after)
@@ -347,12 +352,15 @@ class Node:
             self.send_when_stored(self.leader, accepted)
 
     def install_failed(self) -> None:
-        """Record that installing the snapshot from `Ready.install` failed. The leader retries."""
+        """Record that the snapshot from `Ready.install` failed to install.
+
+        The leader will resend it.
+        """
         self.installing = self.to_install = None
         self.has_ready = True
 
     def limit_memory(self) -> None:
-        """Limit the memory used by the log. The caller must call this periodically.
+        """Limit the memory used by the log. The caller must call this method periodically.
 
         While too many entries are unapplied, a leader drops proposals. A follower instead evicts
         its stored entries from memory and reads them back from disk later.
@@ -382,10 +390,10 @@ class Node:
             progress.state.heard_at = self.now
 
     def report_snapshot(self, peer: NodeId) -> None:
-        """Record that a snapshot transfer has finished or failed.
+        """Record that a snapshot transfer to `peer` has finished or failed.
 
-        Only the peer knows whether it installed the snapshot, so the leader probes the peer after
-        its next heartbeat response.
+        The leader does not know yet whether the snapshot was installed. The leader therefore probes
+        the peer's log after the next heartbeat response.
         """
         progress = self._progress(peer)
         if progress is not None and isinstance(progress.state, StateSnapshot):
@@ -393,17 +401,21 @@ class Node:
             progress.state = StateProbe(in_flight=True)
 
     def report_unreachable(self, peer: NodeId) -> None:
-        """Record that messages to the peer may be lost, and probe it from its match index."""
+        """Record that messages to `peer` may have been lost.
+
+        Replication restarts at its match index.
+        """
         progress = self._progress(peer)
         if progress is not None and isinstance(progress.state, StateReplicate):
             progress.probe_from(progress.match + 1)
             self.has_ready = True
 
     def report_max_lease(self, peer: NodeId, lease_ms: int) -> None:
-        """Record a peer's `lease_ms - max_drift_ms`. A leader uses the shortest reported lease.
+        """Record the maximum lease duration that `peer` honors, in milliseconds.
 
-        The caller reports this before it delivers any message from a new process of that peer.
-        Without a report, the peer is assumed to have this node's settings.
+        The value is the peer's `lease_ms` setting minus its `max_drift_ms`. A leader uses the
+        shortest duration that any peer has reported, and assumes its own settings for the remaining
+        peers. After a peer restarts, call this method before delivering any message from that peer.
         """
         self.max_leases[peer] = lease_ms
         if isinstance(self.role, Leader):
@@ -518,9 +530,10 @@ class Node:
     def promotable(self) -> bool:
         """Whether this node may campaign.
 
-        The node must be a voter, with a working disk and no snapshot installation in progress. A
-        voter may still campaign while its removal or demotion is uncommitted. It may be the only
-        node with those entries, in which case no other node can win (thesis 4.2.2).
+        The node must be a voter, with a working disk and no snapshot installation in progress.
+
+        A voter may still campaign while its removal or demotion is uncommitted. If only that voter
+        has the latest entries, no other node can win the election (thesis 4.2.2).
         """
         voter = any(m.is_voter(self.id) for m in self.history.since(self.log.committed))
         able = self.installing is None and not self.disk_is_stalled
@@ -605,13 +618,13 @@ class Node:
         return self.saves.state_in <= self.saves.done
 
     def grant_reads(self, requests: list[int], read_index: int) -> None:
-        """Report that these reads may be served once `read_index` is applied."""
+        """Report in the next `Ready` that `requests` may be served once `read_index` is applied."""
         for request in requests:
             self.reads.append(ReadGranted(request, read_index))
             self.has_ready = True
 
     def reject_reads(self, requests: list[int]) -> None:
-        """Report that no leader can confirm these reads at the moment."""
+        """Report in the next `Ready` that no leader can confirm the reads in `requests`."""
         if requests:
             self.reads_rejected += requests
             self.has_ready = True
@@ -658,5 +671,5 @@ class Node:
 
 
 def _is_granted_pre_vote(message: Message) -> bool:
-    """Return whether the message grants a pre-vote, whose term has not started yet."""
+    """Return whether the message grants a pre-vote. Such a message carries a future term."""
     return isinstance(message, VoteResponse) and message.pre and message.granted

@@ -31,7 +31,10 @@ class StateProbe(Struct):
 
 
 class StateReplicate(Struct):
-    """The leader is pipelining appends. `inflight` has the last index and the size of each."""
+    """The state in which the leader sends appends without waiting for responses.
+
+    `inflight` holds the last index and the size in bytes of each unacknowledged append.
+    """
 
     name: ClassVar[str] = "replicating"
     inflight: deque[tuple[int, int]] = field(default_factory=deque)
@@ -39,7 +42,10 @@ class StateReplicate(Struct):
 
 
 class StateSnapshot(Struct):
-    """A snapshot is being created or sent. `heard_at` is the time when it last made progress."""
+    """The state in which a snapshot is being created or sent.
+
+    `heard_at` is the time at which the transfer last made progress.
+    """
 
     name: ClassVar[str] = "snapshot"
     heard_at: int
@@ -71,8 +77,11 @@ class Progress(Struct):
     commit_sent: int = 0
     """The highest commit index sent to the peer."""
     moved_at: int = 0
-    """The time of the last progress: either the match index advanced, or an append was sent while
-    no other append was in flight."""
+    """The time at which replication to the peer last made progress.
+
+    Progress means that the match index advanced, or that the leader sent an append while no other
+    append was in flight.
+    """
     state: StateProbe | StateReplicate | StateSnapshot = field(default_factory=StateProbe)
     is_behind: bool = False
     low_on_disk: bool = False
@@ -147,7 +156,7 @@ class Progress(Struct):
         self.next_index = self.match + 1
 
     def probe_from(self, next_index: int) -> None:
-        """Start probing at `next_index`, but never at or below the match index."""
+        """Start probing at `next_index`, or just after the match index if that is higher."""
         self.state = StateProbe()
         self.next_index = max(next_index, self.match + 1)
 

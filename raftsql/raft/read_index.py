@@ -39,17 +39,24 @@ class ReadSequences:
         self.newest = 0
         self.confirmed = 0
         self.confirmed_at: int | None = None
-        """The send time of the highest sequence number that a quorum has acknowledged."""
+        """The send time of the latest sequence number that a quorum has acknowledged."""
         self._sent: deque[tuple[int, int]] = deque()
 
     def send(self, now: int) -> int:
-        """Allocate the next sequence number. Sending it after `now` only shortens the lease."""
+        """Allocate and return the next sequence number, and record `now` as its send time.
+
+        The message may be sent later than `now`, because an early start time only shortens the
+        lease.
+        """
         self.newest += 1
         self._sent.append((self.newest, now))
         return self.newest
 
     def confirm(self, read_sequence: int) -> bool:
-        """Record a quorum's acknowledgment, and return whether it is newer than the last one."""
+        """Record that a quorum has acknowledged `read_sequence`.
+
+        Return False if an equal or higher sequence number was already confirmed.
+        """
         if read_sequence <= self.confirmed:
             return False
         assert read_sequence <= self.newest, (
@@ -81,7 +88,7 @@ class Round(Struct, frozen=True):
 
 
 class ReadRounds:
-    """The leader's pending reads: those waiting for a round, and the rounds in flight."""
+    """The leader's pending reads, which either wait for a round or belong to a round in flight."""
 
     __slots__ = ("waiting", "rounds")
 
@@ -110,10 +117,10 @@ class ReadRounds:
 class ReadIndexRequests:
     """A follower's reads that wait for a read index from the leader.
 
-    Some belong to the ReadIndex request in flight, and the others wait for the next request.
+    Each read either belongs to the ReadIndex request in flight or waits for the next request.
 
     Request numbers start at a random value and are never reset while the node runs. A response to
-    an earlier request, even from before a restart, therefore can't match the current request.
+    an earlier request, even from before a restart, therefore cannot match the current request.
     """
 
     __slots__ = ("round", "in_flight", "sent_at", "waiting", "lease_enough")
@@ -124,14 +131,14 @@ class ReadIndexRequests:
         self.sent_at = 0
         self.waiting: list[int] = []
         self.lease_enough = True
-        """Whether all waiting reads accept a lease read."""
+        """Whether all waiting reads allow the leader to respond from its lease."""
 
     def wait(self, request: int, *, lease: bool) -> None:
         self.waiting.append(request)
         self.lease_enough = self.lease_enough and lease
 
     def begin(self, now: int) -> tuple[int, bool]:
-        """Start a request for all pending reads, and return its number and its `lease` flag."""
+        """Start one request for all pending reads. Return the request's number and `lease` flag."""
         lease = self.lease_enough and not self.in_flight
         self.round += 1
         self.in_flight += self.waiting

@@ -31,8 +31,8 @@ from raftsql.raft.messages import Entry, Envelope, HardState, NodeId, Position, 
 class Save(Struct, frozen=True):
     """Hard state and entries that must become durable together.
 
-    If `reset` is set, first empty the journal and make that position its base. The entries replace
-    any stored entries at or after the first entry's index.
+    If `reset` is set, the caller first empties the journal and makes `reset` the journal's base.
+    The entries replace any stored entries at or after the first entry's index.
     """
 
     number: int
@@ -57,7 +57,7 @@ class RoleName(StrEnum):
 
 
 class RoleChange(NamedTuple):
-    """A node's role, term and leader, at least one of which has changed since the last `Ready`."""
+    """A node's role, term and leader, reported whenever any of the three changes."""
 
     role: RoleName
     term: int
@@ -75,7 +75,10 @@ class Ready(Struct, frozen=True):
     reads_rejected: Sequence[int] = ()
     """Reads that no leader could confirm. The caller may retry them when a leader is known."""
     snapshots_needed: Sequence[NodeId] = ()
-    """Peers that need compacted entries. Send each a snapshot, then call `report_snapshot`."""
+    """Peers that need a snapshot.
+
+    The caller sends the snapshot and then calls `report_snapshot`.
+    """
     role_change: RoleChange | None = None
 
 

@@ -28,17 +28,20 @@ class PendingSaves:
     )  # fmt: skip
 
     def __init__(self, *, unsaved_first: int) -> None:
-        """Start with nothing to save. `unsaved_first` is the index of the next entry."""
+        """Start with no pending saves.
+
+        `unsaved_first` is the index of the next entry to be appended.
+        """
         self.issued = 0
         """The number of the latest save returned in a `Ready`."""
         self.done = 0
         """The number of the latest durable save."""
         self.ends: deque[tuple[int, int]] = deque()
-        """The number and last log index of each save in flight, except for truncated saves."""
+        """The (save number, last log index) of each save in flight, excluding truncated saves."""
         self.state_in = 0
         """The number of the save that contains the current term and vote."""
         self.pending_save = 0
-        """The number of the save that makes all current state durable, including the log."""
+        """The number of the save that makes the current term, vote and whole log durable."""
         self._unsaved_first = unsaved_first
         """The index of the first entry that is not part of any save yet."""
         self._reset: Position | None = None
@@ -52,10 +55,11 @@ class PendingSaves:
         self.state_in = self.pending_save = self.issued + 1
 
     def truncated(self, first: int) -> None:
-        """Record that the entries from `first` on were truncated.
+        """Record that the entries from index `first` on were truncated.
 
         A save in flight that contains truncated entries must not advance the stored index, even if
-        the same entries are appended again. A later save will still remove them from the disk.
+        the same entries are appended again. The reason is that a later save will overwrite those
+        entries.
         """
         self._unsaved_first = min(self._unsaved_first, first)
         self.ends = deque(save for save in self.ends if save[1] < first)
@@ -84,7 +88,10 @@ class PendingSaves:
         return save
 
     def finish(self, number: int) -> int:
-        """Record that saves up to `number` are durable, and return their last log index, or 0."""
+        """Record that the saves up to `number` are durable.
+
+        Return the highest log index that those saves stored, or 0 if they stored no valid entries.
+        """
         assert number <= self.issued, f"save {number} was never issued"
         if number > self.done:
             self.done = number
@@ -107,14 +114,14 @@ class PendingSaves:
 
 
 class MessageQueue:
-    """A node's outgoing messages: those ready to send, and those waiting for a save."""
+    """A node's outgoing messages. Each message is either ready to send or waiting for a save."""
 
     __slots__ = ("ready", "held")
 
     def __init__(self) -> None:
         self.ready: list[Envelope] = []
         self.held: deque[tuple[int, Envelope]] = deque()
-        """The waiting messages, each with the number of its save, sorted by that number."""
+        """The (save number, message) pairs that wait for a save, sorted by save number."""
 
     def hold(self, number: int, envelope: Envelope) -> None:
         if self.held and self._supersedes_last(number, envelope):
@@ -139,7 +146,10 @@ class MessageQueue:
         )
 
     def release(self, number: int, term: int) -> list[Envelope]:
-        """Return the messages held for saves up to `number`, dropping those from other terms."""
+        """Return the messages that were waiting for the saves up to `number`.
+
+        Messages from a term other than `term` are dropped.
+        """
         released: list[Envelope] = []
         while self.held and self.held[0][0] <= number:
             _, envelope = self.held.popleft()

@@ -56,7 +56,10 @@ class Applier:
         self._running: _Running | None = None
 
     def apply(self, entries: Sequence[Entry]) -> list[bytes | None] | None:
-        """Apply entries. Return their results, or return None and call `Replica.applied` later."""
+        """Apply entries, and return their results if the work finishes immediately.
+
+        Otherwise return None, and pass the results to `Replica.applied` later.
+        """
         short = self._replica.io.machine.pipeline.commits_cheaply(entries)
         job, done = partial(self._apply, entries), partial(self._applied, entries)
         results = self._database.submit(job, done, short=short)
@@ -105,7 +108,7 @@ class Applier:
 
     @property
     def running_seconds(self) -> float:
-        """The time spent on the batch that is being applied, or 0 if there is none."""
+        """Seconds since the current batch started to be applied, or 0 if no batch is running."""
         if self._running is None or self._replica.suspended:
             return 0.0
         return time.monotonic() - self._running.started

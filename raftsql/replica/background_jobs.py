@@ -41,7 +41,10 @@ class BackgroundJobs:
 
     @contextmanager
     def run(self) -> Iterator[None]:
-        """Register a job for the duration of the block. The job must close the file inside it."""
+        """Register a job for the `with` block.
+
+        The job must close the database file before leaving.
+        """
         with self._changed:
             self.check()
             self._running += 1
@@ -53,12 +56,15 @@ class BackgroundJobs:
                 self._changed.notify_all()
 
     def check(self) -> None:
-        """Raise `JobCancelled` if the jobs were cancelled. Each job calls this between steps."""
+        """Raise `JobCancelled` if the jobs were cancelled.
+
+        Each job calls this method between steps.
+        """
         if self._closed:
             raise JobCancelled("the database is being replaced; try again")
 
     def cancel(self) -> None:
-        """Cancel the running jobs at their next step, and reject new jobs until `open`."""
+        """Cancel the running jobs at their next step. Reject new jobs until `open` is called."""
         self._closed = True
 
     def close(self) -> None:
@@ -79,11 +85,11 @@ MAX_CACHED_CHECKSUMS: Final = 8
 """Maximum number of checksums to keep. The oldest finished checksum is discarded first."""
 
 MAX_CONCURRENT_CHECKSUMS: Final = 2
-"""Maximum number of concurrent checksums. Each holds a read snapshot, which pins the WAL."""
+"""Maximum number of concurrent checksums. Each checksum's read snapshot keeps the WAL growing."""
 
 
 THROTTLE_RATIO: Final = 9.0
-"""Ratio of sleep time to CPU time for a throttled checksum, which limits it to 10% of a core."""
+"""Ratio of sleep time to CPU time for a throttled checksum. A ratio of 9 uses 10% of a core."""
 
 
 class NoChecksum(Exception):
@@ -100,12 +106,12 @@ class Checksums:
         self.newest = 0
         """The index of the most recently requested checksum."""
         self.newest_at = time.monotonic()
-        """The monotonic time of that request, or of the node's start."""
+        """The monotonic time of the latest checksum request (initially the node's start time)."""
         self._stopped = False
         self._lock = threading.Lock()
-        """Prevents a checksum from starting after `stop`."""
+        """The lock that prevents a checksum from starting after `stop` was called."""
         self.corruption: DatabaseCorrupted | None = None
-        """The corruption that a checksum found, if any. The node must report it and then stop."""
+        """The corruption found while computing a checksum, if any. Corruption stops the node."""
 
     def begin(self, path: Path, index: int, *, throttled: bool = False) -> None:
         """Start computing the checksum of the database, whose last applied entry is `index`."""
@@ -173,7 +179,7 @@ class Checksums:
         self._checksums.clear()
 
     def known(self, index: int) -> bool:
-        """Return whether the checksum at entry `index` is available or in progress."""
+        """Return whether the checksum at entry `index` has been computed or is being computed."""
         return index in self._checksums
 
     async def of(self, index: int) -> Checksum:
@@ -187,7 +193,7 @@ class Checksums:
         return await asyncio.shield(asyncio.wrap_future(checksum))
 
     def stop(self) -> None:
-        """Reject new checksums, and wait for the running ones to stop."""
+        """Reject new checksum requests, and wait for the running computations to stop."""
         with self._lock:
             self._stopped = True
         self._thread.shutdown(wait=True)

@@ -32,7 +32,10 @@ if TYPE_CHECKING:
     from raftsql.replica.replica import Replica
 
 MAX_BATCH_MS: Final = 50
-"""Time after which a batch starts no further writes. The remaining writes return to the queue."""
+"""Maximum time in milliseconds for starting writes in a batch.
+
+The remaining writes are requeued.
+"""
 
 _CAN_SHARE: Final = frozenset(
     {
@@ -42,8 +45,10 @@ _CAN_SHARE: Final = frozenset(
         CommandKind.QUERY_OUTCOME,
     }
 )
-"""Command kinds that may be reordered with later writes in the same batch. A command of any other
-kind is the last in its batch."""
+"""Command kinds that may be reordered with later writes in the same batch.
+
+A command of any other kind ends its batch.
+"""
 
 
 class WriteBatcher:
@@ -68,15 +73,16 @@ class WriteBatcher:
 
     @property
     def awaits_commit(self) -> bool:
-        """Whether part of the proposed batch is uncommitted.
+        """Whether some entries of the proposed batch are still uncommitted.
 
-        The committed part must not be applied yet, because that would roll back the rest.
+        The batch must be applied as a whole. Applying only the committed entries would roll back
+        the writes that were executed for the remaining entries.
         """
         log = self._node.log
         return min(log.committed, log.stored) < self._last_index
 
     def after_batch(self, call: Callable[[], None]) -> None:
-        """Call a function when the executing batch has been proposed or rejected."""
+        """Schedule `call` to run after the executing batch has been proposed or rejected."""
         self._after_batch.append(call)
 
     def start(self) -> None:
@@ -108,9 +114,10 @@ class WriteBatcher:
         return all(is_cheap(write.work, write.body, write.settings) for write in writes)
 
     def _execute(self, writes: list[Write], clock_ms: int) -> list[Executed | None]:
-        """Execute writes until the batch is full, and return a command for each executed write.
+        """Execute `writes` in order until the batch is full, and return the resulting commands.
 
-        The command of an abandoned write is None. This method may run in the writer thread.
+        The list contains None for a write that was cancelled or timed out before it started. This
+        method may run in the writer thread.
         """
         io, pipeline = self._io, self._io.machine.pipeline
         commands: list[Executed | None] = []

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 MAX_CHUNKS_IN_FLIGHT: Final = 2
 """Maximum number of chunks that are proposed but not yet applied on the leader.
 
-A follower must receive all of them before it can respond to the next heartbeat.
+The limit is low because a follower must receive all of these chunks before the next heartbeat.
 """
 
 
@@ -56,7 +56,10 @@ class ChunkProposer:
 
     @property
     def is_busy(self) -> bool:
-        """Whether a series of chunks is in progress. No other write may execute until it ends."""
+        """Whether a write's chunks are being proposed.
+
+        No other write may execute in the meantime.
+        """
         return self._series is not None
 
     def start(
@@ -76,7 +79,10 @@ class ChunkProposer:
         self.advance()
 
     def advance(self) -> None:
-        """Propose as many chunks as allowed. The next call retries a dropped proposal."""
+        """Propose as many chunks as the limit allows.
+
+        If Raft drops a chunk, the next call retries it.
+        """
         series, node = self._series, self._node
         if series is None:
             return
@@ -99,7 +105,7 @@ class ChunkProposer:
             self._replica.propose([], [_command(CommandKind.DISCARD_CHUNKS, b"", series)])
 
     def end(self) -> None:
-        """End the current series, if any, and release its chunks."""
+        """Stop proposing the current write, if any, and release its chunks."""
         series, self._series = self._series, None
         if series is not None:
             self._replica.io.on_database(series.statements.close, short=False)

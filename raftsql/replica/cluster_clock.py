@@ -19,7 +19,10 @@ log = logging.getLogger("raftsql.replica")
 NS_PER_MS: Final = 1_000_000
 
 TOLERANCE_MS: Final = 10_000
-"""Maximum difference between the system clock and the median before the median is used instead."""
+"""Maximum deviation of the system clock from the cluster's median, in milliseconds.
+
+If the deviation is larger, the node uses the median time instead of its system clock.
+"""
 
 
 class ClusterClock:
@@ -41,7 +44,7 @@ class ClusterClock:
             self._compare()
 
     def forget(self, node: NodeId) -> None:
-        """Discard an unreachable node's clock, which may be adjusted while the node is away."""
+        """Discard an unreachable node's clock offset, which may be stale when the node returns."""
         if self._others.pop(node, None) is not None:
             self._compare()
 
@@ -55,7 +58,7 @@ class ClusterClock:
 
     @property
     def offset_ms(self) -> int:
-        """The offset of the system clock from the median. A positive value means it is ahead."""
+        """The system clock minus the cluster's median time, in milliseconds."""
         return self._wall_ns() // NS_PER_MS - self._monotonic_ns() // NS_PER_MS - self._median
 
     def _compare(self) -> None:

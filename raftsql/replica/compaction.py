@@ -34,9 +34,10 @@ from raftsql.storage.journal import Journal
 log = logging.getLogger("raftsql.replica")
 
 HARD_LIMIT_FACTOR = 4
-"""Multiple of the log's size limit above which compaction ignores lagging consumers.
+"""Multiple of the log's size limit above which compaction no longer waits for slow readers.
 
-Below this size, compaction keeps the entries that the archive or a snapshot's recipient needs.
+Below this size, compaction keeps the entries that are not archived yet, and the entries that a peer
+needs after installing a snapshot.
 """
 
 
@@ -52,7 +53,10 @@ class LogLimits(msgspec.Struct, frozen=True):
 
 
 class LogCompaction:
-    """Discards the entries that are durable in the database when the log exceeds its limits."""
+    """Compacts the Raft log when the log exceeds its limits.
+
+    Only entries that are already durable in the database are discarded.
+    """
 
     def __init__(
         self, node: Node, journal: Journal, executor: SerialExecutor, checkpoints: Checkpoints
@@ -66,7 +70,10 @@ class LogCompaction:
         self.stopped = False
         self.limits = LogLimits()
         self.sent_snapshots: dict[NodeId, int] = {}
-        """The last index of the snapshot sent to each peer, which needs the entries after it."""
+        """The last index of the snapshot sent to each peer.
+
+        The peer still needs all later entries.
+        """
         self.archived: int | None = None
         """The last archived index, or None if this node is not archiving."""
         self.compactions = 0
@@ -105,11 +112,11 @@ class LogCompaction:
             self._executor.submit(lambda: journal.compact(position), self._compacted, short=False)
 
     def _needed(self, tail: int) -> int:
-        """Return the highest index that can be compacted without affecting lagging consumers.
+        """Return the highest index that can be compacted without affecting the archive or a peer.
 
-        The archive and each recipient of a snapshot need the entries after their position. If those
-        entries were compacted, they would need another copy of the database. Under constant writes,
-        this could repeat forever.
+        The archiver needs all unarchived entries, and a peer that received a snapshot needs all
+        entries after the snapshot. Compacting those entries would force another full copy of the
+        database. Under constant writes, the copying could repeat forever.
         """
         peers = self._node.status().peers
         for peer, index in list(self.sent_snapshots.items()):
@@ -153,7 +160,7 @@ class Checkpoints:
         connections (see `database_file`).
         """
         self._lock = threading.Lock()
-        """Protects `_compactor` while a thread uses or closes it."""
+        """The lock that a thread holds while using or closing `_compactor`."""
         self._busy = False
         self._awaits_apply = False
         """Whether the leader's open transaction prevented the last WAL restart."""
@@ -167,7 +174,7 @@ class Checkpoints:
         self.close_database()
 
     def close_database(self) -> None:
-        """Close the database file, and suspend checkpoints until `database_opened`."""
+        """Close the database file, and suspend checkpoints until `database_opened` is called."""
         with self._lock:
             if self._compactor is not None:
                 self._compactor.close()
@@ -232,7 +239,10 @@ class Checkpoints:
         self._database.submit(self._restart_wal, self._idle, short=False)
 
     def apply_submitted(self) -> None:
-        """Retry a deferred WAL restart right after an apply, when no transaction is open."""
+        """Retry a WAL restart that an open transaction prevented.
+
+        The restart is queued directly behind the apply job, because no transaction is open then.
+        """
         if self._awaits_apply:
             self._awaits_apply = False
             self._database.submit(self._restart_wal, short=False)
@@ -285,9 +295,10 @@ class Compactor:
 
     @contextmanager
     def _errors_are_fatal(self) -> Iterator[None]:
-        """Convert any error to a fatal error.
+        """Convert any error in the `with` block to a fatal error.
 
-        A failed fsync can't be retried. The kernel drops the dirty pages, so a retry would succeed.
+        A failed fsync must not be retried. The kernel drops the dirty pages after the failure, so a
+        retry would report success although the data is lost.
         """
         try:
             yield
@@ -297,9 +308,9 @@ class Compactor:
             raise StateMachineStopped(f"cannot sync {self._path}: {error}") from error
 
     def compact(self) -> Position:
-        """Make the applied entries durable, and return the position of the last one.
+        """Make the applied entries durable, and return the position of the last applied entry.
 
-        The time that this takes depends on the number of changed pages.
+        The duration depends on the number of changed pages.
         """
         with self._errors_are_fatal():
             durable, _ = system_tables.position(self._connection)
@@ -318,11 +329,13 @@ class Compactor:
             self._disk.sync_file(self._wal)
 
     def restart_wal(self) -> bool:
-        """Checkpoint the rest of the WAL, so that the next write starts at its beginning.
+        """Checkpoint the rest of the WAL, so that the next write reuses the WAL from the beginning.
 
-        Return False if a read snapshot or an open transaction prevents that. Call this right after
-        `compact`, in the writer thread, so that no write transaction can start concurrently. It
-        costs two fsyncs, plus copying the pages written since `compact`.
+        Return False if a read snapshot or an open transaction prevents the restart.
+
+        Call this method right after `compact`. The call must run in the writer thread, where no
+        write transaction can start concurrently. The cost is two fsyncs, plus copying the pages
+        written since `compact`.
         """
         is_huge = self._wal.stat().st_size > MAX_WAL_FILE_BYTES
         mode = apsw.SQLITE_CHECKPOINT_TRUNCATE if is_huge else apsw.SQLITE_CHECKPOINT_RESTART

@@ -83,8 +83,8 @@ def _is_same_file(first: Path, second: Path) -> bool:
 def _wait_for_lock(tries: int) -> bool:
     """Sleep before the next attempt to get SQLite's write lock.
 
-    The event loop must not block, so raise `DatabaseLocked` there instead. The executor then moves
-    the job to its thread.
+    If called in the event loop, which must not block, raise `DatabaseLocked` instead. The executor
+    then retries the job in the writer thread.
     """
     if _in_event_loop():
         raise DatabaseLocked

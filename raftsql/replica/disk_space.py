@@ -34,14 +34,17 @@ SAMPLE_SECONDS: Final = 0.01
 """Minimum interval between free space measurements during a write."""
 
 SMALL_WRITE_BYTES: Final = 1 << 20
-"""Disk space in bytes that a running write may always use, even if the reserve is gone."""
+"""Disk space in bytes that a write may always use, even if the reserve is exhausted."""
 
 LAST_RESERVE_DIVISOR: Final = 16
-"""DELETE and DROP may use the reserve, except for 1/16 of it, which is kept for the Raft log."""
+"""Divisor for the part of the reserve (1/16) that is kept for the Raft log.
+
+DELETE and DROP may use the rest of the reserve.
+"""
 
 
 class DiskSpace:
-    """Measures this node's free disk space, and decides whether a write may use it."""
+    """Measures this node's free disk space, and decides whether a write may proceed."""
 
     def __init__(self, database: Path, node: Node, live_bytes: Callable[[], int]) -> None:
         """`live_bytes` returns the size of the database without its free pages."""
@@ -49,13 +52,13 @@ class DiskSpace:
         self._node = node
         self._live_bytes = live_bytes
         self.min_free_bytes = 0
-        """The configured size of the reserve."""
+        """The configured amount of disk space to keep free (the reserve), in bytes."""
         self.reserve_bytes = 0
         self.free_bytes = 0
         self._available_bytes = 0
-        """The space that will be free after a checkpoint, in the worst case."""
+        """The worst-case free space in bytes after the WAL has been checkpointed."""
         self.cluster_is_low = False
-        """Whether this node is the leader and no majority of voters has an intact reserve."""
+        """Whether this node is the leader and too few voters have enough free disk space."""
 
     def _measure(self) -> None:
         disk = shutil.disk_usage(self._database.parent)
@@ -64,7 +67,7 @@ class DiskSpace:
         self._available_bytes = disk.free - wal_file_bytes(self._database)
 
     def refresh(self) -> None:
-        """Measure the free space, and update what this node reports to the leader."""
+        """Measure the free space, and update the low-disk flag that is sent to the leader."""
         self._measure()
         is_low = self.free_bytes < self.reserve_bytes
         if is_low and not self._node.low_on_disk:
@@ -120,7 +123,7 @@ class DiskSpace:
 
 
 def frees_space(statements: Sequence[Statement | Batch]) -> bool:
-    """Return whether these statements are meant to free space, and so may use the reserve."""
+    """Return whether all statements are DELETE or DROP, which may use the reserved disk space."""
     return all(leading_word(statement.sql) in ("DELETE", "DROP") for statement in statements)
 
 

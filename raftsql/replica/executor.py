@@ -34,7 +34,7 @@ class JobThread(ThreadPoolExecutor):
 
 
 class SerialExecutor:
-    """Runs jobs in order. The first error is passed to `failed`, and no further jobs run."""
+    """Runs jobs in order. If a job raises, the executor calls `failed` and runs no further jobs."""
 
     def __init__(
         self,
@@ -64,11 +64,14 @@ class SerialExecutor:
     def submit(
         self, job: Callable[[], T], done: Callable[[T], None] = lambda _: None, *, short: bool
     ) -> T | None:
-        """Run a job, either immediately or in the thread.
+        """Run `job`, either immediately or in the executor's thread.
 
-        If the job is short and no other job is pending, return its result. Otherwise return None,
-        and pass the result to `done` later. An exception in `done` counts as a failure of the job.
-        After a failure or `cancel`, the job is dropped and `done` is never called.
+        If `short` is set and no other job is pending, run the job immediately and return its
+        result. Otherwise return None, and pass the result to `done` later. An exception in `done`
+        counts as a failure of the job.
+
+        If an earlier job failed or `cancel` was called, the job is dropped and `done` is never
+        called.
         """
         if self._cancelled:
             return None
@@ -123,11 +126,11 @@ class SerialExecutor:
             self._failed(error)
 
     def cancel(self) -> None:
-        """Drop all pending and future jobs and their results, until `restart`."""
+        """Drop all pending jobs and their results, and drop new jobs until `restart` is called."""
         self._cancelled = True
 
     async def restart(self) -> None:
-        """Wait for the job that was running at `cancel`, and then accept jobs again."""
+        """Accept jobs again after `cancel`, once the job that was still running has finished."""
         assert self._cancelled, "only a cancelled executor can be restarted"
         await self.close()
         self._start()

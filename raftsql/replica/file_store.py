@@ -30,17 +30,23 @@ SPARE_BYTES: Final = 128 << 20
 """Disk space in bytes that must remain free after receiving a file, so that the log can grow."""
 
 MAX_FILES: Final = 2
-"""Maximum number of complete files to keep: one for an unapplied entry, and one for the restore or
-snapshot that follows it."""
+"""Maximum number of complete files to keep.
+
+The store needs one file for an unapplied entry, and a second for the next restore or snapshot.
+"""
 
 UNUSED_SECONDS: Final = 4 * 3600.0
-"""Time after which an unused restore file is deleted, because its restore must have failed.
+"""Time in seconds after which an unused restore file is deleted.
 
-A leader waits at most a quarter of this time for the other nodes to fetch the file.
+A file that is unused for so long belongs to a failed restore, because the leader waits at most a
+quarter of this time for the other nodes to fetch the file.
 """
 
 SYNC_BYTES: Final = 16 << 20
-"""Bytes received between two syncs of an incoming file. One large fsync would delay the journal."""
+"""Number of bytes received between two syncs of an incoming file.
+
+A single large fsync at the end would delay journal writes.
+"""
 
 SNAPSHOT_UNUSED_SECONDS: Final = 60.0
 """Time after which an unused snapshot is deleted. A new snapshot can be created at any time."""
@@ -49,7 +55,7 @@ FREE_BYTES: Final = 32 << 20
 """Bytes to truncate in each step when deleting a large file."""
 
 _UNNAMED: Final = ("incoming", "laid-out", "copy")
-"""Names of partial files whose digest is unknown, and which therefore can't be resumed."""
+"""Names of partial files whose digest is unknown. Transfers of these files cannot be resumed."""
 
 
 class NoSpace(OSError):
@@ -72,12 +78,12 @@ class FileStore:
         self.stopped = False
         """Whether the node is shutting down, in which case long operations raise `StoppedEarly`."""
         self._checked: dict[Path, int] = {}
-        """The modification time of each file at the time when this process verified its digest."""
+        """The modification time that each file had when this process verified its digest."""
         self._verifying = threading.Lock()
-        """Allows only one thread at a time to verify a file.
+        """The lock that allows only one thread at a time to verify a file.
 
-        A second thread could still have the file open when it becomes the database. Closing that
-        descriptor would release SQLite's POSIX locks.
+        Without the lock, a second thread could still have the file open when the file becomes the
+        database. Closing that thread's descriptor would release SQLite's POSIX locks.
         """
         self._used_at: dict[str, float] = {}
         """The time when each file was last used, by digest."""
@@ -125,8 +131,8 @@ class FileStore:
     def begin(self, name: str, *, durable: bool = True) -> PartialFile:
         """Start receiving a file whose digest is not known yet.
 
-        Pass `durable=False` for a file that will be rewritten. Such a file is not synced, but it
-        needs extra space for the rewritten copy.
+        Pass `durable=False` if the file will be rewritten after the transfer. The store then skips
+        syncing the file, and requires extra disk space for the rewritten copy.
         """
         path = self.place(name)
         return PartialFile(self, path, 0, durable=durable)
@@ -153,7 +159,7 @@ class FileStore:
         return PartialFile(self, path, received_bytes)
 
     def clean(self) -> None:
-        """Delete the partial files from an earlier process that can't be resumed."""
+        """Delete the partial files that an earlier process left and that cannot be resumed."""
         for left in [f"{name}.part" for name in _UNNAMED] + ["*.gone"]:
             for path in self._directory.glob(left):
                 path.unlink(missing_ok=True)
@@ -161,8 +167,8 @@ class FileStore:
     def remove_unused(self) -> None:
         """Delete the files that have not been used recently.
 
-        For restore files, call this only on a follower that has applied its whole log, because an
-        unapplied entry may refer to one of them.
+        An unapplied entry may refer to a restore file. For the store of restore files, call this
+        method only on a follower that has applied its whole log.
         """
         now = time.monotonic()
         for path in [*self._directory.glob("*.db"), *self._directory.glob("*.part")]:
@@ -183,8 +189,8 @@ class FileStore:
     def incremental_sync(self, path: Path) -> IncrementalSync:
         """Return an `IncrementalSync` for a file that is being written.
 
-        Syncing releases this process's POSIX locks on the file. SQLite may still be the writer, as
-        long as no other connection has the file open.
+        Each sync releases this process's POSIX locks on the file. If SQLite is writing the file, no
+        other connection may have the file open.
         """
         return IncrementalSync(self._disk, path)
 
@@ -196,7 +202,10 @@ class FileStore:
         return actual
 
     def settle(self, path: Path, restore: Restore) -> None:
-        """Rename a durable file to its digest, and delete the oldest files above the limit."""
+        """Rename the durable file at `path` to its digest.
+
+        If the store then has more than MAX_FILES files, delete the oldest files.
+        """
         complete = self.named(restore)
         self.used(complete.stem)
         self._disk.rename(path, complete)
@@ -234,7 +243,10 @@ class IncrementalSync:
         self._in_flight = self._thread.submit(self._disk.sync_file, self._path)
 
     def finish(self) -> None:
-        """Wait for the last sync, and raise its error if it failed. Later writes are not synced."""
+        """Wait for the last sync, and raise `OSError` if the sync failed.
+
+        Later writes are not synced.
+        """
         if self._in_flight is not None:
             self._in_flight.result()
         self.close()
@@ -245,7 +257,7 @@ class IncrementalSync:
 
 
 class PartialFile:
-    """A file that is being received. A paused transfer can be resumed if its digest is known."""
+    """A file that is being received. The transfer can be resumed if the file's digest is known."""
 
     def __init__(
         self, file_store: FileStore, path: Path, received_bytes: int, *, durable: bool = True
@@ -298,7 +310,10 @@ class PartialFile:
         return actual
 
     def pause(self) -> None:
-        """Close the file so that the transfer can be resumed. Delete it if a sync has failed."""
+        """Close the file, keeping it for a resumed transfer.
+
+        If a sync has failed, delete the file.
+        """
         self._file.close()
         try:
             self._syncer.finish()
@@ -314,7 +329,8 @@ class PartialFile:
 def free(path: Path) -> None:
     """Delete a large file by truncating it in steps. No thread may be reading the file.
 
-    Freeing a gigabyte at once stalls every fsync on the disk for about 64 ms, instead of 5 ms.
+    Freeing a gigabyte in one call stalls every fsync on the disk for about 64 ms. Freeing it in
+    steps limits the stall to about 5 ms.
     """
     renamed = path.with_name(f"{path.name}.gone")
     with suppress(FileNotFoundError):

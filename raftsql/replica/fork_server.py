@@ -37,7 +37,7 @@ EXIT_SECONDS: Final = 5.0
 _COMMAND: Final = struct.Struct(">QQQ")
 """The format of a command: worker number, memory limit in bytes, and disk reserve in bytes.
 
-A command with an attached socket starts the worker. A command without a socket kills it.
+A command with an attached socket starts the worker. A command without a socket kills the worker.
 """
 
 
@@ -57,7 +57,7 @@ class ForkServer:
         self.is_closed = False
 
     def start_worker(self, max_memory_bytes: int, reserve_bytes: int) -> tuple[int, socket.socket]:
-        """Return the number and the socket of a new worker, without waiting for it to start.
+        """Start a worker and return its number and socket, without waiting for it to be ready.
 
         Raises ReadBusy if no worker can be started.
         """
@@ -168,7 +168,7 @@ def _fork(commands: socket.socket, work: Callable[[], None]) -> int:
 
 
 def _kill(pids: list[int]) -> None:
-    """Kill and reap workers. A worker is reaped only here, so its PID can't have been reused."""
+    """Kill and reap workers. No other code reaps workers, so the PIDs cannot have been reused."""
     for pid in pids:
         os.kill(pid, signal.SIGKILL)
     for pid in pids:

@@ -40,7 +40,7 @@ from raftsql.storage.datadir import DataDir
 log = logging.getLogger("raftsql.replica")
 
 COMMIT_PAUSE_SECONDS: Final = 0.05
-"""Interval between checks of whether a snapshot's last entry is known to be committed."""
+"""Interval in seconds for polling until a fetched snapshot's last entry is committed."""
 
 FETCH_PAUSE_SECONDS: Final = 1.0
 """Delay before asking all nodes for a missing file again."""
@@ -49,10 +49,10 @@ CLEAN_SECONDS: Final = 15.0
 """Interval between searches for unused files."""
 
 COPY_PAUSE: Final = 1.0
-"""Ratio of sleep time to work time for a background copy, so that it doesn't delay the journal."""
+"""Ratio of sleep time to work time for a background copy. The pauses let journal writes proceed."""
 
 _TAKEN: Final = "-restoring-"
-"""The part of a file name, before the digest, that marks a restore file as being installed."""
+"""The marker in the name of a restore file that is being installed. The digest follows it."""
 
 RestoreCallback = Callable[[Entry, bytes | None], None]
 
@@ -81,9 +81,11 @@ class DatabaseInstaller:
         fetch: Callable[[Restore, int], Awaitable[FetchedSnapshot | None]],
         fail: Callable[[BaseException], None],
     ) -> None:
-        """`fetch` downloads the file for the restore at a given index into `file_store`.
+        """Create the installer.
 
-        It may return a later snapshot instead, and raises `FileMissing` if no node has either.
+        `fetch` downloads the file for a RESTORE entry into `file_store`. If another node offers a
+        later snapshot instead, `fetch` returns that snapshot. If no node has the file or a
+        snapshot, `fetch` raises `FileMissing`.
         """
         self._fetch_file = fetch
         self._stores = stores
@@ -103,7 +105,7 @@ class DatabaseInstaller:
         self.received: FetchedSnapshot | None = None
         """The latest snapshot received from a leader."""
         self.waiting_for = ""
-        """A description of the file or entry that blocks applying, for the node's status."""
+        """A description of the file or entry that the installer is waiting for, for the status."""
         self._cleaned_at = 0.0
         self._task: asyncio.Task[None] | None = None
         # Delete the partial files of an earlier process. Keep any file that was about to become the
@@ -119,7 +121,7 @@ class DatabaseInstaller:
     # VERIFY.
 
     def verify(self, entry: Entry) -> None:
-        """Start the checksum for a VERIFY entry. Call this before applying any later entry."""
+        """Start the checksum for a VERIFY entry. No later entry may be applied before this call."""
         throttled = entry.payload[HEADER_BYTES:] == THROTTLED
         self.checksums.begin(self._stores.database, entry.index, throttled=throttled)
 
@@ -130,7 +132,10 @@ class DatabaseInstaller:
         self._task = asyncio.ensure_future(self._restore(entry, on_done))
 
     def cancel_restore(self) -> None:
-        """Cancel the running restore before a repair. Its entry will be applied again."""
+        """Cancel the running restore before a repair.
+
+        The restore's log entry will be applied again.
+        """
         if self._task is not None:
             self._task.cancel()
         self._wait_for("")
@@ -144,7 +149,10 @@ class DatabaseInstaller:
             self._fail(error)
 
     async def _run_restore(self, entry: Entry) -> bytes | None:
-        """Perform the restore and return its result, or None if a later snapshot superseded it."""
+        """Apply a RESTORE entry and return its result.
+
+        Return None if a later snapshot was installed instead.
+        """
         wanted = restore_file_of(entry)
         known = (
             encode(MALFORMED)
@@ -203,7 +211,10 @@ class DatabaseInstaller:
             snapshot.path.unlink(missing_ok=True)
 
     def _switch(self, entry: Entry, wanted: Restore) -> bytes | None:
-        """Install the restore file and return the result, or None if that is not possible now."""
+        """Replace the database with the restore file, and return the result of the RESTORE entry.
+
+        Return None if the file is missing or the entry is already applied.
+        """
         stores = self._stores
         if stores.machine.applied.index >= entry.index or not self._take(wanted):
             return None
@@ -216,8 +227,8 @@ class DatabaseInstaller:
     def _take(self, wanted: Restore) -> bool:
         """Move the restore file next to the database. Return False if the file is missing.
 
-        The restore modifies the file, so its contents will no longer match its digest. After a
-        crash, the file is recognized by its new name.
+        The restore modifies the file, which then no longer matches its digest. After a crash, the
+        node therefore identifies the file by its new name.
         """
         taken = _taken(self._stores.database, wanted)
         if taken.exists():
@@ -235,10 +246,10 @@ class DatabaseInstaller:
     def copy_database(
         self, target: Path, progress: Callable[[int], None] | None = None
     ) -> SnapshotMeta:
-        """Copy the whole database to `target`. This blocks, so call it in a thread.
+        """Copy the whole database to `target`. This method blocks and must run in a thread.
 
-        If `progress` is given, it receives the completed percentage. Otherwise the copy is
-        throttled, because no client is waiting for it.
+        If `progress` is given, it is called with the completed percentage. Otherwise no client is
+        waiting, and the copy is throttled.
 
         Raises:
             JobCancelled: The database is being replaced.
@@ -269,7 +280,10 @@ class DatabaseInstaller:
             return 0
 
     def install_received(self, snapshot: SnapshotMeta) -> bool:
-        """Replace the database with the leader's snapshot. Return False if its file is missing."""
+        """Replace the database with the leader's snapshot.
+
+        Return False if the snapshot file is missing.
+        """
         received = self.received
         if received is None or received.last != snapshot.last or not received.path.exists():
             log.warning("the file of a received snapshot is missing and will be fetched again")
@@ -317,8 +331,9 @@ class DatabaseInstaller:
     def remove_unused_files(self, *, leads: bool) -> None:
         """Delete unused snapshots, and the files of failed restores.
 
-        Restore files are kept on the leader, which may be about to propose one, and on a node with
-        unapplied entries, which may refer to one.
+        The leader keeps its restore files, because it may be about to propose a RESTORE entry. A
+        node with unapplied entries also keeps them, because an unapplied entry may refer to a
+        restore file.
         """
         loop, raft_log = asyncio.get_running_loop(), self._node.log
         if loop.time() - self._cleaned_at < CLEAN_SECONDS:
@@ -337,7 +352,10 @@ class DatabaseInstaller:
 
 
 def missing(datadir: DataDir, wanted: Restore) -> Path | None:
-    """Return the path at which a stopped node needs a restore file, or None if it has the file."""
+    """Return the expected path of the restore file `wanted` if the file is missing, or else None.
+
+    The node that owns `datadir` must be stopped.
+    """
     file_store = FileStore(datadir.restores, Disk())
     if _taken(datadir.database, wanted).exists() or file_store.held(wanted) is not None:
         return None

@@ -25,10 +25,10 @@ SMALL_BYTES = 64 << 10
 """Maximum payload size in bytes of a save that runs in the event loop."""
 
 SLOW_SAVE_SECONDS = 0.05
-"""Duration of a save above which the disk is marked as slow."""
+"""Duration of a journal write, in seconds, above which the disk is marked as slow."""
 
 SLOW_DISK_SECONDS = 60.0
-"""Time for which the disk remains marked as slow."""
+"""Time in seconds for which saves run in the thread after the disk was marked as slow."""
 
 
 class JournalWriter:
@@ -43,7 +43,10 @@ class JournalWriter:
         self._slow_until = 0.0
 
     def save(self, save: Save, saved: Callable[[Save], None], *, leads: bool) -> bool:
-        """Write a save. Return True if it is already durable, or else call `saved` when it is."""
+        """Write `save` to the journal, and return True if the write finished immediately.
+
+        Otherwise return False, and call `saved` once the write is durable.
+        """
         if leads and save.entries:
             self._metrics.proposed(save.entries[-1].index)
         replicates = leads and len(self._node.membership.members) > 1

@@ -61,7 +61,11 @@ from raftsql.sql.commands import Restore
 log = logging.getLogger("raftsql.replica")
 
 CLOCK: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""The clock for Raft. CLOCK_MONOTONIC stops during system suspend, which would extend a lease."""
+"""The clock for Raft timeouts and leases.
+
+CLOCK_BOOTTIME is preferred because CLOCK_MONOTONIC stops during system suspend, which would extend
+a lease.
+"""
 
 _clock_ns: Final = partial(time.clock_gettime_ns, CLOCK)
 
@@ -147,7 +151,10 @@ class ReplicaLoop:
         self.failure: BaseException | None = None
         """The fatal error that stopped the replica, if any."""
         self.writer_is_stuck = False
-        """Whether a statement can't be interrupted. Raft continues until the process restarts."""
+        """Whether a statement ignored an interrupt.
+
+        Raft keeps running until the process restarts.
+        """
         self.stopped = asyncio.Event()
         """Set when the process has to exit or restart."""
         self._memberships = Membership(), Membership()
@@ -188,13 +195,13 @@ class ReplicaLoop:
         return True
 
     def wake(self) -> None:
-        """Schedule a turn, unless one is already scheduled."""
+        """Schedule a turn (one pass over all pending inputs), unless a turn is scheduled."""
         if not self._awake:
             self._awake = True
             self.loop.call_soon(self._turn)
 
     def wake_if_due(self) -> None:
-        """Schedule a turn if there is pending work, or if the next tick is due earlier."""
+        """Schedule a turn if work is pending, or if Raft needs a tick before the timer fires."""
         node, replica = self.node, self.replica
         if (
             node.has_ready
@@ -205,7 +212,10 @@ class ReplicaLoop:
             self.wake()
 
     def after_turn(self, call: Callable[[], None]) -> None:
-        """Call a function at the end of the current turn, or soon if no turn is running."""
+        """Run `call` at the end of the current turn.
+
+        Outside a turn, schedule it on the event loop.
+        """
         if self._after_turn is None:
             self.loop.call_soon(call)
         else:
@@ -335,7 +345,7 @@ class ReplicaLoop:
         self.stopped.set()
 
     def fail(self, error: BaseException) -> None:
-        """Stop the node after a fatal error, so that it can't return incorrect results."""
+        """Stop the node after a fatal error, to prevent incorrect results."""
         if isinstance(error, Interrupted):
             return  # The job was interrupted because the node is already shutting down.
         if self.failure is None:

@@ -11,7 +11,7 @@ from raftsql.replica.requests import CommandReply, Write
 from raftsql.sql.commands import CommandKind, encode
 
 EXPIRY_INTERVAL_MS: Final = 60_000
-"""Interval at which the leader expires sessions. Each expiry appends a log entry."""
+"""Interval in milliseconds between the log entries with which the leader expires idle sessions."""
 
 
 class Periodic:
@@ -44,7 +44,7 @@ class SessionExpiry:
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._proposed_ms: int | None = None
-        """The time of the last proposed expiry, or None if there was none since becoming leader."""
+        """The time at which this leader last proposed an expiry command, or None if never."""
 
     def check(self, now_ms: int) -> None:
         if not self._replica.leads:

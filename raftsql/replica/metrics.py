@@ -20,7 +20,7 @@ BUCKETS: Final = 28
 
 
 class Histogram:
-    """A histogram of durations. Bucket n counts those from 2**(n-1) to below 2**n microseconds."""
+    """A histogram of durations. Bucket n counts the range [2**(n-1), 2**n) in microseconds."""
 
     __slots__ = ("counts", "total_us")
 
@@ -38,7 +38,7 @@ class Histogram:
         return sum(self.counts)
 
     def cumulative(self) -> Iterator[tuple[float, int]]:
-        """Yield the upper bound in seconds and the cumulative count of each bucket but the last."""
+        """Yield (upper bound in seconds, cumulative count) for every bucket except the last."""
         total = 0
         for bits, count in enumerate(self.counts[:-1]):
             total += count
@@ -52,7 +52,7 @@ class NodeMetrics:
         self.sync = Histogram()
         self.save = Histogram()
         self.commit = Histogram()
-        """The time from the leader starting to save a batch until the batch is committed."""
+        """The commit latency on the leader, measured from the start of the journal write."""
         self.apply = Histogram()
         self.elections = 0
         self.leader_changes = 0

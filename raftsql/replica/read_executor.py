@@ -30,8 +30,8 @@ from raftsql.sql.commands import Consistency, ErrorCode, Failed, encode
 MAX_BATCH: Final = 64
 """Maximum number of reads in a batch.
 
-A batch's responses are sent before the next batch runs, so that those clients can prepare their
-next requests in the meantime.
+The node sends a batch's responses before running the next batch. Clients can then prepare their
+next requests while the node works.
 """
 
 TURN_SECONDS: Final = 0.01
@@ -78,7 +78,7 @@ class ReadExecutor:
         self._seconds_left = TURN_SECONDS
         """The time budget that remains for inline reads in this turn."""
         self._backlog: deque[deque[Read]] = deque()
-        """Groups of reads that wait for a later turn. The groups are served round-robin."""
+        """Groups of reads that exceeded the time budget. Later turns serve them round-robin."""
         self._next_turn: asyncio.Handle | None = None
 
     def run(self, reads: list[Read]) -> None:
@@ -104,7 +104,7 @@ class ReadExecutor:
             self._wake()
 
     def _run_batch(self, reads: list[Read]) -> int:
-        """Run reads until the turn is over, and return how many were started."""
+        """Run `reads` until the time budget is used up, and return the number of reads started."""
         inline = [
             read
             for read in reads
@@ -168,8 +168,9 @@ class ReadExecutor:
     def _respond(self, completed: list[tuple[Read, Page | Failed]]) -> None:
         """Send results to their clients.
 
-        Each page includes the highest index that the read could have seen, which becomes the
-        client's bookmark. A stale read also receives the maximum age of its data.
+        Each page includes the highest log index that the read could have seen. The client uses that
+        index as its bookmark. The response to a stale read also includes the maximum age of the
+        data.
         """
         # The Raft core may not know yet that the database was just replaced.
         index = max(self._node.applying_index, self._stores.machine.applied.index)

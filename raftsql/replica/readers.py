@@ -42,7 +42,7 @@ class Readers:
         vfs: str = "",
         access: Callable[[], Access] = Access,
     ) -> None:
-        """`clock` returns monotonic seconds, and `access` the current users and grants."""
+        """`clock` returns monotonic seconds. `access` returns the current users and grants."""
         self._path = path
         self._clock = clock
         self._vfs = vfs
@@ -56,9 +56,10 @@ class Readers:
     def read_inline(
         self, queries: Iterable[ClientQuery], until: float
     ) -> list[Page | Failed | None]:
-        """Run queries on the latest state. The result is None for a query that is not cheap.
+        """Run `queries` on the latest state, and return their results.
 
-        Once the clock passes `until`, the remaining queries are skipped and have no result.
+        The result of a query that is too expensive to run inline is None. Once the clock passes
+        `until`, the remaining queries are skipped and omitted from the results.
         """
         results: list[Page | Failed | None] = []
         with self._lock:
@@ -100,7 +101,10 @@ class Readers:
             raise ReadBusy("the database is being replaced or closed")
 
     def close(self) -> None:
-        """Close the connections, kill the workers and wait for them. Any thread may call this."""
+        """Close the connections, kill the workers and wait for them to exit.
+
+        This method is thread-safe.
+        """
         with self._lock:
             self._is_closed = True
             for reader in filter(None, (self._inline, self._internal)):

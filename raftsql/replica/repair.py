@@ -52,12 +52,12 @@ POLL_MS: Final = 500
 """Interval between two attempts while a repair is waiting."""
 
 BACKOFF_MS: Final = 1_000
-"""Delay before the second consecutive repair. It doubles for each further repair."""
+"""Delay in milliseconds before the second consecutive repair. Each further repair doubles it."""
 
 MAX_BACKOFF_MS: Final = 60_000
 
 CONSECUTIVE_MS: Final = 600_000
-"""Time after the end of a repair within which another repair counts as consecutive."""
+"""Maximum time in milliseconds between two repairs that count as consecutive."""
 
 ADVICE_AFTER: Final = 4
 """Number of consecutive repairs after which the status includes advice for an operator."""
@@ -87,7 +87,8 @@ class RepairStatus(NamedTuple):
     vote: bytes | None
     """An identifier of the node's data. Nodes with equal votes have equal data.
 
-    The vote is None if the node has not reached the entry, or its data is known to be wrong.
+    The vote is None if the node has not reached the entry, or if the node's data is known to be
+    wrong.
     """
 
 
@@ -109,11 +110,11 @@ class Divergence(Struct):
     reason: str
     index: int
     term: int
-    """The term of the entry, which identifies its leader."""
+    """The term of the diverging entry. The term identifies the leader that executed the entry."""
     checksum: bytes | None = None
-    """This node's vote: the checksum of its data, or None until that is computed."""
+    """The checksum of this node's data, which is used as its vote. None until computed."""
     has_source: bool = False
-    """Whether a majority has agreed on different data, which may replace this node's data."""
+    """Whether a majority agrees on different data, so this node's data may be replaced."""
 
 
 Fault: TypeAlias = ApplyFailed | Outvoted | Divergence
@@ -133,14 +134,14 @@ class ComputeChecksum(Struct, frozen=True):
 
 
 class Fetch(Struct, frozen=True):
-    """Replace the database with a snapshot from one of these nodes that includes entry `index`."""
+    """Replace the database with a snapshot that includes entry `index`, fetched from `nodes`."""
 
     nodes: Sequence[NodeId]
     index: int
 
 
 class Reopen(Struct, frozen=True):
-    """Reopen the database, and record the outvoted leader in it if there is one."""
+    """Reopen the database. If `outvoted` is set, record that leader as corrupt in the database."""
 
     outvoted: OutvotedLeader | None = None
 
@@ -149,7 +150,7 @@ Action: TypeAlias = Wait | ComputeChecksum | Fetch | Reopen
 
 
 class Report(NamedTuple):
-    """A notification to `node` that its data has differed from the majority's since `position`."""
+    """A notification that the data of `node` has differed from the majority's since `position`."""
 
     node: NodeId
     position: int
@@ -159,9 +160,9 @@ class Report(NamedTuple):
 class Repair:
     """The repair state of one node.
 
-    After `begin`, the driver closes the database. It then carries out actions until the database is
-    open again, and calls `finish`. It reports an action that failed to `wait_for`. A snapshot from
-    the leader can also end a repair.
+    The caller performs all I/O. After `begin`, the caller closes the database, performs the actions
+    from `next_action` until the database is open again, and calls `finish`. If an action fails, the
+    caller passes the reason to `wait_for`. A snapshot from the leader can also end a repair.
     """
 
     def __init__(self, replica: Replica) -> None:
@@ -182,7 +183,10 @@ class Repair:
 
     @property
     def reason(self) -> str:
-        """The reason why this node serves no requests, with advice. Empty if there is no fault."""
+        """The reason why this node rejects requests, with advice for the operator.
+
+        Empty if healthy.
+        """
         if self.fault is None:
             return ""
         parts = [f"the node is repairing its database: {self.fault.reason}"]
@@ -256,7 +260,10 @@ class Repair:
         self._replica.suspend(self.reason, is_outvoted=isinstance(fault, Outvoted))
 
     def poll(self) -> tuple[int, list[NodeId]]:
-        """Return the index to ask about, and the nodes whose statuses `next_action` needs."""
+        """Return the index of the diverging entry, and the nodes to ask for their repair status.
+
+        The list is empty if `next_action` needs no statuses.
+        """
         if not isinstance(self.fault, Divergence) or self.fault.checksum is None:
             return 0, []
         me = self._node.id
@@ -319,7 +326,7 @@ class Repair:
         return Wait(POLL_MS)
 
     def take_reports(self) -> list[Report]:
-        """Return the reports that the driver has to send."""
+        """Return the divergence reports that the caller must send to other nodes."""
         reports, self._reports = self._reports, []
         return reports
 

@@ -35,7 +35,7 @@ from raftsql.replica.transport import Transport
 log = logging.getLogger("raftsql.replica")
 
 COMMITTED_SECONDS: Final = 30.0
-"""Maximum time to wait for this node to learn that a snapshot's last entry is committed."""
+"""Maximum time in seconds to wait until the commit index reaches a snapshot's last entry."""
 
 
 class RepairRunner:
@@ -67,7 +67,7 @@ class RepairRunner:
         return self._begin(self._repair.fault_of_error(error), error)
 
     def handle_report(self, index: int, majority: Sequence[NodeId]) -> bool:
-        """Start a repair if this node is not part of the majority. Return whether one started."""
+        """Start a repair if this node is not in `majority`. Return whether a repair started."""
         return self._begin(self._repair.fault_of_report(index, majority))
 
     def stop(self) -> None:
@@ -106,7 +106,7 @@ class RepairRunner:
         self._wake()
 
     async def _close_database(self) -> None:
-        """Interrupt the running job, drop its result, and close the file."""
+        """Interrupt the running database job, discard its result, and close the database file."""
         self._stores.machine.interrupt()
         await self._database.restart()
         if self._replica.node.installing is not None:
@@ -125,7 +125,7 @@ class RepairRunner:
         return action
 
     async def _perform(self, action: Action) -> None:
-        """Perform an action. Raise `FileMissing` if that is not possible at the moment."""
+        """Perform a repair action. Raise `FileMissing` if the action must be retried later."""
         match action:
             case Wait():
                 await asyncio.sleep(action.ms / 1000)

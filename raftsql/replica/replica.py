@@ -38,13 +38,19 @@ T = TypeVar("T")
 REMOVED = "this node was removed from the cluster"
 
 FOLLOWER_APPLY_MS = 10
-"""Minimum interval between a follower's applies, unless a local request is waiting for one."""
+"""Minimum interval in milliseconds between two batches that a follower applies.
+
+The interval is ignored if a local request is waiting for the entries.
+"""
 
 FOLLOWER_APPLY_ENTRIES = 64
 """Number of committed entries at which a follower applies them without further delay."""
 
 LONG_REPLAY_MS = 200
-"""Duration of a follower's apply after which its clients' reads are forwarded to the leader."""
+"""Time in milliseconds that a follower may spend applying a batch before forwarding reads.
+
+Once a batch takes longer, the follower forwards its clients' reads to the leader.
+"""
 
 
 LEADERSHIP_LOST = RequestError(
@@ -57,18 +63,24 @@ SHUTTING_DOWN_ERROR = RequestError(ErrorCode.SHUTTING_DOWN, "the node is shuttin
 class ReplicaIO(Protocol):
     """The I/O that a replica needs.
 
-    An operation that completes immediately returns its result. Otherwise it reports the result
-    through a callback, which never runs before the method has returned.
+    An operation that completes immediately returns its result. Any other operation reports its
+    result through a callback, which never runs before the method has returned.
     """
 
     def send(self, messages: Sequence[Envelope]) -> None:
         """Send messages to peers, without any guarantee of delivery."""
 
     def save(self, save: Save) -> bool:
-        """Write a save. Return True if it is already durable, or call `Replica.saved` later."""
+        """Write `save` to the journal, and return True if the write finished immediately.
+
+        Otherwise return False, and call `Replica.saved` once the write is durable.
+        """
 
     def apply(self, entries: Sequence[Entry]) -> Sequence[bytes | None] | None:
-        """Apply entries. Return their results, or return None and call `Replica.applied` later."""
+        """Apply entries, and return their results if the work finishes immediately.
+
+        Otherwise return None, and pass the results to `Replica.applied` later.
+        """
 
     def install(self, snapshot: SnapshotMeta) -> None:
         """Install a received snapshot, and call `installed` or `install_failed` later."""
@@ -77,14 +89,15 @@ class ReplicaIO(Protocol):
 
     @property
     def machine(self) -> StateMachine:
-        """The state machine that owns the writer connection. Run its SQL through `on_database`."""
+        """The state machine that owns the writer connection. Use `on_database` to run SQL on it."""
 
     def on_database(
         self, job: Callable[[], T], done: Callable[[T], None] = ..., *, short: bool
     ) -> T | None:
-        """Run a database job. Return its result, or return None and call `done` later.
+        """Run a database job, and return its result if the job finishes immediately.
 
-        Jobs and applies run in the order in which they were submitted.
+        Otherwise return None, and pass the result to `done` later. Jobs and calls to `apply` run in
+        the order in which they were submitted.
         """
 
     def watch_disk(self) -> DiskCheck:
@@ -131,7 +144,7 @@ class Replica:
         """The index, term and callback of each pending membership change."""
         self._clock_ms = 0
         self.last_seen = 0
-        """Index of the last applied entry whose changes a statement could see."""
+        """The index of the last applied entry whose changes are visible to SQL statements."""
         self.known_leader = NO_NODE
         self.leads = False
         """Whether this node is the leader, as far as it knows."""
@@ -150,9 +163,10 @@ class Replica:
 
     @property
     def is_in_long_replay(self) -> bool:
-        """Whether this node is a follower whose current apply is taking a long time.
+        """Whether this node is a follower that has spent over LONG_REPLAY_MS applying one batch.
 
-        A linearizable read on this node would have to wait for it, whichever tables it reads.
+        A linearizable read on this node would have to wait for the batch, even if the read uses
+        unrelated tables.
         """
         if self.leads or not self._applying or self.suspended or self.known_leader == NO_NODE:
             return False
@@ -285,7 +299,10 @@ class Replica:
         return node.now < due
 
     def propose(self, writes: list[Write], commands: list[bytes]) -> Proposed | ProposalDropped:
-        """Propose the commands of these writes. Return their position, or the rejection."""
+        """Propose `commands`, which belong to `writes`.
+
+        Return the log position of the proposal, or the `ProposalDropped` error if Raft rejects it.
+        """
         try:
             proposal = self.node.propose(commands)
         except ProposalDropped as dropped:
@@ -300,7 +317,7 @@ class Replica:
         return self._clock_ms
 
     def reset_clock(self) -> None:
-        """Allow the timestamp to decrease, after a clock correction or a leader change."""
+        """Allow the next timestamp to go backward, after a clock correction or a leader change."""
         self._clock_ms = 0
 
     # I/O callbacks.
@@ -362,10 +379,11 @@ class Replica:
         self.io.role_changed(change)
 
     def _fail_changes(self, behind: int = 0) -> None:
-        """Report an unknown outcome for the membership changes that this node may never apply.
+        """Report an unknown outcome for each membership change that this node may never apply.
 
-        These are the uncommitted changes, and those up to index `behind`, which a snapshot has
-        replaced. Other changes complete when they are applied, even if they remove this leader.
+        A change may never be applied if it is uncommitted, or if a snapshot up to index `behind`
+        has replaced its entry. Any other change completes when applied, even if it removes this
+        leader.
         """
         committed = self.node.log.committed
         for change in [c for c in self.changes if c[0] > committed or c[0] <= behind]:
@@ -384,7 +402,7 @@ class Replica:
     def suspend(self, reason: str, *, is_outvoted: bool = False) -> None:
         """Stop applying entries and serving requests, because the database is unusable.
 
-        The node continues to vote and to store entries. A leader stays leader until it is replaced.
+        The node continues to vote and to store entries. A suspended leader does not step down.
         """
         self.suspended, self._applying = reason, True
         self._is_outvoted = is_outvoted
@@ -395,7 +413,10 @@ class Replica:
         self.reads.stop(reason)
 
     def resume(self) -> None:
-        """Resume with a repaired database, which skips the entries that it already contains."""
+        """Resume after a repair.
+
+        Entries that the repaired database already contains are skipped.
+        """
         self.suspended, self._applying = "", False
         self._is_outvoted = False
         self.node.can_apply = True

@@ -60,7 +60,10 @@ class Reply(Protocol):
         """Deliver an encoded `CommandResult` and its log index, which is 0 if it was not logged."""
 
     def page(self, page: Page, index: int, age_ms: int) -> None:
-        """Deliver rows, with the log index and age of the state they came from (-1 if unknown)."""
+        """Deliver a page of rows that were read at log index `index`.
+
+        `age_ms` is the maximum age of the data in milliseconds, or -1 if the age is unknown.
+        """
 
     def rejected(self, error_code: ErrorCode, message: str) -> None:
         """Deliver an error instead of a result."""
@@ -104,7 +107,7 @@ class StatementLimits(Struct, frozen=True):
     timeout_ms: int = 0
     """Maximum execution time, or 0 for no limit."""
     may_use_disk_reserve: bool = False
-    """Whether the request frees space or only reads, and so may run while space is low."""
+    """Whether the request may run while disk space is low, because it only frees space or reads."""
 
 
 NO_LIMITS: Final = StatementLimits()
@@ -115,7 +118,10 @@ class Write(Struct, eq=False):
 
     kind: CommandKind
     body: bytes
-    """The command's body. For a WRITE it is the client's request, which is executed first."""
+    """The command's body.
+
+    For a WRITE, the body is the client's request, which the leader executes.
+    """
     reply: Reply
     settings: Settings = Settings.FOREIGN_KEYS
     session: int = 0
@@ -124,7 +130,7 @@ class Write(Struct, eq=False):
     deadline_ms: int = 0
     """The time on the replica's clock at which the client stops waiting, or 0 for never."""
     work: Work = Work.EXECUTE
-    """The type of the body of a WRITE."""
+    """The kind of client request that `body` contains, if the command is a WRITE."""
     counters: Counters = ZERO_COUNTERS
     limits: StatementLimits = NO_LIMITS
     cancelled: bool = False
@@ -157,12 +163,12 @@ class Read(Struct, eq=False):
     """For a transaction's first read, a callback that takes ownership of the new snapshot."""
     observer: RequestObserver | None = None
     early: tuple[int, Page | Failed] | None = None
-    """The applied index and the result of a speculative run before the read index was known."""
+    """The (applied index, result) of running the query early, before its read index was known."""
     is_forwardable: bool = False
-    """Whether this node forwards a retry to the leader during a long replay."""
+    """Whether a retry of this read goes to the leader while this node is applying a long write."""
 
     def early_result(self) -> Page | Failed | None:
-        """Return the speculative result if it is at least as recent as the read index."""
+        """Return the result of the early run, or None if the result is missing or outdated."""
         return self.early[1] if self.early is not None and self.early[0] >= self.index else None
 
 
@@ -211,12 +217,17 @@ def not_leader(leader: NodeId) -> str:
 
 
 WRITE_LOCK_AVAILABLE: Final = "the write lock was available: database is locked"
-"""The end of the message for a lock timeout, which follows "... expired before". It includes
-SQLite's "database is locked", because applications look for those words before they retry."""
+"""The end of the error message for a lock timeout, following the words "expired before".
+
+The text includes SQLite's "database is locked", which applications check for before retrying.
+"""
 
 
 def out_of_time(before: str, *, cancelled: bool) -> tuple[ErrorCode, str]:
-    """Return the error for an abandoned request that has had no effect."""
+    """Return the error for a request that was cancelled or timed out without any effect.
+
+    `before` completes the message, as in "the request was cancelled before ...".
+    """
     if cancelled:
         return ErrorCode.CANCELLED, f"the request was cancelled before {before}"
     return ErrorCode.TIMEOUT, f"the client's timeout expired before {before}"
@@ -232,7 +243,7 @@ _NOT_REPLICATED = "the node lost leadership before the write was replicated"
 
 
 class PendingWrites:
-    """The writes that have not received a response yet, both queued and proposed."""
+    """The queued and proposed writes that have not received a response yet."""
 
     def __init__(self) -> None:
         self.queued: deque[Write] = deque()
@@ -269,7 +280,7 @@ class PendingWrites:
         return batch
 
     def put_back(self, writes: Sequence[Write]) -> None:
-        """Return the unexecuted rest of a batch to the front of the queue."""
+        """Return writes that a batch did not execute to the front of the queue."""
         self.queued.extendleft(reversed(writes))
         self._queued_bytes += sum(len(write.body) for write in writes)
 
@@ -288,7 +299,7 @@ class PendingWrites:
                 self.watched.append((index, write.observer))
 
     def committed(self, upto: int) -> None:
-        """Notify the observers of the writes up to index `upto` that they have committed."""
+        """Notify the observers of all writes up to index `upto` that the writes are committed."""
         for index, observer in self.watched:
             if index <= upto:
                 observer.reached(RequestStage.COMMITTED)
@@ -301,9 +312,9 @@ class PendingWrites:
             write.reply.result(payload, index)
 
     def respond(self, entries: Sequence[Entry], results: Sequence[bytes | None]) -> None:
-        """Respond to the writes in these applied entries.
+        """Send the results of applied `entries` to the clients that are waiting for them.
 
-        A result is None if the entry is not a command, or if a snapshot already included it.
+        A result is None if the entry is not a command, or if a snapshot already included the entry.
         """
         waiting = self._by_index
         if not waiting:
@@ -325,10 +336,10 @@ class PendingWrites:
                 waiting.pop(index).reply.rejected(ErrorCode.NOT_LEADER, _NOT_REPLICATED)
 
     def leadership_lost(self, leader: NodeId) -> None:
-        """Reject the queued writes after losing leadership.
+        """Reject the queued writes after this node has lost leadership.
 
-        A proposed write may still commit. If it has a session, its client is told immediately that
-        the outcome is unknown, because it can retry safely. Other writes wait for their outcome.
+        A proposed write may still commit. If the write belongs to a session, the client can retry
+        safely and immediately receives OUTCOME_UNKNOWN. Writes without a session keep waiting.
         """
         self._reject_queued(ErrorCode.NOT_LEADER, not_leader(leader))
         self.watched.clear()
@@ -338,7 +349,7 @@ class PendingWrites:
                 self._unknown(write, "the node lost leadership while the write was in flight")
 
     def skipped(self, upto: int) -> None:
-        """Report an unknown outcome for the writes up to `upto`, which a snapshot has replaced."""
+        """Report an unknown outcome for the writes up to index `upto`, after a snapshot install."""
         for index in [index for index in self._by_index if index <= upto]:
             self._unknown(self._by_index.pop(index), "a snapshot replaced the write's log entry")
 
@@ -384,18 +395,18 @@ Serve = Callable[[list[Read]], None]
 
 
 class PendingReads:
-    """The reads that wait for a read index, or for that index to be applied."""
+    """The reads that are waiting for a read index to arrive or to be applied."""
 
     def __init__(self, node: Node, serve: Serve, now_ms: Callable[[], int]) -> None:
         """`serve` runs a list of reads, and `now_ms` returns the current time.
 
-        `node.now` can't be used instead, because it may be outdated after a process pause.
+        The queue does not use `node.now`, which may be outdated after a process pause.
         """
         self._node = node
         self._serve = serve
         self._now_ms = now_ms
         self._queued: dict[bool, list[Read]] = {False: [], True: []}
-        """New reads that need a read index, keyed by whether they accept a lease read."""
+        """New reads that need a read index, keyed by whether the leader's lease may be used."""
         self._requests: dict[int, tuple[list[Read], int]] = {}
         """The reads and the start time of each outstanding read index request, by request ID."""
         self.waiting: list[Read] = []
@@ -403,19 +414,21 @@ class PendingReads:
         self.ready: list[Read] = []
         """The reads that can run immediately."""
         self.has_new = False
-        """Whether there are reads for `begin`."""
+        """Whether new reads have been queued since the last call to `begin`."""
         self.follows_apply = False
         """Whether `applied` must be called after the next apply."""
         self._in_flight = 0
         """The number of reads in outstanding read index requests."""
         self.lone: Read | None = None
-        """The read that `take_lone` may run early, if it is the only one waiting for an index."""
+        """The candidate for `take_lone`, which selects a read to run before its index arrives."""
         self._request = 0
         self.caught_up_at_ms: int | None = None
-        """The last time at which this node is known to have been up to date. Every entry that was
-        committed by then has been applied here."""
+        """The latest time at which this node is known to have been up to date.
+
+        This node has applied every entry that was committed before that time.
+        """
         self._caught_up_later: deque[tuple[int, int]] = deque()
-        """Unapplied read indexes with the times they were requested, in increasing order."""
+        """The (read index, request time) pairs whose index is not applied yet, in index order."""
 
     def __len__(self) -> int:
         queued = len(self._queued[False]) + len(self._queued[True])
@@ -458,9 +471,9 @@ class PendingReads:
             self.refresh_commit_index()  # The response advances a follower's commit index.
 
     def begin(self) -> None:
-        """Run the reads that are ready, and request a read index for each group of the others.
+        """Run the reads that are ready, and request read indexes for the queued reads.
 
-        This is called after each client message, and in each turn of the replica.
+        The replica calls this method after each client message and in each turn.
         """
         self.has_new = False
         if self.ready:
@@ -472,7 +485,7 @@ class PendingReads:
                 self._request_index(reads, lease=lease)
 
     def refresh_commit_index(self) -> None:
-        """Request a read index without a read, to update the commit index and the data's age."""
+        """Request a read index only to update this node's commit index and the age of its data."""
         if not self._requests:
             self._request_index([], lease=False)
 
@@ -488,10 +501,10 @@ class PendingReads:
             self._grant(reads, index, now_ms)
 
     def take_lone(self) -> Read | None:
-        """Return a read to run speculatively while it waits for its read index, or None.
+        """Return a read that can run speculatively before its read index arrives, or None.
 
-        If the read is alone and all committed entries are applied, the read index will most likely
-        equal the applied index.
+        A read qualifies if no other read is waiting and all committed entries are applied. In that
+        case, the read index will most likely equal the applied index.
         """
         read, self.lone = self.lone, None
         log = self._node.log
@@ -575,7 +588,7 @@ class PendingReads:
         self._drop_late(self.waiting, now_ms)
 
     def reject_forwardable(self) -> None:
-        """Reject the waiting reads whose retries will be forwarded to the leader."""
+        """Reject the waiting reads that can be forwarded. Their retries will go to the leader."""
         rejected = [read for read in self.waiting if read.is_forwardable]
         self.waiting = [read for read in self.waiting if not read.is_forwardable]
         for read in rejected:

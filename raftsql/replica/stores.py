@@ -77,9 +77,10 @@ def keep_utc() -> None:
 
 
 def settle(journal: Journal, machine: StateMachine, *, installed: Position | None = None) -> None:
-    """Check that the journal contains the applied position, or reset the journal to it.
+    """Check that the journal contains the database's last applied entry.
 
-    The reset is allowed only if the position equals `installed`, the one in the install marker.
+    If the entry is missing but equals `installed`, the position in the install marker, a snapshot
+    install was interrupted. In that case, reset the journal to that position. Otherwise raise.
     """
     applied = machine.applied
     if applied.index < journal.base.index:

@@ -17,8 +17,11 @@ from typing import Final, NamedTuple
 from raftsql.sql.commands import Timeouts
 
 DEFAULT_TIMEOUTS: Final = Timeouts(statement_ms=45_000, transaction_ms=45_000, idle_ms=5_000)
-"""The default timeouts. They are shorter than the driver's default `timeout`, so they expire before
-a waiting client gives up."""
+"""The default timeouts.
+
+Each is shorter than the driver's default `timeout`, and so expires before a waiting client gives
+up.
+"""
 
 MAX_TIMEOUT_MS: Final = 3_600_000
 """The default of the setting `max_timeout_ms`."""
@@ -31,7 +34,7 @@ class TimeoutPolicy(NamedTuple):
     max_ms: int = MAX_TIMEOUT_MS
 
     def resolve(self, requested: Timeouts, *, may_raise: bool) -> Timeouts:
-        """Return a connection's effective timeouts, given the ones that it has requested.
+        """Return a connection's effective timeouts, given the values in `requested`.
 
         A timeout can exceed its default only if `may_raise` is set.
         """
@@ -48,7 +51,10 @@ class TimeoutPolicy(NamedTuple):
 
 
 def timeout_message(name: str, timeout_ms: int, problem: str) -> str:
-    """Return the error message for an exceeded timeout. `name` is the name of its PRAGMA."""
+    """Return the error message for an exceeded timeout.
+
+    `name` is the PRAGMA that sets the timeout.
+    """
     return (
         f"{name.replace('_', ' ')} of {timeout_ms / 1000:g} s exceeded: {problem}. To allow more"
         f" time, run PRAGMA {name} = MILLISECONDS (requires the write role; limited by"

@@ -16,29 +16,36 @@ from raftsql.sql.commands import Restore
 
 
 class PeerFiles(Protocol):
-    """Transfers and comparisons of whole databases."""
+    """The operations that transfer database files between nodes and compare the nodes' data."""
 
     def send_snapshot(self, peer: NodeId) -> None:
         """Offer a snapshot to a peer that needs compacted entries."""
 
     async def fetch(self, restore: Restore, index: int) -> FetchedSnapshot | None:
-        """Fetch the file for the restore at `index`, or return a later snapshot instead.
+        """Download the file for the RESTORE entry at `index`, and return None.
 
-        Raise `FileMissing` if no node has either.
+        If another node offers a later snapshot instead, return that snapshot. Raise `FileMissing`
+        if no node has the file or a snapshot.
         """
 
     async def snapshot(self, node: NodeId, index: int) -> FetchedSnapshot:
         """Fetch a snapshot that includes entry `index` from a node, or raise `FileMissing`."""
 
     async def repair_status(self, node: NodeId, index: int) -> RepairStatus | None:
-        """Return a node's status for a divergence at `index`, or None if it doesn't respond."""
+        """Ask `node` for its status regarding a divergence at `index`.
+
+        Return None if unreachable.
+        """
 
     def report_later(self, node: NodeId, index: int, majority: Sequence[NodeId], /) -> None:
-        """Notify a node of a divergence at `index`, and of the nodes that form the majority."""
+        """Report a divergence at `index` to `node` in the background.
+
+        `majority` lists the nodes that agree.
+        """
 
 
 class Transport(Protocol):
-    """The connections to the other nodes. A replica uses them only after it has been started."""
+    """The connections to the other nodes. The replica does not use them before it is started."""
 
     versions: dict[NodeId, str]
     """The raftsql version of each peer, as of its last handshake."""
@@ -51,7 +58,7 @@ class Transport(Protocol):
     def role_changed(self, change: RoleChange) -> None: ...
 
     def membership_changed(self) -> None:
-        """Handle a new membership, or the commit of the current one."""
+        """Handle a membership that was just appended to the log or just committed."""
 
     async def hand_over(self) -> None:
-        """Transfer leadership to another voter, if one can take over."""
+        """Transfer leadership to another voter, if a suitable voter exists."""

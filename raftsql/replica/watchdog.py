@@ -22,7 +22,7 @@ from raftsql.replica.requests import CommandReply, StatementCheck, out_of_time
 from raftsql.sql.commands import Failed, encode
 
 NOTICE_MS = 1_000
-"""Execution time after which the client is notified."""
+"""Execution time in milliseconds after which the client is told that its statement is running."""
 
 GRACE_MS = 5_000
 """Maximum time that a statement may continue after it was interrupted."""
@@ -47,8 +47,8 @@ class Watchdog:
     def check(self, interrupter: Interrupter) -> bool:
         """Return True if the running statement is stuck.
 
-        In that case, its client has been told that the statement was not applied, so the caller
-        must ensure that this node never proposes it.
+        If the result is True, the client has already been told that the statement was not applied.
+        The caller must then ensure that this node never proposes the statement.
         """
         statement, error = interrupter.check, interrupter.error
         if not isinstance(statement, StatementCheck):
@@ -71,9 +71,9 @@ class Watchdog:
 
 
 def _fail(statement: StatementCheck, error: Failed) -> None:
-    """Send a final error that the driver won't retry, and discard any later response.
+    """Send the client an error that the driver will not retry, and discard any later response.
 
-    The statement has been interrupted, so it is rolled back even if it finishes.
+    An interrupted statement is rolled back even if it eventually finishes.
     """
     request = statement.request
     reply, request.reply = request.reply, CommandReply()

@@ -43,7 +43,7 @@ TURN_SECONDS: Final = 0.02
 """Maximum time spent serving watchers before yielding to the event loop."""
 
 MAX_POLL_MS: Final = 60_000
-"""Maximum duration of a poll. If nothing changes, the client then receives an empty response."""
+"""Maximum duration of a poll in milliseconds. A poll without changes returns an empty response."""
 
 MAX_WAITING_POLLS: Final = 10_000
 """Maximum number of concurrent polls on one node."""
@@ -51,12 +51,15 @@ MAX_WAITING_POLLS: Final = 10_000
 NO_CHANGES: Final = encode([])
 
 ResultCache = dict[tuple[int, ChangeFilter, int, bool], tuple[int, bytes | Failed]]
-"""A cache of the results of one turn, keyed by index, filter, user and `Poll.is_new`."""
+"""The query results that identical polls share during one turn of the event loop.
+
+The key is the start index, the filter, the user and `Poll.is_new`.
+"""
 
 
 class PollReply(Reply, Protocol):
     def changes(self, position: str, commits: bytes) -> None:
-        """Send encoded changes, and the position that follows them."""
+        """Send encoded changes, and the position at which the client's next poll should start."""
 
 
 class Poll(msgspec.Struct, eq=False):
@@ -64,7 +67,10 @@ class Poll(msgspec.Struct, eq=False):
 
     reply: PollReply
     since: str | None
-    """The position to start after. None requests the current position, without waiting."""
+    """The position after which to return changes.
+
+    If None, the poll returns the current position.
+    """
     wanted: ChangeFilter
     user: int
     deadline_ms: int
@@ -72,7 +78,7 @@ class Poll(msgspec.Struct, eq=False):
     index: int = 0
     """The index up to which the client has received all changes."""
     is_new: bool = True
-    """Whether the poll has not been served yet, so that its filter still needs validation."""
+    """Whether the poll has not been served yet. The filter is validated on the first attempt."""
     cancelled: bool = False
 
 
@@ -88,7 +94,7 @@ class Watches:
         self._loop = asyncio.get_running_loop()
         self.waiting: list[Poll] = []
         self._served = 0
-        """The index of the latest change at the time when the polls were last served."""
+        """The log index of the latest change, as of the last time that the polls were served."""
         self._paused_until = 0.0
         self._is_due = False
 
@@ -97,10 +103,10 @@ class Watches:
         return self._stores.machine.watched
 
     def needs_leader(self, since: str | None) -> bool:
-        """Return whether a poll must go to the leader.
+        """Return whether a poll that starts after `since` must be handled by the leader.
 
-        Only the leader can start or extend the recording of changes, or decide that a position
-        beyond the end of this node's log is invalid.
+        Only the leader can start or extend the recording of changes. Also, only the leader can
+        decide that a position beyond the end of this node's log is invalid.
         """
         watched, machine = self._watched, self._stores.machine
         if since is None or watched.until_ms - machine.clock_ms < RETENTION_MS // 2:
@@ -152,7 +158,7 @@ class Watches:
             self._serve_soon()
 
     def expire(self, now_ms: int) -> None:
-        """Drop cancelled polls, and send expired polls an empty response with their position."""
+        """Drop cancelled polls. Respond to each expired poll with its position and no changes."""
         if not self.waiting:
             return
         due = [poll for poll in self.waiting if poll.cancelled or poll.deadline_ms <= now_ms]
@@ -199,7 +205,7 @@ class Watches:
             self._serve_soon()
 
     def _respond(self, poll: Poll, cache: ResultCache) -> bool:
-        """Respond to a poll if it has changes or an error, and return whether it did.
+        """Respond to `poll` if there are changes or an error. Return whether a response was sent.
 
         Identical polls share one query through `cache`.
         """
@@ -223,7 +229,10 @@ class Watches:
         return False
 
     def _find(self, poll: Poll, connection: apsw.Connection) -> tuple[int, bytes | Failed]:
-        """Return the last index scanned, and the encoded changes up to that index or an error."""
+        """Scan for the changes that match `poll`.
+
+        Return the last index scanned, together with either the encoded changes or an error.
+        """
         access = system_tables.access(connection)  # From the same snapshot as the changes.
         failed = permission_error(access, poll.user, poll.index, poll.wanted)
         if failed is not None:

@@ -41,20 +41,22 @@ MAX_MEMORY_BYTES: Final = 1 << 30
 """Default for the memory limit of a worker."""
 
 MAX_WAITING: Final = 20_000
-"""Maximum number of reads of one user that wait for a worker."""
+"""Maximum number of reads per user that may wait for a worker."""
 
 MAX_HELD: Final = 64
-"""Maximum number of snapshots that stay open between requests.
+"""Maximum number of read snapshots that stay open between requests.
 
-Each one occupies a worker and prevents the WAL from restarting.
+Each open snapshot occupies a worker and prevents the WAL from restarting.
 """
 
 MAX_CURSORS: Final = 8
 """Maximum number of partly read results in one transaction."""
 
 SMALL_SNAPSHOT_BYTES: Final = 8 << 20
-"""Memory use above which an open snapshot counts as large. All large snapshots together may use at
-most `max_memory_bytes`."""
+"""Memory use in bytes above which an open read snapshot counts as large.
+
+All large snapshots together may use at most `max_memory_bytes`.
+"""
 
 GRACE_MS: Final = 1_000
 """Time between interrupting a worker and killing it."""
@@ -64,12 +66,15 @@ IDLE_MS: Final = 30_000
 
 
 class Worker(Protocol):
-    """A running worker. It reports to `WorkerPool.responded` and `WorkerPool.exited`."""
+    """A running worker, which reports to `WorkerPool.responded` and `WorkerPool.exited`."""
 
     def send(self, request: Request) -> None: ...
 
     def kill(self) -> None:
-        """Kill the worker. It reports nothing after this call."""
+        """Kill the worker.
+
+        The pool receives no further responses or exit report from the worker.
+        """
 
 
 class _State(Enum):
@@ -80,7 +85,7 @@ class _State(Enum):
 
 
 class ReadSnapshot:
-    """A consistent view of the database, for one result or a transaction that has not written."""
+    """A consistent view of the database, used by one autocommit query or one read transaction."""
 
     def __init__(self, pool: WorkerPool, user: int, *, is_transaction: bool) -> None:
         self._pool = pool
@@ -89,18 +94,24 @@ class ReadSnapshot:
         self.state = _State.OPEN if is_transaction else _State.FINISHING
         self.close_reason = ""
         self.position = ORIGIN
-        """The log position of a transaction's snapshot, known after its first response."""
+        """The log position of a transaction's snapshot, set by the worker's first response."""
         self.running: set[ServerCursor] = set()
         """The cursors of partly read results."""
         self.read_set = ReadSet(self.running)
-        """The results that the transaction has seen, which are validated before its first write."""
+        """The results that the transaction has read.
+
+        The leader validates them before the first write.
+        """
         self.worker: Worker | None = None
         self.memory_bytes = 0
         """The worker's memory use after its last response."""
         self.jobs: deque[_Job] = deque()
-        """The unfinished reads. The first one is running or waiting to be scheduled."""
+        """The unfinished reads, in order.
+
+        Only the first read can be running or queued for a worker.
+        """
         self.closed_cursors: list[int] = []
-        """Cursors that the worker will be told to close once it is idle."""
+        """The numbers of the cursors that the worker must close when it next becomes idle."""
 
     def finish(self) -> None:
         """Close the snapshot as soon as its reads and cursors are done."""
@@ -128,7 +139,7 @@ class WorkerCursor(ServerCursor):
     number: int
     statement_timeout_ms: int
     recorded: RecordedRead | None = None
-    """The transaction's record of the result."""
+    """The entry for this result in the transaction's read set, if there is a transaction."""
 
     def close(self) -> None:
         self.snapshot.close_cursor(self)
@@ -136,7 +147,7 @@ class WorkerCursor(ServerCursor):
 
 @dataclass(eq=False)
 class _Job:
-    """A request for one page."""
+    """A request for one page of a query's result."""
 
     read: Read
     snapshot: ReadSnapshot
@@ -144,14 +155,14 @@ class _Job:
     """The cursor to fetch from, or None if the job requests the first page."""
     started_ms: int = field(default=0, init=False)
     kill_at_ms: int | None = field(default=None, init=False)
-    """The time at which the worker is killed unless it has responded to an interrupt.
+    """The deadline for the worker to respond to an interrupt, after which the worker is killed.
 
-    This is None until the job is canceled or times out. By then, the client has received an error.
+    The deadline is set when the job is cancelled or times out, and the client receives an error.
     """
 
 
 class WorkerPool:
-    """Runs reads in workers, and responds to each exactly once."""
+    """Runs reads in workers, and sends exactly one response for each read."""
 
     def __init__(
         self,
@@ -171,7 +182,7 @@ class WorkerPool:
         self.max_running = MAX_RUNNING
         self.max_memory_bytes = MAX_MEMORY_BYTES
         self._waiting: dict[int, OrderedDict[_Job, None]] = {}
-        """The jobs that could start, by user. The user who was served last is at the end."""
+        """The jobs that are ready to start, by user. The most recently served user is last."""
         self._running: dict[Worker, _Job] = {}
         self._held: dict[ReadSnapshot, None] = {}
         """The snapshots that stay open between requests, oldest first."""
@@ -229,7 +240,7 @@ class WorkerPool:
                 self.dispatch()
 
     def _reject(self, job: _Job, error_code: ErrorCode, message: str) -> None:
-        """Reject a job. Its client can't ask for the same page again, so close the cursor."""
+        """Reject a job and close its cursor, because the client cannot request the page again."""
         if job.cursor is not None:
             job.cursor.close()
         job.read.reply.rejected(error_code, message)
@@ -239,8 +250,9 @@ class WorkerPool:
     def dispatch(self) -> None:
         """Start waiting jobs, giving priority to the user with the fewest running jobs.
 
-        If authentication is enabled, a user can start a job only while that user has fewer running
-        jobs than there are free slots. This keeps capacity available for other users.
+        If authentication is enabled, a user's job starts only if the number of free slots exceeds
+        the number of jobs that the user is already running. The rule keeps capacity free for other
+        users.
         """
         while self._waiting and (free := self.max_running - len(self._running)) > 0:
             running = Counter(job.snapshot.user for job in self._running.values())
@@ -371,7 +383,7 @@ class WorkerPool:
         )
 
     def exited(self, worker: Worker, *, crashed: bool) -> None:
-        """Handle a worker's exit, which is due either to a crash or to closing the database."""
+        """Handle the exit of a worker, caused either by a crash or by closing the database."""
         if self._idle.pop(worker, None) is not None:
             worker.kill()
             return
@@ -397,7 +409,7 @@ class WorkerPool:
     # Deadlines.
 
     def expire(self) -> None:
-        """Stop the reads that timed out or were cancelled, and the workers that are long idle."""
+        """Stop reads that timed out or were cancelled, and workers that were idle for IDLE_MS."""
         now_ms = self._now_ms()
         for worker, job in list(self._running.items()):
             if self._running.get(worker) is not job:
@@ -435,9 +447,10 @@ class WorkerPool:
     # Snapshots.
 
     def _hold(self, snapshot: ReadSnapshot) -> bool:
-        """Keep a snapshot open between requests, and return whether there was room for it.
+        """Keep `snapshot` open between requests. Return False if the limit does not allow that.
 
-        To make room, close the oldest snapshot of the user who has the most, preferring idle ones.
+        If too many snapshots are open, close the oldest snapshot of the user who has the most
+        snapshots. Idle snapshots are closed first.
         """
         if len(self._held) >= MAX_HELD:
             held = Counter(held_snapshot.user for held_snapshot in self._held)
@@ -472,7 +485,10 @@ class WorkerPool:
             self._lose_worker(oldest, "the open results together exceed max_read_memory_bytes")
 
     def release_unused(self, snapshot: ReadSnapshot) -> None:
-        """Tell an idle worker about closed cursors, and close its snapshot if nothing needs it."""
+        """Close `snapshot` if no read or cursor needs it.
+
+        If the snapshot's worker is idle, also tell the worker which cursors were closed.
+        """
         worker = snapshot.worker
         if worker in self._running:
             return
@@ -537,7 +553,7 @@ _CRASHED: Final = Failed(
 
 
 def _reason_to_stop(job: _Job, now_ms: int) -> tuple[ErrorCode, str] | None:
-    """Return the error with which a running job must be stopped, or None."""
+    """Return the error for a running job that must be stopped, or None if the job may continue."""
     if job.read.cancelled:
         return ErrorCode.CANCELLED, "the query was cancelled while it was running"
     if is_abandoned(job.read, now_ms):

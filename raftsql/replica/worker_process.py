@@ -21,7 +21,7 @@ class WorkerProcess(asyncio.Protocol):
         wake: Callable[[], None],
         reserve_bytes: int,
     ) -> None:
-        """`wake` is called after each report. Raises ReadBusy if no worker can be started."""
+        """Start a worker, or raise ReadBusy. `wake` is called after each report to the pool."""
         self._fork_server = fork_server
         self._pool = pool
         self._wake = wake

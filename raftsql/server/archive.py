@@ -66,19 +66,21 @@ _MAGIC: Final = b"raftsql log 1\n"
 _DIGEST_BYTES: Final = 32
 
 COMPRESSION: Final = 1
-"""zlib's fastest level. The slower levels save about 10% and take three times the CPU time."""
+"""The zlib compression level. Higher levels save about 10% but take three times the CPU time."""
 
 RESTORE: Final = int(CommandKind.RESTORE)
 
 MAX_REPLAY_WAL_BYTES: Final = 512 << 20
-"""The WAL size at which replay runs a checkpoint. With a large WAL, a frequently changed page is
-written to the database file only once."""
+"""The WAL size in bytes at which replay runs a checkpoint.
+
+The size is large so that a frequently changed page is rarely copied to the database file.
+"""
 
 CACHE_SPILL_PAGES: Final = 1 << 16
 """Number of dirty pages that replay keeps in memory before spilling to the WAL.
 
-With SQLite's default of 2 MB, nearly every change would write a page. Raising `cache_size` instead
-would also make SQLite sort in memory, where the size of a sort is limited.
+With SQLite's default of 2 MB, nearly every change would write a page. Replay does not raise
+`cache_size` instead, because SQLite would then sort in memory, which limits the size of a sort.
 """
 
 MAX_CLOCK_REGRESSION_MS: Final = 2 * TOLERANCE_MS
@@ -92,19 +94,20 @@ _REPLACED: Final = "entry {} restored the database from a file that is not in th
 _RESTORE_TEXT: Final = "(the database was restored)"
 
 _PARAMETER: Final = re.compile(r"[?:@$]")
-"""A pattern that finds statements with parameters.
+"""A pattern that matches statements with parameters.
 
-Applications repeat such statements thousands of times, so the history merges consecutive runs into
-one line. Statements without parameters were probably typed by hand, and are listed separately.
+Applications repeat such statements thousands of times, so `raftsql history` merges consecutive
+executions into one line. Statements without parameters were probably typed by hand, and are listed
+separately.
 """
 
 
 class ArchiveError(Exception):
-    """The archive does not contain the requested point in time, or a file in it is corrupted."""
+    """The requested point in time is not in the archive, or an archive file is corrupted."""
 
 
 class _UnusableBaseBackup(ArchiveError):
-    """A base backup is corrupted or does not match the log. An older one may still be usable."""
+    """A base backup is corrupted or does not match the log. An older base backup may be usable."""
 
 
 class BaseBackup(NamedTuple):
@@ -168,7 +171,7 @@ class SegmentContent(msgspec.Struct, array_like=True, frozen=True):
 
 
 class PointInTime(NamedTuple):
-    """A restorable state: the database after `entry`, at `clock_ms` on the log's clock."""
+    """A restorable state: the database just after log entry `entry`, at time `clock_ms`."""
 
     entry: int
     clock_ms: int
@@ -202,7 +205,10 @@ def base_name(cluster: str, end: Position, clock_ms: int) -> str:
 
 
 def segment_file_name(content: SegmentContent, clock_ms: int) -> str:
-    """Return the file name of a segment. `clock_ms` is its time if it contains no commands."""
+    """Return the file name of a segment, which includes the earliest timestamp of its commands.
+
+    If the segment has no commands, `clock_ms` is used as the timestamp.
+    """
     before, last = content.before, content.last
     commands = [p for k, p in zip(content.kinds, content.payloads, strict=True) if k == COMMAND]
     stamp = _stamp(min([header_of(payload).clock_ms for payload in commands], default=clock_ms))
@@ -289,7 +295,10 @@ class Archive:
             self._by_end.setdefault(segment.end, []).append(segment)
 
     def chain(self, segment: Segment) -> list[Segment]:
-        """Return the longest run of segments that ends with `segment` and has no gap or restore."""
+        """Return the longest sequence of consecutive segments that ends with `segment`.
+
+        The sequence never extends back across a gap or a restore.
+        """
         chain = [segment]
         while links := [s for s in self._by_end.get(chain[-1].before, ()) if not s.is_restored]:
             chain.append(links[0])
@@ -342,10 +351,11 @@ class Archive:
         return result
 
     def _entries_until(self, at_ms: int) -> tuple[Segment, list[Entry]] | None:
-        """Return the last segment with entries up to `at_ms`, along with those entries.
+        """Return the last segment that has entries up to time `at_ms`, and those entries.
 
         A new leader's clock may be behind the previous leader's, so timestamps can go backward. The
-        result stops at the first entry after `at_ms`, even if later entries have earlier times.
+        result stops at the first entry after `at_ms`, even if later entries have earlier
+        timestamps.
         """
         earlier = [segment for segment in self.segments if segment.clock_ms <= at_ms]
         if not earlier:
@@ -404,7 +414,7 @@ class Archive:
     def build(
         self, point: PointInTime, path: Path, progress: Callable[[str], None] = lambda _: None
     ) -> None:
-        """Rebuild the database of a point in time at `path`, including the system tables.
+        """Rebuild the database as of `point` in the file `path`, including the system tables.
 
         Raises ArchiveError.
         """
@@ -510,7 +520,7 @@ class Archive:
 
 
 class LoggedWrite(NamedTuple):
-    """A logged statement, or a run of identical statements from `entry` to `last`."""
+    """A logged statement, or repeated executions of one statement from index `entry` to `last`."""
 
     entry: int
     last: int
@@ -523,10 +533,11 @@ class LoggedWrite(NamedTuple):
 def newest_writes(
     archive: Archive, table: str, *, last: int, until_ms: int = END_OF_TIME_MS
 ) -> Iterator[tuple[int, list[LoggedWrite]]]:
-    """Find the `last` newest writes that mention `table`, or any table if it is empty.
+    """Find the newest writes that mention `table`, up to a limit of `last` writes.
 
-    Segments are read from newest to oldest, and only as many as necessary. After each segment,
-    yield its time and the writes found so far, newest first.
+    If `table` is empty, all writes match. Segments are read from newest to oldest until enough
+    writes are found. After each segment, yield the segment's timestamp and the writes found so far,
+    newest first.
     """
     result: list[LoggedWrite] = []
     table, following = ascii_upper(table), 0
@@ -557,7 +568,10 @@ def newest_writes(
 
 
 def _segment_writes(archive: Archive, segment: Segment, table: str) -> Iterator[LoggedWrite]:
-    """Yield the statements in a segment that mention `table` (all, if empty), newest first."""
+    """Yield the statements in `segment` that mention `table`, newest first.
+
+    If `table` is empty, yield all statements.
+    """
     try:
         content = archive.read(segment)
     except ArchiveError as error:

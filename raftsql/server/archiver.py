@@ -56,14 +56,17 @@ SEGMENT_BYTES: Final = 8 << 20
 """Maximum uncompressed payload size of a segment. A larger entry is stored alone in a segment."""
 
 IDLE_ENTRIES: Final = 10_000
-"""The number of entries that must accumulate before an upload, if none of them changes data."""
+"""Number of entries that triggers an upload even if none of the entries changes data."""
 
 RETRY_SECONDS: Final = 10.0
 """Minimum delay before retrying after a failure."""
 
 BACKOFF_FACTOR: Final = 9.0
-"""The delay after a failed base backup, as a multiple of the time that the attempt took. Each
-attempt copies the whole database, and a full destination is likely to stay full."""
+"""The delay after a failed base backup, as a multiple of the failed attempt's duration.
+
+The delay is long because each attempt copies the whole database, and a full destination is likely
+to stay full.
+"""
 
 MAX_BACKOFF_SECONDS: Final = 3_600.0
 
@@ -71,13 +74,15 @@ BASE_SECONDS: Final = 86_400.0
 """Maximum time between base backups, if there were any writes."""
 
 BASE_BYTES: Final = 64 << 20
-"""Minimum total size of new segments that triggers an early base backup. The segments must also
-exceed a quarter of the size of the last base backup. Replaying this much compressed log takes a
-minute or two."""
+"""Minimum total size in bytes of the new segments that trigger an early base backup.
+
+The segments must also exceed a quarter of the size of the last base backup. Replaying this much
+compressed log takes a minute or two.
+"""
 
 
 class Archiver:
-    """The archiving task of a node. It is active only while the node is the leader."""
+    """The background task that uploads the log and base backups while this node is the leader."""
 
     def __init__(
         self,
@@ -95,12 +100,14 @@ class Archiver:
         self._keep_seconds = keep_seconds
         self._cluster = f"{replica_loop.config.cluster:016x}"
         self._term = 0
-        """The term in which this leader listed the destination, or 0 if it has not."""
+        """The term in which this node last listed the destination's files (initially 0)."""
         self._end = Position(0, 0)
         """The last entry in the archive."""
         self._start = 0
-        """The index after which the current unbroken chain of segments starts. The chain is usable
-        only once a base backup includes this entry."""
+        """The index after which the current unbroken chain of segments starts.
+
+        The chain can be restored only after a base backup includes the entry at this index.
+        """
         self._base = 0
         """The last entry in the newest base backup, or 0 if there is none."""
         self._base_at = 0.0
@@ -108,7 +115,7 @@ class Archiver:
         self._since_bytes = 0
         """The total size of the segments after the newest base backup."""
         self._complete_index = 0
-        """The last archived entry as of `_complete_at`."""
+        """The index of the last archived entry at the time `_complete_at`."""
         self._complete_at = time.time()
         """The time when the archive was last up to date, or when this node became the leader."""
         self._failures: dict[str, str] = {}
@@ -201,13 +208,19 @@ class Archiver:
         return Archive(self._destination, [f for f in files if f.cluster == self._cluster])
 
     def _start_chain(self) -> None:
-        """Start a new chain at the next entry. A base backup will cover the earlier entries."""
+        """Start a new chain of segments at the next entry.
+
+        A base backup will cover earlier entries.
+        """
         log = self._replica_loop.node.log
         self._end = log.position(log.applied)
         self._start = self._end.index
 
     def _send_segment(self) -> bool:
-        """Upload the next segment, and return whether more entries are ready. Runs in a thread."""
+        """Upload the next segment, and return whether more entries are ready to upload.
+
+        This method blocks and runs in a thread.
+        """
         replica_loop, end = self._replica_loop, self._end
         with (
             replica_loop.installer.jobs.run(),
@@ -252,7 +265,7 @@ class Archiver:
     # Base backups.
 
     async def _send_base(self) -> None:
-        """Upload a base backup if one is due, and then delete expired files."""
+        """Upload a base backup if a base backup is due, and then delete expired files."""
         if not self._is_base_due():
             return
         started_bytes = self._since_bytes
@@ -279,7 +292,7 @@ class Archiver:
         return self._since_bytes > 0 and time.time() - self._base_at > BASE_SECONDS
 
     async def _delete_expired(self) -> None:
-        """Delete the files that no point in the retention period needs.
+        """Delete the files that are not needed to restore any time within the retention period.
 
         Base backups are deleted first. If deletion is interrupted, leftover segments are harmless,
         but a base backup without its segments would look like a gap.

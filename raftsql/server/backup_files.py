@@ -40,7 +40,7 @@ PART_BYTES: Final = 512 << 10
 TEMPORARY_PREFIX: Final = ".raftsql-backup-"
 
 ABANDONED_SECONDS: Final = 86_400.0
-"""A temporary file that is unmodified for this long was left by a killed process."""
+"""Age in seconds after which a temporary file is assumed to be left by a killed process."""
 
 
 COMPRESSION_METHODS: Final = ("gzip", "zstd")
@@ -141,7 +141,7 @@ class ObjectStore:
 
 
 Destination = Directory | ObjectStore
-"""A location for backups. `str()` gives its URL or path. Its methods block, and raise OSError."""
+"""A location for backups. `str()` returns the URL or path. All methods block and raise OSError."""
 
 
 def _first_line(error: Exception) -> str:
@@ -186,7 +186,10 @@ def temporary_file(directory: Path) -> Iterator[Path]:
 
 @contextmanager
 def open_decompressed(path: Path) -> Iterator[tuple[Any, int | None]]:
-    """Open a possibly compressed file, and yield a reader and the size (None if compressed)."""
+    """Open a file, decompressing it if necessary, and yield (reader, size in bytes).
+
+    The size is None if the file is compressed.
+    """
     with path.open("rb") as file:
         reader = decompressed(file)
         with reader or nullcontext(file) as content:
@@ -207,9 +210,9 @@ def decompressed_path(path: Path) -> Iterator[Path]:
 
 
 def find_file_corruption(path: Path) -> str:
-    """Check a closed database file, and describe its first corruption, or return an empty string.
+    """Describe the first corruption in a closed database file. Return "" if the file is intact.
 
-    A backup copies corrupted pages unchanged. That must be detected before the backup is needed.
+    A backup copies corrupted pages unchanged, so this check finds them before the backup is needed.
     """
     with closing(open_immutable(path)) as connection:
         try:
@@ -224,7 +227,10 @@ def find_file_corruption(path: Path) -> str:
 
 @contextmanager
 def without_checksums(path: Path) -> Iterator[Path]:
-    """Yield a copy of a backup without page checksums, which another tool's writes invalidate."""
+    """Yield a temporary copy of a backup with the page checksums removed.
+
+    The checksums are invalid if another tool has modified the backup.
+    """
     directory = Path(tempfile.gettempdir())
     with decompressed_path(path) as source, temporary_file(directory) as target:
         uri = f"{source.absolute().as_uri()}?immutable=1&vfs=unix"
@@ -246,7 +252,7 @@ def publish(file: Path, target: Path) -> None:
 def compressed(method: str, out: IO[bytes]) -> File:
     """Return a writer that compresses into `out`.
 
-    It uses the fastest level, because higher levels cost much more time and save few bytes.
+    The writer uses the fastest level, because higher levels take much longer and save few bytes.
     """
     if method == "gzip":
         return gzip.GzipFile(fileobj=out, mode="wb", compresslevel=1, filename="", mtime=0)

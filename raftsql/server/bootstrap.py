@@ -34,7 +34,7 @@ POLL_SECONDS = 0.1
 JOIN_SECONDS = 15.0
 
 UNASSIGNED_RANK = 1 << 62
-"""The sort key of a node without an ID, which ranks it last when choosing who bootstraps."""
+"""The sort key of a node without an ID. Such a node is the last choice to bootstrap a cluster."""
 
 
 class JoinError(Exception):
@@ -76,7 +76,7 @@ class Bootstrap:
             log.info("waiting for %s", text)
 
     async def data_dir(self) -> DataDir:
-        """Open the data directory. If it is new, first bootstrap or join a cluster."""
+        """Open the data directory. If the directory is new, bootstrap or join a cluster first."""
         settings = self._settings
         if is_data_dir(settings.data_dir, self._files):
             datadir = DataDir.open(settings.data_dir, self._files, node=settings.node_id)
@@ -95,7 +95,10 @@ class Bootstrap:
         return await self._join_or_bootstrap(settings.other_join_addresses)
 
     def finish(self, stores: Stores) -> None:
-        """Write the first membership if this node bootstrapped, and remove the marker file."""
+        """Complete the first start by removing the marker file.
+
+        If this node bootstrapped the cluster, write the initial membership to the log first.
+        """
         marker, me = self._read_marker(), self.me
         if marker.get("bootstraps") and stores.journal.last.index == 0:
             first = Member(me.address, me.identity, priority=self._settings.priority)
@@ -104,10 +107,11 @@ class Bootstrap:
             self._files.unlink(self._marker)
 
     async def _check_not_copied(self, datadir: DataDir) -> None:
-        """Reject a copied data directory whose original node still runs at its recorded address.
+        """Reject a copied data directory if the original node is still running.
 
-        Two nodes with one identity would keep displacing each other, and a recovered copy would
-        make the other members follow it.
+        The check contacts the address that is recorded in the directory. Two nodes with the same
+        identity would keep replacing each other's connections. If the copy was also changed by
+        `raftsql recover`, the other members would accept the copy as their leader.
         """
         recorded_address = datadir.read_address()
         if recorded_address == self.me.address:
@@ -164,7 +168,7 @@ class Bootstrap:
         return datadir
 
     async def _join_or_bootstrap(self, others: list[str]) -> DataDir:
-        """Poll the other nodes until a cluster accepts this node, or this node may bootstrap."""
+        """Poll the other nodes until this node has joined a cluster or may bootstrap a cluster."""
         self._wait_for(f"a response from {', '.join(others)}")
         while True:
             try:
@@ -184,9 +188,10 @@ class Bootstrap:
     def _may_bootstrap(self, peers: list[wire.Introduction]) -> bool:
         """Return whether this node should bootstrap the cluster.
 
-        It should if every node in --join responds, enough nodes are waiting to bootstrap, and this
-        node ranks first. Every node in --join is needed even if --bootstrap-expect is lower.
-        Otherwise a group of nodes could bootstrap a second cluster without knowing of the first.
+        The conditions are that every node in --join responds, enough nodes are waiting to
+        bootstrap, and this node ranks first. Every node in --join must respond even if
+        --bootstrap-expect is lower. Otherwise two groups of nodes could each bootstrap a separate
+        cluster.
         """
         if any(peer.cluster for peer in peers):
             return False  # The cluster exists, and will soon accept this node.
@@ -212,7 +217,10 @@ class Bootstrap:
         return all(rank < (peer.node or UNASSIGNED_RANK, peer.identity) for peer in waiting)
 
     async def _ask_to_join(self, member: wire.Introduction) -> NodeId:
-        """Ask the leader to add this node. Return its ID, or 0 if the request must be retried."""
+        """Ask the leader to add this node.
+
+        Return the assigned node ID, or 0 if a retry is needed.
+        """
         self._write_marker(bootstraps=False)
         response = await join(
             member.leader or member.address, self.me, seconds=JOIN_SECONDS,

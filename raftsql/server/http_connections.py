@@ -28,34 +28,37 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 log = logging.getLogger("raftsql.server")
 
 HEADER_TIMEOUT_SECONDS: Final = 10.0
-"""Maximum time for a TLS handshake, and for the headers of a request. The time for the headers
-counts from the start of the connection, or from the first byte of a later request."""
+"""Maximum time in seconds for a TLS handshake, and for receiving a request's headers.
+
+For the first request, the header timeout starts when the connection opens. For later requests, the
+timeout starts at the request's first byte.
+"""
 
 SEND_TIMEOUT_SECONDS: Final = 60.0
-"""Maximum time that a client may go without reading any of a pending response."""
+"""Maximum time in seconds that a client may leave a pending response unread."""
 
 PARSE_BYTES: Final = 16 << 10
-"""Maximum input of one connection that is parsed in one iteration of the event loop."""
+"""Maximum number of bytes parsed per connection in one iteration of the event loop."""
 
 PARSE_SECONDS: Final = 0.005
-"""Parsing yields to the event loop after this long, counted over all connections."""
+"""Maximum total time in seconds spent parsing requests before yielding to the event loop."""
 
 
 class HttpConnections:
     """The open connections of the HTTP port."""
 
     def __init__(self, max_connections: int, tls: Callable[[], ssl.SSLContext] | None) -> None:
-        """`tls` returns the context for a new connection, so reloaded certificates take effect."""
+        """`tls` is called for each new connection, so that reloaded certificates take effect."""
         self._max_connections = max_connections
         self._tls = tls
         self._parser = _ParseQueue()
         self._tasks: set[asyncio.Task[None]] = set()
-        """One task for each connection, including those that are still in the TLS handshake."""
+        """One task per connection, including connections that are still in the TLS handshake."""
         self._by_address: dict[tuple[Any, ...], _Connection] = {}
         """Connections by client host, client port, server host and server port."""
 
     def protocol(self, http: asyncio.Protocol) -> asyncio.Protocol:
-        """Return the protocol for an accepted socket. `http` is uvicorn's protocol for it."""
+        """Return the protocol for an accepted socket, wrapping uvicorn's protocol `http`."""
         return _SocketHandoff(lambda accepted: self._admit(accepted, http))
 
     def _admit(self, accepted: socket.socket, http: asyncio.Protocol) -> None:
@@ -113,10 +116,10 @@ class HttpConnections:
 
 
 class _SocketHandoff(asyncio.Protocol):
-    """Takes an accepted socket from uvicorn's listener before anything is read from it.
+    """Takes an accepted socket from uvicorn's listener before any data is read.
 
-    A listener that performs the TLS handshake itself reports a connection only afterwards, so
-    unfinished handshakes could not be counted.
+    If the listener performed the TLS handshake, it would report a connection only after the
+    handshake. Unfinished handshakes would then escape the connection limit.
     """
 
     def __init__(self, take: Callable[[socket.socket], None]) -> None:
@@ -134,7 +137,10 @@ class _ParseQueue:
 
     def __init__(self) -> None:
         self._waiting: dict[_Connection, None] = {}
-        """An ordered set. While it is not empty, a call of `_run` is scheduled."""
+        """The connections with unparsed input, in order.
+
+        `_run` is scheduled whenever any are waiting.
+        """
 
     def add(self, connection: _Connection) -> None:
         if not self._waiting:
@@ -154,7 +160,10 @@ class _ParseQueue:
 
 
 class _WriteOnlyTransport:
-    """The transport as uvicorn sees it. Only `_Connection` pauses and resumes reading."""
+    """A transport wrapper that ignores uvicorn's calls to pause and resume reading.
+
+    `_Connection` controls reading instead.
+    """
 
     def __init__(self, transport: asyncio.Transport) -> None:
         self._transport = transport
@@ -180,7 +189,7 @@ class _Connection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._input = bytearray()
         self._requests = 0
-        """Running requests. A pipelined request can start before the previous one has returned."""
+        """The number of running requests. A pipelined request can overlap the previous request."""
         self._awaits_body = False
         self._header_timer: asyncio.TimerHandle | None = None
         self._send_timer: asyncio.TimerHandle | None = None
@@ -218,7 +227,10 @@ class _Connection(asyncio.Protocol):
         self._schedule_parsing()
 
     def eof_received(self) -> bool:
-        """Close one iteration later, so that a probe that half-closes (`nc -N`) gets a response."""
+        """Close the connection in the next iteration of the event loop.
+
+        The delay lets the node respond to a health check that half-closes its socket (`nc -N`).
+        """
         if self._transport is None or self._transport.get_extra_info("sslcontext") is not None:
             return False  # TLS has no half-closed connections.
         self._loop.call_soon(self._transport.close)
@@ -250,7 +262,10 @@ class _Connection(asyncio.Protocol):
         return self._can_parse()
 
     async def run_request(self, app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
-        """Run the application for one request, and parse the body only while it waits for it."""
+        """Run `app` for one request.
+
+        The body is parsed only while `app` is waiting to receive it.
+        """
         has_more_body = True
 
         async def receive_on_demand() -> Message:

@@ -26,7 +26,7 @@ from raftsql.storage.errors import CorruptJournal, JournalLost
 
 
 class LogContext(NamedTuple):
-    """The node ID and term to include in each log line. Each is 0 until it is known."""
+    """The node ID and term to include in each log line. A value that is not known yet is 0."""
 
     node: int = 0
     term: int = 0
@@ -67,7 +67,7 @@ class LogFormatter(logging.Formatter):
 
 
 def configure(level: str, style: str, context: Callable[[], LogContext]) -> None:
-    """Set the log level and format. This is called at startup and after each reload."""
+    """Set the log level and format, at startup and after each configuration reload."""
     root = logging.getLogger()
     for old in root.handlers[:]:
         if isinstance(old.formatter, LogFormatter):
@@ -88,8 +88,7 @@ UNRECOVERABLE_ERRORS: Final = (
     DatabaseCorrupted,
     Diverged,
 )
-"""Errors that mean the node has lost or may have lost data. A restart cannot fix them, so the node
-must be replaced."""
+"""Errors that indicate possible data loss. The node must be replaced instead of restarted."""
 
 DENIED_ERRNOS: Final = frozenset({errno.EACCES, errno.EPERM, errno.EROFS})
 
@@ -99,19 +98,22 @@ NEEDS_REPLACEMENT: Final = 3
 
 
 class ExitContext(NamedTuple):
-    """The details of the node and its cluster that the commands in an exit message need."""
+    """The node and cluster details that are inserted into the commands in an exit message."""
 
     directory: Path
     node: int = 0
     others: Sequence[str] = ()
     join: bool = True
-    """Whether --join lists other nodes. If not, an empty node would bootstrap a new cluster."""
+    """Whether --join lists other nodes.
+
+    Without them, an empty node would bootstrap a new cluster.
+    """
     numbered: bool = False
     """Whether `node_id` is set. A replacement node cannot reuse the ID."""
 
 
 def exit_message(failure: BaseException, context: ExitContext) -> str:
-    """Describe a fatal error, along with the operator's next step if it is known."""
+    """Describe a fatal error, and add recovery instructions if the cause is recognized."""
     if isinstance(failure, UNRECOVERABLE_ERRORS):
         return f"{failure}\n{_replacement_steps(context)}"
     is_denied = _is_caused_by(failure, (apsw.ReadOnlyError, apsw.CantOpenError), DENIED_ERRNOS)

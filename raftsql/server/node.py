@@ -69,15 +69,18 @@ VERIFY_POLL_SECONDS = 1.0
 """The interval at which a node checks whether a periodic verification is due."""
 
 VERIFY_RETRY_SECONDS = 5
-"""The delay before verifying again after a divergence. It doubles with each further attempt."""
+"""The delay in seconds before verifying again after a divergence. Each attempt doubles it."""
 
 MAX_VERIFY_DOUBLINGS = 10
 
 VERIFY_TIMEOUT_SECONDS = 86_400.0
-"""The timeout of a periodic verification. It is long because nodes use only a tenth of a core."""
+"""The timeout of a periodic verification in seconds.
+
+The timeout is long because the nodes throttle their checksums to a tenth of a core.
+"""
 
 CATCH_UP_SECONDS = 1.0
-"""Maximum time that a failed login waits for this node to apply recent changes to users."""
+"""Maximum time in seconds to wait for recent user changes to be applied before a login fails."""
 
 USERS_POLL_SECONDS = 10.0
 """The interval at which a node without certificates checks whether the cluster has users."""
@@ -88,7 +91,7 @@ _archive_settings: Final = attrgetter(
 
 
 class NodeServer:
-    """One node of a cluster. It can respond to status and bootstrap requests before `start`."""
+    """One node of a cluster. Status and bootstrap requests are served even before `start`."""
 
     def __init__(self, settings: ServeSettings, bootstrap: Bootstrap, tls: Tls) -> None:
         self.settings = settings
@@ -215,9 +218,9 @@ class NodeServer:
     async def _verify_periodically(self, replica_loop: ReplicaLoop) -> None:
         """Periodically compare the checksums of all nodes, while this node is the leader.
 
-        The interval counts from the last verification in the log, so a new leader neither repeats
-        nor misses one. Nodes that differ from the majority repair themselves. After a divergence,
-        verification is repeated with backoff until all nodes are equal.
+        The interval is measured from the last verification in the log, so a leader change does not
+        affect the schedule. Nodes that differ from the majority repair themselves. After a
+        divergence, verification is repeated with backoff until all nodes have identical data.
         """
         equal_at = attempts = 0
         while True:
@@ -270,7 +273,10 @@ class NodeServer:
         replica_loop.disk_space.min_free_bytes = settings.min_free_bytes
 
     def metrics(self) -> str:
-        """Return the metrics in Prometheus's text format. The library is imported on first use."""
+        """Return the metrics in Prometheus's text format.
+
+        The Prometheus client library is imported on the first call.
+        """
         from raftsql.server.metrics import render
 
         return render(self)
@@ -308,7 +314,7 @@ class NodeServer:
         self._archiving = self._spawn(self.archiver.run())
 
     def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Start a task that `close` cancels."""
+        """Run `coroutine` in a background task, which is cancelled when the server closes."""
         task = asyncio.get_running_loop().create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._on_task_done)
@@ -360,9 +366,9 @@ async def _catch_up(replica_loop: ReplicaLoop) -> None:
 
 @lru_cache(maxsize=1)
 def _has_joined(node: NodeId, applied_membership: bytes) -> bool:
-    """Return whether a node has applied the log entry that made it a member.
+    """Return whether `node` has applied the log entry that added it to the cluster.
 
-    From then on, the node's database contains every user that was created before the node joined.
+    After applying that entry, the node's database contains every user created before the join.
     """
     if not applied_membership:
         return False
@@ -371,7 +377,7 @@ def _has_joined(node: NodeId, applied_membership: bytes) -> bool:
 
 
 def _restrict(directory: Path) -> None:
-    """Make the data directory private, because it contains the data and the token signing keys."""
+    """Restrict the data directory to its owner, to protect the data and the token signing keys."""
     try:
         directory.chmod(0o700)
     except OSError as error:

@@ -56,7 +56,7 @@ class ServerObserver(Protocol):
 
 
 class Peers:
-    """The other members, as this node sees them.
+    """This node's connections to the other members of the cluster.
 
     Before `start`, only `membership`, `introduce` and `join` may be used to serve requests.
     """
@@ -78,11 +78,11 @@ class Peers:
         self.versions: dict[NodeId, str] = {}
         """The release of each other node, as of its last handshake."""
         self._unlisted: dict[NodeId, Member] = {}
-        """Peers that this node's log does not contain yet."""
+        """Peers that have connected but are not yet members according to this node's log."""
         self._moved: dict[NodeId, tuple[str, Member]] = {}
-        """Peers that have moved, each with its address in the log and its reported address.
+        """Peers whose address has changed, mapped to the logged address and the updated member.
 
-        A reported address is verified on connecting, when both sides exchange their identities.
+        The new address is verified when the two nodes connect and exchange their identities.
         """
         self._logged = Membership()
         self._reporting: asyncio.Task[None] | None = None
@@ -138,8 +138,10 @@ class Peers:
             )  # fmt: skip
 
     def membership_changed(self) -> None:
-        """Log membership changes. If the Raft log has an outdated address for this node, report the
-        current address to the cluster."""
+        """Write membership changes to the node's log output.
+
+        If the membership has an outdated address for this node, report the current address.
+        """
         newest = self._node.membership
         if self._logged is not newest:
             changes = membership_changes(self._logged, newest)
@@ -166,10 +168,10 @@ class Peers:
     # Addresses.
 
     def _update_links(self) -> None:
-        """Update the links with the peers' current addresses.
+        """Update the connections to use the peers' current addresses.
 
-        A removed node keeps its link until the removal is committed, so that the leader can notify
-        the node.
+        The connection to a removed node stays open until the removal is committed, so that the
+        leader can notify the removed node.
         """
         newest, committed = self._node.membership, self._node.committed_membership.members
         for node in [*newest.members, *newest.removed]:
@@ -185,7 +187,7 @@ class Peers:
         self.links.membership_changed(newest)
 
     def _record_address(self, node: NodeId, peer: Member) -> None:
-        """Record the address that a peer reports, if the log has a different one or none."""
+        """Record the address that `peer` reports, if the membership has a different one or none."""
         known = self._node.membership.members.get(node)
         if known is None:
             self._unlisted[node] = peer
@@ -198,11 +200,11 @@ class Peers:
         self._update_links()
 
     def _is_listed(self) -> bool:
-        """Return whether the membership has this node's current address and priority. Also return
-        True if this node was removed, because there is then nothing to report.
+        """Return whether this node has no address or priority change to report.
 
-        A node that does not find itself in its log must also report its address, because the other
-        members may have an address at which it is unreachable.
+        The result is True if the membership has this node's current address and priority, or if
+        this node was removed. A node that is missing from its own membership must report its
+        address, because the other members may have an outdated address.
         """
         me, newest = self._me, self._node.membership
         known = newest.members.get(me.node)
@@ -211,7 +213,7 @@ class Peers:
         return (known.address, known.priority) == (me.address, self._settings.priority)
 
     async def _report_address(self) -> None:
-        """Report a new address or priority to the cluster until it is in the log."""
+        """Report this node's new address or priority, and retry until the membership is updated."""
         me, settings = self._me, self._settings
         request_join = partial(
             join, me=me, seconds=REPORT_SECONDS,
@@ -231,7 +233,7 @@ class Peers:
             await asyncio.sleep(REPORT_SECONDS)
 
     async def _find_others(self) -> None:
-        """Discover the members' addresses through --join, in case all of them have moved."""
+        """Discover the members' addresses through --join, in case every address has changed."""
         requests = (introduce(address, self._me) for address in self._settings.other_join_addresses)
         for peer in await asyncio.gather(*map(_unless_rejected, requests)):
             if peer is not None and peer.cluster == self._me.cluster:
@@ -258,7 +260,7 @@ class Peers:
         return self._node.committed_membership if self._is_started else Membership()
 
     def peer_connected(self, hello: wire.PeerHello) -> None:
-        """Record that a peer is alive, and link to it even if it is not in the log yet."""
+        """Record that a peer is alive, and connect to the peer even if it is not a member yet."""
         self._node.report_max_lease(hello.node, hello.max_lease_ms)
         self.versions[hello.node] = hello.version
         self._replica_loop.clock.observe(hello.node, hello.clock_ms)

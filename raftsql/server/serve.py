@@ -42,7 +42,7 @@ log = logging.getLogger("raftsql.server")
 T = TypeVar("T")
 
 GRACE_SECONDS = 2.0
-"""The grace period at shutdown, first for clients' open work and then for running gRPC calls."""
+"""The grace period in seconds for each shutdown phase: draining clients, then gRPC calls."""
 
 STARTUP_ERRORS = (JoinError, StorageError, StateMachineStopped, DatabaseBehind, OSError)
 
@@ -74,9 +74,9 @@ def run(configuration: Configuration, read: Callable[[], Configuration]) -> int:
 
 
 def _restart() -> NoReturn:
-    """Replace this process with a new run of the same command line, which ends all threads.
+    """Restart the node by executing the same command line in this process, which ends all threads.
 
-    The process keeps its ID, so this works both with and without a supervisor.
+    The process ID does not change, so the restart works with or without a supervisor.
     """
     log.warning("restarting")
     sys.stdout.flush()
@@ -85,7 +85,7 @@ def _restart() -> NoReturn:
 
 
 def _raise_file_limit() -> None:
-    """Raise the limit on open files to its maximum. The usual 1,024 allows too few clients."""
+    """Raise the limit on open files to the hard limit. The usual 1,024 allows too few clients."""
     _, maximum = resource.getrlimit(resource.RLIMIT_NOFILE)
     # Some systems report a maximum that they then reject.
     with contextlib.suppress(ValueError, OSError):
@@ -163,11 +163,11 @@ async def _serve(settings: ServeSettings, read: Callable[[], Configuration]) -> 
 
 
 async def _open_data_dir(bootstrap: Bootstrap, lease_ms: int) -> DataDir:
-    """Return the data directory, once the node may take part in elections with this `lease_ms`.
+    """Open and return the data directory, first waiting for old leases if `lease_ms` was lowered.
 
-    A leader's lease may still depend on a response that this node sent before it restarted. The
-    Raft core therefore doesn't vote for `lease_ms` after it starts. If `lease_ms` was higher before
-    the restart, this function first waits for the difference.
+    A leader's lease may still depend on a response that this node sent before restarting. The Raft
+    core therefore does not vote during the first `lease_ms` after startup. If the previous process
+    used a longer lease, this function waits for the difference.
     """
     datadir = await bootstrap.data_dir()
     previous_ms = datadir.read_lease_ms()
@@ -212,7 +212,10 @@ def reload(
     read: Callable[[], Configuration],
     apply: Callable[[ServeSettings], None],
 ) -> None:
-    """Reload the settings, apply the reloadable ones, and log those that need a restart."""
+    """Read the configuration again and apply the reloadable settings.
+
+    Log the names of changed settings that require a restart.
+    """
     try:
         configuration = read()
     except SettingsError as error:
@@ -232,7 +235,7 @@ NOTIFY_SECONDS: Final = 0.05
 
 
 class Systemd:
-    """A client for the sd_notify protocol. It does nothing unless systemd started the process."""
+    """A client for the sd_notify protocol, which is inactive unless systemd started the process."""
 
     def __init__(self, environment: Mapping[str, str]) -> None:
         self._address = environment.get("NOTIFY_SOCKET", "").replace("@", "\0", 1)

@@ -69,7 +69,7 @@ DATA_DIR: Final = Path("raftsql-data")
 
 
 class SettingType(msgspec.Struct, frozen=True):
-    """The type of a setting: its parser, and the placeholder for its value in --help."""
+    """The type of a setting, which consists of a parser and a placeholder for --help."""
 
     read: Callable[[Any], Any]
     metavar: str
@@ -441,12 +441,12 @@ _USER_IN_URL: Final = re.compile(r"(?<=://)[^/@]*@")
 
 
 class Configuration(msgspec.Struct, frozen=True):
-    """The resolved settings, with the flag, variable or file that each one came from."""
+    """The resolved settings, with the flag, variable or file that supplied each value."""
 
     settings: ServeSettings
     sources: Mapping[str, str]
     warnings: tuple[str, ...] = ()
-    """Probable mistakes, for the log."""
+    """Warnings about probable configuration mistakes, to be logged."""
 
 
 def add_flags(parser: argparse.ArgumentParser) -> None:
@@ -534,7 +534,7 @@ def _nearest(name: str, known: Iterable[str]) -> str:
 
 
 def _misspelled_variables(environment: Mapping[str, str]) -> Iterable[str]:
-    """Yield a warning for each RAFTSQL_* variable whose name is close to that of a setting.
+    """Yield a warning for each RAFTSQL_* variable that looks like a misspelled setting.
 
     Other unknown variables are ignored. For example, Kubernetes sets RAFTSQL_PORT for a service
     named raftsql.
@@ -564,14 +564,14 @@ def _line(setting: Setting, configuration: Configuration) -> tuple[str, str]:
 
 
 def as_toml(value: object) -> str:
-    """Format a value as TOML. JSON has the same syntax, as long as non-ASCII is not escaped."""
+    """Format a value as TOML, using the JSON encoder with non-ASCII escaping disabled."""
     return json.dumps(value, ensure_ascii=False, default=str)
 
 
 def merge_reloaded(
     running: ServeSettings, wanted: ServeSettings
 ) -> tuple[ServeSettings, list[str], list[str]]:
-    """Merge newly read settings into those of a running node.
+    """Merge newly read settings into the settings of a running node.
 
     Return the merged settings, the names of the settings that changed, and the names of the changed
     settings that require a restart.

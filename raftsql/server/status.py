@@ -37,7 +37,7 @@ MAX_STATUS_CHARACTERS: Final = 500
 
 
 class MemberStatus(Struct):
-    """A member of the cluster. Only the leader knows the progress of the others."""
+    """The status of a cluster member. Only the leader reports replication progress."""
 
     node_id: int
     address: str
@@ -65,7 +65,7 @@ class WriteLockHolder(Struct):
 class NodeStatus(Struct, kw_only=True):
     """The state of a node. The defaults describe a node that has not joined a cluster yet.
 
-    The fields are those of `StatusResponse` in admin.proto, which documents them.
+    The fields match `StatusResponse` in admin.proto, where they are documented.
     """
 
     node_id: int | None = None
@@ -117,7 +117,7 @@ class NodeStatus(Struct, kw_only=True):
 
 
 def describe(server: NodeServer) -> NodeStatus:
-    """Return a node's status. This works without a leader or a quorum."""
+    """Return a node's status. No leader or quorum is required."""
     address = server.settings.advertise
     if server.replica_loop is None:
         status = NodeStatus(address=address, waiting_for=server.bootstrap.waiting_for)
@@ -215,7 +215,7 @@ def holder_status(replica_loop: ReplicaLoop, holder: Holder) -> WriteLockHolder:
 
 
 def printable_line(text: str) -> str:
-    """Make text from a client safe for a terminal: one line, without control characters."""
+    """Convert text from a client to one line without control characters, for terminal output."""
     return "".join(char if char.isprintable() else "?" for char in " ".join(text.split()))
 
 

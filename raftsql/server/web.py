@@ -35,8 +35,11 @@ STOP_SECONDS = 1
 """The grace period for running requests when the node stops."""
 
 KEEP_ALIVE_SECONDS = 60
-"""The timeout for idle connections. It is longer than that of common clients, so that a client does
-not send a request on a connection that the node has just closed."""
+"""The timeout for idle connections in seconds.
+
+Common clients use a shorter timeout and close the connection first. Otherwise a client might send a
+request on a connection that the node has just closed.
+"""
 
 MAX_HEADER_BYTES: Final = 64 << 10
 """Maximum size of a request line and its headers."""
@@ -45,8 +48,10 @@ MAX_PROBE_CONNECTIONS = 100
 """Maximum number of connections if the port serves only metrics and health checks."""
 
 MAX_CLIENT_CONNECTIONS = 1_000
-"""Maximum number of connections if the console or SQL over HTTP is enabled. The limit is higher so
-that their clients do not crowd out health checks."""
+"""Maximum number of connections if the console or SQL over HTTP is enabled.
+
+The higher limit leaves room for health checks when many clients are connected.
+"""
 
 
 def application(node: NodeServer, console: Console | None, sql: Api | None) -> ASGIApp:
@@ -173,7 +178,7 @@ def _restore_signal_handlers(handlers: dict[signal.Signals, Any]) -> None:
 
 
 def _services(node: NodeServer) -> tuple[Console | None, Api | None]:
-    """Create the console and the SQL API. Each is imported and created only if it is enabled."""
+    """Return the console and the SQL API, with None in place of a disabled service."""
     console = sql = None
     if node.settings.console:
         from raftsql.console.service import Console

@@ -36,7 +36,10 @@ FORMAT = 1
 _MAX_PID_BYTES = 32
 
 _IGNORED = ("lock", "identity.new", "bootstrap", "bootstrap.new", "lost+found")
-"""Files that an empty directory may contain: leftovers from an interrupted start or from mkfs."""
+"""Files that are ignored when checking that a directory is empty.
+
+An interrupted first start or mkfs can leave these files behind.
+"""
 
 
 class Identity(msgspec.Struct, frozen=True):
@@ -96,8 +99,8 @@ class DataDir:
     def write_install_marker(self, position: Position) -> None:
         """Durably record that a snapshot at `position` is about to replace the database.
 
-        The journal is reset only after the database is replaced. If the node crashes in between,
-        this marker shows that the database is ahead because of a snapshot, not a lost journal.
+        The journal is reset only after the database is replaced. A crash in between leaves the
+        database ahead of the journal. The marker distinguishes that state from a lost journal.
         """
         write_metadata(self._files, self._installing, asdict(position))
 
@@ -114,7 +117,7 @@ class DataDir:
             ) from error
 
     def remove_install_marker(self, position: Position) -> None:
-        """Remove the install marker if it is for `position`, and not for a later snapshot."""
+        """Remove the install marker for `position`. A marker for a later snapshot is kept."""
         if self.read_install_marker() == position:
             self._files.unlink(self._installing)
 
@@ -174,7 +177,7 @@ def _identity_path(directory: Path) -> Path:
 
 @contextmanager
 def _locked(directory: Path, files: Files) -> Iterator[File]:
-    """Lock the directory and yield the lock file. The lock is kept unless the block raises."""
+    """Lock the directory and yield the lock file. The lock is released only if the block raises."""
     path = directory / "lock"
     lock = files.lock(path)
     if lock is None:

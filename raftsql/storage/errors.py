@@ -53,7 +53,7 @@ class JournalPoisoned(StorageError):
 
 
 class EntriesCompacted(StorageError):
-    """The requested entries are at or before the journal's base."""
+    """The requested entries were removed from the journal by compaction."""
 
 
 class DataDirError(StorageError):

@@ -26,9 +26,9 @@ from crc32c import crc32c
 
 
 class File:
-    """An open file with positional I/O. It supports one writer and concurrent readers.
+    """An open file with positional I/O, for use by one writer and any number of concurrent readers.
 
-    The file is closed automatically when the last reference to it is dropped.
+    The file is closed automatically when the last reference is dropped.
     """
 
     __slots__ = ("_descriptor",)
@@ -44,7 +44,10 @@ class File:
         return data + self.read(offset + len(data), size - len(data))
 
     def write(self, offset: int, data: bytes) -> None:
-        """Write all of `data` at `offset`. After an `OSError`, part of it may have been written."""
+        """Write all of `data` at `offset`.
+
+        If `OSError` is raised, the data may be partly written.
+        """
         written = os.pwrite(self._descriptor, data, offset)
         while written < len(data):
             # Large or interrupted writes can be short. If the disk is full, the retry raises.
@@ -114,9 +117,10 @@ class Files:
             os.close(descriptor)
 
     def lock(self, path: Path) -> File | None:
-        """Lock a file exclusively and write the PID to it. Return None if it is already locked.
+        """Lock a file exclusively, and write this process's ID into the file.
 
-        The kernel releases the lock when the file is closed or the process exits.
+        Return the open file, or None if the file is already locked. The kernel releases the lock
+        when the file is closed or the process exits.
         """
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         file = File(descriptor)
@@ -133,7 +137,7 @@ class Files:
 # Metadata files.
 
 MAX_METADATA_BYTES = 16 << 20
-"""Maximum size of a metadata file in bytes. The largest one contains the cluster membership."""
+"""Maximum size of a metadata file in bytes."""
 
 
 class CorruptMetadata(ValueError):

@@ -101,7 +101,7 @@ class Journal:
         return journal
 
     def save(self, state: HardState | None, entries: Sequence[Entry]) -> None:
-        """Atomically and durably store `entries` and, unless it is None, `state`.
+        """Atomically and durably store `entries`, together with `state` if `state` is not None.
 
         The entries replace any stored entries at or after the first entry's index.
         """
@@ -137,7 +137,7 @@ class Journal:
         return sum(segment.end for segment in self._segments)
 
     def first_within(self, max_bytes: int) -> int:
-        """Return the first index in the newest segments that fit in `max_bytes`.
+        """Return the index of the oldest entry in the newest `max_bytes` of whole segments.
 
         The last segment is always included, even if it exceeds the limit.
         """
@@ -159,7 +159,10 @@ class Journal:
         self._remove_compacted()
 
     def read(self, first: int, last: int, max_bytes: int) -> list[Entry]:
-        """Return entries from `first` to `last` up to `max_bytes`, but at least one entry."""
+        """Return the entries from `first` to `last`, stopping at `max_bytes`.
+
+        The first entry is always returned, even if it exceeds `max_bytes`.
+        """
         self._check()
         extents = self._extents()  # Before checking the base, as another thread may be compacting.
         if first <= self.base.index:
@@ -203,10 +206,10 @@ class Journal:
         return runs if self.last.index >= start else []
 
     def close(self) -> None:
-        """Close the journal.
+        """Close the journal, after appending an empty batch.
 
-        An empty final batch ensures that recovery can't mistake corruption of the last real batch
-        for a torn write.
+        Recovery treats only the final batch as possibly torn. The empty batch therefore ensures
+        that corruption of the last real batch is detected.
         """
         try:
             if self._failure is None:
@@ -228,7 +231,10 @@ class Journal:
             raise JournalPoisoned(f"the journal is unusable: {self._failure}") from self._failure
 
     def _poison(self, error: BaseException) -> None:
-        """Reject all further operations. Even an interrupt leaves the file in an unknown state."""
+        """Reject all further operations after `error`.
+
+        Any exception during a write, even KeyboardInterrupt, leaves the file in an unknown state.
+        """
         self._failure = error
         if isinstance(error, OSError):
             raise JournalPoisoned(f"journal I/O failed: {error}") from error
@@ -293,7 +299,7 @@ class Journal:
         self._segments = [*self._segments, Segment(path, number, file)]
 
     def _extents(self) -> list[tuple[Segment, int, int]]:
-        """Return each segment that contains log entries, with its first and last index."""
+        """Return (segment, first index, last index) for each segment that contains log entries."""
         starts = [(segment, segment.first) for segment in self._segments]
         held = [(segment, first) for segment, first in starts if first is not None]
         ends = [first - 1 for _, first in held[1:]] + [self.last.index]
@@ -332,7 +338,7 @@ class Journal:
         self.state, self.base, self.last = segment.state, segment.base, segment.last
 
     def _write_index(self, segment: Segment) -> None:
-        """Write a full segment's index file, which saves recovery from scanning the segment.
+        """Write the index file of a full segment. Recovery reads the index instead of the segment.
 
         The file is not synced, because recovery ignores a missing or corrupted index.
         """

@@ -109,7 +109,7 @@ def recover(files: Files, directory: Path) -> Recovered:
 
 
 def scan(files: Files, path: Path, number: int) -> Scan:
-    """Read a segment's batches, stopping at the first that is invalid or out of sequence."""
+    """Read a segment's batches, stopping at the first batch that is invalid or out of sequence."""
     file = files.open(path)
     size, data = file.size(), _read_without_padding(file)
     segment, offset, last = Segment(path, number), PREAMBLE_BYTES, 0
@@ -140,7 +140,10 @@ def _read_without_padding(file: File) -> bytes:
 
 
 def _full_segment(files: Files, path: Path, number: int) -> Segment:
-    """Load a full segment from its index file if that is valid, or else by scanning it."""
+    """Load a full segment from its index file.
+
+    If the index is invalid, scan the segment instead.
+    """
     index = index_path(path)
     if files.exists(index):
         file = files.open(index)
@@ -159,7 +162,7 @@ def _full_segment(files: Files, path: Path, number: int) -> Segment:
 
 
 def _locate_records(batch: Batch, data: bytes) -> tuple[list[int], list[Position]]:
-    """Return the record offsets of a valid batch, and the first position of each of its terms."""
+    """Return the offset of each record in `batch`, and the position at which each term starts."""
     offsets: list[int] = []
     runs: list[Position] = []
     offset = batch.body_offset
@@ -173,7 +176,7 @@ def _locate_records(batch: Batch, data: bytes) -> tuple[list[int], list[Position
 
 
 def _check_tail(scanned: Scan, expected: int) -> None:
-    """Raise `CorruptJournal` unless a crash explains the bytes after the last valid batch."""
+    """Raise `CorruptJournal` unless the bytes after the last valid batch could be a torn write."""
     segment, data = scanned.segment, scanned.data
     offset = aligned(segment.end)
     rest = data[offset:]

@@ -45,8 +45,7 @@ MAGIC = 0xF1A5B10C
 """The first four bytes of a batch header. The value is larger than any valid record length."""
 
 END = 0xFFFFFFFF
-"""The last four bytes of a batch body. They are all nonzero, so an incomplete write is
-detectable."""
+"""The last four bytes of a batch body. Nonzero bytes make an incomplete write detectable."""
 
 ALIGNMENT = 128
 """Header alignment in bytes, which keeps each header within one 512-byte sector."""
@@ -68,7 +67,7 @@ ZEROS = bytes(1 << 18)
 
 _LOCATION = struct.Struct("<QQ")
 KINDS = tuple(EntryKind)
-"""Entry kinds by number. A lookup here is ten times faster than `EntryKind(number)`."""
+"""Entry kinds by number. Indexing this tuple is ten times faster than `EntryKind(number)`."""
 
 
 class Batch(Struct):
@@ -221,8 +220,10 @@ class Segment(Struct, eq=False):
     end: int = PREAMBLE_BYTES
     """The end offset of the last batch, or `PREAMBLE_BYTES` if the segment is empty."""
     cut: int | None = None
-    """The lowest `prev` index of this segment's batches. Entries above this index in earlier
-    segments have been replaced."""
+    """The lowest `prev` index of this segment's batches.
+
+    This segment supersedes any entries in earlier segments that have a higher index.
+    """
     state: HardState = HardState(0, NO_NODE)
     base: Position = ORIGIN
     last: Position = ORIGIN
@@ -248,7 +249,11 @@ class Segment(Struct, eq=False):
         self.runs = [run for run in self.runs if run.index <= last_index]
 
     def admit(self, batch: Batch, offsets: Iterable[int], runs: Sequence[Position]) -> None:
-        """Add a durable batch, given its record offsets and the first position of each term."""
+        """Add a durable batch to the index.
+
+        `offsets` gives the file offset of each record, and `runs` gives the position at which each
+        term starts.
+        """
         if self.cut is None:
             self.first_batch, self.cut = batch.number, batch.prev.index
         self.cut = min(self.cut, batch.prev.index)
@@ -267,7 +272,7 @@ class Segment(Struct, eq=False):
 
 
 def offsets_of(entries: Sequence[Entry], offset: int) -> Iterable[int]:
-    """Return the offset of each entry's record, given the offset of the first."""
+    """Return the file offset of each entry's record, if the first record starts at `offset`."""
     sizes = [RECORD.size + len(entry.payload) for entry in entries]
     return accumulate(sizes[:-1], initial=offset) if entries else ()
 
@@ -324,7 +329,10 @@ def decode_index(data: bytes, path: Path, number: int) -> Segment | None:
 def read_records(
     file: File, segment: Segment, *, first: int, last: int, max_bytes: int
 ) -> list[Entry]:
-    """Return entries from `first` to `last` up to `max_bytes`, but at least one entry."""
+    """Return the entries from `first` to `last`, stopping at `max_bytes`.
+
+    The first entry is always returned, even if it exceeds `max_bytes`.
+    """
     start, offsets = segment.records
     assert start <= first, f"entry {first} is not in {segment.path}"
     begin = offsets[first - start]
