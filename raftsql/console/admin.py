@@ -30,7 +30,8 @@ MAX_WRITES: Final = 50
 MAX_STATEMENT_LENGTH: Final = 200
 """Maximum number of characters to show from each archived statement."""
 HISTORY_SECONDS: Final = 10.0
-"""Time limit for searching the archive. The last write to a table may be very old."""
+"""Time limit for searching the archive. The search can be slow, because the last write to a table
+may be very old."""
 
 
 class MemberBody(msgspec.Struct):
@@ -123,7 +124,8 @@ async def backup(request: ConsoleRequest) -> Response:
 async def _first_bytes(parts: AsyncGenerator[Any, None]) -> Any:
     """Wait for the first part of the backup that contains data.
 
-    The HTTP response starts only afterward, so an earlier error can still set the HTTP status.
+    The HTTP response starts only after that part arrives, so an earlier error can still set the
+    HTTP status.
     """
     async for part in parts:
         if part.data:

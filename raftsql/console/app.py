@@ -2,7 +2,8 @@
 
 Each `Route` declares the role that it requires, and its handler runs only if the session's user has
 that role. To prevent cross-site request forgery (CSRF), every request other than a GET must carry a
-custom header that other sites cannot send. If it has an Origin header, that must match this host.
+custom header that other sites cannot send. If the request has an Origin header, the origin must
+match this host.
 """
 
 from __future__ import annotations
@@ -48,7 +49,8 @@ HEADERS: Final = {
     "cross-origin-resource-policy": "same-origin",
 }
 CSRF_HEADER: Final = "x-raftsql-console"
-"""A custom header that browsers let only same-origin pages send."""
+"""The custom header that protects against CSRF. Browsers allow only same-origin pages to send
+custom headers."""
 STATIC_DIRECTORY: Final = Path(__file__).parent / "page"
 MEDIA_TYPES: Final = {
     ".html": "text/html; charset=utf-8",

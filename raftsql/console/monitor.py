@@ -1,8 +1,8 @@
 """Collects the cluster's state and events, and streams them to browsers.
 
-One poller per node serves all browser tabs. It requests the status of each member once per second.
-The requests are independent, so an unresponsive member doesn't delay the others. Rates are computed
-from the difference between a node's last two responses.
+One poller per node serves all browser tabs. The poller requests the status of each member once per
+second. The requests are independent, so an unresponsive member doesn't delay the others. Rates are
+computed from the difference between a node's last two responses.
 
 While no tab is open, the monitor polls less often, only to record alerts, and keeps no connections
 open. A tab that reads slowly receives only the latest state.
@@ -81,7 +81,11 @@ class StatusPoller:
         self.members: dict[int, PolledMember] = {}
 
     def poll(self) -> None:
-        """Start a status request to every member that has none in flight, without waiting."""
+        """Start a status request to each member, unless a request to that member is already in
+        flight.
+
+        Don't wait for the responses.
+        """
         replica_loop = self._host.replica_loop
         if replica_loop is None:
             return
@@ -200,7 +204,11 @@ def _member(
     leader: int,
     committed: int,
 ) -> dict[str, Any]:
-    """Describe a member. If `fresh` is None, it is unreachable and its last status is shown."""
+    """Describe a member for the browser.
+
+    `fresh` is the member's current status. If `fresh` is None, the member is unreachable and its
+    last known status is shown.
+    """
     last = fresh or (polled.status if polled else None)
     if fresh and member.node_id == leader:
         role = str(RoleName.LEADER)
@@ -246,7 +254,8 @@ def alerts(
 
 POLL_INTERVAL_SECONDS: Final = 1.0
 SETTLE_SECONDS: Final = 0.15
-"""Time to wait for status responses before publishing. Most arrive within a few milliseconds."""
+"""Time to wait for status responses before publishing the cluster state. Most responses arrive
+within a few milliseconds."""
 UNWATCHED_SECONDS: Final = 10.0
 """Polling interval while no browser is connected."""
 HEARTBEAT_SECONDS: Final = 15.0
@@ -255,7 +264,8 @@ MAX_EVENT_LENGTH: Final = 500
 
 
 class Listener:
-    """The data waiting to be sent on one event stream: the latest state and unsent events."""
+    """The latest cluster state and the timeline events that are waiting to be sent on one event
+    stream."""
 
     def __init__(self, caller: Caller | None) -> None:
         self.caller = caller
@@ -281,7 +291,8 @@ class Monitor:
         self._leader = (NO_NODE, 0)
         """The last known leader, and its term."""
         self._alerts: dict[str, str] = {}
-        """The active alerts, keyed by their text without variable numbers."""
+        """The active alerts, keyed by `_alert_key`, which ignores changing numbers in an alert's
+        text."""
         self._knows_members = False
 
     def start(self) -> None:

@@ -1,4 +1,7 @@
-"""Table previews: the first rows and the row count, read once or after every change."""
+"""Table previews, which consist of a table's first rows and its row count.
+
+A live preview is refreshed after every change to the table.
+"""
 
 from __future__ import annotations
 

@@ -19,21 +19,22 @@ from raftsql_driver.connection_async import AsyncCursor
 from raftsql_shell.formats import DisplayOptions, Row, formatted
 
 MAX_EXACT_INTEGER: Final = 1 << 53
-"""The largest magnitude up to which JavaScript represents every integer exactly."""
+"""The limit up to which JavaScript numbers represent all integers exactly."""
 MAX_TEXT_LENGTH: Final = 4096
 """Maximum number of characters to send from a string."""
 MAX_BLOB_BYTES: Final = 256
 """Maximum number of bytes to send from a blob."""
 MAX_NAME_LENGTH: Final = 1024
-"""Maximum length of a column name. A column without an alias is named after its expression."""
+"""Maximum length of a column name. Names can be long, because a column without an alias is named
+after its expression."""
 MAX_DEFINITION_LENGTH: Final = 20_000
 """Maximum number of characters to send from a CREATE statement."""
 CHUNK_BYTES: Final = 128 << 10
-"""Target size of a chunk, which takes about a millisecond to encode."""
+"""Target size of a chunk of rows. A chunk of this size takes about a millisecond to encode."""
 CHUNK_CELLS: Final = 4096
 CHUNK_ROWS: Final = 256
 MAX_ROW_BYTES: Final = 256 << 10
-"""Approximate size limit of a wide row, which is divided equally among its columns."""
+"""Approximate maximum size of a wide row. Each column gets an equal share of this size."""
 WIDE_ROW_COLUMNS: Final = 64
 """Number of columns above which a row counts as wide."""
 
@@ -85,7 +86,8 @@ def row(values: Sequence[Any]) -> tuple[list[Any], int]:
 
 
 def _simple_rows(rows: Sequence[Sequence[Any]]) -> list[Any] | None:
-    """Convert rows that fit in one chunk and need no truncation. Otherwise, return None.
+    """Convert rows to their JSON representation. Return None if the rows don't fit in one chunk or
+    need truncation.
 
     This fast path checks whole columns, which is two to three times faster than checking cells.
     """

@@ -1,9 +1,9 @@
 """Browser sessions, with their running queries and open transactions.
 
-A session is identified by a cookie of 32 random bytes, and the node stores only its hash. A session
-holds no password or token. It records its user, and every request checks that the user still
-exists. Queries and transactions always belong to a session, so a cluster without users creates
-anonymous sessions.
+A session is identified by a cookie of 32 random bytes, and the node stores only the cookie's hash.
+A session holds no password or token. The session records its user, and every request checks that
+the user still exists. Queries and transactions always belong to a session, so a cluster without
+users creates anonymous sessions.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from raftsql.sql.access import Role
 from raftsql_driver.connection_async import AsyncConnection
 
 MAX_SESSIONS: Final = 512
-"""Maximum number of sessions on a node. At the limit, the least recently used one is closed."""
+"""Maximum number of sessions on a node. At the limit, the least recently used session is closed."""
 MAX_SESSIONS_PER_USER: Final = 64
 """Maximum number of sessions per user, so that one user cannot evict everyone else."""
 MAX_SESSION_SECONDS: Final = 12 * 3600.0
@@ -32,12 +32,15 @@ MAX_SESSION_SECONDS: Final = 12 * 3600.0
 MAX_TRANSACTIONS: Final = 4
 """Maximum number of open transactions per session."""
 TRANSACTION_IDLE_SECONDS: Final = 60.0
-"""Idle time after which the console rolls back a transaction. The leader rolls it back sooner if it
-holds the write lock and other writers are waiting."""
+"""Idle time after which the console rolls back a transaction. The leader rolls a transaction back
+sooner if the transaction holds the write lock and other writers are waiting."""
 
 
 class Cancelable(Protocol):
-    """A running query, which its session cancels when the session closes."""
+    """A running query that can be canceled.
+
+    A session cancels its queries when the session closes.
+    """
 
     def cancel(self) -> None: ...
 
@@ -69,7 +72,8 @@ class BrowserSession:
         """The running queries, by the ID that the browser assigned."""
         self.transactions: dict[str, OpenTransaction] = {}
         self.bookmark = ""
-        """The latest bookmark of the session, so that its reads never go back in time."""
+        """The session's latest bookmark, which ensures that a read never returns older data than an
+        earlier read."""
         self.ended = asyncio.Event()
         self.listeners: set[asyncio.Event] = set()
         """Events that are set when the session closes, to wake up its event streams."""
@@ -84,7 +88,10 @@ class BrowserSession:
 
     @asynccontextmanager
     async def lend(self, transaction: str | None = None) -> AsyncGenerator[AsyncConnection, None]:
-        """Yield the connection of the given transaction, or a temporary connection."""
+        """Yield the connection of the transaction with the ID `transaction`.
+
+        If `transaction` is None, yield a temporary connection.
+        """
         if transaction is None:
             connection = self.connection()
             try:
@@ -188,7 +195,10 @@ class BrowserSessions:
         return cookie, session
 
     def find(self, cookie: str) -> BrowserSession | None:
-        """Return the cookie's session and mark it as used, or return None if it is not valid."""
+        """Return the session that `cookie` identifies, and mark the session as used.
+
+        Return None if the cookie is not valid.
+        """
         session = self._sessions.get(_hashed(cookie))
         if session is None or self._has_expired(session):
             return None

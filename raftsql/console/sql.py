@@ -105,7 +105,8 @@ class RunningQuery:
         self._cursor: AsyncCursor | None = None
         self._is_canceled = self._is_closed = self._holds_result = False
         self._waiting: asyncio.Timeout | None = None
-        """The timeout around the current driver call, which `cancel` triggers early."""
+        """The timeout that wraps the current driver call. `cancel` interrupts the call by making
+        this timeout expire immediately."""
         self._summary: dict[str, Any] = {"rows": 0, "changes": None, "seconds": 0.0}
         """The row count, change count and duration of the last statement."""
         self._transaction: OpenTransaction | None = None
@@ -159,7 +160,10 @@ class RunningQuery:
         yield json_line(end)
 
     async def _result_lines(self, statement: ScriptStatement) -> AsyncGenerator[bytes, None]:
-        """Yield a statement's columns and rows and set `_summary`, or raise its HttpError."""
+        """Run a statement, yield its columns and rows as JSON lines, and update `_summary`.
+
+        Raises HttpError if the statement fails.
+        """
         started, count = perf_counter(), 0
         cursor = await self.execute(statement)
         if cursor.description is not None:
@@ -221,7 +225,8 @@ class RunningQuery:
             self._waiting = None
 
     def cancel(self) -> None:
-        """Cancel the query, including its execution on the node that runs it."""
+        """Cancel the query, and interrupt its statement on the node that is executing the
+        statement."""
         if self._waiting is not None and not self._is_canceled:
             self._waiting.reschedule(0.0)
         self._is_canceled = True
@@ -238,7 +243,10 @@ class RunningQuery:
         return HttpError(409, "cancelled", f"the statement was canceled{outcome}")
 
     async def _open_transaction(self) -> str | None:
-        """Return the ID of the open transaction, registering it first if the SQL just began it."""
+        """Return the ID of the open transaction.
+
+        If this query began the transaction, register the transaction with the session first.
+        """
         connection = self.connection
         if connection.transaction_lost or not connection.in_transaction:
             if self._transaction is not None:
@@ -300,7 +308,11 @@ PINNED: Final = "the time and random numbers are chosen once and replicated with
 
 
 async def check(request: ConsoleRequest) -> Response:
-    """Validate each statement, and return its status with the spans of SQL that determine it."""
+    """Validate each statement.
+
+    Return each statement's validation status, along with the ranges of SQL text that caused that
+    status.
+    """
     sql, mode = request.body.sql, Mode(request.console.host.settings.mode)
     if len(sql) > MAX_VALIDATED_LENGTH:
         raise HttpError(
@@ -460,7 +472,10 @@ async def export(request: ConsoleRequest) -> Response:
 
 
 async def _exported_cursor(query: RunningQuery) -> AsyncCursor:
-    """Execute the statement before the response starts, so that an error can set the status."""
+    """Execute the statement to export, and return its cursor.
+
+    Execution happens before the response starts, so an error can still set the HTTP status.
+    """
     if len(query.statements) != 1:
         raise bad_request("only one statement can be exported at a time")
     if await query.console.run_if_long(query.statements[0].text, _returns_no_rows):

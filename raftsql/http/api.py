@@ -1,8 +1,8 @@
 """SQL over HTTP: routing, authentication and the OpenAPI description.
 
-Like the console, this API is a driver client that runs inside the node. Its statements therefore go
-through the same validation, permission checks and limits as those of any other client. Logins use
-the same authenticator and the same audit log.
+Like the console, this API is a driver client that runs inside the node. The API's statements
+therefore go through the same validation, permission checks and limits as those of any other client.
+Logins use the same authenticator and the same audit log.
 """
 
 from __future__ import annotations
@@ -91,7 +91,8 @@ class Api:
 
     def __init__(self, server: NodeServer) -> None:
         self.held_bytes = 0
-        """The memory that all request bodies and results currently use."""
+        """The total size in bytes of the request bodies and results that are currently in
+        memory."""
         self.held_results = 0
         """The number of large results that are being streamed."""
         self.throttle = Throttle(ENCODING_SHARE)
@@ -193,7 +194,8 @@ class Api:
 
 
 def _error_response(error: Exception, path: str) -> ASGIApp:
-    """Return the response to a request that failed as a whole."""
+    """Return the error response for a failure of the whole request, as opposed to a single
+    statement."""
     problem = as_http_error(error)
     body = error_body(error if isinstance(error, Error) else problem)
     if path != "/query":

@@ -22,11 +22,14 @@ log = logging.getLogger("raftsql.http")
 
 
 class HttpError(Exception):
-    """An error response. `hint` suggests a next step, unless the message already includes one."""
+    """An error response.
+
+    `hint` suggests a next step, unless the message already includes a suggestion.
+    """
 
     start: int | None = None
     end: int | None = None
-    """The range of the SQL text that caused the error, if it is known."""
+    """The end of the range of SQL text that caused the error, or None if the range is unknown."""
 
     def __init__(self, status: int, kind: str, message: str, hint: str = "") -> None:
         super().__init__(message)
@@ -67,8 +70,9 @@ ERROR_KINDS: Final[tuple[tuple[type[errors.Error], int, str, str, str], ...]] = 
     (errors.OperationalError, 400, "sql", "SQLITE_ERROR", ""),
     (errors.Error, 500, "database", "SQLITE_ERROR", ""),
 )
-"""The translation of driver errors. The first matching class applies. The columns are the class,
-the HTTP status, the kind, and the code and extended code to use if SQLite did not provide any."""
+"""The table that translates driver errors to HTTP errors. The first row with a matching class
+applies. Each row contains the exception class, the HTTP status, the error kind, and a default code
+and extended code for errors that have no SQLite code."""
 HINTS: Final = {
     "unknown": "Check the data before you run the statement again.",
     "transaction_lost": "The transaction was rolled back. Run it again from the start.",

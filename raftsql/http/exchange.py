@@ -46,7 +46,7 @@ CHUNK_CELLS: Final = 4096
 
 
 class Exchange:
-    """A running request."""
+    """The state of one running HTTP request."""
 
     def __init__(self, api: Api, scope: Scope, receive: Receive) -> None:
         self.api, self.scope = api, scope
@@ -59,10 +59,12 @@ class Exchange:
         self._has_body = False
         self._held = 0
         self._encoding_seconds = 0.0
-        """The time that the previous chunk took to encode, or 0 if it completed its result."""
+        """The number of seconds that the previous chunk took to encode, or 0 if that chunk was the
+        last of its result."""
         self._task = asyncio.current_task()
         self._disconnect: asyncio.Task[None] | None = None
-        """The task that waits for the client to disconnect. Only slow requests have one."""
+        """The task that waits for the client to disconnect. The task is created only for slow
+        requests."""
         self._reason: Exception | None = None
 
     def hold(self, size: int) -> None:
@@ -89,8 +91,10 @@ class Exchange:
     # calls `supervise` on the requests that are still running.
 
     def supervise(self) -> None:
-        """Abort the request if its body is late. Once the body has arrived, start watching for the
-        client to disconnect."""
+        """Abort the request if its body has not arrived within the time limit.
+
+        Once the body has arrived, start watching for the client to disconnect.
+        """
         if self._has_body and self._disconnect is None:
             self._disconnect = asyncio.create_task(disconnected(self._receive))
             self._disconnect.add_done_callback(self._on_disconnect)
@@ -107,8 +111,11 @@ class Exchange:
             self._task.cancel()
 
     def abort_reason(self) -> Exception:
-        """Return the error for a canceled request. If `supervise` did not cancel the request, the
-        cause is the node's shutdown."""
+        """Return the error for a canceled request.
+
+        If `supervise` did not cancel the request, the request was canceled because the node is
+        shutting down.
+        """
         if self._task is not None:
             self._task.uncancel()
         if self._reason is not None:
@@ -137,7 +144,10 @@ class Exchange:
         return await connection.execute(sql, parameters, consistency=consistency)
 
     async def rows(self, cursor: AsyncCursor, encode: Callable[[list[Any]], bytes]) -> Any:
-        """Return all rows as an encoded JSON array. `encode` turns one chunk into an array."""
+        """Return all rows as an encoded JSON array.
+
+        `encode` converts one chunk of rows to a JSON array.
+        """
         parts: list[bytes] = []
         size = 0
         while part := (await self.part(cursor, encode))[1:-1]:

@@ -31,11 +31,13 @@ Parameters = list[Any] | dict[str, Any] | None
 BODY_SECONDS: Final = 30.0
 """Maximum time to receive a request body, so that slow clients cannot use up all connections."""
 RESPONSE_CHUNK_BYTES: Final = 64 << 10
-"""The chunk size for responses. The next chunk waits until the client has read the previous one."""
+"""The size of each chunk of a response. The next chunk is sent only after the client has read the
+previous chunk."""
 GRACE_SECONDS: Final = 0.5
 """The time that a streamed response has to finish after its session ends or the node stops."""
 MAX_JSON_VALUES: Final = 500_000
-"""Maximum number of values in a request body. Decoding them blocks the event loop."""
+"""Maximum number of JSON values in a request body. The number is limited because decoding blocks
+the event loop."""
 
 # Requests.
 
@@ -61,8 +63,8 @@ def is_cross_site(scope: Scope, headers: Headers) -> bool:
 def check_host(server: NodeServer, headers: Headers) -> None:
     """If logins are not required, reject a Host header that does not name this node.
 
-    This prevents DNS rebinding, in which another site points its own name at this address so that
-    the browser treats both as one origin.
+    The check prevents DNS rebinding. In that attack, another site points its own host name at this
+    node's address, and the browser then treats the site and the node as the same origin.
     """
     if server.authenticator.is_required:
         return
@@ -88,7 +90,11 @@ def _is_own_name(header: bytes, *addresses: str) -> bool:
 async def read_body(
     receive: Receive, max_bytes: int, reserve: Callable[[int], None] | None = None
 ) -> bytearray:
-    """Read a request body. `reserve` is called with each chunk's size, and may raise to reject."""
+    """Read a request body of at most `max_bytes`.
+
+    `reserve` is called with the size of each chunk, and may raise an exception to reject the
+    request.
+    """
     content, has_more = bytearray(), True
     while has_more:
         part = await receive()
@@ -104,7 +110,8 @@ async def read_body(
 
 
 _decoder: Final = cache(msgspec.json.Decoder)
-"""A cache of JSON decoders by type. Building one costs 50 times as much as a small decode."""
+"""A cache of JSON decoders by type. Building a decoder takes 50 times as long as decoding a small
+document."""
 
 
 def _has_too_many_values(content: bytes | bytearray) -> bool:
@@ -221,7 +228,7 @@ class JsonResponse(Response):
 
 
 class ResponseAborted(Exception):
-    """Raised to cut a streamed response short. The client sees it as incomplete."""
+    """Raised to abort a streamed response. The client sees an incomplete response."""
 
 
 class StreamedResponse(Response):
@@ -269,7 +276,11 @@ class StreamedResponse(Response):
 async def while_connected(
     receive: Receive, work: Coroutine[Any, Any, T], until: asyncio.Event | None = None
 ) -> T:
-    """Await `work`. Raise ClientDisconnect on a disconnect, or shortly after `until` is set."""
+    """Await `work` and return its result.
+
+    Raises ClientDisconnect if the client disconnects first, or if `work` is still running
+    `GRACE_SECONDS` after the event `until` is set.
+    """
 
     async def after_grace(event: asyncio.Event) -> None:
         await event.wait()

@@ -39,22 +39,23 @@ if TYPE_CHECKING:
 MAX_STREAMS: Final = 1_000
 """Maximum number of streams that a node keeps open between requests."""
 MAX_STREAMS_PER_USER: Final = 500
-"""Maximum number of open streams per user, so that one user cannot take them all."""
+"""Maximum number of open streams per user, so that one user cannot use up the node's streams."""
 TRANSACTION_IDLE_SECONDS: Final = 60.0
 """The idle timeout of a stream with state, such as an open transaction. The leader aborts a
 transaction sooner if it holds the write lock and other writers are waiting."""
 IDLE_SECONDS: Final = 10.0
 """The idle timeout of a stream without state."""
 STATELESS: Final = "stateless"
-"""The baton of a stream without state. No connection is kept for it, and every node accepts it.
-It exists because the Go client treats a response without a baton as a broken connection."""
+"""The baton of a stream without state. The node keeps no connection for such a stream, and every
+node accepts this baton. The baton is needed because the Go client treats a response without a baton
+as a broken connection."""
 MAX_CONDITION_DEPTH: Final = 32
 MAX_STORED_STATEMENTS: Final = 1_000
 MAX_STORED_SQL_BYTES: Final = 512 << 10
 """Maximum total length of the SQL that one stream may store."""
 MAX_STREAMED_RESULTS: Final = 16
-"""Maximum number of large results that are streamed concurrently. Each uses one of the 64 cursors
-that a node allows for all of its clients."""
+"""Maximum number of large results that are streamed concurrently. Each result uses one of the 64
+cursors that a node allows for all of its clients."""
 
 # Request messages. Unknown fields are ignored.
 
@@ -326,7 +327,10 @@ class Stream:
         return traits, await exchange.execute(self.connection, sql, values)
 
     def evaluate(self, condition: Condition | None, succeeded: Sequence[bool]) -> bool:
-        """Evaluate a condition, given the success of each earlier step."""
+        """Evaluate the condition of a batch step.
+
+        `succeeded` records whether each earlier step succeeded.
+        """
         match condition:
             case None:
                 return True
@@ -378,7 +382,10 @@ class Streams:
         return len(self._waiting)
 
     def take(self, baton: str | None, caller: Caller | None) -> Stream:
-        """Consume a baton and return its stream, or open a new stream if there is no state."""
+        """Consume a baton and return its stream.
+
+        If `baton` is None or stateless, open a new stream.
+        """
         if baton is None or baton.startswith(STATELESS):
             if len(self._waiting) >= MAX_STREAMS or (
                 sum(stream.caller == caller for stream in self._waiting.values())
@@ -447,7 +454,7 @@ class PipelineResponse(msgspec.Struct):
 
 
 async def pipeline(exchange: Exchange, body: PipelineBody) -> ASGIApp:
-    """Run the requests of a pipeline in order. Each one succeeds or fails independently."""
+    """Run the requests of a pipeline in order. Each request succeeds or fails independently."""
     body.check()
     streams = exchange.api.streams
     stream = streams.take(body.baton, exchange.caller)

@@ -1,8 +1,8 @@
 """`POST /query` and `GET /watch`: SQL as plain JSON, for curl and small applications.
 
-With an `Idempotency-Key` header, a write is applied exactly once, however often and to whichever
-node the request is sent. The key identifies a cluster session, and the request is the only write of
-that session. A retry receives the original result.
+With an `Idempotency-Key` header, a write is applied exactly once, even if the request is repeated
+or sent to a different node. Each key identifies a client session whose only write is the request
+carrying that key. A retry receives the original result.
 """
 
 from __future__ import annotations
@@ -109,7 +109,10 @@ def _convert_parameters(queries: list[Query]) -> None:
 async def _validate(
     connection: LoopbackConnection, query: Query, *, has_key: bool
 ) -> StatementTraits:
-    """Return the traits of a statement. Raises HttpError if it can't run in this request."""
+    """Classify a statement and return its traits.
+
+    Raises HttpError if the statement is not allowed in this request.
+    """
     traits = await single_statement_traits(connection, query.sql)
     if has_key and traits.control is Control.SETTING:
         raise bad_request("a PRAGMA setting cannot be used with an Idempotency-Key")
@@ -177,11 +180,16 @@ def _value_json(value: Any) -> Any:
 PARAMETERS: Final = ("table", "column", "since")
 
 KEEPALIVE_SECONDS: Final = 15.0
-"""The idle time after which a comment is sent, so that proxies keep the connection open."""
+"""The idle time after which a comment line is sent on an event stream, so that proxies keep the
+connection open."""
 
 
 async def watch(exchange: Exchange, _: None) -> ASGIApp:
-    """Stream changes to tables, starting after Last-Event-ID or `since`, or else from now."""
+    """Stream changes to tables.
+
+    The stream starts after the position in the Last-Event-ID header or the `since` parameter. If
+    neither is given, the stream starts at the current position.
+    """
     arguments = parse_qs(exchange.scope["query_string"].decode("latin-1"), keep_blank_values=True)
     if unknown := arguments.keys() - set(PARAMETERS):
         raise bad_request(f"unknown parameter: {min(unknown)}; expected {', '.join(PARAMETERS)}")

@@ -70,7 +70,11 @@ def on_leader(
 
 
 class AdminService(LeaderService):
-    """The Admin service. Status and Metrics always work, and other methods require `attach`."""
+    """The Admin service.
+
+    The Status and Metrics methods are always available. The other methods are available only after
+    `attach` has been called.
+    """
 
     _stub = RelayingAdminStub
 
@@ -99,7 +103,8 @@ class AdminService(LeaderService):
 
     @property
     def verified(self) -> dict[str, Any] | None:
-        """The result of the cluster's latest `verify`, or None unless this node coordinated it."""
+        """The summary of the cluster's most recent verification, or None if this node did not
+        coordinate that verification."""
         if self._replica_loop is None or self._verified is None:
             return None
         is_last = self._replica_loop.installer.checksums.newest <= self._verified["index"]
@@ -224,7 +229,10 @@ class AdminService(LeaderService):
     async def Restore(
         self, parts: AsyncIterator[admin_pb2.RestorePart], context: Context
     ) -> AsyncIterator[admin_pb2.RestoreProgress]:
-        """Replace the database on all nodes with a file. A follower relays it to the leader."""
+        """Replace the database on all nodes with an uploaded file.
+
+        A follower relays the upload to the leader.
+        """
 
         async def local() -> Restores | None:
             return self._restores
@@ -258,7 +266,8 @@ _ADMIN_ONLY_FIELDS: Final = frozenset({"user", "client", "statement"})
 
 
 def redact_status(state: dict[str, Any]) -> dict[str, Any]:
-    """Return a status without the details about the write lock holder that only admins may see."""
+    """Return the status without the details of the write lock's holder, which only admins may
+    see."""
     holder = state.get("write_lock_holder")
     if not holder:
         return state

@@ -43,7 +43,7 @@ T = TypeVar("T")
 
 
 class AdmittedRequest(Struct):
-    """A request that passed validation, with its kind and its statements."""
+    """A request that passed validation, together with its statements and their kind."""
 
     kind: StatementKind
     """The kind of statement. A script is DDL if it contains any DDL, and WRITE otherwise."""
@@ -51,8 +51,8 @@ class AdmittedRequest(Struct):
     body: bytes
     statements: list[Statement] | list[Batch]
     info: StatementInfo
-    """The statement's validation result. For a script, this is a placeholder: the result for an
-    empty statement."""
+    """The statement's validation result. For a script, this field holds the result for an empty
+    statement as a placeholder."""
     uses_counters: bool
     """Whether a statement may read connection state such as last_insert_rowid()."""
 
@@ -80,15 +80,19 @@ class Admission:
         self._thread = JobThread("admission")
         self._loader: Thread | None = None
         self.is_ready = False
-        """Whether the SQL parser is loaded. Until it is, requests are validated in a thread."""
+        """Whether the SQL parser has been loaded. Until then, requests are validated in a
+        thread."""
 
     async def in_thread(self, check: Callable[[], T]) -> T:
-        """Run a slow validation in the admission thread, which runs one at a time."""
+        """Run the slow validation `check` in the admission thread, which runs one validation at a
+        time."""
         return await self._thread.run(check)
 
     def prepare(self) -> None:
-        """Start loading the SQL parser, which only writes need. It loads in a separate thread, so
-        that reads don't wait for it."""
+        """Start loading the SQL parser in a separate thread.
+
+        Only writes need the parser, and reads don't wait for it to load.
+        """
         if self._loader is None:
             self._loader = Thread(target=self._load, name="sqlglot", daemon=True)
             self._loader.start()
@@ -105,8 +109,11 @@ class Admission:
         self._thread.shutdown(wait=False, cancel_futures=True)
 
     def admit(self, run: Run) -> AdmittedRequest | Failed:
-        """Validate a request, and return it or the SQL error to respond with. Raises InvalidValue
-        if the request is malformed or too large."""
+        """Validate a request.
+
+        Return the admitted request, or the SQL error to send to the client. Raises InvalidValue if
+        the request is malformed or too large.
+        """
         if len(run.body) > MAX_BODY_BYTES:
             raise InvalidValue(
                 f"request too large: {len(run.body)} bytes (maximum {MAX_BODY_BYTES}); split the "

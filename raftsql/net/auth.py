@@ -37,7 +37,8 @@ MAX_PASSWORD_CHECKS: Final = 32
 other addresses leave free."""
 
 WRONG: Final = "invalid user name or password"
-"""The error for a failed login. It doesn't say which part is wrong, to hide which users exist."""
+"""The error message for a failed login. The message doesn't say whether the name or the password is
+wrong, because that would reveal which users exist."""
 
 PREFIX: Final = "rt1."
 """The prefix of every token."""
@@ -45,7 +46,8 @@ PREFIX: Final = "rt1."
 TOKEN_SECONDS: Final = 900
 
 MAX_LOGIN_SECONDS: Final = 12 * 3_600
-"""Maximum time after a login during which its token can be renewed without the password."""
+"""Maximum time after a password login during which the user's token can be renewed without the
+password."""
 
 MAX_AUDITED_FAILURES: Final = 200
 """Maximum number of audit records about rejected or aborted requests in ten seconds."""
@@ -78,15 +80,19 @@ class Caller:
     is_node: bool = False
     """Whether the caller is another node, acting on behalf of its clients."""
     login_ms: int = field(default=0, compare=False)
-    """The time of the password login in milliseconds since the Unix epoch, or 0 for now."""
+    """The time of the password login, in milliseconds since the Unix epoch. 0 means the current
+    time."""
 
 
 NODE: Final = Caller("a node", is_node=True)
-"""The caller that represents another node of the cluster. It has no role."""
+"""The `Caller` that represents any other node of the cluster. A node has no role."""
 
 
 async def _no_catch_up() -> None:
-    """Do nothing. This is the default for a node that has no log to catch up with."""
+    """Return immediately.
+
+    This function is the default `catch_up` callback, for a node that has no log.
+    """
 
 
 class Authenticator:
@@ -110,7 +116,8 @@ class Authenticator:
         self.access: Callable[[], Access] = lambda: NO_USERS
         """Returns the current users and grants. The result is immutable."""
         self.knows_users: Callable[[], bool] = lambda: False
-        """Returns whether `access` is complete enough to conclude that there are no users."""
+        """A callback that returns whether this node knows the cluster's users. Until then, an empty
+        `access` does not prove that the cluster has no users."""
         self._catch_up: Callable[[], Awaitable[None]] = _no_catch_up
         self._throttle = LoginThrottle(monotonic, lambda name: name in self.access().users)
         self._thread = JobThread("password")
@@ -122,8 +129,8 @@ class Authenticator:
         self._dummy_verifier = scram.Verifier(
             scram.COST, scram.BLOCK, *(secrets.token_bytes(size) for size in (16, 32, 32))
         )
-        """A password verifier that matches no password. Logins of unknown users are checked against
-        it, so that they look the same as logins with a wrong password."""
+        """A password verifier that matches no password. The login of an unknown user is checked
+        against this verifier, which makes the failure indistinguishable from a wrong password."""
         self._nonces = Nonces(monotonic)
 
     def attach(
@@ -132,8 +139,12 @@ class Authenticator:
         catch_up: Callable[[], Awaitable[None]] = _no_catch_up,
         knows_users: Callable[[], bool] = lambda: True,
     ) -> None:
-        """Set the source of users. `catch_up` waits, with a timeout, until recent changes to the
-        users are applied."""
+        """Set the callbacks that provide the cluster's users.
+
+        `access` returns the current users and grants. `catch_up` waits, with a timeout, until
+        recent changes to the users have been applied. `knows_users` returns whether this node knows
+        the cluster's users yet.
+        """
         self.access = access
         self.knows_users = knows_users
         self._catch_up = catch_up
@@ -202,7 +213,10 @@ class Authenticator:
         return int(self._clock() * 1000)
 
     async def login(self, name: str, password: str, peer: str) -> User:
-        """Verify a password and return its user. This is deliberately slow. Raises AuthError."""
+        """Verify a password and return the user.
+
+        Password verification is deliberately slow. Raises AuthError.
+        """
         attempt = (name[:256], _host_of(peer))
         self._check_backoff(attempt)
         if self._checks[attempt[1]] >= MAX_PASSWORD_CHECKS - self._checks.total():
@@ -242,7 +256,10 @@ class Authenticator:
             ) from None
 
     async def challenge(self, name: str, peer: str) -> frames.Challenge:
-        """Return the SCRAM challenge for a user, who need not exist. Raises AuthError."""
+        """Return the SCRAM challenge for a user name, even if no such user exists.
+
+        Raises AuthError.
+        """
         self._check_backoff((name[:256], _host_of(peer)))
         await self._catch_up()
         user = self.access().users.get(name)
@@ -255,8 +272,11 @@ class Authenticator:
     def prove(
         self, name: str, nonce: bytes, client_nonce: bytes, proof: bytes, peer: str
     ) -> tuple[User, bytes]:
-        """Verify a SCRAM proof, which is fast. Return the user and the server signature, which
-        authenticates this node to the client. Raises AuthError."""
+        """Verify a client's SCRAM proof.
+
+        Unlike verifying a password, verifying a proof is fast. Return the user and the server
+        signature, which authenticates this node to the client. Raises AuthError.
+        """
         attempt = (name[:256], _host_of(peer))
         self._check_backoff(attempt)
         if not self._nonces.is_valid(nonce):
@@ -325,8 +345,8 @@ class Authenticator:
     def number_of(self, caller: Caller | None, claimed: int) -> int:
         """Return the ID of the user that a request runs as. Raises AuthError.
 
-        `claimed` is the user ID in the request. It is trusted only if the caller is another node,
-        which has forwarded the request for its client.
+        `claimed` is the user ID in the request. The claimed ID is trusted only if the caller is
+        another node that is forwarding a client's request.
         """
         if caller is not None and caller.is_node:
             if self.access().is_enabled and self.access().user_by_number(claimed) is None:
@@ -417,7 +437,7 @@ class Audit:
         """Raises OSError if the file can't be opened."""
         self._file: IO[str] | None = None
         self.node = 0
-        """The node ID, or 0 until one is assigned."""
+        """This node's ID, or 0 until the node has been assigned an ID."""
         self._failures = LogLimit(MAX_AUDITED_FAILURES)
         self._omitted = 0
         self.reopen(path)
@@ -435,10 +455,10 @@ class Audit:
     def record(
         self, event: str, *, user: str, peer: str, outcome: str = "done", **fields: Any
     ) -> None:
-        """Write one record and flush the file.
+        """Write one audit record and flush the file.
 
-        Any client can cause failures, so their rate is limited. The field `omitted` of the next
-        record says how many were left out.
+        Records of failures are rate limited, because any client can cause failures. The `omitted`
+        field of the next record gives the number of records that were dropped.
         """
         if outcome != "done" and not self._failures.allows():
             self._omitted += 1

@@ -1,9 +1,9 @@
-"""A client's statements outside a transaction, and its sessions.
+"""Handles a client's sessions, and the statements that the client runs outside a transaction.
 
-Each admitted frame becomes a `Read` or a `Write` for the replica. A follower forwards writes to
-the leader. It serves reads itself, unless they would have to wait while it replays a long write.
-PRAGMAs that set an option of the connection are neither reads nor writes. The client keeps those
-options and sends them with every request.
+Each admitted frame becomes a `Read` or a `Write` for the replica. A follower forwards writes to the
+leader. A follower serves reads locally, unless the reads would have to wait for a long write to be
+replayed. PRAGMAs that set an option of the connection are neither reads nor writes. The client
+keeps those options and sends them with every request.
 """
 
 from __future__ import annotations
@@ -127,9 +127,10 @@ class Autocommit:
     def _repeat_result(self, run: frames.Run) -> None:
         """Respond to a retried write with the result of its first attempt.
 
-        This applies even if the write would now be rejected. The result is looked up through the
-        log, so it is known to be committed. If the first attempt was not applied, the session
-        stores NOT_APPLIED, which prevents a delayed attempt from being applied later.
+        The original result is returned even if the write would now be rejected. The result is
+        looked up through the log, so it is known to be committed. If the first attempt was not
+        applied, the session stores NOT_APPLIED, which prevents a delayed attempt from being applied
+        later.
         """
         query = Write(
             CommandKind.QUERY_OUTCOME, b"", Responder(self._requests, run.id), session=run.session,
@@ -157,8 +158,10 @@ class Autocommit:
         self._replica.write(write)
 
     def close_session(self, frame: frames.CloseSession) -> None:
-        """Close the session of a client that is exiting. On a follower this does nothing, and the
-        session expires later."""
+        """Close the session of a client that is exiting.
+
+        On a follower, this method does nothing, and the session expires later.
+        """
         if self._replica.leads and self._identity.owns(frame.session):
             reply = Responder(self._requests, 0)
             self._replica.write(Write(CommandKind.CLOSE_SESSION, encode(frame.session), reply))

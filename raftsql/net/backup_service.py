@@ -36,7 +36,7 @@ from raftsql.sql.commands import THROTTLED, CommandKind
 from raftsql_proto import admin_pb2
 
 MAX_BACKUPS: Final = 2
-"""Maximum number of concurrent backups on a node. Each needs disk space for a copy of the
+"""Maximum number of concurrent backups on a node. Each backup needs disk space for a copy of the
 database."""
 
 CATCH_UP_SECONDS: Final = 10.0
@@ -48,8 +48,8 @@ PROGRESS_SECONDS: Final = 0.5
 VERIFY_SECONDS: Final = 600.0
 
 STOP_SECONDS: Final = 0.5
-"""Delay before a leader acts on its own corruption or divergence, so that it can send the report
-first."""
+"""Delay before a leader acts on corruption or divergence in its own database. The delay gives the
+leader time to send the verification report."""
 
 log = logging.getLogger("raftsql.net")
 
@@ -69,8 +69,10 @@ class Backups:
             leftover.unlink(missing_ok=True)
 
     async def stream(self, *, stale: bool) -> AsyncIterator[admin_pb2.BackupPart]:
-        """Copy the database and yield it in parts. Closing the iterator cancels the backup. Raises
-        BackupError."""
+        """Copy the database and yield the copy in parts.
+
+        Closing the iterator cancels the backup. Raises BackupError.
+        """
         async with self._job(stale=stale) as job:
             copying = asyncio.create_task(job.thread.run(job.open_copy))
             try:
@@ -123,7 +125,7 @@ class Backups:
 
 
 class _Job:
-    """One backup, with a thread that performs its disk I/O in order."""
+    """A backup in progress. A dedicated thread performs the backup's disk I/O in order."""
 
     def __init__(self, replica_loop: ReplicaLoop, number: int) -> None:
         self._replica_loop = replica_loop
@@ -170,14 +172,15 @@ class _Job:
 
 
 class NodeChecksum(NamedTuple):
-    """The checksum of one node, or the reason why it is unavailable."""
+    """The checksum of one node's database, or the reason why the checksum is unavailable."""
 
     node: NodeId
     address: str
     checksum: Checksum | None
     problem: str = ""
     corrupted: bool = False
-    """Whether the node found corruption in its database. Such a node stops."""
+    """Whether the node found corruption in its database. A node that finds corruption shuts
+    down."""
 
 
 async def verify(

@@ -1,10 +1,11 @@
 """Authorization of gRPC methods, and the audit records of administrative calls.
 
-A call is authenticated once, before its request is read. It is authorized again for every message,
-because the caller's permissions can change while the call is open.
+A call is authenticated once, before its request is read. The call is authorized again for every
+message, because the caller's permissions can change while the call is open.
 
 A node's credential authorizes only the methods in `NODE_METHODS`. When a node forwards an
-administrative call, it sends a token of the original user, and the leader authorizes that user.
+administrative call, the node sends a token of the original user, and the leader authorizes that
+user.
 """
 
 from __future__ import annotations
@@ -65,16 +66,18 @@ A method requires the admin role unless it is in `USER_METHODS` or `PUBLIC_METHO
 """
 
 UNAUDITED_METHODS: Final = frozenset({"/raftsql.v1.Users/List", "/raftsql.v1.Admin/Metrics"})
-"""Frequent administrative calls that change nothing."""
+"""The administrative methods that are not audited, because they are called frequently and change
+nothing."""
 
 CALL: ContextVar[Call] = ContextVar("raftsql_call")
 """The call that the current task is serving."""
 
 
 class Call:
-    """One call of a gRPC method. As a context manager, it sets `CALL` and writes the audit record.
+    """One call of a gRPC method. As a context manager, a `Call` sets `CALL` and writes the audit
+    record.
 
-    The console makes the same calls in process, with the caller of its session.
+    The console also creates calls, in process, on behalf of the user of a browser session.
     """
 
     def __init__(
@@ -97,8 +100,11 @@ class Call:
         return self.connection.is_node
 
     async def authenticate(self, credentials: str) -> bool:
-        """Identify the caller, and return whether the connection may now be trusted with large
-        requests. Raises AuthError."""
+        """Identify the caller from `credentials`.
+
+        Return whether the limits for unauthenticated connections may now be lifted. Raises
+        AuthError.
+        """
         authenticator = self._authenticator
         if self.method in NODE_METHODS and self._is_from_node(credentials):
             self.caller = NODE

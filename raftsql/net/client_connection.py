@@ -7,8 +7,8 @@ A connection passes through three states:
 2. OPEN. Frames go to the client's `ClientStream` in small steps, which `RoundRobin` schedules. The
    socket is read only while there is nothing left to handle and the client reads its responses, so
    TCP applies backpressure to a client that sends too fast.
-3. CLOSING. The node has sent `Fatal`, and gives the client a moment to read it. Closing a socket
-   that has unread input resets the connection, which can discard the explanation.
+3. CLOSING. The node has sent `Fatal`, and gives the client a moment to read that frame. Closing a
+   socket that has unread input resets the connection, which can discard the `Fatal` frame.
 """
 
 from __future__ import annotations
@@ -40,11 +40,11 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftsql.net")
 
 LINGER_SECONDS: Final = 1.0
-"""Maximum time for a client to read the final bytes before its connection is aborted."""
+"""Maximum time for a client to read the node's final bytes before the connection is aborted."""
 
 DECODE_BYTES: Final = 64 << 10
 """Size above which a message is decoded in portions of about this many bytes. Decoded frames can
-take twenty times as much memory as encoded ones."""
+take twenty times as much memory as encoded frames."""
 
 PACED_READ_BYTES: Final = 256 << 10
 """Size above which a message is received with only one read per iteration of the event loop.
@@ -86,19 +86,20 @@ class ClientConnection(asyncio.Protocol):
         self._state = _State.HANDSHAKE
         self._reader = frames.MessageReader(MAX_HANDSHAKE_BYTES, frames.PREAMBLE)
         self._untrusted_bytes = 0
-        """The number of bytes received outside the state OPEN."""
+        """The number of bytes received while the connection was not in the OPEN state."""
         self._handshake_input = asyncio.Event()
         self._stream: ClientStream | None = None
         """The client's stream, or None unless the state is OPEN."""
         self._frames: list[frames.ClientFrame] = []
         """The decoded frames of the current message that have not been handled yet."""
         self._encoded: deque[msgspec.Raw] = deque()
-        """The frames of a large message that follow `_frames`."""
+        """The frames of a large message that have not been decoded yet. These frames are handled
+        after those in `_frames`."""
         self._is_idle = False
         """Whether all complete messages have been handled and no step is scheduled."""
         self._is_reading = True
         self._blocker: asyncio.Task[None] | None = None
-        """The work that must finish before the next step."""
+        """The task that must finish before the next frames are handled, or None."""
         self._linger: asyncio.TimerHandle | None = None
 
     # Callbacks from the transport.
@@ -250,14 +251,17 @@ class ClientConnection(asyncio.Protocol):
     # Requests.
 
     def _schedule(self) -> None:
-        """Handle the buffered messages, and stop reading if some of them have to wait."""
+        """Start handling the buffered messages.
+
+        Pause reading from the socket if they can't all be handled immediately.
+        """
         self._is_idle = False
         self._service.round_robin.run(self._step)
         if self._state is _State.OPEN and not self._is_idle:
             self._set_reading(False)
 
     def _step(self) -> bool:
-        """Handle a few frames, and return whether another step should follow."""
+        """Handle a limited number of frames, and return whether `_step` should be called again."""
         if self._stream is None:
             return False
         try:
@@ -312,7 +316,10 @@ class ClientConnection(asyncio.Protocol):
         return False
 
     def _wait_for(self, work: Callable[[], Awaitable[None]]) -> bool:
-        """Run `work` in a task, and continue with the next step afterwards."""
+        """Run `work` in a task, and resume handling frames when the task finishes.
+
+        Always returns False.
+        """
 
         async def wait() -> None:
             try:

@@ -16,11 +16,13 @@ SLICE_SECONDS: Final = 0.005
 other callbacks."""
 
 OVERRUN_SECONDS: Final = 0.02
-"""Duration above which a time slice counts as overrun. After an overrun, clients wait for a whole
-slice, because sending or receiving a Raft message takes several iterations of the event loop."""
+"""Duration above which a time slice counts as an overrun. After an overrun, client work pauses for
+a whole slice. The pause is needed because sending or receiving a Raft message takes several
+iterations of the event loop."""
 
 MAX_PARTIAL_BYTES: Final = 304 << 20
-"""Maximum total size of partly received messages: enough for four of the largest."""
+"""Maximum total size of partly received messages. The limit allows four messages of the maximum
+size."""
 
 PARTIAL_TIMEOUT_SECONDS: Final = 60.0
 """Maximum time between the first and the last byte of a message."""
@@ -30,11 +32,11 @@ Step = Callable[[], bool]
 
 
 class RoundRobin:
-    """Shares the event loop between connections, and between them and Raft.
+    """Shares the event loop's time fairly among client connections, and leaves time for Raft.
 
-    Normally a step runs immediately. When the steps have used up a time slice, the remaining ones
-    wait for the next iteration of the loop and then take turns, so heartbeats stay on time however
-    much the clients send.
+    Normally a step runs immediately. When the steps have used up a time slice, the remaining steps
+    wait for the next iteration of the loop and then take turns. Heartbeats are therefore sent on
+    time regardless of the client load.
     """
 
     def __init__(self) -> None:
@@ -82,8 +84,12 @@ class PartialMessages:
         self._messages: dict[Disconnect, _Partial] = {}
 
     def hold(self, disconnect: Disconnect, size: int) -> None:
-        """Record how much of a connection's message has arrived. If the total exceeds the limit,
-        disconnect the client with the largest message. `disconnect` must call `release`."""
+        """Record that `size` bytes of a connection's current message have arrived.
+
+        If the total for all connections exceeds `MAX_PARTIAL_BYTES`, disconnect the client with the
+        largest partial message. The `disconnect` callback identifies the connection, and must call
+        `release`.
+        """
         previous = self._messages.get(disconnect)
         if previous is None:
             reason = (
@@ -98,7 +104,10 @@ class PartialMessages:
             largest("the node is receiving too many large messages; try again later")
 
     def release(self, disconnect: Disconnect) -> None:
-        """Forget a connection's message, because it is complete or the connection is closing."""
+        """Stop tracking a connection's partial message.
+
+        Call this method when the message is complete or the connection closes.
+        """
         partial = self._messages.pop(disconnect, None)
         if partial is not None:
             self.size -= partial.size

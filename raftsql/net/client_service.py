@@ -55,7 +55,8 @@ class ClientService:
         self.admission = Admission(StatementCache(Mode(mode)))
         self.request_metrics = RequestMetrics()
         self.tracing: Tracing | None = None
-        """The tracer, if tracing is enabled. It must be set before the first client connects."""
+        """The tracer, if tracing is enabled. The tracer must be set before the first client
+        connects."""
         self.streams: set[ClientStream] = set()
         self.connections: set[ClientConnection] = set()
         """All open sockets, including those that are not authenticated yet."""
@@ -77,7 +78,10 @@ class ClientService:
 
     @property
     def replica_loop(self) -> ReplicaLoop:
-        """The replica's loop; only available after `attach`."""
+        """The node's replica loop.
+
+        This property is available only after `attach` has been called.
+        """
         assert self._replica_loop is not None, "attach() has not been called"
         return self._replica_loop
 
@@ -109,8 +113,10 @@ class ClientService:
         )
 
     def _send_heartbeats(self) -> None:
-        """Send a frame to each forwarding node, so that a slow request doesn't look like a dead
-        connection."""
+        """Send a heartbeat frame to each node that forwards requests to this node.
+
+        Without heartbeats, a slow request would look like a dead connection.
+        """
         for stream in self.streams:
             if stream.forwarding_node and not stream.responses.size:
                 stream.responses.put(frames.Leader(self.leader_address()))
@@ -125,8 +131,11 @@ class ClientService:
                     stream.over.set()
 
     async def drain_clients(self, seconds: float) -> None:
-        """Reject new work, and close each stream as soon as it is idle, so that its client moves to
-        another node. Return when all streams are closed, or after `seconds`."""
+        """Reject new work, and close each stream as soon as the stream is idle.
+
+        The client of a closed stream reconnects to another node. Return when all streams are
+        closed, or after `seconds`.
+        """
         self.is_leaving = True
         if self._replica_loop is not None:
             self._replica_loop.watches.stop()
@@ -182,8 +191,11 @@ class ClientService:
     def cancel_forwarded(
         self, frame: frames.Rollback | frames.Cancel, client: ClientStream
     ) -> None:
-        """Cancel a forwarded request or transaction. This works even if the leader is currently
-        unresponsive, because the leader keeps both for as long as the connection is open."""
+        """Cancel a forwarded request or transaction.
+
+        Cancellation works even if the leader is currently unresponsive, because the leader keeps
+        requests and transactions for as long as the connection is open.
+        """
         if self._upstream is not None:
             self._upstream.forward(frame, client)
 
@@ -244,8 +256,10 @@ class ClientService:
         client: str,
         make_queue: Callable[[ClientService], ResponseQueue],
     ) -> ClientStream:
-        """Open a stream for an authenticated client in this process. `make_queue` creates the queue
-        that delivers its responses. Raises CallRejected."""
+        """Open a stream for an authenticated client in this process.
+
+        `make_queue` creates the queue that delivers the client's responses. Raises CallRejected.
+        """
         self.check_can_open()
         return self.open_stream(caller, Client(client, "this node"), make_queue(self))
 
@@ -257,8 +271,8 @@ class ClientService:
     def _is_within_share(self, caller: Caller | None) -> bool:
         """Return whether the caller may open another stream.
 
-        A user must have fewer streams than there are free slots, so that one user can't lock out
-        the others.
+        A user may open a stream only if the node has more free slots than the user has open
+        streams. This rule prevents one user from locking out the other users.
         """
         free = MAX_STREAMS - len(self.streams)
         if caller is None or caller.is_node or free > len(self.streams):

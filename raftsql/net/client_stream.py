@@ -1,4 +1,4 @@
-"""The stream of one client process: validates its frames and dispatches them.
+"""Validates and dispatches the frames that one client process sends.
 
 A stream is made of these parts, all of which are released when the client disconnects:
 
@@ -7,8 +7,8 @@ A stream is made of these parts, all of which are released when the client disco
 - `Autocommit`: statements outside a transaction, and sessions.
 - `StreamTransactions`: interactive transactions.
 
-Frames are handled in order. Validating a long frame could delay heartbeats, so it happens in a
-thread while the stream's later frames wait.
+Frames are handled in order. Validating a long frame could delay heartbeats, so a long frame is
+validated in a thread while the stream's later frames wait.
 """
 
 from __future__ import annotations
@@ -50,10 +50,12 @@ MAX_POLLS = 1_000
 """Maximum number of Watch requests per client that are waiting for changes."""
 
 MAX_WATCH_CHARACTERS = 65_536
-"""Maximum total length of the table and column names in a Watch, which is kept while it waits."""
+"""Maximum total length of the table and column names in a Watch request. The node keeps the names
+in memory while the request waits for changes."""
 
 FORWARDED_WATCH_MS = 1_000
-"""Timeout of a forwarded Watch. It is short, because this node can serve the next one itself."""
+"""Timeout of a Watch request that is forwarded to the leader. The timeout is short because this
+node can serve the client's next Watch request locally."""
 
 SLOW_SECONDS = 0.02
 """Processing time above which a batch of frames counts as slow. After a slow batch, the stream
@@ -71,7 +73,7 @@ class _State(Enum):
 
 
 class ClientStream:
-    """Passes each frame of a client to the part that handles it."""
+    """Dispatches each frame from a client to the component that handles that kind of frame."""
 
     def __init__(self, service: ClientService, responses: ResponseQueue | None = None) -> None:
         loop = self._replica_loop = service.replica_loop
@@ -96,8 +98,10 @@ class ClientStream:
 
     @property
     def is_idle(self) -> bool:
-        """Whether the client has no open requests, cursors or transactions, and so can move to
-        another node."""
+        """Whether the client has no open requests, cursors or transactions.
+
+        An idle client can safely reconnect to another node.
+        """
         if self._state is _State.VALIDATING or self.requests or self.cursors or self.responses.size:
             return False
         return self.transactions.is_idle
@@ -164,11 +168,11 @@ class ClientStream:
                 self._state = _State.OPEN
 
     def receive(self, batch: list[ClientFrame], arrived: float = 0.0, checked: Any = None) -> None:
-        """Handle frames in order, synchronously. The caller must have checked the stream's
-        identity.
+        """Handle the frames in `batch` synchronously and in order.
 
-        For a single frame that was validated in a thread, `arrived` is its arrival time and
-        `checked` is its validation result.
+        The caller must have checked the stream's identity. If `batch` is a single frame that was
+        validated in a thread, `arrived` is the frame's arrival time and `checked` is the validation
+        result.
         """
         self.requests.arrived = arrived or perf_counter()
         self.requests.arrived_ms = self._replica_loop.now_ms()
@@ -268,8 +272,11 @@ class ClientStream:
             self._replica_loop.read_executor.next_page(cursor, read)
 
     def _watch(self, frame: frames.Watch) -> None:
-        """Wait for changes and respond with them. If change recording is not enabled yet, forward
-        the request to the leader, which enables it through the log."""
+        """Wait for changes and respond with them.
+
+        If change recording is not enabled yet, forward the request to the leader, which enables
+        recording through a log entry.
+        """
         if frame.since is not None and parse_position(frame.since) is None:
             raise InvalidValue(
                 f"invalid position: {frame.since[:80]!r}; use a value from raftsql_position()"
@@ -300,7 +307,8 @@ class ClientStream:
     # Forwarding. `Upstream` calls the public methods.
 
     def _forward(self, frame: Forwardable) -> bool:
-        """Forward a request to the leader, unless another node has already forwarded it."""
+        """Forward a request to the leader, unless the request was forwarded to this node by another
+        node."""
         if self.forwarding_node is not None:
             return False
         # Track the request first, because it may be rejected before `forward` returns.
@@ -316,14 +324,14 @@ class ClientStream:
         self._service.cancel_forwarded(frame, self)
 
     def relay(self, request: int, frame: frames.ServerFrame, upstream: Upstream) -> None:
-        """Send the leader's response to a forwarded request."""
+        """Send the client the leader's response to a forwarded request."""
         Responder(self.requests, request).relay(frame, upstream)
 
     def reject(self, request: int, error_code: ErrorCode, message: str) -> None:
         self.requests.reject(request, error_code, message)
 
     def forget_transaction(self, number: int) -> None:
-        """Record that a forwarded transaction needs no rollback."""
+        """Stop tracking a forwarded transaction that no longer needs to be rolled back."""
         self.transactions.forwarded.discard(number)
 
 

@@ -1,6 +1,6 @@
-"""The partly read results of one client.
+"""Cursors, which hold the results that a client has only partly read.
 
-A large result is sent page by page. Between two pages, a cursor holds the rest of it, either on
+A large result is sent page by page. Between two pages, a cursor holds the remaining rows, either on
 this node or on the leader. An open cursor pins a read snapshot and makes SQLite's WAL grow, so
 cursors expire.
 """
@@ -23,7 +23,7 @@ MAX_CURSOR_AGE_MS = 3_600_000
 
 
 class RemoteCursor(NamedTuple):
-    """The rest of a result that the leader holds for a client of this node."""
+    """A reference to a cursor on the leader, which holds the remaining rows of a forwarded read."""
 
     upstream: Upstream
     cursor: int
@@ -42,7 +42,7 @@ class OpenCursors:
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self._now_ms = now_ms
         self._cursors: dict[int, tuple[Cursor, int]] = {}
-        """Each cursor with the time of its last fetch, by cursor number."""
+        """A map from each cursor number to the cursor and the time of its last fetch."""
         self._last_number = 0
         self._is_closed = False
 

@@ -23,8 +23,8 @@ MAX_STATEMENTS: Final = 20_000
 """Maximum number of statements in one Execute request."""
 
 MAX_DETAILS_BYTES: Final = 2_000
-"""Longer error messages are truncated. They can quote SQL, and clients reject trailers above 8 KiB
-after percent-encoding."""
+"""Maximum size of an error message in a gRPC status. Longer messages are truncated. A message can
+quote long SQL, and clients reject trailers that exceed 8 KiB after percent-encoding."""
 
 _HasStatement = wire.Statement | wire.ExecuteRequest | wire.QueryRequest
 
@@ -37,9 +37,10 @@ class InvalidRequest(CallRejected):
 
 
 def parse(data: bytes, request: Message) -> None:
-    """Fill an empty request message. Raises CallRejected.
+    """Parse `data` into the empty protobuf message `request`.
 
-    The size is checked first, because parsing can take 20 times the memory of its input.
+    Raises CallRejected. The size of `data` is checked first, because the parsed message can take 20
+    times as much memory.
     """
     if len(data) > MAX_REQUEST_BYTES:
         raise CallRejected(
@@ -54,7 +55,10 @@ def parse(data: bytes, request: Message) -> None:
 
 
 def decode_execute(data: bytes) -> tuple[EncodedRequest, str]:
-    """Validate an Execute request. Return its SQL, and its idempotency key if it may write."""
+    """Decode and validate an Execute request.
+
+    Return the encoded SQL and the idempotency key. For a read, the returned key is empty.
+    """
     request = wire.ExecuteRequest()
     parse(data, request)
     encoded = _encode_batch(request) if request.statements else encode_single(request)
@@ -147,7 +151,7 @@ def add_rows(response: Response, rows: Iterable[Sequence[Any]]) -> None:
 
 
 class Status(NamedTuple):
-    """The status of a failed call: the arguments of `ServicerContext.abort`."""
+    """The status of a failed call, in the form of the arguments to `ServicerContext.abort`."""
 
     code: StatusCode
     details: str

@@ -49,7 +49,7 @@ CHUNK_CELLS: Final = 2_048
 """Maximum number of values that are converted to protobuf without yielding to the event loop."""
 
 ENCODING_SHARE: Final = 0.5
-"""The fraction of the event loop's time that converting rows may take."""
+"""Maximum fraction of the event loop's time that may be spent converting rows to protobuf."""
 
 _LEVELS: Final = {number: name.lower() for name, number in wire.QueryRequest.Consistency.items()}
 """The driver's names of the consistency levels."""
@@ -70,10 +70,10 @@ class DatabaseService:
         self._calls: Counter[Caller | None] = Counter()
 
     def handler(self) -> grpc.GenericRpcHandler:
-        """Return the handler to add to a server.
+        """Return the RPC handler to register with a gRPC server.
 
-        Unlike the generated one, it passes requests as bytes, so that the methods can check the
-        size of a request before parsing it.
+        Unlike the generated handler, this handler passes requests as bytes. The methods can
+        therefore check the size of a request before parsing it.
         """
         execute: Any = grpc.unary_unary_rpc_method_handler(
             self._execute,
@@ -141,7 +141,10 @@ class DatabaseService:
         return encoded._replace(traits=encoded.traits._replace(reads=True)), request
 
     async def _decode(self, decode: Callable[[bytes], T], data: bytes) -> T:
-        """Decode a request, in a thread if that could block the event loop."""
+        """Return `decode(data)`.
+
+        A large request is decoded in a thread, to avoid blocking the event loop.
+        """
         if len(data) > LONG_BYTES or not self._admission.is_ready:
             return await self._admission.in_thread(partial(decode, data))
         return decode(data)
@@ -149,7 +152,7 @@ class DatabaseService:
     async def _add_chunk(self, response: messages.Response, cursor: AsyncCursor) -> bool:
         """Add the next rows to a response. Return False if there are no more rows.
 
-        The rows come from a single page, which limits their size in bytes.
+        The rows come from a single page of the result, so their total size is limited.
         """
         first = await cursor.fetchone()
         if first is None:
@@ -163,7 +166,8 @@ class DatabaseService:
 
     @asynccontextmanager
     async def _call(self, context: Context) -> AsyncIterator[None]:
-        """Count a call against `MAX_CALLS`, and convert its error to a status."""
+        """Count a call toward `MAX_CALLS` while the call runs, and convert any error to a gRPC
+        status."""
         caller = CALL.get().caller
         is_over_limit = self._calls[caller] >= MAX_CALLS - self._calls.total()
         self._calls[caller] += 1
@@ -181,10 +185,10 @@ class DatabaseService:
 
     @asynccontextmanager
     async def _connect(self, context: Context, key: str = "") -> AsyncIterator[AsyncConnection]:
-        """Open a connection for the caller that times out shortly before the call's deadline.
+        """Open an in-process connection for the caller.
 
-        The margin lets the client receive this node's status, which says whether a write was
-        applied.
+        The connection's timeout expires shortly before the call's deadline. This margin gives the
+        client time to receive the error status, which says whether a write was applied.
         """
         caller = CALL.get().caller
         if caller not in self._clusters:

@@ -29,14 +29,16 @@ NODE_NAME: Final = "node.raftsql.invalid"
 
 NOT_BEFORE: Final = datetime(1970, 1, 1, tzinfo=UTC)
 NOT_AFTER: Final = datetime(9999, 12, 31, tzinfo=UTC)
-"""The certificates never expire (RFC 5280, section 4.1.2.5), so a wrong clock can't split the
-cluster. Replacing the secret revokes them."""
+"""The expiry date of derived certificates. This special value means that a certificate never
+expires (RFC 5280, section 4.1.2.5), so a wrong clock can't split the cluster. To revoke the
+certificates, replace the cluster secret."""
 
 _PEM: Final = serialization.Encoding.PEM
 
 
 class DerivedCertificates:
-    """This node's certificate, and the authorities of all secrets that it accepts."""
+    """This node's certificate, and the certificate authority for each secret that the node
+    accepts."""
 
     def __init__(self, secret: ClusterSecret) -> None:
         authorities = [_Authority(seed) for seed in secret.authority_seeds()]
@@ -87,7 +89,7 @@ class _Authority:
         return self._sign(self._name, self._key.public_key(), is_authority)
 
     def issue(self, key: ec.EllipticCurvePublicKey) -> bytes:
-        """Return a node's certificate for a key."""
+        """Issue a node certificate for `key`, signed by this authority."""
         host_name = x509.SubjectAlternativeName([x509.DNSName(NODE_NAME)])
         return self._sign(_name(NODE_NAME), key, host_name)
 

@@ -83,7 +83,7 @@ class Dialer:
         return f"{host}:{int(port) + self._offset}"
 
     def channel(self, address: str) -> grpc.aio.Channel:
-        """Return a gRPC channel with a new connection to a node."""
+        """Return a gRPC channel that uses its own connection to the node at `address`."""
         options = CHANNEL_OPTIONS
         if self.certificates is None:
             options += (("grpc.ssl_target_name_override", NODE_NAME),)
@@ -113,7 +113,8 @@ class Dialer:
 
     @contextmanager
     def translating_errors(self, address: str) -> Iterator[None]:
-        """Raise Unreachable, or one of its subclasses, if a call to a node fails."""
+        """Convert the gRPC errors raised in the `with` block to Unreachable or a subclass of
+        Unreachable."""
         try:
             yield
         except grpc.aio.AioRpcError as error:

@@ -5,7 +5,7 @@ that the node is missing, or when its own database has diverged. Before a restor
 the file to restore.
 
 The receiver always pulls the file, and identifies it by its digest. An interrupted transfer resumes
-at the last offset. Each transfer uses a separate connection, so that it doesn't delay heartbeats.
+at the last offset. Each transfer uses a separate connection, to avoid delaying heartbeats.
 """
 
 from __future__ import annotations
@@ -73,8 +73,9 @@ CHECKSUM_SECONDS: Final = 600.0
 """Timeout for a Checksum call that has no deadline."""
 
 RETRY_SECONDS: Final = 1.0
-"""Initial delay before retrying a failed snapshot transfer. It doubles after each failure, because
-causes such as a full disk persist, and the Raft core would otherwise retry at every message."""
+"""Initial delay before retrying a failed snapshot transfer. The delay doubles after each failure,
+because causes such as a full disk persist. Without a delay, the Raft core would retry at every
+message."""
 
 MAX_RETRY_SECONDS: Final = 15.0
 
@@ -88,10 +89,10 @@ log = logging.getLogger("raftsql.net")
 
 
 class Bandwidth:
-    """A bandwidth limit that a node's transfers share."""
+    """A bandwidth limit that is shared by a node's file transfers."""
 
     def __init__(self, bytes_per_second: int) -> None:
-        """A rate of 0 means no limit."""
+        """If `bytes_per_second` is 0, the bandwidth is unlimited."""
         self.bytes_per_second = bytes_per_second
         self._free_at = 0.0
         """The earliest time at which the next chunk may be sent without exceeding the rate."""
@@ -107,8 +108,11 @@ class Bandwidth:
 
     @property
     def chunk_bytes(self) -> int:
-        """The chunk size. It is smaller at low rates, so that a transfer reports progress
-        regularly."""
+        """The chunk size in bytes.
+
+        Chunks are smaller under a low bandwidth limit, so that even a slow transfer reports
+        progress regularly.
+        """
         if not self.bytes_per_second:
             return MAX_CHUNK_BYTES
         return max(MIN_CHUNK_BYTES, min(MAX_CHUNK_BYTES, self.bytes_per_second // 4))
@@ -140,8 +144,8 @@ class FileTransfer:
         self._reports: set[asyncio.Task[None]] = set()
         """The divergence notifications that are in flight."""
         self._copier = JobThread("copy")
-        """The thread that copies the database. It runs one copy at a time, even if a caller
-        disconnects."""
+        """The thread that copies the database. Using a single thread ensures that only one copy
+        runs at a time, even if a caller disconnects."""
         self._copied: tuple[StateMachine, wire.SnapshotMetadata] | None = None
         """The latest snapshot, and the state machine that it was copied from. A repair replaces the
         state machine, which invalidates the snapshot."""
@@ -192,8 +196,10 @@ class FileTransfer:
         )
 
     def report_later(self, node: NodeId, index: int, healthy: Sequence[NodeId]) -> None:
-        """Notify a node, in the background, of a divergence at `index`. `healthy` lists the nodes
-        that agree with the majority."""
+        """Report a divergence at `index` to `node` in the background.
+
+        `healthy` lists the nodes that agree with the majority.
+        """
         task = asyncio.ensure_future(self._report(node, index, healthy))
         self._reports.add(task)
         task.add_done_callback(self._reports.discard)
@@ -227,8 +233,10 @@ class FileTransfer:
     async def install(
         self, node: NodeId, address: str, snapshot: wire.SnapshotMetadata, *, term: int
     ) -> str:
-        """Ask a follower to fetch a snapshot from this node and install it. Return an empty string
-        on success, or the follower's error message. Raises Unreachable."""
+        """Ask a follower to fetch a snapshot from this node and to install the snapshot.
+
+        Return an empty string on success, or the follower's error message. Raises Unreachable.
+        """
         request = wire.InstallSnapshotRequest(
             hello=self._me.hello(node), term=term, snapshot=snapshot
         )
@@ -236,10 +244,10 @@ class FileTransfer:
         return "" if response.accepted else response.problem or "unknown error"
 
     async def fetch(self, restore: Restore, index: int) -> FetchedSnapshot | None:
-        """Fetch the file for the restore entry at `index` from any node, and return None.
+        """Fetch the file for the restore entry at `index` from any other node, and return None.
 
         If no node has the file, fetch and return a snapshot that includes the entry instead. Raises
-        FileMissing if that fails too.
+        FileMissing if neither the file nor a snapshot can be fetched.
         """
         problems = []
         for wants_file, (node, address) in product((True, False), sorted(self.addresses().items())):
@@ -255,7 +263,10 @@ class FileTransfer:
     async def fetch_from(
         self, node: NodeId, address: str, restore: Restore, file_store: FileStore | None = None
     ) -> None:
-        """Fetch a file from one node, verify its digest and sync it to disk. Raises FileMissing."""
+        """Fetch a restore file from `node`, verify the file's digest and sync the file to disk.
+
+        Raises FileMissing.
+        """
         file_store = file_store or self._replica_loop.installer.file_store
         async with self._fetching:
             try:
@@ -306,8 +317,11 @@ class FileTransfer:
                 await self._disk.run(upload.write, part.data)
 
     async def snapshot(self, node: NodeId, index: int, address: str = "") -> FetchedSnapshot:
-        """Fetch a snapshot that includes the entry at `index` from a node. `address` defaults to
-        the node's address in the membership. Raises FileMissing."""
+        """Fetch a snapshot from `node`.
+
+        The snapshot includes the log entry at `index`. `address` defaults to the node's address in
+        the membership. Raises FileMissing.
+        """
         request = wire.EntryRequest(hello=self._me.hello(node), index=index)
         try:
             address = address or self._address_of(node)
@@ -368,7 +382,8 @@ class FileTransfer:
         return wire.TaskResponse(accepted=started)
 
     async def Prefetch(self, request: wire.PrefetchRequest, context: Context) -> wire.TaskResponse:
-        """Fetch a file from the calling node, which is about to propose its restore."""
+        """Fetch a restore file from the calling node, which is about to propose the restore
+        entry."""
         restore = Restore(request.digest, request.size_bytes)
         await wait_until_applied(self._replica_loop, request.after_index)
         await self.fetch_from(request.hello.node, request.hello.address, restore)
@@ -387,7 +402,7 @@ class FileTransfer:
         """Create or reuse a snapshot, and return its metadata.
 
         The snapshot includes the entry at `index`, and this node's log contains every entry after
-        the snapshot. The file is kept for as long as nodes are fetching it.
+        the snapshot. The file is kept for as long as other nodes are fetching the snapshot.
         """
         index = max(index, self._replica_loop.node.log.base.index)
         return await self._copier.run(self._copy, index)
@@ -417,8 +432,10 @@ class FileTransfer:
     async def InstallSnapshot(
         self, request: wire.InstallSnapshotRequest, context: Context
     ) -> wire.TaskResponse:
-        """Fetch a snapshot from the calling leader, and pass it to the Raft core, which decides
-        whether to install it."""
+        """Fetch a snapshot from the leader that made the call.
+
+        The Raft core then decides whether to install the snapshot.
+        """
         snapshot, replica_loop = request.snapshot, self._replica_loop
         last = Position(snapshot.last_index, snapshot.last_term)
         meta = SnapshotMeta(last, decode_membership(snapshot.membership))
@@ -486,9 +503,9 @@ class FileTransfer:
     def _read_part(self, file_store: FileStore, file: Restore, offset: int, size: int) -> bytes:
         """Read a chunk of a file that may be installed as the database at any time.
 
-        Closing any descriptor of a file releases all of this process's POSIX locks on it, including
-        SQLite's. So the file is opened for each chunk inside a background job, and installing a
-        database waits for such jobs.
+        Closing any descriptor of a file releases all of this process's POSIX locks on that file,
+        including SQLite's locks. The file is therefore opened and closed for each chunk, inside a
+        background job. The node waits for background jobs to finish before it installs a database.
         """
         with self._replica_loop.installer.jobs.run():
             path = file_store.held(file)
@@ -509,7 +526,7 @@ class FileTransfer:
         return len(self._sending)
 
     def send_snapshot(self, peer: NodeId) -> None:
-        """Offer a snapshot to the peer, unless it is fetching one already."""
+        """Offer a snapshot to `peer`, unless the peer is already fetching a snapshot."""
         sending = self._sending.get(peer)
         if sending is None or sending.done():
             self._sending[peer] = asyncio.create_task(self._send(peer))
@@ -563,8 +580,9 @@ class FileTransfer:
 async def wait_until_applied(replica_loop: ReplicaLoop, index: int) -> None:
     """Wait until this node has applied the entry at `index`.
 
-    Call this before fetching a restore file. Applying a RESTORE entry moves its file away, so an
-    earlier restore of the same file could otherwise take the newly fetched copy.
+    Call this function before fetching a restore file. Applying a RESTORE entry consumes the entry's
+    file. Without the wait, an earlier restore of the same file could consume the newly fetched
+    copy.
     """
     await until(lambda: replica_loop.node.log.applied >= index, math.inf)
 

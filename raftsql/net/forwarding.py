@@ -2,7 +2,8 @@
 
 The follower connects to the leader like a client, and multiplexes the requests of all its clients
 over that one connection. Cancellations are forwarded too. If the connection is lost, the requests
-that were already sent have an unknown outcome, and the others are known not to have been applied.
+that were already sent have an unknown outcome, and the unsent requests are known not to have been
+applied.
 """
 
 from __future__ import annotations
@@ -30,23 +31,26 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftsql.net")
 
 MAX_PENDING = 16_384
-"""Maximum number of requests awaiting a response. This equals the leader's limit for one stream."""
+"""Maximum number of forwarded requests that are waiting for a response. The value equals the
+leader's limit on open requests per stream."""
 
 MAX_QUEUED_BYTES = 128 << 20
-"""Maximum total size of unsent requests. This limits memory use when clients send faster than the
-connection to the leader can carry."""
+"""Maximum total size of unsent requests. The limit bounds memory use when clients send faster than
+the connection to the leader can carry."""
 
 WRITE_BYTES = 256 << 10
 """Size above which a message is written to the socket in slices. Encrypting a large message in one
 call would block the event loop."""
 
 UPSTREAM_TIMEOUT_SECONDS = 5.0
-"""The connection is closed if nothing arrives on it for this long. The leader sends a frame every
-`LIVENESS_CHECK_SECONDS`. After a partition, TCP alone can take minutes to resume or fail."""
+"""Time without any data from the leader after which the connection is closed. The leader sends a
+frame every `LIVENESS_CHECK_SECONDS`. After a partition, TCP alone can take minutes to resume or
+fail."""
 
 _TIMEOUT_CHECKS = 5
-"""The number of checks into which the timeout is divided. A pause of this process counts as only
-one check, so it can't trigger the timeout."""
+"""The number of periodic checks that make up `UPSTREAM_TIMEOUT_SECONDS`. Checks are counted instead
+of elapsed time so that a pause of this process, which counts as only one check, can't trigger the
+timeout."""
 
 Numbered = (
     frames.Run | frames.Commit | frames.Rollback | frames.OpenSession | frames.Fetch | frames.Watch
@@ -60,7 +64,10 @@ _Response = (
 
 
 class Upstream:
-    """The connection to one leader. A leader change creates a new `Upstream`."""
+    """A follower's connection to the leader, which carries forwarded requests.
+
+    Each leader change creates a new `Upstream`.
+    """
 
     def __init__(
         self,
@@ -78,23 +85,26 @@ class Upstream:
         self._waiting_bytes = 0
         """The size of the requests in `_waiting`."""
         self._numbers: dict[tuple[int, int], int] = {}
-        """The upstream request number for each pair of a client and its own request number."""
+        """A map from a client and the client's request number to the request number that is used on
+        the connection to the leader."""
         self._ready = asyncio.Event()
         """Set when there may be something to send."""
         self._pending: dict[int, tuple[ClientStream, int, int, int]] = {}
-        """The open requests by upstream number. Each has the client, the client's request number,
-        the upstream transaction number and, for a COMMIT, the client's transaction number."""
-        self._transactions: dict[tuple[int, int], int] = {}
-        """The upstream transaction number for each pair of a client and its own transaction
+        """The open requests by upstream number. Each value contains the client, the client's
+        request number, the upstream transaction number and, for a COMMIT, the client's transaction
         number."""
+        self._transactions: dict[tuple[int, int], int] = {}
+        """A map from a client and the client's transaction number to the transaction number that is
+        used on the connection to the leader."""
         self._number = 0
         self.is_alive = True
-        """Whether the connection is open. The leader keeps transactions and cursors only while it
-        is."""
+        """Whether the connection is open. The leader discards this connection's transactions and
+        cursors when the connection closes."""
         self._task = asyncio.get_running_loop().create_task(self._run())
 
     def forward(self, frame: Forwardable, client: ClientStream) -> None:
-        """Renumber a client's request and queue it for the leader."""
+        """Assign a client's request a number that is unique on this connection, and queue the
+        request for the leader."""
         if isinstance(frame, frames.Cancel):
             self._cancel(frame.id, client)
             return
@@ -152,8 +162,8 @@ class Upstream:
         """Fail the open requests, because the leader is unresponsive although the connection is
         open.
 
-        Their clients may still reach the leader through another node. Transactions with an open
-        request are rolled back. The connection and all other transactions are kept.
+        The affected clients may still reach the leader through another node. Transactions with an
+        open request are rolled back. The connection and all other transactions are kept.
         """
         aborted = {transaction for _, _, transaction, _ in self._pending.values() if transaction}
         for number in aborted:
@@ -163,7 +173,7 @@ class Upstream:
         self._abandon("the leader is not responding")
 
     def _shut_down(self, reason: str) -> None:
-        """Fail the open requests, and discard the unsent ones."""
+        """Fail the open requests, and discard the requests that have not been sent."""
         self.is_alive = False
         waiting, self._waiting, self._waiting_bytes = self._waiting, [], 0
         self._abandon(reason, {frame.id for frame in waiting if isinstance(frame, Numbered)})
@@ -178,7 +188,7 @@ class Upstream:
             client.reject(request, error_code, reason)
 
     def _forget_transaction(self, client: ClientStream, transaction: int) -> None:
-        """Forget a transaction that needs no rollback."""
+        """Stop tracking a transaction that no longer needs to be rolled back."""
         self._transactions.pop((id(client), transaction), None)
         client.forget_transaction(transaction)
 
@@ -227,15 +237,18 @@ class Upstream:
     def close(self) -> None:
         """Close the connection and fail the open requests.
 
-        This is not left to the connection's task, which never runs if it is canceled before it
-        starts.
+        The connection's task can't be relied on for this cleanup, because a task that is canceled
+        before it starts never runs.
         """
         self._task.cancel()
         self._shut_down("the leader has changed")
 
 
 class _LeaderConnection(asyncio.Protocol):
-    """The socket of an `Upstream`: handshake, framing, backpressure and the idle timeout."""
+    """The socket protocol of an `Upstream`.
+
+    Implements the handshake, framing, backpressure and the idle timeout.
+    """
 
     _transport: asyncio.Transport
 
@@ -257,10 +270,10 @@ class _LeaderConnection(asyncio.Protocol):
 
     @property
     def is_writable(self) -> bool:
-        """Whether requests may be sent.
+        """Whether requests may be sent now.
 
-        Requests wait for the leader's Welcome frame. If the leader rejects the connection, they are
-        then known not to have been applied.
+        No request is sent before the leader's Welcome frame arrives. If the leader rejects the
+        connection, the queued requests are therefore known not to have been applied.
         """
         is_busy = self._is_writing_paused or self._unsent or self._transport.is_closing()
         return self._is_welcomed and not is_busy
@@ -281,7 +294,8 @@ class _LeaderConnection(asyncio.Protocol):
             asyncio.get_running_loop().call_soon(self._write_unsent)
 
     def _write_unsent(self) -> None:
-        """Write one slice, and leave the next one to a later iteration of the event loop."""
+        """Write one slice of the current message, and defer the next slice to a later iteration of
+        the event loop."""
         if self._unsent and not (self._is_writing_paused or self._transport.is_closing()):
             self._transport.write(self._unsent.popleft())
             if self._unsent:
@@ -347,7 +361,8 @@ def _size_of(frame: Forwardable | frames.Release) -> int:
 def _finishes_transaction(frame: frames.ServerFrame) -> bool:
     """Return whether the leader's response to a COMMIT means that no rollback is needed.
 
-    This is also true for an unknown outcome, which the client resolves by querying the log.
+    An unknown outcome needs no rollback either, because the client resolves the outcome by querying
+    the log.
     """
     if isinstance(frame, frames.ErrorResponse):
         return frame.error_code == ErrorCode.OUTCOME_UNKNOWN
@@ -362,9 +377,9 @@ LIVENESS_CHECK_SECONDS = 0.25
 """Interval between checks for unresponsive forwarding nodes."""
 
 MAX_MISSED_CHECKS = 3
-"""Number of consecutive failed checks after which a forwarding node is disconnected. One is not
-enough, because after this process pauses, every node looks unresponsive until its messages are
-read."""
+"""Number of consecutive failed checks after which a forwarding node is disconnected. A single
+failed check is not enough. After a pause of this process, every node looks unresponsive until its
+pending messages have been read."""
 
 
 @dataclass
@@ -378,6 +393,9 @@ class ForwardingNode:
 
 def is_unresponsive(node: Node, peer: NodeId) -> bool:
     """Return whether this node is the leader and has not heard from `peer` for two election
-    timeouts. A leader that has lost its quorum steps down before then."""
+    timeouts.
+
+    A leader that has lost its quorum steps down before two election timeouts have passed.
+    """
     status = node.status().peers.get(peer)
     return status is not None and status.last_contact_ms > 2 * node.config.election_timeout_ms

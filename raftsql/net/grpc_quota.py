@@ -1,7 +1,7 @@
-"""The limits that the gRPC connections of one user, or of one unauthenticated host, share.
+"""Limits that are shared by all gRPC connections of one user or of one unauthenticated host.
 
-grpcio parses HTTP/2 on its own threads as fast as it arrives, and those threads also carry Raft.
-A few megabytes of tiny frames keep them busy for long enough to cause an election, and a limit on
+grpcio parses HTTP/2 on its own threads as fast as it arrives, and those threads also carry Raft. A
+few megabytes of tiny frames keep the threads busy for long enough to cause an election. A limit on
 bytes can't tell such frames from a large request. So `FrameMeter` reads the length and type of each
 frame and estimates the CPU time that it costs, and a `Quota` delays frames that exceed its rate.
 """
@@ -39,10 +39,12 @@ FRAME_SECONDS: Final = 50e-6
 CALL_SECONDS: Final = 300e-6
 DATA_BYTE_SECONDS: Final = 4e-9
 OTHER_BYTE_SECONDS: Final = 200e-9
-"""The estimated CPU costs above allow 20,000 frames, about 2,500 calls or 250 MB per second."""
+"""The estimated CPU cost of each byte in a frame other than DATA. Together, these four cost
+estimates allow 20,000 frames, about 2,500 calls or 250 MB of data per second."""
 
 STEP_SECONDS: Final = 0.001
-"""Estimated CPU time of one step, after which the quota's other connections take their turn."""
+"""Estimated CPU time that one connection may use before the other connections of the same quota
+take their turn."""
 
 _PREFACE_BYTES: Final = 24
 _FRAME_HEADER_BYTES: Final = 9
@@ -51,7 +53,8 @@ _DATA, _HEADERS = 0, 1
 
 
 class FrameMeter:
-    """Follows the frame boundaries in the bytes that one client sends."""
+    """Finds the HTTP/2 frame boundaries in a client's bytes, and estimates the CPU cost of each
+    frame."""
 
     def __init__(self) -> None:
         self._remaining = _PREFACE_BYTES
@@ -82,8 +85,10 @@ class FrameMeter:
 
 
 class Quota:
-    """Limits connections, calls, requests in memory and the rate of frames. Without arguments, it
-    limits nothing."""
+    """Limits the number of connections, calls and requests in memory, and the rate of frames.
+
+    A `Quota` that is created without arguments is unlimited.
+    """
 
     def __init__(
         self,
@@ -115,13 +120,19 @@ class Quota:
         return cls(max_calls=MAX_PUBLIC_CALLS, slowdown=UNAUTHENTICATED_SLOWDOWN)
 
     def charge(self, seconds: float) -> float:
-        """Account for the cost of some frames. Return how long they have to wait."""
+        """Charge `seconds` of estimated CPU time to the quota.
+
+        Return the number of seconds by which the charged frames must be delayed.
+        """
         now = monotonic()
         self._paid_until = max(self._paid_until, now - BURST_SECONDS) + seconds * self._slowdown
         return max(0.0, self._paid_until - now)
 
     def add_connection(self, connection: object) -> None:
-        """Count a connection. Raises CallRejected if there are too many."""
+        """Count a new connection.
+
+        Raises CallRejected if the quota's connection limit has been reached.
+        """
         if len(self._connections) >= self._max_connections:
             raise _exhausted("connections", self._max_connections)
         self._connections.add(connection)
@@ -131,7 +142,10 @@ class Quota:
 
     @contextmanager
     def call(self) -> Iterator[None]:
-        """Count a running call. Raises CallRejected if there are too many."""
+        """Count a call while it runs.
+
+        Raises CallRejected if the quota's call limit has been reached.
+        """
         if self._calls >= self._max_calls:
             raise _exhausted("concurrent calls", self._max_calls)
         self._calls += 1

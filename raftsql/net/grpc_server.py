@@ -1,8 +1,8 @@
 """A grpcio server behind the node's listener, and the interceptor that guards its methods.
 
-grpcio can't adopt a socket that something else has accepted. So the server listens on a Unix
-socket in a private directory, and `_Splice` copies the bytes of each connection to and from that
-socket. The splice stops reading from a client that has sent `MAX_UNAUTHENTICATED_BYTES` without
+grpcio can't adopt a socket that was accepted outside grpcio. So the server listens on a Unix socket
+in a private directory, and `_Splice` copies the bytes of each connection to and from that socket.
+The splice stops reading from a client that has sent `MAX_UNAUTHENTICATED_BYTES` without
 authenticating, and delays the frames of a client that exceeds its `Quota`.
 
 Each splice binds its end of the Unix connection to a unique name. grpcio reports that name as the
@@ -44,7 +44,8 @@ MAX_CONCURRENT_CALLS: Final = 100
 """Maximum number of concurrent calls on one connection. gRPC clients queue further calls."""
 
 CLIENT_WINDOW_BYTES: Final = 64 << 10
-"""Maximum number of bytes that are buffered for a client's call until it reads its request."""
+"""Maximum number of bytes that are buffered for a client's call before the method reads the
+request."""
 
 FLUSH_SECONDS: Final = 0.2
 """Maximum time that a stopping server waits for clients to receive their last responses."""
@@ -63,14 +64,14 @@ CLIENT_OPTIONS: Final[Options] = (
     ("grpc.http2.bdp_probe", 0),
     ("grpc.http2.lookahead_bytes", CLIENT_WINDOW_BYTES),
 )
-"""The options of the server for clients."""
+"""The grpcio options for the server that handles clients."""
 
 NODE_OPTIONS: Final[Options] = (
     *_COMMON_OPTIONS,
     *NODE_FLOW_CONTROL,
     ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
 )
-"""The options of the server for other nodes."""
+"""The grpcio options for the server that handles other nodes."""
 
 
 class GrpcServer:
@@ -136,16 +137,17 @@ class _Splice(asyncio.Protocol):
     ) -> None:
         self.connection = connection
         self.quota = quota
-        """The quota that limits this connection. It is the host's quota until a user authenticates,
-        and that user's quota afterward."""
+        """The quota that limits this connection. The connection uses its host's quota until a user
+        authenticates, and the user's quota afterward."""
         self._own_path = own_path
         self._server_path = server_path
         self._closed = closed
         self._server: asyncio.Transport | None = None
         self._held = bytearray()
-        """Bytes from the client that have not been passed on yet."""
+        """Bytes from the client that have not been forwarded to the gRPC server yet."""
         self._allowance: int | None = MAX_UNAUTHENTICATED_BYTES
-        """The bytes that the client may still send; None once it has authenticated."""
+        """The number of bytes that the client may still send before authenticating, or None once
+        the client has authenticated."""
         self._server_is_full = False
         self._meter = FrameMeter()
         self._delayed: asyncio.TimerHandle | None = None
@@ -253,7 +255,7 @@ class _Splice(asyncio.Protocol):
 
 
 class _ServerSide(asyncio.Protocol):
-    """The Unix connection of a splice."""
+    """The protocol for the Unix socket that connects a `_Splice` to the gRPC server."""
 
     def __init__(self, splice: _Splice) -> None:
         self._splice = splice
@@ -331,22 +333,29 @@ class _Guard(grpc.aio.ServerInterceptor):
                 await _run(handler, call, context, splice.quota)
 
     def _quota_of(self, call: Call) -> Quota:
-        """Return the caller's quota. It is unlimited for nodes, and for the clients of a cluster
-        without users, which have every permission."""
+        """Return the caller's quota.
+
+        Other nodes have an unlimited quota. So do the clients of a cluster without users, because
+        those clients have every permission.
+        """
         if call.caller is None or call.connection.is_node:
             return Quota()
         return self._user_quotas.setdefault(call.caller.name, Quota.of_user())
 
 
 async def _abort(context: Context, status: grpc.StatusCode, message: str) -> None:
-    """End a call with an error status. If the client has disconnected, suppress grpcio's exception,
-    because any client could use its traceback to fill the log."""
+    """End a call with an error status.
+
+    If the client has disconnected, suppress grpcio's exception, because any client could otherwise
+    fill the log with tracebacks.
+    """
     with suppress(grpc.aio.InternalError, grpc.aio.UsageError):
         await context.abort(status, message)
 
 
 async def _run(handler: Any, call: Call, context: Context, quota: Quota) -> None:
-    """Run a method of any kind, and check the caller's permission at each streamed message."""
+    """Run a unary or streaming method, and check the caller's permission again for each streamed
+    message."""
     method = (
         handler.unary_unary or handler.unary_stream or handler.stream_unary or handler.stream_stream
     )

@@ -3,7 +3,7 @@
 Every stream and call begins with the caller's `PeerHello`, which the receiver validates before it
 reads anything else. The receiver rejects a node that has a different cluster ID, protocol version
 or SQLite build, and a node that has lost its data directory. A node that doesn't belong to a
-cluster yet uses `introduce` and `join` to find one.
+cluster yet uses `introduce` and `join` to find a cluster.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ INTRODUCE_SECONDS = 2.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeInfo:
-    """A node's identity. `cluster` and `node` are 0 before it belongs to a cluster."""
+    """A node's identity. `cluster` and `node` are 0 until the node belongs to a cluster."""
 
     cluster: int
     node: NodeId
@@ -38,7 +38,8 @@ class NodeInfo:
     version: str = ""
     """The raftsql release, for error messages."""
     max_lease_ms: int = 0
-    """The longest lease that a leader may assume after a response from this node."""
+    """The maximum lease duration, in milliseconds, that a leader may rely on after receiving a
+    response from this node."""
     dialer: Dialer = field(repr=False, compare=False)
     """Opens connections to the other nodes."""
 
@@ -89,7 +90,7 @@ def check_member(
     """Raise HandshakeRejected unless the caller is a peer of this node.
 
     An unknown node ID is accepted, because a new or lagging node needs messages from members that
-    it doesn't know about yet.
+    are not in its copy of the membership yet.
     """
     _check_protocol(me, hello)
     if me.cluster == 0:

@@ -1,8 +1,8 @@
 """Idempotency keys, shared by the Database service and SQL over HTTP.
 
-A key names a client session of the cluster, and the request is that session's first and only write.
-Any node finds the session by the hash of the key. The state machine applies the write once and
-stores its result, so a retry gets the first result. Sessions are private to their user, and so are
+Each key identifies a client session whose only write is the request carrying that key. Any node can
+find the session by the hash of the key. The state machine applies the write once and stores its
+result, so a retry receives the original result. Sessions are private to their user, and so are
 keys.
 """
 
@@ -33,15 +33,16 @@ class IdempotencyKeys:
 
     def __init__(self) -> None:
         self._taken: dict[tuple[int, bytes], float] = {}
-        """The time at which each user number and key was accepted, oldest first."""
+        """The time at which each key was accepted, by user number and key hash, oldest first."""
         self._per_user: Counter[int] = Counter()
 
     def new_cluster(
         self, clusters: LoopbackClusters, caller: Caller | None, key: bytes
     ) -> LoopbackCluster:
-        """Return a client for one write with this key. Close the client after that write.
+        """Return an in-process client whose session is identified by the idempotency key `key`.
 
-        Raises CallRejected if the key is invalid, or if the user has too many keys.
+        Use the client for a single write, and then close the client. Raises CallRejected if the key
+        is invalid, or if the user has too many keys.
         """
         if not 0 < len(key) <= MAX_KEY_BYTES:
             raise CallRejected(
@@ -55,7 +56,11 @@ class IdempotencyKeys:
         return cluster
 
     def take(self, user: int, nonce: bytes) -> None:
-        """Count a key, unless it is repeated. Raises CallRejected if the user has too many."""
+        """Count the key with the hash `nonce` toward the user's limit, unless the key has already
+        been counted.
+
+        Raises CallRejected if the user has too many keys.
+        """
         now = monotonic()
         while self._taken and now - next(iter(self._taken.values())) > KEEP_MS / 1000:
             oldest = next(iter(self._taken))
@@ -74,7 +79,7 @@ class IdempotencyKeys:
 
 
 class _KeyedState(ClusterState):
-    """The state of a client whose only session is the one that a key names."""
+    """The state of a client whose only session is identified by an idempotency key."""
 
     __slots__ = ("_nonce",)
 
@@ -83,7 +88,8 @@ class _KeyedState(ClusterState):
         self._nonce = self.session.nonce = nonce
 
     def renew(self, session: Session) -> None:
-        """Reopen the key's session, which the cluster closed before it had applied a write."""
+        """Reopen the key's session after the cluster closed the session without applying a
+        write."""
         if self.session is session:
             self.session = Session()
             self.session.nonce = self._nonce

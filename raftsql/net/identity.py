@@ -1,8 +1,8 @@
 """The user that a client's stream is authenticated as, and that user's permissions.
 
-The handshake sets the identity once. It is checked again for each message, because the user may be
-removed or get a new password in the meantime. A stream from another node carries the requests of
-that node's clients, so each of its requests names its own user.
+The handshake sets the identity once. The identity is checked again for each message, because the
+user may be removed or get a new password in the meantime. A stream from another node carries the
+requests of that node's clients, so each forwarded request specifies a user.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from raftsql.replica.loop import ReplicaLoop
 
 _UserFrame = frames.Run | frames.Commit | frames.OpenSession | frames.Watch
-"""Requests that name their user when a node forwards them."""
+"""The request types that carry a user number when a node forwards them."""
 
 
 class StreamIdentity:
@@ -42,8 +42,10 @@ class StreamIdentity:
         """Users and grants as of the last check."""
 
     def check(self) -> None:
-        """Raise AuthError if the caller's login is no longer valid. This is called for each
-        message, and is cheap unless users or grants have changed."""
+        """Raise AuthError if the caller's login is no longer valid.
+
+        This check runs for each message, and is cheap unless users or grants have changed.
+        """
         access = self._authenticator.access()
         if access is self._access:
             return
@@ -94,7 +96,7 @@ class StreamIdentity:
     def may_use_session(self, frame: frames.Run | frames.Commit) -> bool:
         """Return whether the request's session belongs to the request's user, or is unknown.
 
-        A session stores the results of writes, so no other user may access it.
+        A session stores the results of writes, so no other user may access the session.
         """
         if not frame.session or self.is_anonymous:
             return True
@@ -114,9 +116,9 @@ class StreamIdentity:
     def _is_guessed(self, session: int) -> bool:
         """Return whether a client must have guessed a session number.
 
-        A session's number is the log index of the entry that opens it, and the leader reveals it
-        only after applying that entry. A write that uses the number earlier could be mistaken for
-        the owner's first write.
+        A session's number is the log index of the entry that opens it, and the leader reveals the
+        number only after applying that entry. A write that uses the number earlier could be
+        mistaken for the owner's first write.
         """
         log = self._replica_loop.node.log
         is_own = log.term(session) in (None, self._replica_loop.node.term)

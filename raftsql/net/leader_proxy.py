@@ -34,8 +34,8 @@ MAX_LEADER_SEARCH_SECONDS: Final = 10.0
 """Maximum time that a call waits for a leader, even if the call's own timeout is longer."""
 
 MOVED: Final = grpc.StatusCode.ABORTED
-"""The status for a forwarded call that reached a node that is not the leader. The call had no
-effect."""
+"""The gRPC status for a forwarded call that was received by a node other than the leader. Such a
+call has no effect."""
 
 
 class RetryLater(Exception):
@@ -44,10 +44,12 @@ class RetryLater(Exception):
 
 MAX_APPLY_SECONDS: Final = 1.0
 """Maximum time that a leader waits for its committed entries to be applied before it authorizes a
-call. An administrator must still be able to reach a leader that can't apply an entry."""
+call. The wait is limited so that an administrator can still reach a leader that is unable to apply
+an entry."""
 
 DEADLINE_FRACTION: Final = 0.9
-"""The fraction of a caller's timeout that a call may use, which leaves time to send an error."""
+"""The fraction of a caller's timeout that a call may use. The remaining time is reserved for
+sending an error."""
 
 MAX_DRAIN_SECONDS: Final = 2.0
 """Maximum time that a leadership transfer waits for open transactions before rolling them back."""
@@ -78,7 +80,11 @@ class LeaderService:
         return ""
 
     def attached(self, part: Part | None) -> Part:
-        """Return a component that is set by `attach`. Raises CallRejected if it is still None."""
+        """Return `part`, a component that `attach` sets.
+
+        Raises CallRejected if `part` is None, which means that the node has not joined a cluster
+        yet.
+        """
         if part is None:
             reason = "this node has not joined a cluster yet"
             raise CallRejected(
@@ -206,7 +212,10 @@ def _check_retryable(error: grpc.aio.AioRpcError, *, repeatable: bool) -> None:
 
 
 class ProposalFailed(CallRejected):
-    """A proposal or read failed. `error_code` indicates whether a command may still be applied."""
+    """A proposal or a read failed.
+
+    For a proposal, `error_code` indicates whether the command may still be applied.
+    """
 
     def __init__(self, error_code: ErrorCode, message: str) -> None:
         super().__init__(message)
@@ -254,10 +263,10 @@ async def propose(
 async def catch_up(
     replica_loop: ReplicaLoop, seconds: float, sql: str = "SELECT 1", *parameters: str
 ) -> bytes:
-    """Wait until this node has applied every write that was acknowledged before the call. Then run
-    a query and return its encoded rows.
+    """Wait until this node has applied every write that was acknowledged before the call.
 
-    This is a quorum read: backups and permission checks are rare, and should not depend on clocks.
+    Then run `sql` and return the encoded rows. The query is a quorum read, because backups and
+    permission checks are rare and should not depend on clocks.
     """
     reply = FutureResponder()
     deadline_ms = replica_loop.now_ms() + int(seconds * 1000)
@@ -299,8 +308,11 @@ async def transfer_leadership(
 
 
 async def wait_until_no_quorum(replica_loop: ReplicaLoop, dialer: Dialer) -> None:
-    """Wait until too few other voters are running to elect a leader without this node. A stopping
-    leader uses this to skip the leadership transfer when the whole cluster is shutting down."""
+    """Wait until too few other voters are running to elect a leader without this node.
+
+    A stopping leader uses this function to skip the leadership transfer when the whole cluster is
+    shutting down.
+    """
     while True:
         membership, me = replica_loop.node.membership, replica_loop.node.id
         others = [m.address for n, m in membership.members.items() if m.voter and n != me]

@@ -13,8 +13,8 @@ Until its protocol calls `Connection.mark_authenticated`, a connection counts ag
 
 Accepting a socket is cheap, but serving it is not. So accepted sockets wait in a queue for each
 host, and the hosts take turns. A flood from one host then doesn't delay the clients and nodes on
-other hosts, as it would in the kernel's backlog. The listener admits only one socket in each
-iteration of the event loop, because every Raft message takes several iterations.
+other hosts, as a flood would if sockets waited in the kernel's backlog. The listener admits only
+one socket in each iteration of the event loop, because every Raft message takes several iterations.
 """
 
 from __future__ import annotations
@@ -43,27 +43,28 @@ AUTHENTICATION_TIMEOUT_SECONDS: Final = 10.0
 """Maximum time from accepting a connection until its client has authenticated."""
 
 MAX_UNAUTHENTICATED_CONNECTIONS: Final = 256
-"""Maximum number of connections that have not authenticated yet. This also limits the TLS
-handshakes that one iteration of the event loop can be made to compute."""
+"""Maximum number of connections that have not authenticated yet. The limit also bounds the number
+of TLS handshakes that clients can force into one iteration of the event loop."""
 
 EVICTION_AGE_SECONDS: Final = 0.5
-"""Minimum age of an unauthenticated connection that is closed to make room for a new one. Until a
-connection is this old, new connections wait."""
+"""Minimum age at which an unauthenticated connection may be closed to make room for a new
+connection. If no connection is old enough, new connections wait."""
 
 MAX_WAITING_CONNECTIONS: Final = 4_096
-"""Maximum number of sockets that wait to be admitted. They may also use at most a quarter of the
-file descriptors."""
+"""Maximum number of accepted sockets that are waiting to be admitted. Waiting sockets are also
+limited to a quarter of the process's file descriptors."""
 
 FAILURE_PAUSE_SECONDS: Final = 0.005
-"""The pause before admitting another connection, for each connection that has closed without
-authenticating. A client that keeps reconnecting can therefore use only a small part of the event
-loop."""
+"""Pause before admitting the next connection. The listener pauses once for each connection that
+closed without authenticating. A client that keeps reconnecting can therefore use only a small part
+of the event loop."""
 
 MAX_WARNINGS: Final = 5
 """Maximum number of warnings about connections in ten seconds."""
 
 RESERVED_FILE_DESCRIPTORS: Final = 256
-"""File descriptors that connections may not use, so that the database can always open files."""
+"""Number of file descriptors that are reserved for the database's files and unavailable to
+connections."""
 
 BACKLOG: Final = 1_024
 
@@ -72,20 +73,22 @@ ACCEPTS_PER_ITERATION: Final = 32
 ACCEPT_PAUSE_SECONDS: Final = 0.02
 
 TCP_KEEPALIVE: Final = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 3}
-"""The kernel probes an idle connection after 10 seconds, and drops it 3 seconds later."""
+"""The TCP keepalive options. The kernel probes an idle connection after 10 seconds, and drops the
+connection 3 seconds later if there is no response."""
 
 TLS_HANDSHAKE: Final = b"\x16"
 """The first byte of a TLS connection."""
 
 TLS_HEADER_BYTES: Final = 5
-"""The header of a TLS record, which ends with a length of two bytes (RFC 8446, section 5.1)."""
+"""The size of a TLS record header. The last two bytes of the header contain the record's length
+(RFC 8446, section 5.1)."""
 
 HTTP2_PREFACE: Final = b"PRI"
 """The first bytes of an HTTP/2 connection (RFC 9113, section 3.4)."""
 
 TlsSource = Callable[[], ssl.SSLContext]
-"""A callback that returns the current TLS context. It runs for each connection, because
-certificates rotate."""
+"""A callback that returns the current TLS context. The callback runs for each connection, because
+certificates can be rotated."""
 
 ProtocolFactory = Callable[["Connection"], asyncio.Protocol]
 
@@ -94,11 +97,11 @@ class PortKind(Enum):
     """The kinds of connections that a port accepts."""
 
     SHARED = auto()
-    """Clients in plain text, and nodes with mutual TLS."""
+    """The port accepts clients in plain text, and nodes with mutual TLS."""
     CLIENTS = auto()
-    """Clients with TLS."""
+    """The port accepts clients with TLS."""
     NODES = auto()
-    """Nodes with mutual TLS."""
+    """The port accepts nodes with mutual TLS."""
 
 
 class Connection:
@@ -128,7 +131,10 @@ class Connection:
         self._release(self)
 
     def mark_closed(self) -> None:
-        """Stop counting the connection. Protocols call this from `connection_lost`."""
+        """Stop counting the connection toward the listener's limits.
+
+        Protocols call this method from `connection_lost`.
+        """
         self._release(self)
 
 
@@ -156,7 +162,8 @@ class Listener:
     """The listening sockets of a node."""
 
     def __init__(self, *, frames: ProtocolFactory, grpc: ProtocolFactory) -> None:
-        """`frames` and `grpc` return the protocol that serves a connection of each kind."""
+        """`frames` and `grpc` are protocol factories, for driver connections and gRPC connections
+        respectively."""
         self._frames = frames
         self._grpc = grpc
         self._loop = asyncio.get_running_loop()
@@ -164,10 +171,12 @@ class Listener:
         self._unauthenticated: dict[Connection, _Unauthenticated] = {}
         """The connections that have not authenticated yet, oldest first."""
         self._waiting: dict[str, deque[_Waiting]] = {}
-        """The waiting sockets of each client host. The hosts are in the order of their turns."""
+        """The queue of waiting sockets for each client host. Hosts are served in the order of this
+        dict."""
         self._waiting_count = 0
         self._failures = 0
-        """The number of pauses of `FAILURE_PAUSE_SECONDS` that are still due."""
+        """The number of failed connections for which the listener has not yet paused for
+        `FAILURE_PAUSE_SECONDS`."""
         self._admitting: asyncio.Task[None] | None = None
         self._resume: asyncio.TimerHandle | None = None
         self._warnings = LogLimit(MAX_WARNINGS)
@@ -245,7 +254,8 @@ class Listener:
             self._admitting = self._loop.create_task(self._admit_waiting())
 
     def _take(self, host: str) -> _Waiting:
-        """Remove a host's oldest socket from its queue, and give the other hosts their turn."""
+        """Remove and return the oldest waiting socket of `host`, and move the host to the end of
+        the round-robin order."""
         queue = self._waiting.pop(host)
         if len(queue) > 1:
             self._waiting[host] = queue
@@ -265,10 +275,10 @@ class Listener:
             self._failures = max(0, self._failures - 1)
 
     def _eviction_candidate(self) -> Connection | None:
-        """Return the unauthenticated connection to close to make room for a new one.
+        """Return the unauthenticated connection to close to make room for a new connection.
 
-        This is the oldest connection of the host with the most unauthenticated connections. Return
-        None if it is younger than `EVICTION_AGE_SECONDS`.
+        The candidate is the oldest connection of the host with the most unauthenticated
+        connections. Return None if the candidate is younger than `EVICTION_AGE_SECONDS`.
         """
         ((host, _),) = Counter(connection.host for connection in self._unauthenticated).most_common(
             1
@@ -324,7 +334,8 @@ class Listener:
     async def _open(
         self, accepted: socket.socket, connection: Connection, kind: PortKind, tls: TlsSource
     ) -> None:
-        """Perform the TLS handshake, if there is one, and wait for the first bytes."""
+        """Perform the TLS handshake if the connection uses TLS, and pass the socket to a
+        `_Sniffer`."""
         record = self._unauthenticated[connection]
         try:
             if not await _peek(accepted, 1):
@@ -348,7 +359,8 @@ class Listener:
 
 
 class _Sniffer(asyncio.Protocol):
-    """Reads the first bytes of a connection, and then hands it to the right protocol."""
+    """Detects a connection's protocol from its first bytes, and passes the connection to that
+    protocol."""
 
     def __init__(
         self, connection: Connection, frames: ProtocolFactory, grpc: ProtocolFactory
@@ -378,7 +390,8 @@ class _Sniffer(asyncio.Protocol):
 async def _is_from_node(accepted: socket.socket) -> bool:
     """Return whether a connection begins with a TLS handshake for the nodes' server name.
 
-    A client that uses TLS by mistake gets a response in plain text, which it reports clearly.
+    A client that uses TLS by mistake receives a plain-text response, which lets the client report a
+    clear error.
     """
     if await _peek(accepted, 1) != TLS_HANDSHAKE:
         return False
@@ -388,7 +401,10 @@ async def _is_from_node(accepted: socket.socket) -> bool:
 
 
 async def _peek(accepted: socket.socket, size: int) -> bytes:
-    """Return the first bytes of a connection without consuming them; fewer if it was closed."""
+    """Return the first `size` bytes of a connection without consuming them.
+
+    Return fewer bytes if the connection was closed.
+    """
     loop, readable = asyncio.get_running_loop(), asyncio.Event()
     accepted.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size)
     loop.add_reader(accepted.fileno(), readable.set)

@@ -1,4 +1,7 @@
-"""A rate limit for log records that any client can cause, so that no client can fill the disk."""
+"""A rate limit for log records that clients can trigger.
+
+The limit prevents a client from filling the disk.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
 """Protection of logins against replayed proofs and password guessing.
 
-Unauthenticated clients reach this code, so all of its state has a fixed limit, and filling that
-state must not disable a protection or lock other users out.
+Unauthenticated clients can reach this code, so every data structure has a fixed maximum size. An
+attacker who fills a data structure must not be able to disable a protection or lock other users
+out.
 """
 
 from __future__ import annotations
@@ -21,16 +22,18 @@ MAX_USED_NONCES: Final = 1_024
 """Maximum number of used nonces that are remembered for one user."""
 
 MAX_FAILURES_WITHOUT_DELAY: Final = 4
-"""Number of consecutive wrong passwords that cause no delay, since people mistype."""
+"""Number of consecutive wrong passwords that are allowed without a delay, to tolerate typing
+mistakes."""
 
 MAX_BACKOFF_SECONDS: Final = 60.0
 """Maximum delay after a wrong password."""
 
 MAX_FAILURE_RECORDS: Final = 10_000
-"""Maximum number of pairs of an existing user and an address whose failures are remembered."""
+"""Maximum number of failed-login records for existing users. There is one record for each
+combination of user and client address."""
 
 UNKNOWN_NAME_SLOTS: Final = 65_536
-"""Number of failure records that all unknown names share."""
+"""Number of hash slots in which failed logins with unknown user names are counted."""
 
 _NONCE_BODY: Final = struct.Struct(">d16s")
 """The body of a nonce: an expiry time and random bytes. The body is followed by its HMAC."""
@@ -39,15 +42,16 @@ _NONCE_BODY: Final = struct.Struct(">d16s")
 class Nonces:
     """Issues login nonces, and accepts each one at most once per user.
 
-    A nonce carries its own expiry time and signature, so issuing one stores nothing. A nonce is
-    recorded only after a correct proof, so a client without a password can't use up any memory.
+    A nonce carries its own expiry time and signature, so issuing a nonce requires no storage. A
+    nonce is recorded only after a correct proof, so a client without a password can't use up any
+    memory.
     """
 
     def __init__(self, monotonic: Callable[[], float]) -> None:
         self._monotonic = monotonic
         self._key = secrets.token_bytes(32)
-        """The signing key. It is private to this process, so no other process accepts these
-        nonces."""
+        """The key that signs nonces. The key is private to this process, so no other process
+        accepts the nonces."""
         self._used: dict[str, list[tuple[float, bytes]]] = {}
         """Each user's newest used nonces, sorted by expiry time. Users are in order of last use."""
 
@@ -56,7 +60,7 @@ class Nonces:
         return body + hmac.digest(self._key, body, "sha256")
 
     def is_valid(self, nonce: bytes) -> bool:
-        """Return whether this process issued the nonce, and it has not expired."""
+        """Return whether `nonce` was issued by this process and has not expired."""
         body, signature = nonce[: _NONCE_BODY.size], nonce[_NONCE_BODY.size :]
         if not hmac.compare_digest(hmac.digest(self._key, body, "sha256"), signature):
             return False
@@ -99,11 +103,12 @@ Attempt: TypeAlias = tuple[str, str]
 
 
 class LoginThrottle:
-    """Delays further logins of a name from an address after wrong passwords.
+    """Delays login attempts after wrong passwords, separately for each user name and client
+    address.
 
     Unknown names are delayed too, or the delay would reveal which users exist. An attacker can
-    invent any number of them, so they are counted separately, in a fixed number of hash slots that
-    are never evicted. They can't displace or delay an existing user.
+    invent any number of names, so unknown names are counted separately, in a fixed number of hash
+    slots that are never evicted. Unknown names therefore can't displace or delay an existing user.
     """
 
     def __init__(self, monotonic: Callable[[], float], exists: Callable[[str], bool]) -> None:
@@ -138,7 +143,10 @@ class LoginThrottle:
         self._users.pop(attempt, None)
 
     def _slot(self, attempt: Attempt) -> int:
-        """Return the slot of an unknown name. Callers compute it for every name, so that existing
-        users don't get a faster response."""
+        """Return the hash slot in which an attempt is counted if its user name is unknown.
+
+        Callers compute the slot for existing users too, so that the response time doesn't reveal
+        which users exist.
+        """
         digest = hmac.digest(self._key, ascii(attempt).encode(), "sha256")
         return int.from_bytes(digest) % UNKNOWN_NAME_SLOTS

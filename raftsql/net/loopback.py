@@ -1,7 +1,8 @@
-"""The driver's client inside the node, for the Database service, SQL over HTTP and the console.
+"""An in-process driver client, used by the Database service, SQL over HTTP and the console.
 
-Their statements go through the same admission and permission checks as those of other clients.
-There is no socket: frames are passed without encoding, and the caller is already authenticated.
+In-process statements go through the same admission and permission checks as those of other clients.
+No socket is involved, so frames are passed without encoding. The caller has already been
+authenticated.
 """
 
 from __future__ import annotations
@@ -37,11 +38,12 @@ T = TypeVar("T")
 log = logging.getLogger("raftsql.server")
 
 NODE: Final = "this node"
-"""The only node that in-process clients know. It forwards requests to the leader when necessary."""
+"""The placeholder address of this node, which is the only node that in-process clients connect to.
+This node forwards their requests to the leader when necessary."""
 
 
 class _LoopbackResponses(ResponseQueue):
-    """The responses to an in-process client, which receives them without encoding."""
+    """The response queue of an in-process client. Responses are delivered without being encoded."""
 
     def __init__(self, take: Callable[[list[Any]], None], service: ClientService) -> None:
         super().__init__(service.replica_loop.after_turn, service.request_metrics.settle)
@@ -62,7 +64,10 @@ class _LoopbackResponses(ResponseQueue):
 
 
 class _LoopbackWire:
-    """The node's side of a stream. It replaces the driver's socket."""
+    """The in-process replacement for the driver's socket.
+
+    Passes frames directly to a client stream on this node.
+    """
 
     def __init__(self, service: ClientService, stream: ClientStream) -> None:
         self.service, self.stream = service, stream
@@ -81,11 +86,14 @@ class LoopbackStream(AsyncStream):
         stream = service.open_in_process(caller, client, partial(_LoopbackResponses, self.dispatch))
         self._node = wire = _LoopbackWire(service, stream)
         self._admitting: asyncio.Task[None] | None = None
-        """The task that admits large requests. Later requests wait for it."""
+        """The task that validates large requests. Later requests wait until the task finishes."""
         super().__init__(NODE, [service.welcome(caller)], cast(Any, wire))
 
     def submit(self, frame: Any, ticket: Any) -> None:
-        """Send a frame, and wake the replica so that it runs right after `flush`."""
+        """Queue a frame, and wake the replica loop.
+
+        The replica then runs immediately after `flush` has delivered the frame.
+        """
         super().submit(frame, ticket)
         self._node.service.replica_loop.wake()
 
@@ -126,7 +134,10 @@ class LoopbackStream(AsyncStream):
         self.end("the node closed the stream")
 
     def on_unresponsive(self) -> None:
-        """Keep waiting. Both sides share one event loop, so a delay only means that it is busy."""
+        """Ignore the driver's report that the node is unresponsive.
+
+        The driver and the node share one event loop, so a delay only means that the loop is busy.
+        """
 
 
 class _OneNode(Routes):
@@ -145,22 +156,28 @@ class _OneNode(Routes):
 
 
 class LoopbackConnection(AsyncConnection):
-    """A connection for one task, which doesn't block the node while it scans a client's SQL.
+    """An in-process connection that parses SQL without blocking the node's event loop.
 
-    The driver tokenizes a statement before sending it, which takes about a second per megabyte.
+    The driver tokenizes each statement before sending it, which takes about a second per megabyte.
+    Only one task may use the connection.
     """
 
     def __init__(self, cluster: LoopbackCluster, admission: Admission) -> None:
         super().__init__(cluster.address, cluster)
         self._admission = admission
         self._inline_characters = 0
-        """The length of the SQL that was scanned since this connection last yielded."""
+        """The number of SQL characters scanned since this connection last yielded to the event
+        loop."""
         self._last_scanned: tuple[str, StatementTraits] | None = None
         self._converted: Any = None
         """The named parameters that `execute` has converted for the running statement."""
 
     async def scan(self, sql: str, function: Callable[[str], T]) -> T:
-        """Apply a function to SQL: in a thread if the SQL is long, and otherwise with pauses."""
+        """Return `function(sql)`.
+
+        Long statements are scanned in a thread. Short statements are scanned inline, periodically
+        yielding to the event loop.
+        """
         if len(sql) > LONG_BYTES:
             return await self._admission.in_thread(partial(function, sql))
         self._inline_characters += len(sql)
@@ -170,7 +187,7 @@ class LoopbackConnection(AsyncConnection):
         return function(sql)
 
     async def traits(self, sql: str) -> StatementTraits:
-        """Return the traits of a statement, and keep them for the next `execute`."""
+        """Classify a statement, and cache the resulting traits for the next call to `execute`."""
         if self._last_scanned is None or self._last_scanned[0] is not sql:
             self._last_scanned = sql, await self.scan(sql, statement_traits)
         return self._last_scanned[1]
@@ -238,7 +255,8 @@ class LoopbackClusters(dict[Caller | None, LoopbackCluster]):
         return cluster
 
     def new(self, caller: Caller | None) -> LoopbackCluster:
-        """Return a client that is not shared."""
+        """Create a separate client for `caller`, which is not shared with the caller's other
+        requests."""
         return LoopbackCluster(self._service, caller, self._client)
 
     def valid_callers(self) -> set[Caller | None]:
@@ -247,14 +265,19 @@ class LoopbackClusters(dict[Caller | None, LoopbackCluster]):
         return {caller for caller in self if has_role(caller, Role.NONE)}
 
     async def keep(self, used: Callable[[], Set[Caller | None]]) -> None:
-        """Close the clients whose callers are not in `used()`. The set is reevaluated after each
-        close."""
+        """Close the clients whose callers are not in the set that `used` returns.
+
+        `used` is called again after each client is closed.
+        """
         while unused := self.keys() - used():
             await self.pop(unused.pop()).close()
 
 
 class EncodedRequest(NamedTuple):
-    """SQL that is ready to be sent. Unlike a connection, it can be built in another thread."""
+    """An encoded SQL request that is ready to be sent.
+
+    Encoding needs no connection, so the request can be built in another thread.
+    """
 
     work: Work
     body: bytes
@@ -266,7 +289,10 @@ def encode_statement(statement: Statement, traits: StatementTraits) -> EncodedRe
 
 
 def encode_script(statements: list[Statement]) -> EncodedRequest:
-    """Encode statements as one atomic write. Its result has the total row count and no rows."""
+    """Encode statements as one atomic write.
+
+    The result of the write contains the total number of changed rows, but no result rows.
+    """
     traits = StatementTraits("", reads=False, counts=True, inserts=True)
     return EncodedRequest(Work.SCRIPT, encode(statements), traits)
 

@@ -18,16 +18,20 @@ M = TypeVar("M", bound=Message)
 
 
 def to_message(kind: type[M], report: object) -> M:
-    """Convert a dict or a struct to a message.
+    """Convert `report`, a dict or a struct, to a protobuf message of the class `kind`.
 
-    None leaves a field unset. An enum value is given by the last word of its name: "leader" means
-    NODE_ROLE_LEADER. Raises KeyError if the message lacks a field or a value of the report.
+    A value of None leaves the field unset. The report specifies an enum value by the last word of
+    its name. For example, "leader" means NODE_ROLE_LEADER. Raises KeyError if the report contains a
+    field or an enum value that the message doesn't define.
     """
     return ParseDict(_fields(kind.DESCRIPTOR, msgspec.to_builtins(report)), kind())
 
 
 def role_name(role: int) -> str:
-    """Return a requested role as "read", "write" or "admin"; empty if it is none of these."""
+    """Convert a role from a request to "read", "write" or "admin".
+
+    Return an empty string for any other value.
+    """
     if role == users_pb2.ROLE_NONE or role not in users_pb2.Role.values():
         return ""
     return users_pb2.Role.Name(role).removeprefix("ROLE_").lower()

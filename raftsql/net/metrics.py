@@ -21,8 +21,8 @@ MAX_SQL_CHARACTERS: Final = 2_000
 """Maximum length of a statement in the slow statement log."""
 
 MAX_LINES_PER_SECOND: Final = 10
-"""Maximum rate of slow statement records. Logging every one would slow an overloaded node
-further."""
+"""Maximum rate of slow statement records. Logging every slow statement would slow an overloaded
+node further."""
 
 
 class Kind(IntEnum):
@@ -77,7 +77,8 @@ def named_client(name: str, peer: str) -> Client:
 
 
 CompletedRequest = tuple[Kind, float, Outcome, Request, int, Client, str]
-"""A completed request: its kind, arrival time, outcome, request, number, client and trace ID."""
+"""A tuple that describes a completed request. The fields are the kind, arrival time, outcome,
+request, request number, client and trace ID."""
 
 _GROUP_KEY: Final = itemgetter(0, 1, 2)
 """The key by which completed requests are grouped: kind, arrival time and outcome."""

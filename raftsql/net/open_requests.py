@@ -1,7 +1,8 @@
 """The requests of one client that have no response yet.
 
-A request is open from `track` until its `Responder` sends the response. `OpenRequests` finds it
-again if the client cancels it or disconnects, and records its metrics and its trace span.
+A request is open from `track` until its `Responder` sends the response. `OpenRequests` looks up the
+request if the client cancels it or disconnects. `OpenRequests` also records each request's metrics
+and trace span.
 """
 
 from __future__ import annotations
@@ -60,12 +61,13 @@ class OpenRequests:
         self.arrived = 0.0
         """The arrival time of the current message, from `perf_counter`."""
         self.arrived_ms = 0
-        """The arrival time of the current message, on the replica's clock, which deadlines use."""
+        """The arrival time of the current message in milliseconds on the replica's clock. Deadlines
+        are computed from this time."""
         self.trace = ""
         """The trace context of the current frame, if this node records traces."""
         self.polls: dict[int, Poll] = {}
-        """The open Watch requests. They are excluded from the metrics, because they wait by
-        design."""
+        """The open Watch requests. Watch requests are excluded from the latency metrics, because
+        they are expected to wait."""
         self._open: dict[int, OpenRequest] = {}
         self._spans: dict[int, RequestSpan] = {}
         self._record = metrics.completed.append
@@ -79,8 +81,8 @@ class OpenRequests:
         return self.arrived_ms + timeout_ms if timeout_ms else 0
 
     def check_can_open(self, number: int) -> None:
-        """Raise InvalidValue if the number is in use, or RequestError if too many requests are
-        open."""
+        """Raise InvalidValue if an open request already has this `number`, or RequestError if too
+        many requests are open."""
         if number in self._open or number in self.polls:
             raise InvalidValue(f"request ID {number} is already in use")
         if len(self._open) >= MAX_OPEN_REQUESTS:
@@ -90,8 +92,11 @@ class OpenRequests:
             )
 
     def track(self, number: int, request: Request, kind: Kind) -> RequestSpan | None:
-        """Open a request, and return its span if it is traced. `request` is None if it is
-        forwarded."""
+        """Register an open request.
+
+        Return the request's trace span, or None if the request is not traced. `request` is None for
+        a request that is forwarded to the leader.
+        """
         self._open[number] = (request, kind, self.arrived)
         if not self.trace or self._tracing is None:
             return None
@@ -108,7 +113,8 @@ class OpenRequests:
         self._end_span(number, None)
 
     def done(self, number: int, outcome: Outcome) -> None:
-        """Close a request whose response is being sent."""
+        """Remove a request from the open requests and record its outcome, because the response is
+        being sent."""
         opened = self._open.pop(number, None)
         if opened is None:
             self.polls.pop(number, None)
@@ -185,7 +191,7 @@ class Responder(msgspec.Struct):
         )
 
     def changes(self, position: str, commits: bytes) -> None:
-        """Send changes that are already encoded."""
+        """Respond to a Watch request with `commits`, which are already encoded."""
         requests = self.requests
         if requests.responses.size + len(commits) > responses.MAX_QUEUED_BYTES:
             self.overflow(0, 0)
@@ -219,7 +225,10 @@ class Responder(msgspec.Struct):
             self.rejected(ErrorCode.OVERLOADED, "this client has too many unread responses")
 
     def rejected(self, error_code: ErrorCode, message: str) -> None:
-        """Send an error. It includes the leader's address, so that the client can retry there."""
+        """Send an error response.
+
+        The response includes the leader's address, so that the client can retry on the leader.
+        """
         requests = self.requests
         requests.done(self.request, REJECTED)
         leader = requests.leader_address()

@@ -1,7 +1,7 @@
 """A cache of verified passwords.
 
-gRPC and HTTP clients send their password with every request, and verifying one deliberately takes
-a tenth of a second.
+gRPC and HTTP clients send their password with every request, and verifying a password deliberately
+takes a tenth of a second.
 """
 
 from __future__ import annotations
@@ -23,7 +23,8 @@ class PasswordCache(Generic[T]):
     def __init__(
         self, is_valid: Callable[[T], bool], seconds: float, clock: Callable[[], float]
     ) -> None:
-        """A result is reused for `seconds`, as long as `is_valid` accepts it."""
+        """A cached login result is reused for up to `seconds`, as long as `is_valid(result)`
+        returns True."""
         self._is_valid = is_valid
         self._seconds = seconds
         self._clock = clock
@@ -31,7 +32,7 @@ class PasswordCache(Generic[T]):
         self._known: dict[bytes, tuple[T, float]] = {}
         """Results with their expiry time, oldest first."""
         self._logins: dict[bytes, asyncio.Task[T]] = {}
-        """Logins in flight. Concurrent requests with the same credentials share one."""
+        """The logins in flight. Concurrent requests with the same credentials share one login."""
 
     async def get(self, credentials: str, login: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Return the cached result for the credentials, or call `login`. Failed logins are not

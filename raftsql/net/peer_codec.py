@@ -21,8 +21,8 @@ class UnknownMessage(Exception):
 def encode_message(message: PeerMessage) -> bytes:
     """Return a serialized `RaftBatch` that contains one message.
 
-    Protobuf merges concatenated messages, so joining these strings gives one batch of all their
-    messages. A message for several followers is therefore serialized only once.
+    Protobuf merges concatenated messages, so concatenating several return values produces a valid
+    batch of all the messages. A message for several followers is therefore serialized only once.
     """
     batch = wire.RaftBatch()
     batch.messages.add(term=message.term, **_kind_of(message))
@@ -143,7 +143,8 @@ def _decode_entry(entry: wire.LogEntry) -> raft.Entry:
 
 
 def encode_membership(stored: bytes) -> wire.Membership:
-    """Return the message for a membership in the form that the log and the database store."""
+    """Convert a membership from the encoding used in the log and the database to a protobuf
+    message."""
     value = membership.decode(stored)
     members = {
         node: wire.Membership.Member(
@@ -159,7 +160,8 @@ def encode_membership(stored: bytes) -> wire.Membership:
 
 
 def decode_membership(message: wire.Membership) -> bytes:
-    """Return a membership in the form that the log and the database store."""
+    """Convert a membership from a protobuf message to the encoding used in the log and the
+    database."""
     members = {
         node: membership.Member(
             member.address, member.identity, member.voter, member.promote, member.priority

@@ -1,9 +1,9 @@
 """The outgoing Raft streams, one for each peer.
 
 `send` queues a message, and the link's task writes it. Messages that are queued while a write is in
-flight leave as one batch, so a slow peer gets larger batches instead of more of them. The queue is
-limited. A link guarantees only the order of messages: it reports dropped messages to the core,
-which retransmits. A broken stream is reopened with exponential backoff.
+flight are sent as one batch, so a slow peer receives fewer, larger batches. The size of the queue
+is limited. A link guarantees only the order of messages. Dropped messages are reported to the Raft
+core, which retransmits them. A broken stream is reopened with exponential backoff.
 """
 
 from __future__ import annotations
@@ -42,33 +42,37 @@ log = logging.getLogger("raftsql.net")
 DELIVER = "/raftsql.v1.Peers/Deliver"
 
 MAX_QUEUED_MESSAGES = 1_024
-"""Maximum number of messages queued for a peer. At most 64 are appends, and the others are
-small."""
+"""Maximum number of messages queued for a peer. At most 64 of the queued messages are Append
+messages. All other kinds of messages are small."""
 
 MAX_QUEUED_BYTES = 96 << 20
-"""Maximum size of the queued messages. It has room for the core's unacknowledged appends (16 MiB)
-and one more message of the largest size."""
+"""Maximum total size of the messages queued for a peer. The limit leaves room for the Raft core's
+unacknowledged appends (16 MiB) and one more message of the maximum size."""
 
 MAX_QUEUED_DISCONNECTED = 16
-"""Maximum number of messages queued for a peer while there is no stream. The newest are kept."""
+"""Maximum number of messages queued for a disconnected peer. The oldest messages are dropped
+first."""
 
 MAX_BATCH_BYTES = 2 << 20
-"""Maximum size of a batch of several messages, so that the receiver can handle it quickly."""
+"""Maximum size of a batch of several messages. The limit ensures that the receiver can handle each
+batch quickly."""
 
 MIN_BACKOFF_SECONDS = 0.02
 
 MAX_BACKOFF_SECONDS = 1.0
 
 STABLE_SECONDS = 1.0
-"""A stream that was open for at least this long is reopened without backoff."""
+"""Minimum time that a stream must have been open to be reopened without backoff."""
 
 HANDSHAKE_SECONDS = 5.0
 """Timeout for a peer to accept a stream."""
 
 
 class LinkEvents(Protocol):
-    """Callbacks for link failures. They are called from the event loop, never from within
-    `send`."""
+    """Callbacks for link failures.
+
+    The callbacks run from the event loop, never from within `send`.
+    """
 
     def unreachable(self, node: NodeId) -> None:
         """Report that recent messages to the peer may have been lost."""
@@ -93,8 +97,10 @@ class PeerLinks:
         self._retiring: set[asyncio.Task[None]] = set()
 
     def membership_changed(self, membership: Membership) -> None:
-        """Open, close and redirect links to match the membership. This is cheap if nothing
-        changed."""
+        """Open, close and redirect links to match the membership.
+
+        The call is cheap if the membership has not changed.
+        """
         if membership is self._membership:
             return
         self._membership = membership
@@ -123,8 +129,10 @@ class PeerLinks:
             link.put(encoded, message)
 
     def reconnect(self, node: NodeId) -> None:
-        """Reconnect to a peer immediately, because an incoming stream has shown that it is
-        running."""
+        """Reconnect to a peer immediately.
+
+        Call this method when an incoming stream shows that the peer is running.
+        """
         link = self._links.get(node)
         if link is not None:
             link.reconnect()
@@ -200,8 +208,10 @@ class PeerLink:
         return b"".join(parts)
 
     def _drop_oldest(self, max_count: int) -> None:
-        """Drop the older half of the queue. Keep vote messages, which are rare and hold up
-        elections."""
+        """Drop the older half of the queue.
+
+        Keep vote messages, because they are rare and losing them would delay an election.
+        """
         waiting, kept = self._waiting, deque[tuple[bytes, Message]]()
         count, size = len(waiting), self._waiting_bytes
         newest = waiting[-1]
@@ -274,7 +284,10 @@ class PeerLink:
                     await self._retry_now.wait()
 
     async def _connection(self) -> float:
-        """Connect and send until the stream breaks. Return how many seconds it was open."""
+        """Connect to the peer and send messages until the stream breaks.
+
+        Return the number of seconds for which the stream was open.
+        """
         address, dialer = self.member.address, self._me.dialer
         self._has_moved.clear()
         match await probe(dialer.peer_address(address)):

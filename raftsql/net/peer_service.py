@@ -74,7 +74,7 @@ def _checked(method: str, response_type: Callable[..., Any]) -> Callable[..., Aw
 
 
 class PeerService:
-    """The Peers service. `me` is replaced when the node joins a cluster."""
+    """The Peers service. The node's identity, `me`, is replaced when the node joins a cluster."""
 
     def __init__(
         self,
@@ -151,8 +151,8 @@ class PeerService:
 
     @property
     def foreign_cluster_warning(self) -> str:
-        """A warning if another cluster has recently called this node as its member, or an empty
-        string.
+        """A warning that another cluster has recently contacted this node as one of its members, or
+        an empty string if there was no such call.
 
         The warning applies only to a single-node cluster, which may have been bootstrapped by
         mistake. In a larger cluster, it is the callers that have the wrong address.

@@ -1,7 +1,8 @@
 """The queue of responses to one client.
 
-Responses that are ready at the same time are batched into one message. The queue's size drives
-backpressure: the node stops reading from a client that doesn't read its responses.
+Responses that are ready at the same time are batched into one message. If a client doesn't read its
+responses, the queue grows and the node applies backpressure by no longer reading the client's
+requests.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ MAX_MESSAGE_BYTES = 2 << 20
 """Maximum size of a message that batches several responses."""
 
 PAUSE_READING_BYTES = 8 << 20
-"""While the queue is larger than this, the node stops reading the client's requests."""
+"""Queue size above which the node stops reading the client's requests."""
 
 MAX_QUEUED_BYTES = 64 << 20
 """Maximum size of the queue. Rows that don't fit are replaced by a retryable error. If other
@@ -24,7 +25,8 @@ responses exceed the limit, the client is disconnected."""
 
 
 FAILED_TAG = 1
-"""The second byte of an encoded result that is an error. Testing it is cheaper than decoding."""
+"""The value of the second byte of an encoded result if the result is an error. Checking this byte
+is cheaper than decoding the result."""
 
 
 class ResponseQueue:
@@ -40,7 +42,8 @@ class ResponseQueue:
         self._frames: list[frames.ServerFrame] = []
         self._sizes: list[int] = []
         self.size = 0
-        """The size of the queued frames, and of the message that filled the transport's buffer."""
+        """The total size in bytes of the queued frames, plus the size of the last message if that
+        message filled the transport's buffer."""
         self._write: Callable[[bytes], None] | None = None
         """The callback that writes a message, or None while writing is paused."""
         self._blocked_bytes = 0
@@ -85,7 +88,10 @@ class ResponseQueue:
         self._write = None
 
     def resume(self, write: Callable[[bytes], None]) -> None:
-        """Send the queued frames and later ones through `write`, until `pause`."""
+        """Resume sending.
+
+        Queued and future frames are passed to `write` until `pause` is called.
+        """
         self._write = write
         self._unblock()
         self.flush()
@@ -96,7 +102,7 @@ class ResponseQueue:
         self._read.set()
 
     async def wait_for_reader(self) -> None:
-        """Wait until the client has read enough to send more requests."""
+        """Wait until the client has read enough responses for the node to accept more requests."""
         while self.size > PAUSE_READING_BYTES:
             self._read.clear()
             await self._read.wait()

@@ -1,9 +1,10 @@
 """Restores a database from an uploaded file.
 
 The leader receives the file, validates it, distributes it to the other nodes and then proposes a
-restore entry. Nothing changes before that proposal, and an earlier failure leaves only unused
-files, which are removed later. The leader proposes the entry only when every reachable member and a
-majority of the voters have the file, so that losing one disk can't lose it.
+restore entry. The database does not change before that proposal. A failure before the proposal
+leaves only unused files, which are removed later. The leader proposes the entry only when every
+reachable member and a majority of the voters have the file, so the file survives the loss of one
+disk.
 
 A client may be unable to reach the leader, so a follower relays a restore without storing the file.
 """
@@ -73,11 +74,11 @@ class Restores:
         """The proposal of the latest restore, which continues even if its client disconnects.
 
         No other restore may start while the proposal is pending. If both restores had the same
-        file, applying the first would move away the file that the second needs.
+        file, applying the first restore would consume the file that the second restore needs.
         """
         self._thread = JobThread("restore")
-        """The thread for all disk I/O. It runs jobs in order, so the files of one restore are
-        deleted before the next restore begins."""
+        """The thread for all disk I/O. The thread runs jobs in order, so the files of one restore
+        are deleted before the next restore begins."""
 
     async def run(self, parts: AsyncIterator[Any]) -> AsyncGenerator[admin_pb2.RestoreProgress]:
         """Restore the uploaded file, and yield progress reports. Raises CallRejected."""
@@ -225,7 +226,10 @@ def _progress(stage: str, received_bytes: int) -> admin_pb2.RestoreProgress:
 
 
 class RestoreClient(NamedTuple):
-    """The two directions of a client's Restore call."""
+    """The client's side of a Restore call.
+
+    `parts` yields the uploaded file, and `report` sends progress to the client.
+    """
 
     parts: AsyncIterator[admin_pb2.RestorePart]
     report: Callable[[admin_pb2.RestoreProgress], Awaitable[None]]
@@ -238,8 +242,9 @@ class RelayingAdminStub(AdminStub):
         """Pass the client's file to the leader, and the leader's progress back to the client.
 
         Nothing is read from the client until the leader has accepted the restore. A failure before
-        that raises AioRpcError, and the restore can be relayed to the next leader. A later failure
-        raises CallRejected. There is no timeout, because the leader limits each stage.
+        the leader accepts raises AioRpcError, and the restore can be relayed to the next leader. A
+        later failure raises CallRejected. There is no timeout, because the leader limits each
+        stage.
         """
         call = self.Restore(metadata=metadata)
         try:
@@ -267,7 +272,10 @@ class RelayingAdminStub(AdminStub):
 
 
 async def _send_parts(parts: AsyncIterator[admin_pb2.RestorePart], call: Any) -> None:
-    """Write the client's parts to the leader. The reader of the call reports any failure."""
+    """Send the parts of the client's file to the leader.
+
+    Errors are ignored here, because the task that reads the leader's responses reports them.
+    """
     with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
         with suppress(CallRejected):  # The leader rejects a file without its last part.
             async for part in parts:
@@ -284,7 +292,10 @@ class UploadRejected(Exception):
 
 
 class RestoreUpload:
-    """A file that a client is uploading. Its methods block, and must all run in the same thread."""
+    """A file that a client is uploading.
+
+    All methods of this class block, and must be called from the same thread.
+    """
 
     def __init__(self, file_store: FileStore, mode: Mode, expired: Callable[[], bool]) -> None:
         """`expired` returns whether the client has disconnected or the timeout has passed."""
@@ -295,7 +306,8 @@ class RestoreUpload:
         self._has_format = False
         self._stored: Restore | None = None
         self._is_rejected = False
-        """Whether the file failed validation, in which case its conversion stops."""
+        """Whether the file failed validation. Setting this flag stops the conversion to the
+        cluster's page format."""
 
     def write(self, data: bytes) -> None:
         if self._upload is None:
@@ -304,7 +316,7 @@ class RestoreUpload:
         self._upload.write(data)
 
     def end(self) -> bytes:
-        """Finish the file and return its digest."""
+        """Finish writing the uploaded file, and return the file's digest."""
         if self._upload is None:
             self.write(b"")
         assert self._upload is not None, "write() creates the file"
@@ -339,8 +351,11 @@ class RestoreUpload:
         syncing, synced_bytes = self._file_store.incremental_sync(target), 0
 
         def expired() -> bool:
-            """Return whether to stop. The copy calls this periodically, so it also syncs the
-            growing file incrementally."""
+            """Return whether the conversion should stop.
+
+            The conversion calls this function periodically, so the function also syncs the growing
+            output file to disk.
+            """
             nonlocal synced_bytes
             size = target.stat().st_size if target.exists() else 0
             if size - synced_bytes >= SYNC_BYTES:
@@ -365,7 +380,10 @@ class RestoreUpload:
             raise UploadRejected([f"{problem.location}: {problem.reason}" for problem in problems])
 
     def abandon(self) -> None:
-        """Delete the file and its copies. No log entry may refer to them."""
+        """Delete the uploaded file and its copies.
+
+        Call this method only if no log entry refers to the files.
+        """
         if self._upload is not None:
             self._upload.abandon()
         if self._stored is not None:

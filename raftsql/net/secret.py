@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 BYTES: Final = 32
 
 MIN_SECRET_CHARACTERS: Final = 32
-"""Minimum length of a secret. A shorter one could be guessed."""
+"""Minimum length of a secret. A shorter secret could be guessed."""
 
 NONCE_BYTES: Final = 12
 
@@ -53,7 +53,8 @@ class ClusterSecret:
     def authority_seeds(self) -> list[bytes]:
         """Return the seeds from which `derived_certificates` creates certificate authorities.
 
-        The first seed comes from the current secret, and the others from the older secrets.
+        The first seed comes from the current secret, and the remaining seeds come from the older
+        secrets.
         """
         return [secret._key("authority") for secret in (self, *self._older)]
 
@@ -69,23 +70,27 @@ class ClusterSecret:
         return is_current or any(secret.has_signed(body, signature) for secret in self._older)
 
     def dummy_salt(self, name: str) -> bytes:
-        """Return the salt to present for a user that doesn't exist. Like a real user's salt, it is
-        the same on every node and after a restart."""
+        """Return the salt to present for a user that doesn't exist.
+
+        Like a real user's salt, the dummy salt is identical on every node and doesn't change after
+        a restart.
+        """
         return hmac.digest(self._key("false salt"), name.encode(), "sha256")
 
     def encrypt(self, content: bytes, user: str) -> bytes:
         """Encrypt a user's password verifier with AES-256-GCM and a random nonce.
 
-        The user's name is the associated data, so the result is useless for any other user.
+        The user's name is the associated data, so the ciphertext can't be decrypted for any other
+        user.
         """
         nonce = secrets.token_bytes(NONCE_BYTES)
         return nonce + self._cipher.encrypt(nonce, content, user.encode())
 
     def decrypt(self, encrypted: bytes, user: str) -> bytes:
-        """Decrypt a password verifier with the current secret or an older one.
+        """Decrypt a password verifier with the current secret or an older secret.
 
-        Raises DecryptionError if it was encrypted with another secret or for another user, or has
-        been modified.
+        Raises DecryptionError if the verifier was encrypted with another secret or for another
+        user, or has been modified.
         """
         nonce, ciphertext = encrypted[:NONCE_BYTES], encrypted[NONCE_BYTES:]
         if len(nonce) == NONCE_BYTES:
@@ -101,7 +106,8 @@ def new_secret() -> ClusterSecret:
 
 
 def read_secret(file: str, *, is_new: bool) -> ClusterSecret:
-    """Read a secret file: the current secret on the first line, and older secrets on later lines.
+    """Read a secret file. The first line holds the current secret, and any later lines hold older
+    secrets.
 
     If `is_new` is true and the file doesn't exist, create it. Raises SecretFileError.
     """

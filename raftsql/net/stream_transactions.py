@@ -1,7 +1,7 @@
 """The interactive transactions of one client's stream.
 
-The client names each transaction by a number. Transactions run on the leader, so a number is in one
-of three states:
+The client identifies each transaction by a number. Transactions run on the leader, so on this node
+a transaction is in one of three states:
 
 - Local: this node was the leader when the transaction began, and holds its `ClientTransaction`.
 - Forwarded: this node sends the transaction's frames to the leader, which holds it.
@@ -55,7 +55,7 @@ _LEADER_LOST = "the leader that was running the transaction is no longer availab
 
 
 class StreamTransactions:
-    """Routes a stream's frames to the transactions that they name."""
+    """Routes each of a stream's frames to the transaction whose number the frame carries."""
 
     def __init__(
         self,
@@ -82,7 +82,7 @@ class StreamTransactions:
 
     @property
     def is_idle(self) -> bool:
-        """Whether the client would lose nothing by moving to another node."""
+        """Whether the client could reconnect to another node without losing a transaction."""
         return not self.forwarded and all(
             transaction.has_ended for transaction in self._local.values()
         )
@@ -231,7 +231,8 @@ class StreamTransactions:
         self._cancel_forwarded(frames.Rollback(0, number))
 
     def touch(self) -> None:
-        """Restart the idle timeouts, because the client is reading a result."""
+        """Restart the idle timeouts of the local transactions, because the client is still reading
+        a result."""
         for transaction in self._local.values():
             transaction.touch()
 
@@ -252,7 +253,8 @@ class StreamTransactions:
 
 
 def _changed_settings(first: Settings, run: frames.Run) -> Settings | None:
-    """Return the settings for a statement, or None if they are the transaction's first ones."""
+    """Return the settings for a statement in a transaction, or None if they equal `first`, the
+    settings with which the transaction began."""
     changed = first ^ settings_of(run)
     if changed & Settings.CASE_SENSITIVE_LIKE:
         raise InvalidValue("case_sensitive_like cannot change inside a transaction")

@@ -51,8 +51,10 @@ class Certificates:
         they change."""
 
     def server_context(self) -> ssl.SSLContext:
-        """Return the context for incoming connections. It requires a client certificate if an
-        authority is set."""
+        """Return the context for incoming connections.
+
+        The context requires a client certificate if a certificate authority is configured.
+        """
         self.refresh()
         return self._server
 
@@ -142,7 +144,8 @@ def _stamp_of(path: Path) -> tuple[int, int, int]:
 
 
 WARNING_DAYS: Final = 30
-"""Loading a certificate logs a warning if it expires within this many days."""
+"""Number of days before a certificate's expiry from which loading the certificate logs a
+warning."""
 
 
 def valid_until(content: bytes) -> datetime | None:

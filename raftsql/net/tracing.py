@@ -25,7 +25,8 @@ _READING: Final = {RequestStage.GRANTED: "read index", RequestStage.RUNS: "wait"
 _PARTS: Final[dict[Kind, dict[RequestStage | None, str]]] = {
     Kind.WRITE: _WRITING, Kind.COMMIT: _WRITING, Kind.READ: _READING, Kind.STEP: _READING,
 }  # fmt: skip
-"""The name of the child span that ends at a stage; None stands for the end of the request."""
+"""The names of the child spans for each kind of request, keyed by the stage at which the span ends.
+The key None stands for the end of the request."""
 
 
 class Tracing:
@@ -75,8 +76,10 @@ class RequestSpan:
 
     @property
     def header(self) -> str:
-        """The trace header to send with a forwarded request, which makes the leader's span a child
-        of this one."""
+        """The trace header to send with a forwarded request.
+
+        The header makes the leader's span a child of this span.
+        """
         return format_header(self._span.get_span_context())
 
     @property

@@ -36,8 +36,9 @@ from raftsql_proto.users_pb2_grpc import UsersStub
 CHANGE_SECONDS: Final = 10.0
 
 ABORT_AFTER_SECONDS: Final = 2.0
-"""Maximum time that a change waits for an open transaction before rolling it back. The transaction
-may belong to the user who is being removed."""
+"""Maximum time that a change to the users waits for an open transaction before rolling the
+transaction back. The wait is limited because the transaction may belong to the user who is being
+removed."""
 
 MAX_SUGGESTION_TABLES: Final = 1000
 """Maximum number of table names that are searched for a spelling suggestion."""
@@ -47,8 +48,8 @@ _NAMES_SQL: Final = (
     " AND name NOT LIKE 'sqlite\\_raftsql\\_%' ESCAPE '\\'"
     f" ORDER BY name <> ?1 COLLATE NOCASE, name LIMIT {MAX_SUGGESTION_TABLES}"
 )
-"""Lists tables and views. A name that matches the parameter sorts first, so LIMIT never drops
-it."""
+"""A query that lists tables and views. A name that matches the parameter sorts first, so the LIMIT
+clause never omits that name."""
 
 _ROLES: Final = {
     users_pb2.ROLE_NONE: Role.NONE,
@@ -60,7 +61,7 @@ _ROLE_MESSAGES: Final = {role: number for number, role in _ROLES.items()}
 
 
 class UsersService(LeaderService):
-    """The Users service. Changes require `attach`."""
+    """The Users service. Users can be changed only after `attach` has been called."""
 
     _stub = UsersStub
 
@@ -127,7 +128,10 @@ class UsersService(LeaderService):
     async def _change(
         self, request: users_pb2.ChangeRequest, actor: int
     ) -> users_pb2.ChangeResponse:
-        """Propose a change. Roll back any transaction that blocks it for `ABORT_AFTER_SECONDS`."""
+        """Propose a change to the users.
+
+        If a transaction blocks the change for `ABORT_AFTER_SECONDS`, roll the transaction back.
+        """
         replica_loop, change = self.running, await self._change_of(request)
         await self._check_table(change)
         aborting = asyncio.get_running_loop().call_later(
@@ -169,8 +173,9 @@ class UsersService(LeaderService):
     async def _check_table(self, change: AnyChange) -> None:
         """Raise CallRejected if a grant or revocation names an unknown table.
 
-        An existing grant on a dropped table can still be revoked. The check runs before the
-        proposal and not in `apply`, where nodes with different releases would have to agree on it.
+        An existing grant on a dropped table can still be revoked. The check runs before the change
+        is proposed. If the check ran in `apply`, nodes with different releases would all have to
+        reach the same result.
         """
         if not isinstance(change, Grant | Revoke) or not change.table:
             return

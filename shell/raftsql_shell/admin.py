@@ -1,10 +1,10 @@
 """The client of the Admin and Users services, for the shell and the admin commands.
 
-Every call opens its own connection, so no idle connection has to be kept alive or closed. The
-client logs in once and reuses the token, which all nodes accept, because deriving a key from a
-password takes about 0.1 s.
+Every call opens its own connection, so no idle connection has to be kept alive or closed. Deriving
+a key from a password takes about 0.1 s, so the client logs in only once and reuses the token. All
+nodes accept the same token.
 
-Importing this module loads grpcio. The shell imports it only when it needs to make a call.
+Importing this module loads grpcio. The shell imports the module only when it needs to make a call.
 """
 
 from __future__ import annotations
@@ -72,12 +72,13 @@ class AdminClient:
         self._known = list(address.nodes)
         """The addresses in the URL, and those of other members that have responded."""
         self._lock = Lock()
-        """Held during a login, so that concurrent calls share one token."""
+        """A lock that is held during a login, so that concurrent calls share one token."""
         self._token = ""
         self._token_expires_at = 0.0
 
     def statuses(self) -> list[NodeStatus]:
-        """Return the status of the nodes in the URL and of all other members that they report."""
+        """Return the status of each node in the URL, and of every other member that those nodes
+        report."""
         statuses = self._query_all(self._known)
         clusters = {status.state["cluster"] for status in statuses if status.state}
         while addresses := _remaining_members(statuses):
@@ -156,15 +157,16 @@ class AdminClient:
     ) -> dict[str, Any]:
         """Call a unary RPC with `fields` as the request, and return the response as a dict.
 
-        The call goes to the node `at`, or else to the first known node that responds. Raises
-        Unreachable if no node responds, and CommandError if a node rejects the call.
+        `at` is the address of the node to call. If `at` is empty, the known nodes are tried in
+        turn. Raises Unreachable if no node responds, and CommandError if a node rejects the call.
         """
         return self._call_any(method, [at] if at else self._known, seconds, fields)[1]
 
     def _call_any(
         self, method: str, nodes: list[str], seconds: float, fields: dict[str, Any]
     ) -> tuple[str, dict[str, Any]]:
-        """Call the nodes in turn until one responds, and return its address and its response."""
+        """Call the nodes in turn until a node responds, and return that node's address and
+        response."""
         request = GetMessageClass(_METHODS[method].input_type)(**fields)
         unresponsive, reason = [], ""
         for node in nodes:
@@ -201,8 +203,8 @@ class AdminClient:
     def restore(self, chunks: Iterator[bytes]) -> Iterator[admin_pb2.RestoreProgress]:
         """Replace the database with a file, and yield the progress.
 
-        `chunks` is read in another thread. If it raises an exception, nothing is restored and the
-        exception is raised here.
+        `chunks` is read in another thread. If reading `chunks` raises an exception, nothing is
+        restored and this method reraises the exception.
         """
         node, upload = self._entry_node(), _Upload(chunks)
         try:
@@ -225,7 +227,8 @@ class AdminClient:
     def _entry_node(self) -> str:
         """Return the node for a backup or a restore, preferring the leader.
 
-        Any node can serve both, so the leader's advertised address doesn't have to be reachable.
+        Any node can serve a backup or a restore, so the leader's advertised address doesn't have to
+        be reachable.
         """
         status = self._closest_to_leader(self._query_all(self._known))
         if not status.state["leader_address"]:
@@ -238,7 +241,10 @@ class AdminClient:
 
     @contextmanager
     def _method(self, node: str, name: str, token: str = "") -> Iterator[Any]:
-        """Yield a method of a node's stub. Leaving the block cancels an unfinished call."""
+        """Yield a callable for the gRPC method `name` on `node`.
+
+        Leaving the `with` block cancels an unfinished call.
+        """
         stub = UsersStub if _METHODS[name].containing_service.name == "Users" else AdminStub
         metadata = [("authorization", f"Bearer {token}")] if token else []
         with open_channel(node, self._credentials, self._address.connect_timeout) as channel:
@@ -298,9 +304,11 @@ class _Upload:
     def __init__(self, chunks: Iterator[bytes]) -> None:
         self._chunks = chunks
         self.is_complete = False
-        """Whether the last request may have been sent, in which case the restore may be applied."""
+        """Whether the last part of the file may have been sent. If so, the cluster may apply the
+        restore."""
         self.error: Exception | None = None
-        """The error that occurred while reading the file. grpcio would only log it."""
+        """The error that occurred while reading the file, if any. The error is saved here because
+        grpcio would only log it."""
 
     def requests(self) -> Iterator[admin_pb2.RestorePart]:
         digest = hashlib.sha256()

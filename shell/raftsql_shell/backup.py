@@ -169,7 +169,8 @@ def _unmerged_file(path: Path) -> Path | None:
 MAX_INSERT_ROWS: Final = 200
 """Maximum number of rows per INSERT. Loading a dump costs one round trip per statement."""
 INSERT_CHARACTERS: Final = 1 << 20
-"""Target length of an INSERT in characters, which is a quarter of what a node accepts."""
+"""Target length of an INSERT statement in characters. The value is a quarter of the maximum length
+that a node accepts."""
 MAX_STATEMENT_CHARACTERS: Final = 4 << 20
 """Maximum length of a statement that a node accepts."""
 TRANSACTION_CHARACTERS: Final = 8 << 20
@@ -271,7 +272,10 @@ def _rows(connection: Connection, table: str) -> Iterator[str]:
 
 
 def _columns(connection: Connection, table: str) -> list[str]:
-    """Return the writable columns of a table, preceded by the rowid if no column exposes it."""
+    """Return the writable columns of a table.
+
+    The list starts with the rowid unless a column is an alias for the rowid.
+    """
     rows = connection.execute(
         "SELECT name, hidden FROM pragma_table_xinfo(?) ORDER BY cid", (table,)
     ).fetchall()

@@ -44,7 +44,10 @@ def _read(path: str) -> bytes | None:
 
 
 def _system_roots() -> bytes:
-    """Return the root certificates that OpenSSL trusts. grpcio would use its own bundle."""
+    """Return the root certificates that OpenSSL trusts.
+
+    By default, grpcio would use its own bundled certificates instead.
+    """
     paths = ssl.get_default_verify_paths()
     files = [Path(paths.cafile)] if paths.cafile else []
     if paths.capath:
@@ -55,7 +58,7 @@ def _system_roots() -> bytes:
 def open_channel(
     node: str, credentials: grpc.ChannelCredentials | None, connect_timeout: float
 ) -> grpc.Channel:
-    """Return a channel to `host:port`. It connects when the first call starts."""
+    """Return a channel to `host:port`. The channel connects when the first call starts."""
     options = {
         "grpc.enable_http_proxy": 0,
         # Some calls are not idempotent, and a login nonce is valid only once.

@@ -106,7 +106,7 @@ class Expected(Enum):
     STATEMENT = auto()
     TABLE = auto()
     COLUMN = auto()
-    """An expression, which can start with a column, a function or a keyword."""
+    """The position of an expression, which can start with a column, a function or a keyword."""
     COLUMN_ONLY = auto()
     KEYWORD = auto()
 
@@ -207,7 +207,10 @@ def analyze(text: str, cursor: int, schema: Schema) -> Analysis:
 
 
 def _parsed(text: str, cursor: int) -> list[Token]:
-    """Parse the statement at the cursor, and return its root followed by all of its tokens."""
+    """Parse the statement at the cursor into a token tree.
+
+    Return a list of the root followed by all of the statement's tokens.
+    """
     group = Token()
     tokens = [group]
     for kind, key, start, end in tokenize(text):
@@ -249,7 +252,8 @@ def _expected(before: list[Token]) -> Expected:
 
 
 def _opens_columns(group: Token) -> bool:
-    """Return whether a parenthesis opens a column list, as in INSERT INTO t(, ON t( or USING(."""
+    """Return whether a parenthesis opens a column list, as in `INSERT INTO t(`, `ON t(` or
+    `USING(`."""
     match group.preceding[-2:]:
         case [*_, last] if last.is_keyword("USING"):
             return True
@@ -259,7 +263,10 @@ def _opens_columns(group: Token) -> bool:
 
 
 def _after_comma(comma: Token) -> Expected:
-    """Return what can follow a comma: a table in a FROM clause, otherwise a column."""
+    """Return the kind of name that can follow a comma.
+
+    A table follows in a FROM clause, and a column follows elsewhere.
+    """
     for token in reversed(comma.preceding):
         if token.is_keyword("FROM", "JOIN"):
             return Expected.TABLE

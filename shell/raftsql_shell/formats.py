@@ -35,7 +35,8 @@ class DisplayOptions:
     table: str = "table"
     """The table named in the statements of the `insert` format."""
     screen: int = 0
-    """The terminal width, or 0 without a terminal. Wider tables are displayed vertically."""
+    """The terminal width, or 0 if there is no terminal. A table that is wider than the terminal is
+    displayed vertically."""
 
     def width(self, number: int) -> int:
         """Return the maximum width of the column with this zero-based index."""
@@ -116,7 +117,10 @@ def display_widths(column: Sequence[str]) -> list[int]:
 
 
 def truncate(text: str, width: int) -> str:
-    """Truncate a string to `width` cells, ending with an ellipsis. 0 means no limit."""
+    """Truncate a string to `width` terminal cells, ending with an ellipsis.
+
+    A `width` of 0 means no limit.
+    """
     if not width or display_width(text) <= width:
         return text
     if text.isascii():
@@ -283,7 +287,8 @@ def _headline(number: int, screen: int) -> str:
 _PLAIN: Final = {int, float, str}
 _INFINITY: Final = float("inf")
 _SPECIAL: Final = re.compile(r'[",\\\x00-\x1f\x7f]')
-"""Characters that JSON escapes, and those that separate or quote fields."""
+"""A pattern that matches the characters that JSON escapes, and the characters that separate or
+quote fields."""
 _QUOTED: Final = re.compile(r'[",\r\n]')
 _ESCAPES: Final = str.maketrans({"\\": "\\\\", "\t": "\\t", "\n": "\\n", "\r": "\\r"})
 _encode: Final = msgspec.json.Encoder().encode
@@ -312,7 +317,7 @@ def _separated(
 def _without_quotes(batch: list[Row], null: str | None) -> str | None:
     """Format a batch as comma-separated lines, or return None if any value needs escaping.
 
-    `null` is the text that represents NULL. If it is None and the batch contains a NULL, this
+    `null` is the text that represents NULL. If `null` is None and the batch contains a NULL, this
     function also returns None.
     """
     columns: list[Sequence[Any]] = list(zip(*batch, strict=True))
@@ -332,7 +337,8 @@ def _without_quotes(batch: list[Row], null: str | None) -> str | None:
 
 
 def _is_plain(column: Sequence[Any], kinds: set[type]) -> bool:
-    """Return whether JSON encodes every value in a column as CSV would, apart from the quotes."""
+    """Return whether every value in a column has the same encoding in JSON as in CSV, apart from
+    the quotes around strings."""
     if not kinds <= _PLAIN:
         return False
     if str in kinds:
@@ -372,7 +378,8 @@ def _other(value: Any) -> str:
 _RAW_INFINITY: Final = {_INFINITY: msgspec.Raw(b"9.0e999"), -_INFINITY: msgspec.Raw(b"-9.0e999")}
 _JSON_TYPES: Final = {int, float, str, type(None)}
 _JSON_ESCAPED: Final = re.compile(r'["\\\x00-\x1f]')
-"""Characters that JSON escapes. They can occur in the name of a column that has no alias."""
+"""A pattern that matches the characters that JSON escapes. Such characters can occur in the name of
+a column that has no alias."""
 
 
 def _json(columns: Sequence[str], batches: Batches, options: DisplayOptions) -> Iterator[str]:
@@ -404,7 +411,8 @@ def _encoder(columns: Sequence[str]) -> Callable[[list[Row]], str]:
 def _row_factory(names: list[str]) -> Callable[..., Any]:
     """Return a function that builds a JSON-encodable object from the values of a row.
 
-    A struct encodes faster than a dict, but its field names cannot contain escaped characters.
+    A struct encodes faster than a dict, but a struct's field names cannot contain characters that
+    JSON escapes.
     """
     if any(map(_JSON_ESCAPED.search, names)):
         return lambda *row: dict(zip(names, row, strict=True))

@@ -42,7 +42,10 @@ def reason(error: Exception) -> str:
 
 
 def expand_path(text: str) -> Path:
-    """Expand `~` in a path. Unlike `Path.expanduser`, leave an unknown user's `~name` as is."""
+    """Expand `~` in a path.
+
+    Unlike `Path.expanduser`, leave `~name` unchanged if there is no such user.
+    """
     return Path(os.path.expanduser(text))
 
 
@@ -102,7 +105,8 @@ class Output:
 
     @contextmanager
     def one_result(self) -> Iterator[None]:
-        """Wrap one statement or command, and end a `.once` redirection after it.
+        """Wrap the execution of one statement or command, and end any `.once` redirection
+        afterward.
 
         A command that succeeds without output, such as `.mode csv`, leaves `.once` in effect.
         """
@@ -151,7 +155,10 @@ class Output:
 
 @contextmanager
 def interrupts_ignored() -> Iterator[None]:
-    """Ignore Ctrl-C in this process. Child processes that are already running still receive it."""
+    """Ignore Ctrl-C in this process.
+
+    Child processes that are already running still receive the signal.
+    """
     before = signal.signal(signal.SIGINT, signal.SIG_IGN)
     try:
         yield
@@ -164,7 +171,10 @@ def interrupts_ignored() -> Iterator[None]:
 
 
 def screen_size() -> os.terminal_size:
-    """Return the terminal size. Ask the terminal first, because $COLUMNS may be out of date."""
+    """Return the terminal size.
+
+    Query the terminal before falling back to $COLUMNS, which may be out of date.
+    """
     with suppress(OSError, ValueError):
         size = os.get_terminal_size(sys.stdout.fileno())
         if size.columns and size.lines:  # Some terminals report 0.
@@ -187,7 +197,10 @@ def pager_command(configured: str) -> str:
 
 
 def write_paged(chunks: Iterable[str], line: str) -> None:
-    """Print the chunks directly if they fit on the screen, or else run the pager command `line`."""
+    """Print the chunks directly if they fit on the screen, and otherwise pipe them to a pager.
+
+    `line` is the pager's command line.
+    """
     height = screen_size().lines - 2
     remaining = iter(chunks)
     buffered, lines = [], 0
@@ -249,7 +262,7 @@ _NAMED: Final = re.compile(
     r"(?: function)?:? (\S+)"
 )
 MAX_SEARCH_LENGTH: Final = 64 << 10
-"""Maximum length of a statement in which to search for the name from an error message."""
+"""Maximum length of a statement that is searched for the name that an error message mentions."""
 
 
 def format_error(message: str, sql: str, position: int, *, line: int = 0, name: str = "") -> str:
@@ -272,7 +285,10 @@ def pluralize(number: int, noun: str) -> str:
 
 
 def did_you_mean(name: str, known: Iterable[str], otherwise: str, cutoff: float = 0.6) -> str:
-    """Suggest the known name most similar to `name`, or return `otherwise` if none is close."""
+    """Return a suggestion of the name in `known` that is most similar to `name`.
+
+    Return `otherwise` if no name is similar enough.
+    """
     import difflib
 
     close = difflib.get_close_matches(name, known, n=1, cutoff=cutoff)

@@ -174,7 +174,11 @@ class Prompt:
         self._running = False
 
     def _interrupted(self) -> None:
-        """Report the effect of Ctrl-C, unless the statement had already finished."""
+        """Handle Ctrl-C.
+
+        Roll back any open transaction, and tell the user what the interrupted statement may have
+        changed. Do nothing if the statement had already finished.
+        """
         running, self._running = self._running, False
         if not running:
             return
@@ -213,7 +217,10 @@ class Prompt:
 
 
 def _possible_effect(sql: str) -> str:
-    """Describe the possible effect of a canceled statement, which may already be in the log."""
+    """Describe what a canceled statement may have changed.
+
+    The statement may have reached the Raft log before it was canceled.
+    """
     traits = statement_traits(sql)
     if traits.control in (Control.COMMIT, Control.RELEASE):
         return "the transaction may have been committed, or may still commit"
@@ -414,7 +421,10 @@ def changes(before: NodeStatus | None, after: NodeStatus) -> list[str]:
 
 
 def status_line(status: NodeStatus | None, session: Session, seconds: float, width: int) -> str:
-    """Return the status line, with as many fields as fit in `width`, most important first."""
+    """Return the status line.
+
+    Fields are added in order of importance if they fit in `width`.
+    """
     fields = ["IN TRANSACTION"] if session.connection.in_transaction else []
     state = status.state if status else {}
     leader = state.get("leader")

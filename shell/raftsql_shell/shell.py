@@ -141,7 +141,8 @@ class Shell:
         self.exit_code = OK
         self.last_statement = ""
         self.unconfirmed = ""
-        """The SQL of the running statement, until its outcome has been reported."""
+        """The SQL of the running statement. The value is cleared once the statement's outcome has
+        been reported."""
         self.last_seconds = 0.0
         self.name = ""
         """The name of the script that is running, for error messages."""
@@ -265,7 +266,7 @@ class Shell:
         print(text, file=self.notes, flush=True)
 
     def fail(self, text: str, exit_code: int = FAILED) -> None:
-        """Print an error, and record the exit code for when the shell exits."""
+        """Print an error, and record the exit code that the shell will return."""
         self.output.flush()
         if self.interactive and self.options.screen:
             text = fold(text, self.options.screen)

@@ -1,8 +1,9 @@
 r"""Splits scripts into statements and dot-commands, and parses parameter values.
 
 At each semicolon outside quotes and comments, `sqlite3.complete_statement` decides whether the
-statement ends there. It doesn't end inside a trigger body, for example. `\G` also ends a statement,
-and selects vertical output. A line that starts with a dot between statements is a dot-command.
+statement ends there. For example, a semicolon inside a trigger body doesn't end the statement. `\G`
+also ends a statement, and selects vertical output. A line that starts with a dot between statements
+is a dot-command.
 """
 
 from __future__ import annotations
@@ -152,7 +153,10 @@ def split(lines: Iterable[str]) -> Iterator[Statement | DotCommand]:
 
 
 def is_complete(text: str) -> bool:
-    """Return whether the input is complete, so that Enter runs it instead of adding a line."""
+    """Return whether the input is complete.
+
+    At the prompt, Enter runs complete input, and adds a line to incomplete input.
+    """
     splitter = Splitter()
     try:
         for _ in splitter.feed(text):

@@ -37,10 +37,12 @@ class ImportOptions:
     ragged: str = "stop"
     """The action for a row with too many or too few fields: stop, fill or skip."""
     empty_is_null: bool = True
-    """Whether an unquoted empty CSV field is NULL. A quoted one is always an empty string."""
+    """Whether an unquoted empty CSV field is NULL. A quoted empty field is always an empty
+    string."""
     separator: str = ","
     header: str = "auto"
-    """Whether the first line is a header: yes, no, or auto to compare it with the column names."""
+    """Whether the first line is a header: `yes`, `no` or `auto`. With `auto`, the first line is
+    compared with the table's column names."""
 
 
 _SWITCHES: Final[dict[str, dict[str, Any]]] = {
@@ -89,7 +91,7 @@ class Import:
         """The columns of a new table that were inferred to be numeric, by position."""
 
     def run(self) -> Iterator[float]:
-        """Import the file, yielding the fraction of it that has been read after each chunk."""
+        """Import the file. After each chunk, yield the fraction of the file that has been read."""
         with self._path.open("rb") as file:
             size_bytes = max(1, self._path.stat().st_size)
             try:
@@ -398,7 +400,11 @@ def _parsed(lines: Iterator[str]) -> Iterator[tuple[int, dict[str, Any]]]:
 
 
 def _row(record: dict[str, Any], columns: list[str]) -> list[Any]:
-    """Return an object's values in column order, with None for missing keys and extra keys last."""
+    """Return a JSON object's values in the order of `columns`.
+
+    A missing key produces None. The values of keys that are not in `columns` are appended at the
+    end.
+    """
     row = [record.get(key) for key in columns]
     if len(record) > len(columns) or not record.keys() <= set(columns):
         row += [record[key] for key in record if key not in columns]

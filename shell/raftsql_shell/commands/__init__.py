@@ -59,7 +59,7 @@ _PATTERNS: Final = [
 def command_for_alias(text: str) -> str:
     """Translate a psql or mysql command to a dot-command. Return "" for any other input.
 
-    None of the aliases is valid SQL in SQLite. They work only at the interactive prompt.
+    None of the aliases is valid SQL in SQLite. The aliases work only at the interactive prompt.
     """
     for pattern, command in _PATTERNS:
         if match := pattern.match(text):
@@ -90,7 +90,10 @@ _registered: dict[str, Command] = {}
 
 
 def command(usage: str, *, raw: bool = False) -> Callable[[Handler], Handler]:
-    """Register a function as a command. The first word of the usage is its name."""
+    """Return a decorator that registers a function as a command.
+
+    The first word of `usage` is the command's name.
+    """
 
     def register(run: Handler) -> Handler:
         name = usage.partition(" ")[0]
