@@ -42,7 +42,11 @@ PLOTS = (
     ("cost-database-size", "CPU cost while the database grows", "megabytes", BY_SIZE, SERVERS),
     ("memory-database-size", "Memory while the database grows", "megabytes", BY_SIZE, MEMORY),
 )
-"""The file name, title, x-axis tag, workloads (empty for all) and metric of each chart."""
+"""The charts to draw.
+
+Each item holds the file name, the title, the x-axis tag, the workloads (empty for all) and the
+metric.
+"""
 CLUSTER_SIZE = ("cluster-size", "raftsql cluster sizes")
 
 

@@ -2,13 +2,13 @@
 
     python -m benchmarks.apply [--entries 200000]
 
-Each table row inserts the same data through `StateMachine.apply` and through APSW, with one
-transaction per batch. There are three APSW baselines:
+For each row of the printed table, the benchmark inserts the same data through `StateMachine.apply`
+and through APSW, with one transaction per batch. There are three APSW baselines:
 
-* "ready": calls `connection.execute` with prepared parameters. It decodes nothing, encodes no
-  result and stores nothing for retries.
-* "same work": decodes and executes each payload and encodes the result. It skips sessions, the
-  pinned clock and seed, the digest and the log position.
+* "ready": calls `connection.execute` with prepared parameters. This baseline decodes nothing,
+  encodes no result and stores nothing for retries.
+* "same work": decodes and executes each payload and encodes the result. This baseline skips
+  sessions, the pinned clock and seed, the digest and the log position.
 * "cursor": like "same work", but reuses one cursor.
 
 System noise is much larger than the differences being measured. The four variants therefore
@@ -56,7 +56,7 @@ class Timing(NamedTuple):
 def entry(
     index: int, body: object, result: Done, *, work: Work = Work.EXECUTE, flight: int = 1
 ) -> Entry:
-    """Return a log entry from a client that keeps `flight` writes in flight."""
+    """Return a log entry as sent by a client that has `flight` unacknowledged writes."""
     clock_ms, digest = 1_700_000_000_000 + index, commands.digest_of(encode(result))
     logged = commands.LoggedStatement(work, Raw(encode(body)), clock_ms, index, digest)
     payload = commands.encode_command(
@@ -90,7 +90,9 @@ def open_baseline(directory: str, name: str) -> apsw.Connection:
 
 
 def turns(entries: int, batch: int) -> Iterator[Turn]:
-    """Yield the log in turns of a few batches each."""
+    """Generate about `entries` log entries in batches of size `batch`, and yield one `Turn` at a
+    time.
+    """
     batches = max(1, TURN_ENTRIES // batch)
     index = 3
     for _ in range(entries // (batches * batch)):
@@ -160,7 +162,9 @@ def same_work(connection: apsw.Connection, turn: Turn, *, one_cursor: bool) -> T
 
 
 def compare(entries: int, batch: int) -> dict[str, list[Timing]]:
-    """Apply the same log with each variant in alternation, and return the timings."""
+    """Apply the same log with each variant, alternating between the variants, and return the
+    timings.
+    """
     timings: dict[str, list[Timing]] = {"machine": [], "ready": [], "same": [], "cursor": []}
     with tempfile.TemporaryDirectory() as directory:
         machine = open_state_machine(directory)
@@ -177,7 +181,10 @@ def compare(entries: int, batch: int) -> dict[str, list[Timing]]:
 
 
 def show(entries: int, batch: int, timings: dict[str, list[Timing]]) -> None:
-    """Print entries per second and the ratio to each baseline, for wall time and CPU time."""
+    """Print the entries applied per second and the ratio to each baseline.
+
+    Wall time and CPU time are printed separately.
+    """
     size = max(1, TURN_ENTRIES // batch) * batch
     for clock in Timing._fields:
         medians = {

@@ -3,9 +3,9 @@
     python -m benchmarks.backup [--size-mb 200] [--nodes 3] [--markdown]
 
 The benchmark creates a database with sqlite3, restores it into a cluster, backs it up and verifies
-it. It then repeats these operations while a client inserts rows, and reports the client's latency.
-Every timing includes syncing the output file. Each line also shows the CPU time and peak memory of
-the command and the nodes.
+it. The benchmark then repeats these operations while a client inserts rows, and reports the
+client's latency. Every timing includes syncing the output file. Each line of output also shows the
+CPU time and peak memory of the command and the nodes.
 """
 
 from __future__ import annotations
@@ -100,8 +100,10 @@ class Line(NamedTuple):
     client_cpu: float
     """CPU time of the command in seconds."""
     nodes_cpu: float
-    """Total CPU time of the nodes in seconds. Other load on the machine affects it less than
-    wall time."""
+    """Total CPU time of the nodes in seconds.
+
+    Other load on the machine distorts CPU time less than wall time.
+    """
     client_mb: float
     """Peak memory of the command in megabytes, or 0 if no command ran."""
     nodes_mb: float
@@ -141,7 +143,9 @@ class Bench:
         print(f"{label:26}{rate}  {cpu}  {memory}  {line.latency_summary}", flush=True)
 
     def table(self) -> str:
-        """Format the results as Markdown, relative to the first operation."""
+        """Return the results as a Markdown table, including each throughput relative to the first
+        row.
+        """
         head = [
             "| | seconds | MB/s | of `cp` | cpu s, command | cpu s, nodes | peak, command "
             "| peak, a node |",
@@ -159,7 +163,7 @@ class Bench:
 
 
 def _cluster_only(line: Line, text: str) -> str:
-    """Return `text` only if the operation involved the cluster."""
+    """Return `text` for a table cell that applies only to operations on the cluster."""
     return text if line.client_mb else ""
 
 

@@ -2,10 +2,10 @@
 
     python -m benchmarks.console [--turns 20] [--seconds 2] [--clients 64]
 
-A page receives one status update per second, which costs less than the measurement noise. The nodes
-here therefore send dozens of updates per second, and the loss in write throughput is divided by
-that rate. Turns with and without pages alternate under full insert load, so that background load
-affects both equally.
+A page normally receives one status update per second, and the cost of one update is too small to
+measure. The nodes here therefore send dozens of updates per second, and the loss in write
+throughput is divided by that rate. Measurements with and without open pages alternate under full
+insert load, so that other activity on the machine affects both cases equally.
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ class Page:
 
 
 class Pages:
-    """One page for each of the given ports."""
+    """A group of simulated console pages, one for each of the given ports."""
 
     def __init__(self, ports: list[int]) -> None:
         self._ports = ports
@@ -117,7 +117,7 @@ class Pages:
 
 
 def turns(cluster: Consoles, *, number: int, seconds: float, clients: int) -> None:
-    """Measure write throughput with and without pages, and print the ratio."""
+    """Measure write throughput with and without open console pages, and print the ratio."""
     client, work = cluster.clients[0], Work("insert")
     client.run(work, clients=clients, seconds=seconds)
     rates: dict[bool, list[float]] = {False: [], True: []}

@@ -2,9 +2,9 @@
 
     python -m benchmarks.core [--seconds 2]
 
-The benchmark measures CPU time, so other load has little effect. The results are the cost of
-consensus alone, excluding disk, network and SQLite. Each batch is proposed, replicated, committed
-and applied on all three nodes before the next batch starts.
+The benchmark measures CPU time, so other processes have little effect on the results. The results
+are the cost of consensus alone, excluding disk, network and SQLite. Each batch is proposed,
+replicated, committed and applied on all three nodes before the next batch starts.
 """
 
 from __future__ import annotations
@@ -41,7 +41,9 @@ class MemoryNode:
         )
 
     def read(self, first: int, last: int, max_bytes: int) -> Sequence[Entry]:
-        """Return log entries. Only the first entry is ever read back."""
+        """Return log entries for the Raft core, which only ever reads the first entry in this
+        benchmark.
+        """
         return self.disk[first - 1 : last]
 
     def pump(self) -> list[Envelope]:
@@ -88,7 +90,10 @@ class MemoryCluster:
 
 
 def measure(batch: int, seconds: float) -> tuple[float, float]:
-    """Return proposals per second and microseconds per batch."""
+    """Propose batches of `batch` entries.
+
+    Return the proposals per second and the microseconds per batch.
+    """
     cluster = MemoryCluster()
     cluster.propose(batch)
     done, compacted = 0, 0
@@ -104,7 +109,7 @@ def measure(batch: int, seconds: float) -> tuple[float, float]:
 
 
 def main() -> None:
-    """Print a line for each batch size."""
+    """Run the benchmark, and print one line of results for each batch size."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=float, default=2.0, help="Seconds per batch size")
     options = parser.parse_args()

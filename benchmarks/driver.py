@@ -3,7 +3,8 @@
     python -m benchmarks.driver [--nodes 3] [--seconds 3] [--rows 1000000] [--json FILE]
 
 Three nodes run on loopback with fsync and share the machine with the client. sqlite3 uses WAL and
-synchronous=FULL, so the difference is the cost of networking and replication.
+synchronous=FULL, so the difference between sqlite3 and raftsql is the cost of networking and
+replication.
 
 Latencies are in milliseconds per request. `client µs` is the client's CPU time per request or row.
 `MB` is the growth in the client's memory while it reads a large result.
@@ -44,7 +45,7 @@ THREADS = 64
 TASKS = 256
 MANY_ROWS = 50_000
 MAX_MEMORY_MB = 48.0
-"""Maximum memory growth in megabytes while reading a result, regardless of its size."""
+"""Maximum memory growth of the client in megabytes while reading a result of any size."""
 TIMEOUT_S = 120.0
 
 
@@ -60,7 +61,10 @@ class Table:
         )
 
     def add(self, measured: Measured) -> None:
-        """Record and print a result. For each workload, add the sqlite3 baseline first."""
+        """Record and print a result.
+
+        The caller must add a workload's sqlite3 baseline before its other results.
+        """
         for other in self.results:
             if other.label == measured.label and other.by == "sqlite3":
                 measured.ratio = measured.rate / other.rate

@@ -41,7 +41,7 @@ class Measured:
     memory_mb: float = 0.0
     """Peak growth of the client's memory, in megabytes."""
     ratio: float = field(default=0.0)
-    """The rate divided by that of sqlite3."""
+    """The rate of this workload divided by sqlite3's rate for the same workload."""
 
     def line(self) -> str:
         """Format the measurements as a table row."""
@@ -64,7 +64,9 @@ def threads(
     label: str, by: str, connect: Callable[[], Any], send_request: Callable[[Any], object],
     *, clients: int, seconds: float,
 ) -> Measured:  # fmt: skip
-    """Run threads in a closed loop, with one connection each."""
+    """Measure `clients` threads that each call `send_request` repeatedly on their own
+    connection.
+    """
     latencies: list[float] = []
     start = threading.Barrier(clients + 1)
     failures: list[BaseException] = []
@@ -130,7 +132,9 @@ async def tasks(
     clients: int,
     seconds: float,
 ) -> Measured:
-    """Run tasks in a closed loop, with one connection each."""
+    """Measure `clients` asyncio tasks that each call `send_request` repeatedly on their own
+    connection.
+    """
     latencies, elapsed, cpu = await run_closed_loop(
         connect, send_request, clients=clients, seconds=seconds
     )
@@ -173,7 +177,7 @@ def insert(connection: Any) -> Any:
 
 
 def select(level: str) -> Callable[[Any], object]:
-    """Return a request that reads one row by key."""
+    """Return a function that reads one row by key at the consistency level `level`."""
 
     def send_request(connection: Any) -> object:
         return connection.execute(SELECT, (7,), consistency=level).fetchone()
@@ -182,7 +186,7 @@ def select(level: str) -> Callable[[Any], object]:
 
 
 def select_async(level: str) -> Callable[[Any], Awaitable[object]]:
-    """Return an asyncio request that reads one row by key."""
+    """Return an async function that reads one row by key at the consistency level `level`."""
 
     async def send_request(connection: Any) -> object:
         return await (await connection.execute(SELECT, (7,), consistency=level)).fetchone()
@@ -201,8 +205,11 @@ def many_rows(count: int) -> Iterable[tuple[int, str, float, int]]:
 
 
 def local(path: Path) -> sqlite3.Connection:
-    """Open an sqlite3 database that allows concurrent readers and is as durable as a node's
-    journal."""
+    """Open an sqlite3 database for use as a baseline.
+
+    The database allows concurrent readers, and its commits are as durable as writes to a node's
+    journal.
+    """
     connection = sqlite3.connect(path, isolation_level=None, timeout=60, check_same_thread=False)
     connection.execute("PRAGMA journal_mode = WAL")
     connection.execute("PRAGMA synchronous = FULL")

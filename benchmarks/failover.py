@@ -50,8 +50,10 @@ class Load:
             thread.join()
 
     def gap_around(self, failed_at: float) -> float:
-        """Return the longest gap between two successful writes, among gaps that end after
-        `failed_at`."""
+        """Return the longest interval between consecutive successful writes, in seconds.
+
+        Intervals that ended before `failed_at` are ignored.
+        """
         times = sorted(at for at in self.times if at > failed_at - 2)
         return max((b - a for a, b in pairwise(times) if b > failed_at), default=float("inf"))
 
@@ -100,8 +102,8 @@ def main() -> None:
 def _wait_until_caught_up(nodes: Nodes, number: int) -> None:
     """Wait until a restarted node has caught up.
 
-    This queries the node itself, because the leader may still report its progress from before the
-    restart.
+    The function queries the restarted node directly, because the leader may still report the node's
+    progress from before the restart.
     """
     deadline = time.monotonic() + 20
     wanted = nodes.status(nodes.wait_for_leader(voters=3, seconds=20))["last_index"]

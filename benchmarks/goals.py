@@ -16,7 +16,7 @@ class Results:
     """The results of a run, indexed by workload and system."""
 
     def __init__(self, rows: Sequence[Row], nodes: int) -> None:
-        """Index the rows, using raftsql's results for a cluster of `nodes` nodes."""
+        """Index the result rows. For raftsql, use the results of the cluster with `nodes` nodes."""
         self._rows = {
             (row.workload, row.by): row
             for row in rows
@@ -24,22 +24,22 @@ class Results:
         }
 
     def ratio(self, workload: str, peer: str) -> float | None:
-        """Return raftsql's rate divided by the peer's."""
+        """Return raftsql's rate for `workload` divided by the rate of the database `peer`."""
         ours, other = self._both(workload, peer)
         return None if ours is None or other is None else ours.rate / other.rate
 
     def latency_ratio(self, workload: str, peer: str) -> float | None:
-        """Return the peer's median latency divided by raftsql's."""
+        """Return the median latency of the database `peer` divided by raftsql's median latency."""
         ours, other = self._both(workload, peer)
         return None if ours is None or other is None else other.p50 / ours.p50
 
     def tail(self, workload: str) -> float | None:
-        """Return raftsql's p99 latency divided by its median."""
+        """Return raftsql's p99 latency for `workload` divided by its median latency."""
         ours = self._rows.get((workload, OURS))
         return None if ours is None else ours.p99 / ours.p50
 
     def rate(self, workload: str) -> float | None:
-        """Return raftsql's rate, or its duration for a timed workload."""
+        """Return raftsql's result for `workload`, which is either a rate or a duration."""
         ours = self._rows.get((workload, OURS))
         return None if ours is None else ours.rate
 

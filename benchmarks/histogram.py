@@ -1,7 +1,8 @@
 """A latency histogram with logarithmic buckets, like HdrHistogram.
 
-Keeping every latency would be exact, but too large to send between processes or store for a long
-run. The relative error is below 1/128 from nanoseconds to hours, and histograms can be merged.
+A list of all latencies would be too large to send between processes or to store for a long run. The
+histogram's relative error is below 1/128 for any latency from nanoseconds to hours. Histograms can
+be merged.
 """
 
 from __future__ import annotations
@@ -9,7 +10,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 SUB_BITS = 7
-"""Each power of two is divided into 2 ** SUB_BITS buckets, which limits the relative error."""
+"""The precision of the histogram.
+
+Each range between two consecutive powers of two is divided into 2 ** SUB_BITS buckets.
+"""
 NANOSECONDS = 1_000_000_000
 
 
@@ -52,8 +56,10 @@ class Histogram:
         self.worst = max(self.worst, other.worst)
 
     def quantile(self, share: float) -> float:
-        """Return the latency in seconds at a quantile between 0 and 1, or 0 if there are no
-        values."""
+        """Return the latency in seconds at the quantile `share`, which is between 0 and 1.
+
+        Return 0 if the histogram is empty.
+        """
         if not 0.0 <= share <= 1.0:
             raise ValueError(f"quantile must be between 0 and 1, got {share}")
         wanted = share * self.count

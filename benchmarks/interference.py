@@ -1,7 +1,7 @@
 """Measure raftsql's write latency during background work, failover and restart.
 
-Writes are issued at a fixed rate and timed from their scheduled start, which avoids coordinated
-omission.
+Writes are issued at a fixed rate and timed from their scheduled start. A stall therefore counts
+against every write that it delays, which avoids the error known as coordinated omission.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ READ_BY_ID = "SELECT length(data) FROM big WHERE id = ?"
 
 
 def paced_row(label: str, latencies: Histogram, seconds: float, errors: int, nodes: int) -> Row:
-    """Return the result row for an open-loop run."""
+    """Return the result row for a run that issued writes at a fixed rate."""
     quantiles = [latencies.quantile(share) * 1e3 for share in (0.5, 0.95, 0.99, 0.999)]
     return Row(label, OURS, nodes, latencies.count / seconds, "/s", *quantiles, errors=errors)
 
@@ -85,7 +85,7 @@ def _run_command(cluster: Cluster, *arguments: str) -> None:
 
 
 def _read_long(url: str, seconds: float) -> None:
-    """Keep one query open and read from it for `seconds`."""
+    """Keep one query open and fetch its rows for `seconds`."""
     numbers = "WITH RECURSIVE c(x) AS (VALUES(1) UNION ALL SELECT x + 1 FROM c) SELECT x FROM c"
     with raftsql.connect(url, autocommit=True, timeout=JOIN_TIMEOUT_S) as connection:
         stop_at = time.perf_counter() + seconds
@@ -108,7 +108,7 @@ def _join(cluster: Cluster) -> None:
 
 
 def _random_read(rows: int) -> Callable[[Any], Awaitable[object]]:
-    """Return a request that reads a random row by key, without fetching its large value."""
+    """Return a function that reads a random row by key, without fetching the row's large value."""
     rng = random.Random(rows)
 
     async def send_request(connection: Any) -> object:

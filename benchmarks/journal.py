@@ -1,7 +1,7 @@
 """Measure the journal's performance on disk: `python -m benchmarks.journal [DIR]`.
 
-The benchmark saves and syncs batches of 1, 10, 100 and 1,000 entries of 100 bytes. It also measures
-the cost per entry without disk I/O, and the time to read and open a million entries.
+The benchmark saves and syncs batches of 1, 10, 100 and 1,000 entries of 100 bytes. The benchmark
+also measures the cost per entry without disk I/O, and the time to read and open a million entries.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ def entries(first: int, count: int) -> list[Entry]:
 
 
 def save_batches(journal: Journal, size: int, batches: int) -> list[float]:
-    """Save batches and return the sorted durations in seconds."""
+    """Save `batches` batches of `size` entries, and return the sorted durations in seconds."""
     durations = []
     for _ in range(batches):
         batch = entries(journal.last.index + 1, size)
@@ -111,7 +111,10 @@ def million(root: Path) -> None:
 
 
 def singles(root: Path) -> None:
-    """Measure opening a segment of single-entry batches, which is the slowest case at startup."""
+    """Measure the time to open a segment in which every batch has one entry.
+
+    Such a segment is the slowest case at startup.
+    """
     directory = root / "singles"
     journal = Journal.open(directory, UnsyncedWrites())
     while journal._segments[-1].end < journal._capacity - 1024:

@@ -83,7 +83,7 @@ def join(options: argparse.Namespace) -> None:
 
 
 async def insert_many(url: str, count: int) -> None:
-    """Append single-row log entries from many concurrent clients."""
+    """Insert `count` rows from many concurrent clients, creating one log entry per row."""
     connections = [
         await raftsql.AsyncConnection.connect(url, autocommit=True, timeout=60) for _ in range(256)
     ]
@@ -98,7 +98,9 @@ async def insert_many(url: str, count: int) -> None:
 
 
 def restart(options: argparse.Namespace) -> None:
-    """Kill a single node with a large database, and time its restart until it serves a read."""
+    """Kill a single node that has a large database, and measure the time from its restart to its
+    first read.
+    """
     max_key = str(options.entries * 2)
     with Nodes(
         1,

@@ -1,4 +1,8 @@
-"""Closed-loop and open-loop load generators."""
+"""Load generators.
+
+In a closed loop, each client waits for a response before it sends its next request. In an open
+loop, requests are sent at a fixed rate, regardless of the responses.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,7 @@ PACED_CONNECTIONS = 500
 async def run_closed_loop(
     connect: Callable[[], Awaitable[Any]], send_request: Request, *, clients: int, seconds: float
 ) -> tuple[list[float], float, float]:
-    """Run tasks in a closed loop, with one connection each.
+    """Run `clients` tasks that each call `send_request` repeatedly on their own connection.
 
     Return the latencies, the elapsed time and the CPU time of this process.
     """
@@ -75,7 +79,7 @@ class Paced:
     """An open loop that issues writes at a fixed rate.
 
     Each write starts on schedule and is timed from its scheduled start. A slow write does not delay
-    the others, which avoids coordinated omission.
+    later writes, so a stall counts against every write that was due during the stall.
     """
 
     def __init__(

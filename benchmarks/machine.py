@@ -15,7 +15,10 @@ RESERVED_BYTES = 1 << 20
 
 
 def described() -> dict[str, object]:
-    """Return the CPUs, memory, operating system and sync latency of the temporary directory."""
+    """Return a description of the CPUs, memory and operating system.
+
+    The description includes the fsync latency measured in the temporary directory.
+    """
     return {
         "cores": os.cpu_count(),
         "processor": _first("/proc/cpuinfo", "model name"),
@@ -28,7 +31,9 @@ def described() -> dict[str, object]:
 
 
 def sync_seconds() -> float:
-    """Return the median time of a small write and fdatasync in preallocated space."""
+    """Return the median duration in seconds of a small write and fdatasync to a
+    preallocated file.
+    """
     taken = []
     with tempfile.TemporaryFile(prefix="raftsql-sync-") as file:
         number = file.fileno()

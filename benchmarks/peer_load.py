@@ -26,7 +26,7 @@ def run_clients(
 ) -> Measured:
     """Run `clients` connections in a closed loop.
 
-    Each connection repeats a fixed sequence of requests, called a turn. It sends each request when
+    Each connection repeats a fixed sequence of requests, called a turn. Each request is sent when
     the previous response has arrived.
     """
     with ExitStack() as stack:

@@ -41,7 +41,9 @@ def chart(title: str, x_label: str, y_label: str, series: dict[str, Points]) -> 
 
 
 class Axis:
-    """A logarithmic axis that spans the decades containing all values."""
+    """A logarithmic axis that extends to the powers of ten just below and above the plotted
+    values.
+    """
 
     def __init__(self, values: list[float], begin: float, end: float) -> None:
         self._low = math.floor(math.log10(min(values)) + 1e-9)

@@ -8,7 +8,7 @@ import random
 import socket
 
 LOWEST, HIGHEST = 10_000, 32_767
-"""The range of ports to allocate. It is below the ephemeral range used by outgoing connections."""
+"""The range of ports to allocate, which is below the ephemeral ports of outgoing connections."""
 
 
 def free_port() -> int:

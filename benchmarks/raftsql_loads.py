@@ -51,7 +51,7 @@ class Raftsql:
     def send_request(
         self, send_request: Request, *, at: str = "leader", clients: int, seconds: float
     ) -> Measured:
-        """Run a custom request in a closed loop."""
+        """Measure `clients` tasks that each call `send_request` repeatedly."""
         url = self.url(at)
         connect = partial(raftsql.AsyncConnection.connect, url, autocommit=True, timeout=TIMEOUT_S)
         return uvloop.run(closed(connect, send_request, clients=clients, seconds=seconds))
@@ -90,7 +90,7 @@ _BLOCKING: Final[dict[str, Callable[[raftsql.Connection, Work], None]]] = {
 
 
 def request_for(work: Work) -> Callable[[Any], Awaitable[object]]:
-    """Return the request that a client repeats for a workload."""
+    """Return the function that a client calls repeatedly to run the workload `work`."""
     return {
         "insert": _insert, "batch": _batch, "read": _read,
         "range": _range, "big": _big, "mixed": _mixed,

@@ -29,7 +29,7 @@ class Measured:
     errors: int = 0
 
     def add(self, other: Measured) -> None:
-        """Merge the measurements of a process that ran concurrently."""
+        """Add the measurements of another client process that ran at the same time."""
         self.count += other.count
         self.elapsed = max(self.elapsed, other.elapsed)
         self.latencies.add(other.latencies)
@@ -59,7 +59,7 @@ class Row:
     """Resident memory of the largest server in megabytes, at the end of the workload."""
     errors: int = 0
     ratio: float = 0.0
-    """The factor by which raftsql outperforms this row, or 0 for raftsql's own rows."""
+    """raftsql's speedup over the system in this row, or 0 if the row is a raftsql result."""
     tags: dict[str, float] = field(default_factory=dict)
     """The x-axis values for plots, such as the number of clients or bytes."""
 
@@ -80,7 +80,7 @@ class Row:
 
     @property
     def better_is_less(self) -> bool:
-        """Return whether the value is a duration, for which lower is better."""
+        """Return whether lower values are better, which is the case for durations."""
         return self.unit == " s"
 
     @property
@@ -133,7 +133,7 @@ class Report:
         self._show(row.line())
 
     def compare(self, nodes: int) -> None:
-        """Set each peer's ratio, relative to the raftsql cluster with `nodes` nodes."""
+        """Set the `ratio` of each other database's rows, relative to raftsql with `nodes` nodes."""
         ours = {row.workload: row for row in self.rows if (row.by, row.nodes) == (OURS, nodes)}
         for row in self.rows:
             own = ours.get(row.workload)
@@ -150,7 +150,8 @@ class Report:
     def markdown(self) -> str:
         """Format a Markdown table with one row per workload and one column per system.
 
-        Each peer's value is followed by raftsql's speedup, which is bold if raftsql is slower.
+        Each value of another database is followed by raftsql's speedup over that database. The
+        speedup is bold if raftsql is slower.
         """
         systems, lines = self._table_header()
         for workload, nodes, rows in self._compared():
@@ -163,9 +164,10 @@ class Report:
         return systems, [titles, "|---" * (len(systems) + 2) + "|"]
 
     def _compared(self) -> Iterator[tuple[str, int, list[Row]]]:
-        """Yield each raftsql row with the rows of the other databases to show next to it.
+        """Yield the workload, the node count and the results for each line of the Markdown table.
 
-        Only the first raftsql row of each workload has such rows.
+        If a workload ran on several cluster sizes, the results of the other databases appear only
+        on the line of the first size.
         """
         ours = [row for row in self.rows if row.by == OURS]
         compared = {row.workload: row.nodes for row in reversed(ours)}
@@ -181,8 +183,8 @@ class Report:
     def costs(self) -> str:
         """Format a Markdown table of resource usage.
 
-        It shows client and server CPU time in microseconds per request or row, and the memory of
-        the largest server in megabytes.
+        The table shows client and server CPU time in microseconds per request or row, and the
+        memory of the largest server in megabytes.
         """
         systems, lines = self._table_header()
         for workload, nodes, rows in self._compared():
@@ -205,9 +207,10 @@ class Report:
     def series(
         self, tag: str, workloads: Sequence[str] = (), figure: str = "rate"
     ) -> dict[str, list[tuple[float, float]]]:
-        """Return a metric as a function of a tag, with one series per system and kind of workload.
+        """Return chart series with the tag `tag` as x and the metric `figure` as y.
 
-        If several cluster sizes were measured, only the first is used.
+        There is one series per system and kind of workload. If several cluster sizes were measured,
+        only the first size is used.
         """
         found: dict[str, dict[float, float]] = {}
         for row in self.rows:
@@ -219,7 +222,9 @@ class Report:
         return {name: sorted(points.items()) for name, points in found.items()}
 
     def by_nodes(self, figure: str = "rate") -> dict[str, list[tuple[float, float]]]:
-        """Return a raftsql metric by cluster size, for workloads that ran on several sizes."""
+        """Return raftsql's metric `figure` by cluster size, for workloads that ran on several
+        sizes.
+        """
         found: dict[str, dict[float, float]] = {}
         for row in self.rows:
             value = getattr(row, figure)

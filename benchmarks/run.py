@@ -28,7 +28,7 @@ from benchmarks.workloads import GROUPS, SIZE_GROUPS, Load, loads
 OWN_GROUPS = ("open", "interference", "failover", "restart", "database-size")
 """The workload groups that run only on raftsql."""
 System = tuple[str, int, Callable[[], Servers]]
-"""A system's name, node count and factory."""
+"""A database to benchmark: its name, its node count and a function that creates its servers."""
 PEERS = ("rqlite", "etcd", "postgresql", "sqlite3")
 
 
@@ -49,7 +49,7 @@ def run(options: argparse.Namespace, report: Report) -> None:
 
 
 def ours(nodes: int) -> System:
-    """Return the system for a raftsql cluster."""
+    """Return the `System` that describes a raftsql cluster with `nodes` nodes."""
     return "raftsql", nodes, lambda: Cluster(nodes)
 
 
@@ -63,8 +63,10 @@ def selected_peers(options: argparse.Namespace, report: Report, nodes: int) -> I
 
 
 def run_group(report: Report, system: System, group: str, seconds: float) -> bool:
-    """Run a group of workloads on a new instance of a system. Return False if it isn't
-    installed."""
+    """Start a new instance of `system`, and run a group of workloads on it.
+
+    Return False if the system isn't installed.
+    """
     name, nodes, start = system
     try:
         with start() as servers:
@@ -101,7 +103,10 @@ def measure(report: Report, servers: Servers, nodes: int, group: str, seconds: f
 def measured(
     servers: Servers, client: Client, load: Load, nodes: int, seconds: float, report: Report
 ) -> Row | None:
-    """Measure one workload. Record a failure as a note instead of raising it."""
+    """Measure one workload.
+
+    If the workload fails, add a note to `report` instead of raising the error.
+    """
     meter = Meter(servers.pids())
     try:
         found = _run_load(client, load, seconds)

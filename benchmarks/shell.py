@@ -68,7 +68,10 @@ def measure_formatting(url: str, mode: str) -> None:
 
 
 def measure_streaming(url: str, mode: str, rows: int) -> None:
-    """Measure streaming a large result, compared with fetching it through the driver alone."""
+    """Measure how fast the shell prints a large result.
+
+    The baseline fetches the same result through the driver without printing it.
+    """
     sql = NUMBERS.format(rows=rows) + SOME_COLUMNS
     fetched = timed(lambda: fetch(url, sql))
     with tempfile.TemporaryFile() as file:
@@ -113,7 +116,7 @@ def run(url: str, *arguments: str) -> None:
 
 
 def fetch(url: str, sql: str) -> None:
-    """Fetch and discard a result through the driver, in the same batches as the shell."""
+    """Fetch and discard a result through the driver, using the same batch size as the shell."""
     connection = connect(url, autocommit=True, timeout=600)
     cursor = connection.execute(sql)
     while cursor.fetchmany(1000):

@@ -2,13 +2,14 @@
 
     python -m benchmarks.transactions [--postgres DIR] [--only tpc-b order] [--turns 3]
 
-Each client pauses after every statement, which stands for network latency and the application's own
+Each client pauses after every statement, to simulate network latency and the application's own
 work. Without that pause, a benchmark on loopback hides the cost of holding a lock.
 
 raftsql runs on three nodes, and its transactions are serializable. PostgreSQL runs with one
-synchronous standby at its default isolation level, READ COMMITTED. Both acknowledge a commit when
-two disks have it. All clients are asyncio tasks in this process. The systems take turns, because
-the speed of a shared machine varies from minute to minute. The data is checked after every turn.
+synchronous standby at its default isolation level, READ COMMITTED. Both systems acknowledge a
+commit once it is stored on two disks. All clients are asyncio tasks in this process. The systems
+are measured alternately, in short runs called turns, because the speed of a shared machine varies
+from minute to minute. The data is checked after every turn.
 
 The TPC workloads are derived from the specifications and scaled down, so the results are not
 comparable with published TPC results.
@@ -41,18 +42,21 @@ from benchmarks.peers.processes import NotInstalled
 from benchmarks.raftsql_loads import TIMEOUT_S, Cluster
 
 WARM_UP_S = 0.5
-"""Time at the start of each turn that is not measured."""
+"""Unmeasured warm-up time before each run, in seconds."""
 SLOW_TRANSACTION_S = 0.2
-"""Time for which the slow client keeps each transaction open."""
+"""Time for which the slow client keeps each transaction open, in seconds."""
 OTHER_CLIENTS = 4
-"""Number of clients that insert rows next to the slow client."""
+"""Number of clients that insert rows concurrently with the slow client."""
 
 DEFAULT, CONCURRENT, POSTGRES = "raftsql, default", "raftsql, CONCURRENT", "PostgreSQL"
 
 Execute = Callable[..., Awaitable[Sequence[Any]]]
-"""Runs a statement with `?` placeholders and their values, and returns its rows."""
+"""A function that runs a statement with values for its `?` placeholders, and returns the rows."""
 Transaction = Callable[[Execute], Awaitable[None]]
-"""The statements between BEGIN and COMMIT. A retry calls it again."""
+"""A function that runs the statements between BEGIN and COMMIT.
+
+The function is called again if the transaction is retried.
+"""
 Attempt = Callable[[], Awaitable[None]]
 
 
@@ -61,19 +65,25 @@ Attempt = Callable[[], Awaitable[None]]
 
 @dataclass(frozen=True)
 class Workload:
-    """A schema with a transaction. The SQL is valid in SQLite and in PostgreSQL."""
+    """A schema and the transaction to run against it.
+
+    All SQL is valid in both SQLite and PostgreSQL.
+    """
 
     name: str
     setup: Sequence[str]
-    """The statements that create the data. `{id}` is the type of a generated primary key."""
+    """The statements that create the data.
+
+    The placeholder `{id}` is replaced with the column type of a generated primary key.
+    """
     draw: Callable[[Random], Transaction]
-    """Returns a transaction with random inputs."""
+    """A function that returns a transaction with random inputs."""
     counted_table: str
     """The table to which each transaction adds exactly one row."""
     invariants: Sequence[str]
     """Conditions that hold after any number of transactions."""
     time_factor: int = 1
-    """Lengthens each turn, which has to be much longer than one transaction."""
+    """Factor by which to lengthen each run. A run must last much longer than one transaction."""
 
 
 def _fill(table: str, count: int, columns: str) -> str:
@@ -125,7 +135,9 @@ CUSTOMERS, ITEMS_PER_ORDER = 10_000, 3
 
 
 def _order(rng: Random) -> Transaction:
-    """The statements with which an ORM loads a customer, and saves an order with its items."""
+    """Return a transaction in which an ORM would load a customer and save an order with its
+    items.
+    """
     customer = rng.randrange(CUSTOMERS)
     prices = [rng.randint(100, 10_000) for _ in range(ITEMS_PER_ORDER)]
 
@@ -170,7 +182,10 @@ WAREHOUSES, DISTRICTS, DISTRICT_CUSTOMERS, ITEMS = 10, 100, 300, 10_000
 
 
 def _new_order(rng: Random) -> Transaction:
-    """TPC-C's new-order, without remote warehouses, skewed items and deliberate rollbacks."""
+    """Return a simplified TPC-C new-order transaction.
+
+    Remote warehouses, skewed item selection and deliberate rollbacks are omitted.
+    """
     district = rng.randrange(DISTRICTS)
     warehouse = district % WAREHOUSES
     customer = district * DISTRICT_CUSTOMERS + rng.randrange(DISTRICT_CUSTOMERS)
@@ -254,7 +269,7 @@ class Client(Protocol):
     async def execute(self, sql: str, *values: object) -> Sequence[Any]: ...
 
     async def run(self, attempt: Attempt) -> None:
-        """Call `attempt` in a transaction and commit. After a conflict, call it again."""
+        """Call `attempt` in a transaction and commit. Retry the transaction after a conflict."""
 
     async def close(self) -> None: ...
 
@@ -327,11 +342,11 @@ async def connected(connect: Connect, count: int) -> AsyncIterator[list[Client]]
 
 
 class TurnOver(Exception):
-    """Rolls back a transaction that is still open at the end of a turn."""
+    """Raised to roll back a transaction that is still open when the measurement ends."""
 
 
 class Turn:
-    """One measurement of one system. It starts when it is created."""
+    """One measurement of one system. Timing starts when the object is created."""
 
     def __init__(self, seconds: float) -> None:
         self._seconds = seconds
@@ -447,7 +462,7 @@ async def set_up(systems: dict[str, Connect], statements: Sequence[str]) -> None
 # Reporting.
 
 Results = dict[str, list[Turn]]
-"""The turns of each system, or of each slow-client case."""
+"""The measurements for each system, or for each slow-client case."""
 
 
 def _median_rate(turns: list[Turn]) -> float:
@@ -480,7 +495,7 @@ def _print_header(*titles: str) -> None:
 
 
 async def report_workloads(systems: dict[str, Connect], options: argparse.Namespace) -> list[Turn]:
-    """Print a table of the selected workloads, and return all turns."""
+    """Measure the selected workloads, print a table, and return all measurements."""
     _print_header(
         "Workload", "Clients", "System", "Median commits/s", "Range", "Retried",
         "Relative to default", "Relative to PostgreSQL", "Consistency check",
@@ -506,7 +521,7 @@ async def report_workloads(systems: dict[str, Connect], options: argparse.Namesp
 async def report_slow_client(
     systems: dict[str, Connect], options: argparse.Namespace
 ) -> list[Turn]:
-    """Print a table of the slow-client cases, and return all turns."""
+    """Measure the slow-client cases, print a table, and return all measurements."""
     _print_header(
         "System", "Slow client", "Median inserts/s of the others", "Range", "Rate kept",
         "Slow transactions retried", "Consistency check",
@@ -535,7 +550,7 @@ async def report(systems: dict[str, Connect], options: argparse.Namespace) -> bo
 
 
 def raftsql_systems(url: str) -> dict[str, Connect]:
-    """Return raftsql's two transaction modes."""
+    """Return raftsql's two transaction modes as separate systems to benchmark."""
     return {
         DEFAULT: partial(RaftsqlClient.connect, url),
         CONCURRENT: partial(RaftsqlClient.connect, url, isolation_level="CONCURRENT"),

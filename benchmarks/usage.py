@@ -1,4 +1,7 @@
-"""Reads the CPU time and memory usage of processes. A process that has exited reports zero."""
+"""Reads the CPU time and memory usage of processes.
+
+All values are zero for a process that has exited.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +54,9 @@ class Meter:
         self._before = {pid: cpu_seconds(pid) for pid in pids}
 
     def cpu_seconds(self, pids: Iterable[int]) -> float:
-        """Return the CPU time in seconds that the processes have used, including new processes."""
+        """Return the CPU seconds that the processes in `pids` have used since the meter was
+        created. Processes that started later are included.
+        """
         return sum(cpu_seconds(pid) - self._before.get(pid, 0.0) for pid in pids)
 
     def largest_mb(self, pids: Iterable[int]) -> float:

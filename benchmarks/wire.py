@@ -102,7 +102,10 @@ def post(path: str, body: bytes) -> bytes:
 
 
 class Postgres(Wire):
-    """A PostgreSQL protocol 3 connection without a password. ReadyForQuery ends a response."""
+    """A connection that speaks PostgreSQL protocol 3 and logs in without a password.
+
+    Each response ends with a ReadyForQuery message.
+    """
 
     __slots__ = ("_tail",)
 
@@ -154,8 +157,8 @@ def _frame(kind: int, flags: int, stream: int, body: bytes) -> bytes:
 class Grpc(Wire):
     """An HTTP/2 connection that makes one unary gRPC call at a time, with fixed headers.
 
-    A request consists of the path, a zero byte and the message. A response without a message is an
-    error.
+    A request consists of the path, a zero byte and the message. A response that contains no gRPC
+    message is treated as an error.
     """
 
     __slots__ = ("_buffer", "_has_message", "_stream")

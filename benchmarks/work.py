@@ -25,7 +25,7 @@ MIXED_READS = 9
 
 @dataclass(frozen=True, slots=True)
 class Work:
-    """The request that a client repeats."""
+    """A description of the request that each client of a workload sends repeatedly."""
 
     kind: Kind
     rows: int = 1

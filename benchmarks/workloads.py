@@ -26,7 +26,10 @@ class Load:
     work: Work
     clients: int = 1
     processes: int = 0
-    """Number of processes with one blocking client each, or 0 to run in this process."""
+    """Number of client processes, each with one blocking client.
+
+    If 0, the clients run in the benchmark's own process.
+    """
     tags: dict[str, float] = field(default_factory=dict)
 
 
@@ -41,7 +44,7 @@ def loads(group: str) -> Iterator[Load]:
 
 GROUPS = ("writes", "processes", "batches", "reads", "ranges", "mixed", "row-size")
 SIZE_GROUPS = ("writes", "reads")
-"""The groups that are repeated for the other cluster sizes."""
+"""The workload groups that run on every selected cluster size, instead of only the first."""
 
 
 def _clients(count: int) -> str:

@@ -1,4 +1,7 @@
-"""Provides a cluster for the examples: the one in `RAFTSQL_URL`, or a temporary one."""
+"""Provides a cluster for the examples.
+
+If `RAFTSQL_URL` is not set, a temporary cluster is started.
+"""
 
 from __future__ import annotations
 

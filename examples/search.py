@@ -3,11 +3,12 @@
     python -m examples.search "leader elektion"
 
 FTS5 finds documents that contain the query's words. Vector search finds similar documents, even if
-no word matches. Their scores are not comparable, so the query merges the two rankings with
-reciprocal rank fusion: a document scores 1 / (60 + rank) for each ranking that contains it.
+no word matches. The scores of the two searches are not comparable, so the query merges the two
+rankings with reciprocal rank fusion. A document scores 1 / (60 + rank) for each ranking that
+contains it.
 
-To avoid downloading a model, `embed` counts groups of three letters. That finds misspelled words,
-but not synonyms. In a real application, call an embedding model instead.
+To avoid downloading a model, `embed` counts groups of three letters. Such vectors match misspelled
+words, but not synonyms. In a real application, call an embedding model instead.
 """
 
 from __future__ import annotations

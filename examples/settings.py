@@ -8,9 +8,10 @@ With RAFTSQL_URL set, you can also run these commands from separate terminals:
     python -m examples.settings set limit 20  # prints a bookmark
     python -m examples.settings get limit --bookmark BOOKMARK
 
-Reads use the `session` consistency level. The connected node serves them without contacting the
-leader, and they always see the connection's own writes. They may briefly miss the writes of another
-process. If that process passes on its bookmark, reads wait until its writes are visible.
+Reads use the `session` consistency level. The connected node serves these reads without contacting
+the leader. A read always sees the connection's own writes, but may briefly miss the writes of
+another process. A reader that receives the writer's bookmark waits until the writer's changes are
+visible.
 """
 
 from __future__ import annotations
@@ -67,7 +68,10 @@ class Settings:
 
     @property
     def bookmark(self) -> str:
-        """The latest state that this client has seen. Assign it to another client to share it."""
+        """A token for the latest database state that this client has seen.
+
+        Assign the token to another client's `bookmark` to make that client see the same writes.
+        """
         return self.connection.bookmark
 
     @bookmark.setter
@@ -79,7 +83,10 @@ class Settings:
         return Setting(*self._fetch_one(PUT, {"key": key, "value": value}))
 
     def swap(self, setting: Setting, value: str) -> Setting | None:
-        """Set a value if the setting is still at the same version. Otherwise, return None."""
+        """Set a value if the stored version still equals `setting.version`.
+
+        Return the updated setting, or None if the version has changed.
+        """
         row = self._fetch_one(
             SWAP, {"key": setting.key, "value": value, "version": setting.version}
         )
@@ -113,7 +120,10 @@ def prefer_node(url: str, number: int) -> str:
 
 
 def reader(url: str, pipe: Pipe) -> None:
-    """For each bookmark received, read the setting and send it back with the node's address."""
+    """Read the setting for each bookmark that arrives on `pipe`.
+
+    Send back the setting and the address of the node that served the read.
+    """
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent process handles Ctrl-C.
     settings = Settings(url)
     while True:

@@ -2,10 +2,10 @@
 
     python -m examples.tasks                  # kills workers at random, then checks the totals
 
-Each task is a payment. A worker claims a task with a time-limited lease. It then makes the payment
-and marks the task as done in one transaction. If the worker crashes or is too slow, the lease
-expires and another worker claims the task. Each claim increments a counter, which acts as a fencing
-token: a worker can finish a task only if it holds the latest claim.
+Each task is a payment. A worker claims a task with a time-limited lease. The worker then makes the
+payment and marks the task as done in one transaction. If the worker crashes or is too slow, the
+lease expires and another worker claims the task. Each claim increments a counter, which acts as a
+fencing token: a worker can finish a task only if it holds the latest claim.
 """
 
 from __future__ import annotations
@@ -69,7 +69,10 @@ def claim(connection: raftsql.Connection, seconds: float) -> Task | None:
 
 
 def finish(connection: raftsql.Connection, task: Task, worker: str) -> bool:
-    """Make the payment and mark the task as done. Return False if the claim is out of date."""
+    """Make the payment and mark the task as done.
+
+    Return False if another worker has claimed the task since.
+    """
 
     def pay(connection: raftsql.Connection) -> bool:
         if not connection.execute(DONE, (worker, task.id, task.claim)).rowcount:
@@ -101,7 +104,7 @@ def fill(connection: raftsql.Connection, count: int) -> None:
 
 
 def run(url: str, *, tasks: int, workers: int, kills: int, lease: float) -> None:
-    """Run workers until all tasks are done, killing `kills` of them along the way."""
+    """Run workers until all tasks are done, and kill a worker `kills` times in the meantime."""
     connection = raftsql.connect(url, autocommit=True)
     connection.executescript(SCHEMA)
     fill(connection, tasks)
@@ -125,7 +128,10 @@ def run(url: str, *, tasks: int, workers: int, kills: int, lease: float) -> None
 
 
 def report(connection: raftsql.Connection) -> None:
-    """Compare the total of the tasks with the total of the accounts, in one snapshot."""
+    """Print the amount owed by all tasks and the amount paid to all accounts.
+
+    Both totals are read from the same snapshot.
+    """
     with connection.transaction():
         done, claims, owed = connection.execute(
             "SELECT count(done_by), sum(claims), sum(cents) FROM task"

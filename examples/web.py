@@ -109,7 +109,7 @@ async def get_page(request: Request) -> Response:
 async def handle_database_error(request: Request, error: Exception) -> Response:
     """Respond with 503 and the driver's error message.
 
-    After `OutcomeUnknown`, the booking may exist. After any other error, it doesn't.
+    After `OutcomeUnknown`, the booking may exist. After any other error, the booking was not made.
     """
     assert isinstance(error, DBAPIError)
     return JSONResponse({"error": str(error.orig)}, 503)

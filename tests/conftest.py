@@ -47,13 +47,19 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Create the fork server. Its process starts when a test first runs a node or a command."""
+    """Create the fork server's handle.
+
+    The server process starts when a test first runs a node or a command.
+    """
     real_nodes.fork_server = ForkServer()
     config.add_cleanup(real_nodes.fork_server.close)
 
 
 def pytest_collection_finish() -> None:
-    """Enable garbage collection again, but exclude the objects that test collection created."""
+    """Enable garbage collection again.
+
+    Objects created during test collection are excluded from future collections.
+    """
     gc.freeze()
     gc.enable()
 
@@ -65,7 +71,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    """An empty cluster for one test, which can start, stop and kill its nodes."""
+    """A cluster without any nodes. The test starts, stops and kills nodes itself."""
     cluster = Cluster(tmp_path)
     yield cluster
     cluster.close()

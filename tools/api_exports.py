@@ -1,7 +1,7 @@
 """A Griffe extension that lets mkdocstrings document the driver's names as `raftsql.<name>`.
 
 `raftsql` exports these names lazily, through a module `__getattr__`. Griffe only reads the source,
-so it would not find them.
+so it can't find the names without this extension.
 """
 
 from typing import Any

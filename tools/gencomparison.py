@@ -27,9 +27,9 @@ WORKLOADS = (
 )
 """The workloads that the page compares.
 
-Two kinds are omitted because their ratios mislead. In a batch outside a transaction, rqlite and
-sqlite3 commit each row while raftsql commits once. In "3 statements", every client updates the same
-row, which hides PostgreSQL's ability to run transactions concurrently.
+Two kinds of workload are omitted, because their ratios would be misleading. In a batch outside a
+transaction, rqlite and sqlite3 commit each row while raftsql commits once. In "3 statements", every
+client updates the same row, which hides PostgreSQL's ability to run transactions concurrently.
 """
 
 

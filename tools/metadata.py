@@ -2,7 +2,7 @@
 
 Relative links don't work on a package index. If the REPOSITORY environment variable contains the
 repository's URL, such as https://example.org/owner/raftsql, the hook makes the README's links
-absolute. Otherwise, it leaves the README unchanged and sets no URLs.
+absolute. Otherwise, the hook leaves the README unchanged and sets no URLs.
 """
 
 import os
@@ -33,7 +33,9 @@ class ProjectMetadataHook(MetadataHookInterface):
 
 
 def absolute(text: str, repository: str, tag: str) -> str:
-    """Return the Markdown text with its relative links pointing to the repository at `tag`."""
+    """Return the Markdown `text` with its relative links rewritten to point to `repository` at
+    `tag`.
+    """
 
     def replace(link: re.Match[str]) -> str:
         kind = "raw" if link["image"] else "blob"

@@ -1,8 +1,8 @@
 """MkDocs hooks that add the pages and source files outside docs/ to the site.
 
-The same Markdown must work in a checkout and on the site. These hooks rewrite each link that leaves
-docs/ so that it points to a page of the site or to a copy of the source file. A link to a directory
-becomes plain text.
+The same Markdown must work in a checkout and on the site. These hooks rewrite each link to a file
+outside docs/. The new target is a page of the site or a copy of the source file. A link to a
+directory becomes plain text.
 """
 
 import posixpath
@@ -28,8 +28,10 @@ _CODE_OR_LINK = re.compile(
     r"|\[(?P<text>(?:[^\]\[]|\[[^\]]*\])*)\]\((?P<target>[^)\s]+)\)",
     re.MULTILINE | re.DOTALL,
 )
-"""A pattern that matches a link, a code block or a code span. Matching code ensures that links
-inside code are left unchanged."""
+"""A pattern that matches a link, a code block or a code span.
+
+Code is matched only in order to skip any links inside it.
+"""
 
 
 def on_files(files: Files, config: Any) -> Files:
@@ -52,7 +54,10 @@ def on_page_markdown(markdown: str, page: Any, config: Any, files: Files) -> str
 
 
 def rewrite_links(text: str, directory: str, page: str, files: Files, config: Any) -> str:
-    """Return the text with its links, which are relative to `directory`, rewritten for the site."""
+    """Return `text` with its links rewritten for the site.
+
+    The original links are relative to `directory`.
+    """
 
     def rewrite(link: re.Match[str]) -> str:
         if link["code"]:
@@ -70,9 +75,9 @@ def rewrite_links(text: str, directory: str, page: str, files: Files, config: An
 
 
 def site_path_of(repo_path: str, files: Files, config: Any) -> str:
-    """Return the site path of a repository file, or an empty string if it has none.
+    """Return the site path of a repository file, or an empty string if the file is not on the site.
 
-    A source file is copied into the site when it is first linked.
+    A source file is copied into the site the first time that a page links to it.
     """
     if repo_path in EXTRA_PAGES:
         return EXTRA_PAGES[repo_path]

@@ -16,7 +16,7 @@ from benchmarks.work import FILLED_ROWS, MIXED_READS, NAME, RANGE_FROM, READ_ID,
 PUT = b"/etcdserverpb.KV/Put\0"
 RANGE = b"/etcdserverpb.KV/Range\0"
 MAX_VALUE_BYTES = 16_000
-"""Maximum value size in bytes. Each request must fit into one HTTP/2 frame of 16 KiB."""
+"""Maximum value size in bytes, chosen so that each request fits into one 16 KiB HTTP/2 frame."""
 STATUS = b"/etcdserverpb.Maintenance/Status\0"
 
 
@@ -29,7 +29,10 @@ class Etcd:
         self.addresses = list(addresses)
 
     def run(self, work: Work, *, clients: int, seconds: float) -> Measured | None:
-        """Run a workload. Each put uses a new key of the same length as a row ID."""
+        """Run a workload.
+
+        Each put uses a new key that is as long as a row ID in the SQL workloads.
+        """
         requests = self._requests(work)
         if work.size_bytes > MAX_VALUE_BYTES:
             return None
@@ -121,7 +124,10 @@ class EtcdServers(ServerProcesses):
 
 
 def _identity(address: str) -> tuple[int, int]:
-    """Return a member's ID and its leader's ID, or zeros if the member is unreachable."""
+    """Return the IDs of the member at `address` and of its leader.
+
+    Both are 0 if the member is unreachable.
+    """
     try:
         wire = RecordingGrpc(address)
         wire.send(STATUS)
@@ -142,7 +148,7 @@ class RecordingGrpc(Grpc):
     __slots__ = ("message",)
 
     def feed(self, received: bytes) -> bool:
-        """Store the first message. A Status response fits into one frame."""
+        """Store the first gRPC message received. A Status response always fits into one frame."""
         buffer, at = self._buffer + received, 0
         while len(buffer) >= at + 9:
             length = int.from_bytes(buffer[at : at + 3], "big")

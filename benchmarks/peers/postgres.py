@@ -1,4 +1,7 @@
-"""PostgreSQL with one synchronous standby, which stores each write before it is acknowledged."""
+"""PostgreSQL with one synchronous standby.
+
+The standby stores each write before the primary acknowledges the write.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +47,7 @@ class Prepared(Postgres):
     __slots__ = ()
 
     def open(self) -> None:
-        """Log in and prepare."""
+        """Log in and prepare all statements."""
         super().open()
         self.send(b"".join(prepared(name, sql) for name, sql in STATEMENTS.items()) + SYNC)
         self.wait()
@@ -114,7 +117,9 @@ class PostgresServers(ServerProcesses):
     stop_signal = signal.SIGINT  # SIGTERM would wait for the standby to disconnect.
 
     def __init__(self, programs: Path | None = None) -> None:
-        """`programs` is the directory of `initdb`. By default, use the installed PostgreSQL."""
+        """Use the PostgreSQL binaries in the directory `programs`, or the installed ones by
+        default.
+        """
         programs = programs or _installed_programs()
         if programs is None or not (programs / "initdb").exists():
             raise NotInstalled("postgresql")

@@ -18,7 +18,7 @@ STOP_TIMEOUT_S = 15.0
 
 
 class NotInstalled(Exception):
-    """The database is not installed. The message contains its name."""
+    """The database is not installed. The error message contains the name of the database."""
 
 
 class ServerProcesses:
@@ -66,7 +66,7 @@ class ServerProcesses:
             self._processes.append(subprocess.Popen(command, stdout=log, stderr=log, **options))
 
     def until(self, ready: Callable[[], object], label: str) -> None:
-        """Poll until `ready` returns true."""
+        """Poll until `ready` returns true. `label` describes the condition in the error message."""
         deadline = time.monotonic() + START_TIMEOUT_S
         while time.monotonic() < deadline:
             if any(process.poll() is not None for process in self._processes):

@@ -1,4 +1,7 @@
-"""rqlite, through HTTP and through pyrqlite. The user supplies the `rqlited` binary."""
+"""Benchmark clients for rqlite, using raw HTTP and pyrqlite.
+
+The user supplies the `rqlited` binary.
+"""
 
 from __future__ import annotations
 

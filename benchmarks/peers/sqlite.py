@@ -27,7 +27,10 @@ from benchmarks.work import (
 
 
 class SqliteClient:
-    """An sqlite3 client. It uses one connection, because a database file has one write lock."""
+    """An sqlite3 client.
+
+    The client uses only one connection, because a database file has only one write lock.
+    """
 
     by = "sqlite3"
 
@@ -36,7 +39,10 @@ class SqliteClient:
         """A list that contains the path of the database file."""
 
     def run(self, work: Work, *, clients: int, seconds: float) -> Measured | None:
-        """Run a workload, or return None if it needs several clients or a consistency level."""
+        """Run a workload.
+
+        Return None if the workload needs several clients or a consistency level.
+        """
         if clients > 1 or work.level not in ("linearizable", "quorum") or work.at == "follower":
             return None
         connection = local(Path(self.addresses[0]))
@@ -55,7 +61,7 @@ class SqliteClient:
 
 
 def request_for(connection: sqlite3.Connection, work: Work) -> Callable[[], object]:
-    """Return the request that a client repeats for a workload."""
+    """Return the function that a client calls repeatedly to run the workload `work`."""
     run, values = connection.execute, (work.name,)
     rows = [values] * work.rows
 

@@ -30,7 +30,10 @@ def lend(request: HttpRequest, book_id: int) -> HttpResponse:
 
 
 def popular(request: HttpRequest) -> HttpResponse:
-    """Return the ten books with the most loans. This stale read works without a leader."""
+    """Return the ten books with the most loans.
+
+    The query is a stale read, so it works even while the cluster has no leader.
+    """
     top_books = (
         Book.objects.using("replica")
         .annotate(loan_count=Count("loans"))

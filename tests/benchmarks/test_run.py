@@ -19,7 +19,7 @@ from benchmarks.workloads import Load
 
 
 class Broken:
-    """A system that fails one kind of workload and does not support the others."""
+    """A system that fails on one kind of workload and supports no other kind."""
 
     by = "broken"
     addresses = ("nowhere",)

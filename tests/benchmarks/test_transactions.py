@@ -1,4 +1,4 @@
-"""The transaction benchmark runs on a real node, and its consistency check can fail."""
+"""Tests that the transaction benchmark runs on a real node and detects inconsistent data."""
 
 from dataclasses import replace
 from random import Random

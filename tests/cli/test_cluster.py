@@ -242,7 +242,7 @@ def test_admin_client_prefers_node_that_knows_leader(monkeypatch: pytest.MonkeyP
 
 
 SETTINGS = bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])
-"""An empty SETTINGS frame, which is the first thing that an HTTP/2 server sends."""
+"""An empty SETTINGS frame. Every HTTP/2 server sends a SETTINGS frame first."""
 
 
 def test_backup_fails_if_node_becomes_unresponsive(

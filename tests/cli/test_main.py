@@ -26,7 +26,9 @@ def test_help_lists_every_command_with_description(capsys: pytest.CaptureFixture
 
 @pytest.fixture
 def logins(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, str, str]]:
-    """The node, user and password of each connection attempt. Every attempt fails."""
+    """Make every connection attempt fail, and record the node, user and password of each
+    attempt.
+    """
     attempts: list[tuple[str, str, str]] = []
 
     def admin_client(_: AdminClient, address: ConnInfo) -> None:
@@ -228,7 +230,10 @@ def test_runs_with_closed_standard_stream(closed: str) -> None:
 
 @pytest.mark.e2e
 def test_exits_cleanly_on_sighup() -> None:
-    """SIGHUP must cause a clean exit, or an unfinished backup would leave its temporary file."""
+    """SIGHUP must cause a clean exit.
+
+    Otherwise, an interrupted backup would leave its temporary file behind.
+    """
     with socket.create_server(("127.0.0.1", 0)) as listener:
         address = f"127.0.0.1:{listener.getsockname()[1]}"
         program = launch("verify", "--url", address, output=subprocess.DEVNULL)

@@ -185,8 +185,10 @@ def test_node_restarts_with_new_address(cluster: Cluster) -> None:
 def test_node_recovers_after_wrong_advertised_address_is_fixed(
     cluster: Cluster, is_new: bool
 ) -> None:
-    """The node was unreachable at the wrong address, so it never received the log entry with
-    that address."""
+    """While the node advertised the wrong address, the leader could not reach it.
+
+    The node therefore never received the log entry that records the wrong address.
+    """
     first = cluster.bootstrap()
     node = cluster.node("--join", first.address, "--learner")
     if not is_new:
@@ -291,7 +293,9 @@ def test_rejects_removal_that_would_lose_quorum(
 
 @pytest.mark.parametrize("paused", [False, True])
 def test_removes_failed_leader_through_follower(cluster: Cluster, paused: bool) -> None:
-    """The command arrives during the election, while the follower still knows the old leader."""
+    """The command arrives during the election, while the follower still considers the failed node
+    the leader.
+    """
     nodes = cluster.start_nodes(3)
     lost = cluster.leader()
     number = lost.status()["node_id"]

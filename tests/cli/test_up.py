@@ -263,7 +263,10 @@ def test_restarts_cluster_with_users(tmp_path: Path) -> None:
 
 
 def test_exit_message_includes_all_lines(tmp_path: Path) -> None:
-    """The exit message of a corrupted node states the error first, followed by the commands."""
+    """A corrupted node prints an error followed by repair commands.
+
+    All of these lines must be shown.
+    """
     log = tmp_path / "node1.log"
     log.write_text("2026-01-01T00:00:00.000Z INFO\nraftsql serve: error\nTo fix it:\n  step\n")
     assert up._exit_message(log) == "raftsql serve: error\nTo fix it:\n  step"

@@ -100,7 +100,9 @@ async def _lock_holder(browser: Browser) -> Any:
 
 
 async def _written(browser: Browser, table: str, lines: int) -> Any:
-    """Wait until the archive lists `lines` writes to a table, and return the response."""
+    """Wait until the archive history lists exactly `lines` writes to `table`, and return the
+    response.
+    """
     async with asyncio.timeout(SECONDS):
         while True:
             response = await browser.get(f"/api/archive?table={table}")

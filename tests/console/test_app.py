@@ -64,7 +64,10 @@ async def test_plan_needs_no_parameter_values(tmp_path: Path) -> None:
 async def test_parses_long_sql_off_event_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: str
 ) -> None:
-    """Parsing can take seconds, and a leader that blocks its loop that long loses leadership."""
+    """Parsing can take seconds.
+
+    A leader that blocked its event loop for that long would lose leadership.
+    """
     on_main_thread = set()
 
     def tokens(text: str) -> Iterator[Token]:

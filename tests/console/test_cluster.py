@@ -75,7 +75,9 @@ def clusters(seen: list[tuple[float, str, Any]]) -> list[tuple[float, Any]]:
 
 
 def complete(seen: list[tuple[float, str, Any]]) -> bool:
-    """Return whether the latest state has three reachable members and one leader."""
+    """Return whether the latest cluster state in `seen` has three reachable members and one
+    leader.
+    """
     if not clusters(seen):
         return False
     data = clusters(seen)[-1][1]

@@ -163,8 +163,10 @@ async def test_transactions_are_limited_and_private_to_session() -> None:
 
 
 async def test_closed_session_rejects_new_work() -> None:
-    """A request may have been authorized just before its session closed. If the request still
-    ran, nothing would ever end its transaction."""
+    """A request may have been authorized just before its session closed.
+
+    If the request still ran, its transaction would stay open forever.
+    """
     harness = Harness()
     _, session = await harness.sessions.begin(None)
     await harness.sessions.end(session)

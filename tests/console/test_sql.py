@@ -198,7 +198,9 @@ async def test_transaction_can_be_controlled_with_sql(tmp_path: Path) -> None:
 
 
 async def test_commit_does_not_inherit_statement_timeout(tmp_path: Path) -> None:
-    """Without a majority, a commit with a long timeout would block the session for an hour."""
+    """If COMMIT inherited the statement's long timeout, losing the majority would block the session
+    for an hour.
+    """
     async with served(tmp_path) as node:
         browser = await node.browser()
         name = (await browser.post("/api/transactions")).json["transaction"]

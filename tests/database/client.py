@@ -63,7 +63,7 @@ class Failure(NamedTuple):
 
 
 def failure(method: Callable[..., Any], *arguments: Any, **fields: Any) -> Failure:
-    """Make a call that must fail, and return how it failed."""
+    """Make a call that must fail, and return its status code and trailers as a `Failure`."""
     with pytest.raises(grpc.RpcError) as caught:
         method(*arguments, **fields)
     error: Any = caught.value

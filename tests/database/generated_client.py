@@ -1,7 +1,8 @@
 """A client that uses only grpcio and the code that protoc generates from database.proto.
 
-It runs in its own process, because raftsql_proto defines the same messages. Its arguments are the
-leader's process ID, the leader's address and the addresses of two followers.
+The client runs in a separate process, because its protobuf messages would conflict with those of
+raftsql_proto. The command-line arguments are the leader's process ID, the leader's address and the
+addresses of two followers.
 """
 
 import os

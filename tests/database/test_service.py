@@ -191,7 +191,9 @@ def test_query_streams_in_bounded_memory(client: Client, node: Node) -> None:
 
 
 def test_deadline_stops_the_statement(client: Client) -> None:
-    """The trailers show that the node reported the timeout, not the client's own timer."""
+    """The trailers show that the timeout came from the node rather than from the client's own
+    timer.
+    """
     endless = NUMBERS + "SELECT count(*) FROM n"
     assert failure(client.rows, endless, timeout=2) == Failure("DEADLINE_EXCEEDED")
 

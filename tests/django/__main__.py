@@ -1,11 +1,12 @@
-"""Run Django's own test suite on a three-node cluster, with another cluster as the second database.
+"""Run Django's own test suite on a three-node cluster, and use a second cluster as Django's other
+database.
 
     pip download --no-binary django --no-deps django==5.2.20
     python -m tests.django --source django-5.2.20 [--all | LABEL ...] [--results FILE]
 
 Without labels, a core subset runs, which takes about two minutes. The tests import Django from the
-source directory. Some are skipped unless the packages in its `tests/requirements/py3.txt` are
-installed.
+source directory. Some tests are skipped unless the packages in Django's
+`tests/requirements/py3.txt` are installed.
 
 Each label runs in its own process and appends a line to the results file. Labels that already have
 a line are skipped, so repeating the command resumes an interrupted run.
@@ -51,7 +52,7 @@ LABEL_TIMEOUT_S: Final = 3600
 
 
 def all_labels(source: Path) -> list[str]:
-    """Return all labels of the suite in alphabetical order."""
+    """Return all test labels (the names of Django's test packages) in alphabetical order."""
     found = {file.parent.name for file in (source / "tests").glob("*/__init__.py")}
     return sorted(found - SKIPPED.keys())
 

@@ -1,6 +1,7 @@
 """Settings and test runner for Django's own suite, which imports this module by name.
 
-The URLs of the two clusters come from environment variables. The counts are written to a file.
+The URLs of the two clusters come from environment variables. The result counts are written to a
+file.
 """
 
 from __future__ import annotations

@@ -27,8 +27,10 @@ from django.urls import path  # isort: skip
 pytestmark = pytest.mark.e2e
 
 concurrent_actions: list[Callable[[], Any]] = []
-"""Actions that simulate another client. Each attempt runs one of them between its read and its
-write."""
+"""Actions that simulate a concurrent client.
+
+Each attempt of a transaction runs one action between its read and its write.
+"""
 
 
 def add(cents: int) -> None:

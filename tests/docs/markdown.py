@@ -54,7 +54,7 @@ class Block:
 def blocks(page: Path) -> list[Block]:
     """Return the page's fenced and indented code blocks in order.
 
-    Indented text inside a list item is a paragraph, so code in a list must be fenced.
+    Indented text inside a list item is parsed as a paragraph, so code in a list must be fenced.
     """
     lines = page.read_text(encoding="utf-8").splitlines()
     result: list[Block] = []

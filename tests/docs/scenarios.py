@@ -41,7 +41,10 @@ class Machines:
         self.directories: dict[int, str] = {}
         self.start_count = 0
         self.survivor_restarted: bool | None = None
-        """Whether the survivor of a lost quorum has restarted, or None if quorum was never lost."""
+        """Whether the surviving node has restarted after a loss of quorum.
+
+        None if the quorum was never lost.
+        """
         ports = consecutive_free_ports(6)
         for number in (1, 2, 3):
             address = f"127.0.0.1:{ports[number - 1]}"
@@ -73,7 +76,10 @@ class Machines:
         }
 
     def serve(self, _: Session, line: str) -> None:
-        """Run a `raftsql serve` command: on all hosts to bootstrap, or on one host to join."""
+        """Run a `raftsql serve` command.
+
+        A bootstrap command runs on all hosts, and a join command runs on one host.
+        """
         match = re.search(r"--listen 10\.0\.0\.(\d)", line)
         assert match
         if "--bootstrap-expect" in line:
@@ -107,14 +113,16 @@ class Machines:
         self.session.serve_node(self.lines[number])
 
     def with_data_dir(self, number: int, line: str) -> str:
-        """Replace the documented data directory with that of the given host."""
+        """Return `line` with the documented data directory replaced by the directory of host
+        `number`.
+        """
         return line.replace("/var/lib/raftsql/data", self.directories[number])
 
     def start_service(self, *_: object) -> None:
         """Simulate `systemctl start`.
 
-        Normally this joins host 3 with an empty directory. After a lost quorum, the first call
-        starts the survivor, and the second call joins the other hosts.
+        Normally, host 3 joins the cluster with an empty data directory. After a loss of quorum, the
+        first call starts the surviving node, and the second call makes the other hosts join.
         """
         if self.survivor_restarted is not None:
             self.start_after_loss()
@@ -330,7 +338,10 @@ def run_uvicorn_in_background(session: Session) -> None:
 
 
 STARTS_OWN_NODES = (Machines, running_machines, deleted_accounts, deleted_customers)
-"""Setup functions that start nodes, so their pages don't need the shared cluster."""
+"""Setup functions that start their own nodes.
+
+Pages with such a setup don't need the shared cluster.
+"""
 
 SETUP: dict[str, Callable[[Session], object]] = {
     "docs/guides/fastapi.md": run_uvicorn_in_background,

@@ -1,8 +1,8 @@
 """Runs a page's code blocks in order, as a reader would, and compares the output.
 
-The addresses in a page are replaced with those of real nodes, and replaced back in the output. In
-expected output, `…` matches any text within a line, and a line containing only `…` matches any
-number of lines.
+The documented addresses are replaced with the addresses of real nodes before a block runs. The
+reverse replacement is applied to the output. In expected output, `…` matches any text within a
+line, and a line containing only `…` matches any number of lines.
 """
 
 from __future__ import annotations
@@ -35,9 +35,12 @@ PROGRAMS = (
     "raftsql", "make", "python", "pytest", "pip", "curl", "kill", "systemctl", "git",
     "cat", "echo", "mv", "openssl", "sed", "sqlite3",
 )  # fmt: skip
-"""An indented block is run as shell commands if it starts with one of these programs."""
+"""Program names that identify an indented block as shell commands when they start the block."""
 _SECONDS = re.compile(r"\d+\\\.\d+\\ s\b")
-"""A duration in regex-escaped expected output. Durations vary from run to run."""
+"""A pattern that finds durations in the regex-escaped expected output.
+
+Durations vary from run to run.
+"""
 SSH = "import subprocess, sys; sys.exit(subprocess.call(sys.argv[2], shell=True))"
 """A replacement for ssh that runs the command locally."""
 SERVICES = re.compile(r"raftsql (?:up|serve)\b(?!.*--(?:print-config|help|version))")
@@ -51,7 +54,10 @@ class Session:
         self.output = ""
         self.substitutions: dict[str, str] = {}
         self.hooks: dict[str, Callable[[Session, str], str | None]] = {}
-        """Callbacks by command prefix. Each returns the command to run, or None to skip it."""
+        """Callbacks that intercept commands, keyed by command prefix.
+
+        Each callback returns the command to run instead, or None to skip the command.
+        """
         self.services: dict[str, nodes.Process] = {}
         self.names: dict[str, Any] = {"__name__": "page"}
         self.environment = self._environment()
@@ -100,7 +106,10 @@ class Session:
         return text
 
     def run_block(self, block: Block) -> None:
-        """Run the block, save it as a file, or compare it with the last output."""
+        """Handle one block according to its marker.
+
+        The block is run, saved as a file, or compared with the output of the previous block.
+        """
         if block.marker.startswith("file: "):
             target = self.directory / block.marker.removeprefix("file: ")
             target.write_text(self.to_actual(block.text) + "\n", encoding="utf-8")
@@ -264,7 +273,7 @@ class Session:
 def consecutive_free_ports(count: int, *, offset: int = 0) -> list[int]:
     """Return consecutive free ports with four digits, so that tables align as in the pages.
 
-    If `offset` is given, each port plus `offset` is free too.
+    If `offset` is given, the port `offset` higher than each returned port is also free.
     """
     starts = list(range(5200, 9990, 10))
     random.shuffle(starts)  # Avoid collisions between parallel test workers.

@@ -24,4 +24,7 @@ SKIPPED: Final[dict[tuple[str, str], str]] = {
     (f"{OPERATIONS}/deployment.md", "chown "): "needs root",
     (f"{OPERATIONS}/deployment.md", "kubectl "): "needs Kubernetes",
 }
-"""The reason for each skip, keyed by page (or `*`) and by the start of the block or command."""
+"""The reason why each block is skipped.
+
+Each key is a page (or `*` for any page) and the first characters of the block or command.
+"""

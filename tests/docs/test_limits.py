@@ -178,8 +178,10 @@ CONSTANTS = {
     ),
     "Databases kept after": "raftsql.engine.restore.MAX_REPLACED_FILES",
 }
-"""Maps the first words of each table row to the constants that define the row's numbers, in
-order."""
+"""The constants behind the numbers in each table row, in order of appearance.
+
+Each key is the first words of a row.
+"""
 
 
 def constant(name: str) -> Any:

@@ -30,7 +30,10 @@ CHECKED_ELSEWHERE = ("screen",)
 STARTS_NODES = re.compile(r"^(?:\$ )?raftsql (?:up|serve)\b(?!:|.*--print-config)", re.MULTILINE)
 STATIC = ("toml", "text", "plain", "sql", "json", "proto", "http")
 PACKAGES = "alembic|dbos|django|fastapi|flask|langgraph|numpy|pandas|polars|sqlalchemy|sqlmodel"
-"""Optional packages. If a block imports one that is missing, the rest of its page is skipped."""
+"""Optional packages.
+
+If a block imports an optional package that is not installed, the rest of the page is skipped.
+"""
 
 
 @pytest.fixture(scope="module")
@@ -91,7 +94,10 @@ def parts(block: Block) -> Iterator[Block]:
 
 
 def _page_params() -> list[Any]:
-    """Return the pages as test parameters. Pages that manage their own clusters are long."""
+    """Return the pages as test parameters.
+
+    Pages that start their own clusters are marked as slow.
+    """
     slow = {"docs/operations/security.md"}
     slow |= {name for name, setup in SETUP.items() if setup in STARTS_OWN_NODES}
     marks = pytest.mark.slow
@@ -145,7 +151,10 @@ def _run_part(session: Session, part: Block) -> None:
 
 
 def static_check(line: str) -> Callable[[str], None] | None:
-    """Return a quick check for a command that is too slow to run, or None for other commands."""
+    """Return a quick check that replaces a command that is too slow to run.
+
+    Return None if the command can run normally.
+    """
     if line.startswith("make "):
         return _check_make_target
     return _check_flags if line.startswith("python -m ") else None
@@ -170,7 +179,9 @@ def _help(module: str) -> str:
 
 
 def _source(module: str) -> str:
-    """Return a module's source, which names the flags that the module passes on to pytest."""
+    """Return a module's source code, in which to look up the flags that the module passes on to
+    pytest.
+    """
     path = ROOT / module.replace(".", "/")
     return (path / "__main__.py" if path.is_dir() else path.with_suffix(".py")).read_text()
 

@@ -31,15 +31,18 @@ decode_script = msgspec.msgpack.Decoder(list[f.Statement]).decode
 
 
 class Faults:
-    """The faults to inject. A counter is the number of remaining occurrences, or -1 for always."""
+    """The faults to inject.
+
+    Each integer field counts the remaining injections of one fault, and -1 means always.
+    """
 
     def __init__(self) -> None:
         self.drop_responses = 0
-        """Execute the request but never respond."""
+        """Number of requests to execute without responding."""
         self.break_before = 0
-        """Close the stream instead of executing a Run or Commit."""
+        """Number of times to close the stream instead of executing a Run or Commit."""
         self.break_after = 0
-        """Execute the request, then close the stream instead of responding."""
+        """Number of times to close the stream after executing a request, instead of responding."""
         self.reject: list[f.ErrorResponse] = []
         """Errors to return for the next Run and Commit requests, without executing them."""
         self.reject_after: list[f.ErrorResponse] = []
@@ -71,7 +74,7 @@ class Database:
         self.floors: dict[int, int] = {}
         self.nonces: dict[bytes, int] = {}
         self.writer: tuple[int, int] | None = None
-        """The stream and transaction that hold the write lock."""
+        """The IDs of the stream and of the transaction that hold the write lock."""
         self.freed = asyncio.Event()
 
     def open_session(self, nonce: bytes) -> int:
@@ -81,7 +84,10 @@ class Database:
         return number
 
     def once(self, session: int, sequence: int, acknowledged: int, work: Any) -> bytes:
-        """Apply a write once. Return the stored result for a retry."""
+        """Apply a write at most once.
+
+        If the write is a retry, return the stored result of the first attempt.
+        """
         if session:
             if session not in self.sessions:
                 return f.encode(f.Failed(f.ErrorCode.SESSION_UNKNOWN, 0, "no such session"))
@@ -157,8 +163,10 @@ class Connection:
         return values if values is not None else ()
 
     def run_sql(self, statement: f.Statement, run: f.Run) -> Any:
-        """Execute a statement. Return Page for rows, Done for a write or Failed for an SQL
-        error."""
+        """Execute a statement.
+
+        Return `Page` for a query, `Done` for a write, or `Failed` for an SQL error.
+        """
         db = self.db.connection
         if statement.sql == "BEGIN IMMEDIATE":
             return f.Done(0, 0)  # The transaction already holds the write lock.
@@ -394,7 +402,9 @@ class Node:
         self.listener: asyncio.Server | None = None
         self.sockets: set[asyncio.StreamWriter] = set()
         self.grpc: Any = None
-        """An optional gRPC server that receives connections using other protocols."""
+        """An optional gRPC server that receives the connections that don't use the driver
+        protocol.
+        """
         self.grpc_port = 0
         self.streams: set[Connection] = set()
 
@@ -611,7 +621,9 @@ class FakeServer:
 
 
 def main() -> None:
-    """Serve until killed, for benchmarks in another process."""
+    """Run the fake cluster until the process is killed, for use by benchmarks in another
+    process.
+    """
     server = FakeServer().start()
     print(server.url, flush=True)
     while True:

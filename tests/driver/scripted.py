@@ -57,8 +57,11 @@ class Script:
         return self
 
     def play(self, steps: Any, *responses: Any) -> Any:
-        """Run the generator to completion. A response may be a function of the request, or an
-        exception."""
+        """Run the generator to completion.
+
+        A scripted response may also be an exception to raise, or a function that computes the
+        response from the request.
+        """
         remaining, outcome = list(responses), None
         try:
             while True:

@@ -120,7 +120,9 @@ async def test_rows_arriving_during_cancellation_are_released(server: FakeServer
     ticket = pending[run.id]
 
     class CanceledFuture:
-        """A future that receives its result and is canceled before the task resumes."""
+        """A future that is canceled after it has received its result, but before the waiting task
+        resumes.
+        """
 
         done = ticket.done
 

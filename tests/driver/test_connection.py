@@ -175,8 +175,9 @@ def test_releasing_outermost_savepoint_ends_transaction_for_any_name(
 def test_savepoint_counts_as_write(server: FakeServer, connection: Connection) -> None:
     """A savepoint must count as a write, because it acquires the write lock.
 
-    The driver must open its session before it acquires the lock. It must also commit the
-    transaction through the log, to confirm that the transaction's reads were current.
+    The driver must open its session before the transaction acquires the write lock. The driver must
+    also commit the transaction through the Raft log, to confirm that the transaction's reads were
+    current.
     """
     connection.execute("SAVEPOINT a")
     assert connection.execute("SELECT 1").fetchone() == (1,)
@@ -196,7 +197,9 @@ def test_failed_first_savepoint_does_not_begin_transaction(server: FakeServer) -
 def test_framework_transaction_survives_failed_first_savepoint(
     server: FakeServer, table: Connection
 ) -> None:
-    """If the failed savepoint ended the transaction, releasing the next savepoint would commit."""
+    """If the failed savepoint ended the transaction, the next savepoint would begin a new
+    transaction. Releasing that savepoint would then commit.
+    """
     table._set_managed(True)
     server.faults.reject = [f.ErrorResponse(0, f.ErrorCode.CANCELLED, "interrupt()")]
     with pytest.raises(errors.QueryCancelled):
@@ -370,7 +373,9 @@ def test_unread_rows_are_released(server: FakeServer, table: Connection) -> None
 
 
 def test_dropped_cursor_releases_server_result(server: FakeServer, table: Connection) -> None:
-    """A node limits open results, so repeated `execute(...).fetchone()` must not leak them."""
+    """A node limits the number of open results, so repeated `execute(...).fetchone()` calls must
+    not leave results open.
+    """
     table.executemany("INSERT INTO t(b) VALUES(?)", [("x",)] * 4500)
     for _ in range(3):
         assert table.execute("SELECT a FROM t").fetchone() == (1,)

@@ -59,7 +59,9 @@ def test_pipeline_does_not_join_transaction_of_another_thread(table: Connection)
 def test_executemany_does_not_join_transaction_of_another_thread(
     server: FakeServer, table: Connection
 ) -> None:
-    """The other thread begins its transaction after the first chunk has been written."""
+    """Another thread begins a transaction after executemany() has written its first chunk
+    of rows.
+    """
     table.autocommit = True
 
     def rows() -> Iterator[tuple[int]]:
@@ -155,7 +157,9 @@ def test_interrupt_cancels_request_and_keeps_connection_usable(server: FakeServe
 
 
 def test_connection_survives_interrupt_at_any_point(server: FakeServer) -> None:
-    """An exception can occur between any two operations on threads, locks and wake-ups."""
+    """KeyboardInterrupt can be raised between any two steps of the driver's thread
+    synchronization.
+    """
     connection = connect(server.url, autocommit=True, timeout=10)
     connection.execute("CREATE TABLE t(a)")
     signal.signal(signal.SIGALRM, _interrupt)
@@ -268,7 +272,9 @@ def test_close_during_first_statement_releases_write_lock(
 def test_cursor_can_be_read_and_closed_during_transaction_of_another_thread(
     server: FakeServer,
 ) -> None:
-    """The cursor's statement has already been applied, so an error from close() would mislead."""
+    """The cursor's statement has already succeeded, so an error from close() would wrongly suggest
+    a failure.
+    """
     connection = connect(server.url, autocommit=True)
     connection.execute("CREATE TABLE t(a)")
     connection.executemany("INSERT INTO t VALUES(?)", [(number,) for number in range(2_500)])

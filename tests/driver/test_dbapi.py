@@ -18,8 +18,8 @@ from tests.support.nodes import Nodes
 class TestCompliance(dbapi20.DatabaseAPI20Test):  # type: ignore[misc]
     """The full compliance suite, with six of its tests overridden.
 
-    The suite requires every driver to override two of them. One test demands more than PEP 249
-    does, and three expect an error that sqlite3 does not raise.
+    Every driver must override two of the tests. A third test demands more than PEP 249 does. The
+    other three expect an error that sqlite3 does not raise.
     """
 
     driver: ClassVar[Any] = raftsql
@@ -37,8 +37,10 @@ class TestCompliance(dbapi20.DatabaseAPI20Test):  # type: ignore[misc]
         cls.stack.close()
 
     def test_nextset(self) -> None:
-        """`nextset` is optional in PEP 249. The driver omits it because a statement has one
-        result."""
+        """`nextset` is optional in PEP 249.
+
+        The driver omits the method, because each statement has only one result.
+        """
         assert not hasattr(raftsql.Cursor, "nextset")
         assert not hasattr(raftsql.AsyncCursor, "nextset")
 
@@ -51,7 +53,7 @@ class TestCompliance(dbapi20.DatabaseAPI20Test):  # type: ignore[misc]
     def _fetch_without_rows(self, fetch: str, nothing: Any) -> None:
         """Check that fetching without a result set returns no rows.
 
-        This matches sqlite3, although PEP 249 specifies an error.
+        sqlite3 also returns no rows, although PEP 249 specifies an error.
         """
         connection = self._connect()
         cursor = connection.cursor()

@@ -15,7 +15,7 @@ from raftsql_driver import dial
 
 @pytest.fixture
 def reachable(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[str, int]]:
-    """Yield the second address of the host "name".
+    """Give the host "name" two addresses, and yield the second address, which is reachable.
 
     The first address neither accepts nor refuses connections, because its backlog is full.
     """

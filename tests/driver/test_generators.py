@@ -556,7 +556,10 @@ def test_undecodable_first_response_does_not_begin_transaction() -> None:
 
 
 def test_interrupted_rollback_is_sent_again() -> None:
-    """The interrupt may occur before the rollback is sent, and rollback is idempotent."""
+    """The interrupt may occur before the rollback is sent.
+
+    Resending is safe, because rollback is idempotent.
+    """
     script = Script()
     current = begin_transaction(script)
     with pytest.raises(KeyboardInterrupt):

@@ -132,8 +132,10 @@ def test_transaction_boundaries_match_sqlite3(
 
 
 def test_for_update_and_serializable_prevent_lost_updates(url: str) -> None:
-    """Depending on the mode, a concurrent write is overwritten, blocked or reported as a
-    conflict."""
+    """FOR UPDATE blocks a concurrent write.
+
+    In SERIALIZABLE mode, a concurrent write causes a conflict.
+    """
     one, two = raftsql.connect(url), raftsql.connect(url, timeout=1)
     one.executescript("CREATE TABLE stock(n); INSERT INTO stock VALUES(10)")
     assert one.execute("SELECT n FROM stock FOR UPDATE").fetchone() == (10,)

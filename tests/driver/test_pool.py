@@ -34,7 +34,10 @@ async def until(condition: Callable[[], Any]) -> None:
 
 
 def callback(pool: Any, body: Callable[[Any], Any]) -> Any:
-    """Wrap `body` as a callback for the pool. An asyncio pool awaits an awaitable result."""
+    """Wrap `body` as a callback for `pool`.
+
+    For an asyncio pool, the callback awaits the result of `body` if that result is awaitable.
+    """
     if pool is ConnectionPool:
         return body
 
@@ -183,8 +186,10 @@ async def test_open_with_wait_reports_wrong_address(kind: Any) -> None:
 async def test_connections_are_configured_once_and_reset_on_return(
     kind: Any, make: MakePool, server: FakeServer
 ) -> None:
-    """If a callback begins a transaction, the pool must end it, or the next caller would inherit
-    it."""
+    """If a callback begins a transaction, the pool must end the transaction.
+
+    Otherwise, the next user of the connection would inherit an open transaction.
+    """
     server.query("CREATE TABLE t(a)")
 
     def insert(value: str) -> Any:

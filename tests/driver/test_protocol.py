@@ -32,7 +32,10 @@ def split(data: bytes, cuts: list[int]) -> list[bytes]:
 
 
 def read(reader: MessageReader, chunks: list[bytes]) -> list[bytes | None]:
-    """Return the messages in the chunks, followed by None after a framing error."""
+    """Return the messages decoded from `chunks`.
+
+    If a framing error occurs, the last item is None.
+    """
     messages: list[bytes | None] = []
     try:
         for chunk in chunks:
@@ -81,7 +84,9 @@ def test_reader_reserves_no_memory_for_an_announced_length() -> None:
 
 
 def test_reader_accepts_large_message_in_small_chunks() -> None:
-    """Copying the buffer for each chunk would copy 2 TB, and exceed the time limit of a test."""
+    """A reader that copied its buffer for each chunk would copy 2 TB and exceed the test's
+    timeout.
+    """
     size, chunk = 64 << 20, b"x" * 1024
     (payload,) = read(MessageReader(size), [size.to_bytes(4), *[chunk] * (size // len(chunk))])
     assert payload is not None

@@ -192,7 +192,9 @@ def test_classifies_arbitrary_text(sql: str) -> None:
 
 @pytest.mark.parametrize("sql", ["\\d t", "@foo", "1", "(SELECT 1)", "-- x\n;$y"])
 def test_text_without_leading_keyword_is_sent_to_server(sql: str) -> None:
-    """If the driver treated this text as empty, it would report success."""
+    """If the driver treated such text as an empty statement, invalid SQL would appear to
+    succeed.
+    """
     assert statement_traits(sql).keyword
 
 
@@ -248,7 +250,7 @@ def test_split_matches_reference_implementation(script: str) -> None:
 
 
 def test_splitting_many_semicolons_is_not_quadratic() -> None:
-    """Calling SQLite at each semicolon would scan a megabyte 80,000 times."""
+    """A splitter that called SQLite at each semicolon would scan a megabyte 80,000 times."""
     script = f"INSERT INTO t VALUES('{'color: red; ' * 200_000}'); SELECT 1"
     assert [len(sql) for sql in split(script)] == [len(script) - len(" SELECT 1"), 8]
 

@@ -79,7 +79,9 @@ def test_pause_ends_when_leader_is_announced(server: FakeServer) -> None:
 
 
 def test_reader_thread_hands_over_to_next_waiter(server: FakeServer) -> None:
-    """The first thread receives its response while the others are still waiting."""
+    """The thread that reads the socket receives its own response while other threads are still
+    waiting.
+    """
     connection = connect(server.url, autocommit=True)
     connection.execute("CREATE TABLE t(a)")
     holder = connect(server.url)
@@ -143,7 +145,7 @@ def test_threads_woken_together_batch_next_requests(server: FakeServer) -> None:
 
 @pytest.mark.slow
 def test_sends_large_value_while_other_threads_query(server: FakeServer) -> None:
-    """The value exceeds every window and buffer in both directions."""
+    """The value is larger than every flow-control window and buffer, in both directions."""
     connection = connect(server.url, autocommit=True)
     value = os.urandom(1 << 20) * 24
     with ThreadPoolExecutor(4) as threads:
@@ -178,7 +180,10 @@ def test_signal_handler_can_query_while_thread_waits(server: FakeServer) -> None
 
 
 def test_reentrant_call_during_message_can_only_roll_back(server: FakeServer) -> None:
-    """The garbage collector can run a finalizer at any point, where blocking would deadlock."""
+    """The garbage collector can run a finalizer while the driver is handling a message.
+
+    A call that waited for a response at that point would deadlock.
+    """
     connection = connect(server.url, isolation_level="SERIALIZABLE", check_same_thread=False)
     connection.execute("CREATE TABLE t(a)")
     forgotten = [connect(server.url, isolation_level="SERIALIZABLE")]

@@ -79,7 +79,9 @@ async def test_batch_is_split_at_message_size_limit(server: FakeServer) -> None:
 async def test_first_requests_are_sent_while_others_are_being_queued(
     server: FakeServer, session: int, max_batch: int
 ) -> None:
-    """A batch that contains a write may grow larger, because each such batch costs a Raft round."""
+    """The size limit is higher for a batch that contains a write, because each such batch costs a
+    Raft round trip.
+    """
     stream = await opened(server)
     tickets = [future() for _ in range(max_batch + 3)]
     waiting = []
@@ -111,8 +113,9 @@ async def test_requests_are_batched_while_large_message_is_blocked(server: FakeS
 async def test_slow_large_message_does_not_mark_node_unresponsive(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch, slow: str
 ) -> None:
-    """If a slow transfer counted as an unresponsive node, a large value could never be sent over
-    a slow link."""
+    """If the driver treated a slow transfer as a sign of an unresponsive node, a large value could
+    never be sent over a slow link.
+    """
     monkeypatch.setattr(protocol, "PROBE_AFTER_S", 0.05)
     monkeypatch.setattr("raftsql_driver.transport_async.PROBE_AFTER_S", 0.05)
     finished = asyncio.Event()

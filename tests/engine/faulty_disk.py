@@ -1,8 +1,8 @@
 """A VFS that injects faults into SQLite's file operations.
 
-`FaultyDisk` forwards every call to real files. It tracks which writes have been synced, so that it
-can show what a power loss would leave behind. At a chosen write, it either fails that call or shuts
-down permanently. It can also fail a chosen read.
+`FaultyDisk` forwards every call to real files. The VFS also tracks which writes have been synced,
+in order to compute the file contents after a power loss. A test can make one chosen read or write
+fail, or cut the power at a chosen write.
 """
 
 from __future__ import annotations
@@ -72,7 +72,10 @@ class FaultyDisk(apsw.VFS):
             raise self._fail_with
 
     def after_power_loss(self, rng: Random | None = None) -> dict[str, bytes]:
-        """Return the files without their unsynced writes. With `rng`, some of those survive."""
+        """Return the contents of each file after a power loss.
+
+        All unsynced writes are lost, unless `rng` is given to select a random subset that survives.
+        """
         files = {}
         for path, pending in self.unsynced.items():
             contents = bytearray(self.synced.get(path, b""))
@@ -83,7 +86,10 @@ class FaultyDisk(apsw.VFS):
         return files
 
     def after_process_death(self) -> dict[str, bytes]:
-        """Return the files as they are after a process crash, which loses no writes."""
+        """Return the contents of each file after a process crash.
+
+        A process crash loses no writes.
+        """
         return {p: Path(p).read_bytes() for p in self.unsynced if Path(p).exists()}
 
     def xOpen(self, name: Any, flags: list[int]) -> apsw.VFSFile:

@@ -1,6 +1,6 @@
 """The statements of the determinism matrix, each with its expected validation result.
 
-The statements run in order on one database, so later ones depend on earlier ones.
+The statements run in order on one database, so a statement may depend on the statements before it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Runs every function and module that writes may use, and prints the stored results.
 
 Usage: `python -m tests.engine.probe [--history]`. With `--history`, the process first runs
-searches, draws random numbers and reopens the database. The output must be the same either way.
+searches, draws random numbers and reopens the database. The output must be the same with and
+without `--history`.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ MODULES = {
     "FTS4AUX": ("fts4aux(m_fts4)", ""),
     "FTS5VOCAB": ("fts5vocab(m_fts5, instance)", ""),
 }
-"""The definition of a table for each module, and the statement that fills it."""
+"""For each virtual table module, a table definition and a statement that fills the table."""
 SEARCHES = (
     "SELECT rank FROM m_fts5('x')",
     "SELECT bm25(m_fts5) || highlight(m_fts5, 0, '<', '>') FROM m_fts5 WHERE m_fts5 MATCH 'x'",

@@ -215,8 +215,9 @@ def test_inserting_parent_of_orphan_rows_commits(harness: Any, deferred_by: str)
 
 
 def test_dropping_table_resets_deferred_violation_counter(harness: Any) -> None:
-    """SQLite's count of deferred foreign key violations must be reset, even though no deferred
-    foreign key remains after the DROP TABLE."""
+    """DROP TABLE must reset SQLite's count of deferred foreign key violations, even if the dropped
+    table had the only deferred foreign key.
+    """
     harness.script("CREATE TABLE p(a PRIMARY KEY)", DEFERRED)
     harness.sql("INSERT INTO c VALUES (1), (1)", settings=Settings(0))
     steps = ("INSERT INTO c VALUES (1)", "INSERT INTO p VALUES (1)", "DROP TABLE c")

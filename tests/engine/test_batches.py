@@ -39,7 +39,10 @@ def log() -> Log:
 
 
 def apply_in_batches(directory: Path, entries: Sequence[Entry], cuts: Sequence[int]) -> list[Any]:
-    """Apply entries in batches that end at `cuts`. Return the results and the final state."""
+    """Apply `entries` in batches that end at the offsets in `cuts`.
+
+    Return the results and the final state.
+    """
     machine = StateMachine.open(directory / "a.db")
     results: list[bytes | None] = []
     for start, stop in zip([0, *cuts], [*cuts, len(entries)], strict=True):

@@ -21,7 +21,9 @@ ARGUMENTS = (
 )  # fmt: skip
 
 NONDETERMINISTIC = {"random": "typeof({0})", "randomblob": "typeof({0}), length({0})"}
-"""The properties to compare for functions whose values differ between calls."""
+"""SQL expressions that extract a comparable property, such as the type, from the result of each
+nondeterministic function.
+"""
 
 
 @pytest.fixture
@@ -40,7 +42,9 @@ def stock() -> Iterator[apsw.Connection]:
 def connection(
     request: pytest.FixtureRequest, harness: Harness, reader: Reader
 ) -> Iterator[apsw.Connection]:
-    """Yield each kind of connection that a node opens, without the checks for clients."""
+    """Yield each kind of connection that a node opens, without the restrictions on client
+    statements.
+    """
     harness.machine.statements.counters.load(ZERO_COUNTERS)
     reader.connection.authorizer = reader.connection.exec_trace = None
     with closing(open_connection(harness.path, ConnectionKind.SERVICE)) as service:
@@ -52,7 +56,7 @@ def connection(
 
 
 def overrides(connection: apsw.Connection, stock: apsw.Connection) -> set[tuple[str, int]]:
-    """Return the name and argument count of each function that replaces one of SQLite's."""
+    """Return the name and argument count of each function that overrides an SQLite built-in."""
     # The functions of extensions such as FTS5 are not marked as built in, so compare whole rows.
     sql = "SELECT * FROM pragma_function_list"
     original = set(stock.execute(sql))

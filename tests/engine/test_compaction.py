@@ -21,7 +21,9 @@ from tests.support.readers import Readers
 
 
 class Node:
-    """A database on a disk that can lose power, and a connection that writes entries to it."""
+    """A database on a disk that can lose power, together with the connection that writes to the
+    database.
+    """
 
     def __init__(self, directory: Path) -> None:
         self.vfs = PowerVFS()

@@ -48,7 +48,10 @@ def test_schema_uses_counters_only_if_it_calls_them(
 
 
 def test_result_does_not_depend_on_statement_cache(harness: Harness) -> None:
-    """The leader logs counters for any SQL that contains their names, such as this statement."""
+    """The leader logs the client's counters for any SQL that mentions a counter function's name.
+
+    Here, `changes` is only a column alias.
+    """
     insert = "INSERT OR IGNORE INTO t SELECT 1 AS changes"
     harness.script("CREATE TABLE t(a PRIMARY KEY)", "INSERT INTO t VALUES (1)")
     results = [harness.sql(insert, counters=Counters(last_insert_rowid=9)) for _ in range(4)]

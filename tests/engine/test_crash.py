@@ -19,11 +19,17 @@ from tests.engine.test_executemany import batch
 from tests.support.engine import Log, dump, execute
 
 CHECKPOINT_AFTER = 3
-"""The batch after which a checkpoint runs, so that faults hit the database file too."""
+"""Number of the batch after which a checkpoint runs.
+
+Without a checkpoint, faults would hit only the WAL and never the database file.
+"""
 
 
 def open_transaction(log: Log) -> OpenTransaction:
-    """Return an open transaction with batches, a failed row and a rollback to a savepoint."""
+    """Return an open transaction that has run several `executemany` batches.
+
+    One row has failed, and one batch was rolled back to a savepoint.
+    """
     insert = "INSERT INTO t(b) VALUES (?)"
     one = batch(insert, [[f"one {n}" + "x" * 500] for n in range(20)])
     two = batch(insert, [["two"], ["three"], ["one 7" + "x" * 500]])

@@ -1,4 +1,4 @@
-"""Edge cases that could stop a node, or make its results depend on its history."""
+"""Edge cases that could stop a node, or make a result depend on what the node executed earlier."""
 
 from __future__ import annotations
 
@@ -57,8 +57,7 @@ def contents(path: Path, log: Log, *, restart_before: int = 0) -> tuple[list[Any
 
 
 def is_restart_safe(directory: Path, log: Log) -> bool:
-    """Return whether the log has the same outcome regardless of the entry before which the node
-    restarts."""
+    """Return whether the outcome of `log` is the same wherever in the log the node restarts."""
     indexes = range(len(log.entries))
     outcomes = [contents(directory / f"{n}.db", log, restart_before=n) for n in indexes]
     return all(item == outcomes[0] for item in outcomes)
@@ -103,8 +102,11 @@ def test_rejects_double_quoted_string_in_index(harness: Harness) -> None:
     "sql", ["CREATE TABLE u(a, g AS ({}))", "ALTER TABLE t ADD COLUMN g GENERATED ALWAYS AS ({})"]
 )
 def test_rejects_double_quoted_string_in_generated_column(harness: Harness, sql: str) -> None:
-    """SQLite reads a double-quoted string as a column name if such a column exists. Adding that
-    column later would change the expression, and corrupt any index on it."""
+    """SQLite reads a double-quoted string as a column name if such a column exists.
+
+    Adding that column later would change the expression, and corrupt any index on the generated
+    column.
+    """
     harness.sql("CREATE TABLE t(a)")
     assert isinstance(harness.sql(sql.format('"later"')), Failed)
     assert isinstance(harness.sql(sql.format("'later'")), Done)

@@ -48,7 +48,10 @@ def run(transaction: OpenTransaction, statement: Batch | str, **options: Any) ->
 
 
 def commit_and_compare(harness: Harness, transaction: OpenTransaction) -> None:
-    """Commit, and check that two replicas match: one applies a single batch, and one restarts."""
+    """Commit, replay the log on two replicas, and check that both match the leader.
+
+    One replica applies the log as a single batch. The other replica restarts after every entry.
+    """
     harness.commit(transaction)
     for name, batch_size in (("follower", len(harness.log.entries)), ("restarted", 1)):
         path = harness.path.with_name(f"{name}.db")
@@ -72,7 +75,7 @@ def test_batch_is_logged_once_in_original_encoding(harness: Any) -> None:
 
 
 class Case:
-    """A batch to compare with plain sqlite3."""
+    """An `executemany` call whose effect is compared with the same call in plain sqlite3."""
 
     def __init__(
         self, schema: str | Sequence[str], sql: str, rows: Sequence[Any], *, fails_at: int = -1
@@ -169,7 +172,7 @@ CASES = {
 
 
 def run_in_sqlite3(case: Case, times: int) -> tuple[dict[str, list[Any]], bool]:
-    """Run a case in plain sqlite3. Return the rows of all tables, and whether it failed."""
+    """Run `case` in plain sqlite3. Return the rows of all tables, and whether the case failed."""
     connection = sqlite3.connect(":memory:", isolation_level=None)
     connection.execute("PRAGMA foreign_keys = ON")
     for sql in case.schema:
@@ -260,7 +263,9 @@ LAST_ROWID = (1 << 63) - 1
 def test_rowid_check_does_not_depend_on_statement_cache(
     harness: Any, schema: str, rows: list[Any]
 ) -> None:
-    """A full-text table can leave the largest rowid in last_insert_rowid() before the batch."""
+    """An earlier insert into a full-text table can set last_insert_rowid() to the largest possible
+    rowid before the batch starts.
+    """
     harness.script(schema, "CREATE VIRTUAL TABLE f USING fts5(a, content='', columnsize=0)")
     insert, results = "INSERT INTO w VALUES (?)", []
     for warmup_keys in ([], [1, 2]):
@@ -389,7 +394,10 @@ def test_generated_batches_and_savepoints_match_sqlite3(
 
 
 def test_changes_in_trigger_does_not_depend_on_statement_cache(harness: Any) -> None:
-    """Examining a statement on its second use must not affect the result of changes()."""
+    """The engine analyzes a statement when it is used for the second time.
+
+    The analysis must not affect the result of changes().
+    """
     harness.script(*TABLES)
     delete = "DELETE FROM t WHERE a = ? OR b = ?"
     for _ in range(3):

@@ -1,4 +1,6 @@
-"""The floating-point probe is repeatable, and detects a difference of a single bit."""
+"""The floating-point probe gives repeatable results, and detects a one-bit difference in a
+result.
+"""
 
 from __future__ import annotations
 

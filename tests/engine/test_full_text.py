@@ -177,7 +177,9 @@ def test_batching_and_restarts_do_not_affect_results(tmp_path: Path, module: str
 
 
 def test_compile_error_does_not_affect_next_statement(harness: Any) -> None:
-    """The authorizer must not attribute a full-text table's internal statements to the client."""
+    """The authorizer must not mistake a full-text table's internal statements for the
+    client's SQL.
+    """
     harness.sql("CREATE VIRTUAL TABLE ft USING fts5(a)")
     check = "INSERT INTO ft(ft) VALUES ('integrity-check')"
     assert harness.sql(check) == harness.sql(check) == Done(1, 0)

@@ -1,4 +1,6 @@
-"""The event loop's connection runs provably cheap queries, and gives up on all others."""
+"""The inline reader runs provably cheap queries in the event loop, and declines all other
+queries.
+"""
 
 from __future__ import annotations
 

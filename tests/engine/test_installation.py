@@ -1,4 +1,4 @@
-"""Installing a database file is atomic, for every possible point and outcome of a power loss.
+"""Installing a database file is atomic, whenever a power loss occurs.
 
 Any subset of a directory's unsynced changes may survive. An unsynced file may be empty.
 """
@@ -94,8 +94,10 @@ def database(path: Path, value: str) -> apsw.Connection:
 
 @pytest.fixture
 def directory(tmp_path: Path) -> Path:
-    """Return a directory with a crashed database whose WAL holds some of its data, and a file to
-    install."""
+    """Return a directory with a crashed database and a replacement file to install.
+
+    Some of the crashed database's data is only in its WAL.
+    """
     new = database(tmp_path / "new", "new")
     new.execute("DROP TABLE pad")
     take_snapshot(tmp_path / "new", tmp_path / "incoming", Disk())

@@ -1,4 +1,6 @@
-"""The leader executes writes and transactions on top of each other before they are committed."""
+"""The leader executes each write or transaction on top of earlier writes that are not committed
+yet.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +47,9 @@ SESSION = 2
 
 
 class Cluster:
-    """A leader with commands in flight, and a follower that replays the committed ones."""
+    """A leader that has uncommitted commands, and a follower that replays the committed
+    commands.
+    """
 
     def __init__(self, directory: Path) -> None:
         self.leader = Harness(directory / "leader.db")

@@ -1,7 +1,7 @@
 """Every function and module that writes may use gives the same results in two processes.
 
 This test justifies the lists in `raftsql.sql.allowlist`. A function from a new SQLite release is
-rejected until it is added to those lists, and from then on it is tested here.
+rejected until it is added to the allowlist. This test then covers the function automatically.
 """
 
 from __future__ import annotations

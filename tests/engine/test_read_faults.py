@@ -38,11 +38,17 @@ def history() -> Log:
 
 
 CHECKPOINTED, IN_WAL = 20, 30
-"""The last index in the database file, and the last one in the WAL. Tests apply the rest."""
+"""The last log index in the database file, and the last log index in the WAL.
+
+The tests apply the entries after those.
+"""
 REPEATED = IN_WAL - 5
 LOG = history()
 ENTRIES = LOG.entries
-"""The log. Its last entry queries the outcome of an earlier write, which must be read from disk."""
+"""The log entries to apply.
+
+The last entry queries the outcome of an earlier write, which forces a read from disk.
+"""
 EXPECTED_RESULTS: list[bytes | None] = []
 
 

@@ -132,7 +132,10 @@ def client(tmp_path: Path) -> Iterator[ReadingClient]:
 def test_detects_every_changed_result(
     client: ReadingClient, monkeypatch: pytest.MonkeyPatch, seed: int, compares: bool
 ) -> None:
-    """Comparing results finds exactly the changed reads. Comparing tables may find more."""
+    """Comparing query results must report exactly the reads whose results changed.
+
+    The fallback that compares table names may also report false conflicts.
+    """
     writes = WRITES
     if not compares:
         monkeypatch.setattr(read_set, "MAX_RECORDED_READS", 0)

@@ -99,7 +99,10 @@ def test_query_errors_are_returned(error: Exception) -> None:
 
 
 def test_long_queries_are_not_cached(tmp_path: Path) -> None:
-    """An application that inlines values, as in `id IN (1, 2, ...)`, never repeats a query."""
+    """An application that inlines values, as in `id IN (1, 2, ...)`, never repeats a query.
+
+    Caching such queries would only waste memory.
+    """
     open_writer(tmp_path / "database")[0].close()
     readers, long = Readers(tmp_path / "database"), "x" * 250_000
     tracemalloc.start()
@@ -177,7 +180,7 @@ def test_address_hiding_does_not_affect_next_statement(harness: Harness) -> None
 
 
 def test_failed_write_does_not_make_readers_reload_schema(harness: Harness) -> None:
-    """With thousands of tables, a reload would delay the next query of every reader."""
+    """With thousands of tables, reloading the schema would delay the next query of every reader."""
     harness.script("CREATE TABLE t(a UNIQUE)", "CREATE VIRTUAL TABLE ft USING fts5(x)")
     harness.sql(
         "CREATE TRIGGER found AFTER INSERT ON t BEGIN"

@@ -102,7 +102,10 @@ def test_divergence_is_detected_at_its_entry(
 def test_error_does_not_depend_on_statement_cache(
     harness: Harness, follower: Harness, is_cached_on_leader: bool
 ) -> None:
-    """The statement has two problems: a missing permission, and a missing parameter."""
+    """The statement has both a missing permission and a missing parameter.
+
+    Every node must report the same one of the two errors.
+    """
     root, ann = of_user(Settings.FOREIGN_KEYS, 1), of_user(Settings.FOREIGN_KEYS, 2)
     insert = "INSERT INTO other VALUES (?)"
     harness.apply(harness.log.append(CommandKind.ACCESS, AddUser("root", b"", Role.ADMIN)))
@@ -131,7 +134,9 @@ def test_wording_of_an_error_is_not_compared(
 def test_query_in_transaction_cannot_fail_on_one_node_only(
     harness: Harness, follower: Harness
 ) -> None:
-    """An FTS5 table's hidden column counts the searches of one process."""
+    """An FTS5 table's hidden column counts the searches in the current process, so its value
+    differs between nodes.
+    """
     harness.script("CREATE VIRTUAL TABLE f USING fts5(a)", "INSERT INTO f VALUES ('a')")
     transaction = harness.machine.begin_transaction(Settings.FOREIGN_KEYS)
     query = "SELECT json(iif(f % 2, 'malformed', '1')) FROM f"

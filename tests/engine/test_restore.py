@@ -414,7 +414,9 @@ def test_rejects_node_database_file_with_hint(tmp_path: Path) -> None:
     ],
 )
 def test_rejects_file_with_largest_rowid(path: Path, table: str) -> None:
-    """After the largest rowid, each node would choose a different random rowid for the next row."""
+    """If a table contained the largest possible rowid, SQLite would choose the next rowid at
+    random, and the nodes would diverge.
+    """
     connection = apsw.Connection(str(path))
     connection.execute(table)
     connection.execute("INSERT INTO full(rowid, b) VALUES (9223372036854775806, 'x')")

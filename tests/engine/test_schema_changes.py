@@ -72,7 +72,7 @@ def random_write(rng: Random) -> str:
 
 
 def random_query(rng: Random) -> str:
-    """Return a random query. Some have a unique comment, so that they miss the caches."""
+    """Return a random query. Some queries contain a unique comment, which forces a cache miss."""
     return rng.choice(TEXTS) + rng.choice(["", "", f" -- {rng.randrange(1000)}"])
 
 

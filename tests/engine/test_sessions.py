@@ -219,7 +219,10 @@ def test_user_may_take_only_half_of_free_sessions(
     harness.sql("CREATE TABLE t(a INTEGER PRIMARY KEY, b UNIQUE)")
 
     def opens(user: int) -> int:
-        """Try to open and use ten sessions for a user. Return how many were opened."""
+        """Try to open and use ten sessions for `user`.
+
+        Return the number of sessions that were opened.
+        """
         opened = 0
         for number in range(10):
             nonce = sessions.user_nonce(b"%d" % number, user)
@@ -281,7 +284,10 @@ def limit_results(patch: pytest.MonkeyPatch, max_bytes: int) -> None:
 def test_limits_size_of_stored_results(
     harness: Any, client: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Near the limit, results are discarded. At the limit, new writes are rejected."""
+    """As the stored results approach the size limit, results are discarded.
+
+    Once the limit is reached, new writes are rejected.
+    """
     limit_results(monkeypatch, 10_000)
     long = "INSERT INTO t(b) VALUES (?) RETURNING zeroblob(1000)"
     results = [harness.sql(long, [n], session=client, sequence=n) for n in range(1, 20)]

@@ -1,4 +1,4 @@
-"""Connection PRAGMAs that change results: they match SQLite, and replicas agree."""
+"""Connection PRAGMAs that affect results behave as in SQLite, and identically on all replicas."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ SENSITIVE = DEFAULT | Settings.CASE_SENSITIVE_LIKE
 
 @pytest.fixture
 def leader(harness: Harness, tmp_path: Path) -> Iterator[Harness]:
-    """A leader whose log is replayed in one batch after the test, and must give the same data."""
+    """A leader for the test.
+
+    Afterward, the leader's log is replayed in one batch and must produce the same data.
+    """
     yield harness
     follower = Harness(tmp_path / "follower.db")
     follower.batch(*harness.log.entries)

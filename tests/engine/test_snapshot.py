@@ -203,7 +203,9 @@ def test_detects_truncated_file_with_nonempty_wal(grown: Harness, bytes_cut: int
 
 
 def test_accepts_pages_that_exist_only_in_wal(grown: Harness) -> None:
-    """The WAL has been reset, so it also has stale frames after the new ones."""
+    """The WAL has been reset, so the new frames are followed by stale frames from before
+    the reset.
+    """
     size = grown.path.stat().st_size
     for number in range(10):
         grown.sql("INSERT INTO t VALUES (?)", [f"{number} " + "y" * 3900])
@@ -215,7 +217,7 @@ def test_accepts_pages_that_exist_only_in_wal(grown: Harness) -> None:
 def test_stale_wal_frames_do_not_hide_missing_page(
     grown: Harness,
 ) -> None:
-    """The WAL has a stale frame for every page, but SQLite would read none of them."""
+    """The WAL has a stale frame for every page, but SQLite ignores stale frames."""
     frames = grown.path.with_name("a.db-wal").stat().st_size // PAGE
     assert frames > 100
     test_detects_truncated_file_with_nonempty_wal(grown, PAGE)

@@ -92,7 +92,7 @@ def test_join_by_column_name_in_trigger_requires_permission(harness: Harness) ->
 
 
 def test_foreign_key_check_requires_permission(harness: Harness) -> None:
-    """`foreign_key_check` returns rowids, which are often the values of a primary key column."""
+    """`foreign_key_check` returns rowids, which often reveal the values of a primary key column."""
     harness.script("CREATE TABLE p(a INTEGER PRIMARY KEY)", "CREATE TABLE mine(b REFERENCES p)")
     harness.sql("CREATE TABLE secret(number INTEGER PRIMARY KEY, a REFERENCES p)")
     harness.sql("INSERT INTO secret VALUES (123456789, 4)", settings=Settings(0))

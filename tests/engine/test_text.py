@@ -63,7 +63,10 @@ def test_exact_rows_returns_each_row_once_with_its_type() -> None:
 
 
 def test_blob_literal_is_not_decoded_as_text(harness: Harness) -> None:
-    """The engine runs EXPLAIN on these statements, and its rows contain the literal as text."""
+    """The engine runs EXPLAIN on these statements.
+
+    EXPLAIN returns the blob literal as text that is not valid UTF-8.
+    """
     harness.sql("CREATE TABLE t(a)")
     for _ in range(3):
         assert isinstance(harness.sql("INSERT INTO t VALUES (x'ff')"), Done)

@@ -1,4 +1,4 @@
-"""Interactive transactions are executed on the leader, and replayed and compared on followers."""
+"""The leader executes an interactive transaction. Followers replay it and compare their results."""
 
 from __future__ import annotations
 
@@ -188,7 +188,9 @@ def test_deferred_violation_fails_commit_before_proposal(pair: Pair) -> None:
 
 def test_inserting_parent_of_orphan_rows_commits(pair: Pair) -> None:
     """Inserting the missing parent row makes SQLite's count of foreign key violations negative.
-    That must neither fail the COMMIT nor hide a later violation."""
+
+    The negative count must neither fail the COMMIT nor hide a later violation.
+    """
     log = pair.leader.log
     pair.both(
         log.script(

@@ -1,4 +1,6 @@
-"""Vector functions, and the rules that keep distances out of the log."""
+"""Vector functions, and the rules that prevent computed distances from affecting replicated
+data.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +52,7 @@ def connection() -> Iterator[apsw.Connection]:
 
 @pytest.fixture
 def pair(tmp_path: Path) -> Iterator[Pair]:
-    """A leader and a follower that disagree about `vec_distance_l2`."""
+    """A leader, and a follower on which `vec_distance_l2` returns a different result."""
     pair = Pair(tmp_path)
     follower = pair.follower.connection
     follower.create_scalar_function("vec_distance_l2", lambda *_: 1.0000001, 2)

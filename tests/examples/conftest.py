@@ -23,7 +23,10 @@ class Start(Protocol):
 
 @pytest.fixture
 def start() -> Iterator[Start]:
-    """Yield a function that starts examples, and stop them when the test ends."""
+    """Yield a function that starts an example.
+
+    All started examples are stopped when the test ends.
+    """
     started: list[subprocess.Popen[str]] = []
 
     def start_example(name: str, *flags: str, url: str = "") -> subprocess.Popen[str]:

@@ -1,4 +1,4 @@
-"""Tests that the copier keeps its copy correct while it and the leader are killed.
+"""Tests that the copier keeps its copy correct even if the copier and the leader are killed.
 
 python -m tests.examples.test_copier 20     # run seeds 1 to 20
 """
@@ -34,7 +34,10 @@ STATEMENTS = (
 
 
 def run(seed: int, directory: Path) -> str:
-    """Write while killing the copier and the leader at random, then compare the copy."""
+    """Write rows while killing the copier and the leader at random.
+
+    Then check that the copy matches the source table.
+    """
     rng, copier, kills = random.Random(seed), None, [0, 0]
     with Nodes(3, directory=directory / "nodes") as nodes:
         nodes.wait_for_leader(voters=3)

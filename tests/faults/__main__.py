@@ -1,8 +1,8 @@
 """Run Jepsen-style fault tests against real raftsql processes.
 
-Each round starts a new cluster, runs the workloads while a nemesis injects faults, and checks the
-recorded histories. A seed determines the schedule of faults. At the first violation, the command
-writes a report and exits with status 1.
+Each round starts a new cluster, runs the workloads while a fault injector (the nemesis) disrupts
+the cluster, and checks the recorded histories. A seed determines the schedule of faults. At the
+first violation, the command writes a report and exits with status 1.
 """
 
 from __future__ import annotations
@@ -108,7 +108,10 @@ def main() -> int:
 
 
 def _detect_bugs(options: argparse.Namespace) -> int:
-    """Check injected bugs and weak consistency levels. Return 1 if any goes undetected."""
+    """Check that the tests detect each injected bug and each deliberately weak consistency level.
+
+    Return 1 if any goes undetected.
+    """
     names = options.inject.split(",") if options.inject else list(BUGS)
     searches = [
         partial(detection.find_bug, name, kind=options.network)

@@ -1,7 +1,7 @@
 """Verifies that the fault tests can detect violations.
 
 A run either injects a bug into the nodes, or checks a weak consistency level against a guarantee
-that the level doesn't make. One of the first few seeds must then report a violation.
+that the level doesn't make. The checkers must then report a violation within the first few seeds.
 """
 
 from __future__ import annotations
@@ -25,7 +25,9 @@ MAX_MESSAGE_CHARS: Final = 100
 
 @dataclass(frozen=True, slots=True)
 class WeakLevel:
-    """A consistency level that must fail a workload's checker under the given faults."""
+    """A consistency level that is too weak for a workload, and the faults that expose the
+    weakness.
+    """
 
     workload: str
     level: str
@@ -111,7 +113,10 @@ def find_weak_level_violation(
 
 
 def run_search(report: Path | None, search: Callable[[], Detection]) -> Detection:
-    """Run a search in a worker process and write its report. Omit the unpicklable outcome."""
+    """Run `search` in a worker process, and write its report.
+
+    The returned result omits the run's outcome, which can't be pickled.
+    """
     result = search()
     if result.outcome is not None and report is not None:
         write(result.outcome, report / result.name.replace(" ", "-"))

@@ -1,9 +1,9 @@
 """Disk faults inside a node process: slow syncs, failed syncs, a full disk and power loss.
 
 This module wraps both paths to the disk: the files of `raftsql.storage` and SQLite's VFS. Before
-each write, it appends the old contents to an undo log, which survives SIGKILL in the page cache. A
-sync cancels the file's undo records. After a node is killed, `lose` reverts a random part of the
-unsynced writes, as a power loss would.
+each write, the wrapper appends the old contents to an undo log. The undo log survives SIGKILL,
+because the kernel's page cache holds it. A sync cancels the file's undo records. After a node is
+killed, `lose` reverts a random part of the unsynced writes, as a power loss would.
 
 Directory changes are never lost here. The storage tests and the simulator cover those.
 """
@@ -55,7 +55,10 @@ class UndoLog:
             os.write(self._file, RECORD.pack(stat.st_ino, stat.st_size, offset, len(old)) + old)
 
     def marker(self, inode: int) -> int:
-        """Return the number of changes to a file so far. Call this before starting a sync."""
+        """Return the number of changes made to a file so far.
+
+        Call this method before a sync starts, and pass the result to `synced` afterward.
+        """
         with self._lock:
             return self._total.get(inode, 0)
 
@@ -73,7 +76,9 @@ class UndoLog:
 
 
 def lose(undo: Path, data: Path, rng: random.Random, *, everything: bool = False) -> int:
-    """Revert some or all unsynced writes of a killed node, and return how many were lost."""
+    """Revert some or all unsynced writes of a killed node, and return the number of reverted
+    writes.
+    """
     if not undo.exists():
         return 0  # The node was killed before it wrote anything.
     records: dict[int, list[tuple[int, int, bytes]]] = {}
@@ -123,7 +128,7 @@ def install(knobs: Knobs, undo_path: Path) -> None:
 
 
 def _inject_sync_faults(knobs: Knobs) -> None:
-    """Delay or fail a sync, if the fault settings say so."""
+    """Delay or fail a sync according to the fault settings in `knobs`."""
     if knobs.slow_ms:
         time.sleep(knobs.slow_ms / 1000)
     if knobs.sync_fails:
@@ -185,7 +190,10 @@ def _install_syncs(knobs: Knobs, undo: UndoLog) -> None:
 
 
 class _FaultyVFS(apsw.VFS):
-    """A VFS that injects disk faults. It becomes the default, so all connections use it."""
+    """A VFS that injects disk faults.
+
+    The VFS is registered as the default, so all connections use it.
+    """
 
     def __init__(self, knobs: Knobs, undo: UndoLog) -> None:
         import raftsql.engine.connection  # noqa: F401 - registers the base VFS.
@@ -199,7 +207,10 @@ class _FaultyVFS(apsw.VFS):
 
 _BASE: Final = "cksmvfs"
 _registered: Final[list[_FaultyVFS]] = []
-"""References that keep the VFS alive. APSW unregisters it when it is garbage collected."""
+"""References that keep the VFS alive.
+
+APSW unregisters a VFS when the object is garbage collected.
+"""
 
 
 class _FaultyFile(apsw.VFSFile):

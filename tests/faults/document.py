@@ -7,7 +7,10 @@ from pathlib import Path
 
 
 def replace_section(path: Path, name: str, text: str) -> None:
-    """Replace the text between the `begin` and `end` markers with this name."""
+    """Replace the section `name` of a Markdown file with `text`.
+
+    The section is delimited by `begin` and `end` markers.
+    """
     begin, end = f"<!-- begin {name} -->", f"<!-- end {name} -->"
     before = path.read_text()
     pattern = re.compile(f"{re.escape(begin)}.*?{re.escape(end)}", re.DOTALL)

@@ -61,8 +61,8 @@ class Rows:
     ) -> None:
         """Draw a bar in the current row.
 
-        The label goes inside the bar if it fits, or beside the bar if it ends before `free_until`.
-        Otherwise it is omitted.
+        The label is drawn inside the bar if there is room. Otherwise, the label is drawn to the
+        right of the bar, or omitted if it would extend past the time `free_until`.
         """
         left, right = self.at(begin), self.at(end)
         width = max(1.5, right - left)
@@ -82,7 +82,10 @@ class Rows:
         self._elements.append(text(self.at(instant) + 6, self._middle, content))
 
     def columns(self, counts: Sequence[int], color: str, unit: str) -> None:
-        """Draw counts for equal time intervals in the current row. Higher counts are darker."""
+        """Draw one cell per item of `counts` in the current row.
+
+        Each cell covers an equal time interval, and higher counts are darker.
+        """
         width, maximum = (self.last - self.first) / len(counts), max([*counts, 1])
         for index, count in enumerate(counts):
             if count:

@@ -1,4 +1,7 @@
-"""Histories: the operations that clients invoked, and their outcomes. Checkers read these."""
+"""Histories, which record the operations that clients invoked and the outcomes.
+
+The checkers take histories as their input.
+"""
 
 from __future__ import annotations
 
@@ -24,12 +27,15 @@ class Operation:
     argument: Any
     start: float
     end: float = NEVER_ENDED
-    """Time of completion. An indeterminate operation never completes."""
+    """Time of completion.
+
+    An indeterminate operation (one with an unknown outcome) never completes.
+    """
     status: CommitStatus = CommitStatus.UNKNOWN
     result: Any = None
     level: str = ""
     node: str = ""
-    """The node that served the operation, if it is relevant."""
+    """The node that served the operation, if the workload records it."""
     mode: str = ""
     """The transaction mode, if the operation is an interactive transaction."""
 

@@ -73,7 +73,10 @@ def _sync_later() -> None:
 
 
 def _disable_check_quorum() -> None:
-    """Keep an isolated leader from stepping down. This is safe, but exposes stale-read bugs."""
+    """Keep an isolated leader from stepping down.
+
+    The patch alone violates no guarantee, but it makes stale-read bugs easier to trigger.
+    """
     from raftsql.raft.leader import Leader
 
     original = Leader.tick
@@ -94,7 +97,8 @@ def _acknowledge_before_sync() -> None:
     """Acknowledge entries before they are synced.
 
     The bug also disables inline saves. A follower normally saves small batches in its event loop
-    and sends nothing meanwhile, which would usually hide the early acknowledgment.
+    and can't send anything until the save has finished. Inline saves would therefore usually hide
+    the bug.
     """
     from raftsql.replica import journal_writer
 
@@ -110,7 +114,9 @@ def _lease_never_expires() -> None:
 
 
 def _lease_ignores_pauses() -> None:
-    """Use a clock that advances by at most 100 ms between two readings."""
+    """Make the lease ignore process pauses, by advancing its clock at most 100 ms between two
+    readings.
+    """
     from raftsql.replica import loop
 
     original = loop._clock_ns

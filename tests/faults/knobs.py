@@ -1,7 +1,8 @@
 """Disk and clock fault settings that the harness shares with a node in a memory-mapped file.
 
 The harness writes the settings, and the node's patched disk and clock functions read them on every
-call. This needs no messages and no listener thread, so it also works while the node is paused.
+call. Shared memory needs no messages and no listener thread, so the harness can change the settings
+even while the node is paused.
 """
 
 from __future__ import annotations
@@ -12,8 +13,10 @@ from pathlib import Path
 from typing import Final
 
 LAYOUT: Final = struct.Struct("<BBHqq")
-"""The fields: whether syncs fail, whether the disk is full, the added sync latency in milliseconds,
-the wall-clock offset in milliseconds, and the monotonic clock drift in ppm.
+"""The binary layout of the settings.
+
+The fields are: whether syncs fail, whether the disk is full, the added sync latency in
+milliseconds, the wall-clock offset in milliseconds, and the monotonic clock drift in ppm.
 """
 
 

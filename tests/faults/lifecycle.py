@@ -5,7 +5,7 @@ direct effects of a fault. The remaining time, from the election to the next ack
 the recovery time that raftsql controls.
 
 The harness records what it does to the nodes, and each node records its own state changes in a
-file. Both use the machine's monotonic clock.
+file. All timestamps come from the machine's monotonic clock.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from typing import Final
 from tests.faults.network import Link
 
 HARNESS: Final = 0
-"""The node ID of events that concern the network instead of a node."""
+"""The placeholder node ID for events that concern the network instead of a node."""
 
 
 class EventKind(Enum):
@@ -54,7 +54,7 @@ class Event:
 
 
 class Phase(Enum):
-    """The reason why the cluster can't acknowledge a write, from most to least severe."""
+    """The reasons why the cluster can't acknowledge a write, ordered from most to least severe."""
 
     DOWN = "down"
     """A majority of the nodes is killed, paused or stopped."""
@@ -192,7 +192,9 @@ class ClusterState:
         return len(self.voters) // 2 + 1
 
     def _has_majority(self, node: int, others: set[int]) -> bool:
-        """Return whether a node has links in both directions to a majority, among `others`."""
+        """Return whether the nodes in `others` that have two-way links to `node` form a
+        majority.
+        """
         reachable = [o for o in others if not {(node, o), (o, node)} & self.cut]
         return len(reachable) >= self._majority
 

@@ -2,7 +2,8 @@
 
 Partitions and packet loss are nftables rules in the receiving namespace. A delayed link is routed
 through a TUN device (see `packet_delay`). The bridge has its own namespace, so the host has only
-one extra interface, through which clients connect. All names contain the harness's process ID.
+one extra interface, through which clients connect. The names of all namespaces and interfaces
+contain the harness's process ID.
 """
 
 from __future__ import annotations
@@ -68,8 +69,8 @@ class Namespaces:
     def _host_link_commands(self) -> str:
         """Return the `ip` commands that connect the host to the bridge.
 
-        Automatic IPv6 addresses are disabled. The kernel would add one later, which can disturb
-        other tests that react to changes of the host's addresses.
+        Automatic IPv6 addresses are disabled. Otherwise, the kernel would add an address after a
+        delay, and could disturb other tests that react to changes of the host's addresses.
         """
         return (
             f"link add {self._clients} type veth peer name clients netns {self._hub}\n"
@@ -106,7 +107,9 @@ class Namespaces:
         self._update_firewall(node)
 
     def _check_connectivity(self) -> None:
-        """Raise OSError if the namespaces can't communicate, such as behind a host firewall."""
+        """Raise OSError if the namespaces can't communicate, for example because of a host
+        firewall.
+        """
         with ExitStack() as stack:
             one, two = (
                 stack.enter_context(run_in_namespace(self._namespaces[node], _socket))

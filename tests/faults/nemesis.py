@@ -1,8 +1,8 @@
-"""The nemesis: every fault that the tests inject, with the action that heals it.
+"""The nemesis (fault injector), which defines how each fault is injected and healed.
 
 Each fault belongs to a layer, such as processes, links or disks. Two faults of the same layer never
-overlap, because healing one would partly heal the other. A fault of the layer "everything" overlaps
-with no other fault.
+overlap, because healing either fault would partly heal both. A fault of the layer "everything"
+overlaps with no other fault.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from tests.support.nodes import call_admin
 
 ADMIN_S: Final = 8.0
 SETTLE_S: Final = 6.0
-"""Maximum time to wait for an election before a fault is healed anyway."""
+"""Maximum time in seconds to wait for an election before a fault is healed anyway."""
 SUCCESSOR_S: Final = 1.5
-"""Time for which a new leader accepts writes before the old leader can learn of it."""
+"""Time in seconds for which a new leader accepts writes before the old leader can discover it."""
 
 
 @dataclass(slots=True)
@@ -72,8 +72,10 @@ class Fault:
     end: Action
     weight: int = 2
     breaks_leases: bool = False
-    """Whether the fault violates the lease's assumption about clock drift. Such a fault is
-    scheduled only if it is requested by name."""
+    """Whether the fault violates the lease's assumption about clock drift.
+
+    Such a fault is scheduled only if the user requests it by name.
+    """
 
 
 FAULTS: dict[str, Fault] = {}
@@ -82,7 +84,10 @@ FAULTS: dict[str, Fault] = {}
 def fault(
     layer: str, description: str, end: Action, weight: int = 2, *, breaks_leases: bool = False
 ) -> Callable[[Action], Action]:
-    """Register a function that injects a fault, under the function's name. `end` heals it."""
+    """Return a decorator that registers a fault under the name of the decorated function.
+
+    The decorated function injects the fault, and `end` heals the fault.
+    """
 
     def register(begin: Action) -> Action:
         name = begin.__name__.strip("_").replace("_", " ")
@@ -137,7 +142,7 @@ def power_failure(context: FaultContext) -> None:
 
 
 def _restart_after_election(context: FaultContext) -> None:
-    """Restart the victims after the remaining nodes have elected a leader."""
+    """Restart the nodes that the fault killed, once the remaining nodes have elected a leader."""
     deadline = time.monotonic() + SETTLE_S
     while not context.nodes.leader() and time.monotonic() < deadline:
         time.sleep(0.05)
@@ -149,8 +154,8 @@ def shifted_majority(context: FaultContext) -> None:
     """Check that every acknowledged write is on the disks of a majority.
 
     A minority is partitioned from the leader and misses writes. The majority is then killed, and
-    one of its nodes loses its unsynced writes. Only that node restarts, so it must form a new
-    majority with the nodes that missed the writes.
+    one of its nodes loses its unsynced writes. Only the node that lost writes restarts, so it must
+    form a new majority with the nodes that missed the writes.
     """
     nodes, members = context.nodes, context.shuffled()
     if leader := nodes.leader():
@@ -309,7 +314,7 @@ def _restore_after_election(context: FaultContext) -> None:
 
 
 def _isolate_slow_leader(context: FaultContext, ppm: int) -> None:
-    """Slow down the leader's clock, which stretches its lease, and isolate the leader."""
+    """Slow down the leader's clock to make its lease last too long, and then isolate the leader."""
     leader = _choose_leader(context)
     context.nodes.knobs[leader].monotonic_ppm = ppm
     _cut(context, halves([leader, *(number for number in context.all if number != leader)], 1))
@@ -358,7 +363,7 @@ def transfer(context: FaultContext) -> None:
 
 
 def _remove(context: FaultContext) -> None:
-    """Permanently remove a random member, if more than three remain."""
+    """Permanently remove a random member, if the cluster has more than three members."""
     nodes = context.nodes
     candidates = [number for number in context.all if number not in nodes.paused]
     if len(context.all) <= 3:

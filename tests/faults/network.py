@@ -2,8 +2,8 @@
 
 There are two implementations. Network namespaces act on packets, and require root on Linux. Proxies
 approximate the same faults on TCP connections, and work anywhere. Faults affect only the links
-between nodes. Clients can always reach every node, so they can observe stale reads from an isolated
-leader.
+between nodes. Clients can always reach every node, so the tests would notice if an isolated leader
+served stale reads.
 """
 
 from __future__ import annotations
@@ -59,7 +59,9 @@ def one_way(source: int, nodes: list[int]) -> set[Link]:
 
 
 def bridge(nodes: list[int], middle: int) -> set[Link]:
-    """Return the links to cut so that only `middle` can reach both halves of the other nodes."""
+    """Return the links to cut in order to split the nodes into two halves that only `middle`
+    connects.
+    """
     others = [node for node in nodes if node != middle]
     return halves(others, len(others) // 2)
 

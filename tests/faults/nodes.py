@@ -18,7 +18,7 @@ from tests.faults.node import EVENTS_FILE
 from tests.support.nodes import Nodes, launch
 
 WAIT_S: Final = 60.0
-"""Maximum time for the nodes to converge after all faults are healed."""
+"""Maximum time in seconds for the nodes to converge after all faults are healed."""
 FATAL_ERROR_PREFIX: Final = "raftsql serve:"
 PROJECT: Final = Path(__file__).parents[2]
 
@@ -122,7 +122,7 @@ class FaultyNodes(Nodes):
         self.network.cut(links)
 
     def lose_unsynced(self, number: int, rng: random.Random, *, everything: bool = False) -> int:
-        """Revert unsynced writes of a killed node, and return how many were lost."""
+        """Revert unsynced writes of a killed node, and return the number of reverted writes."""
         undo = self.harness_directory(number) / "undo"
         return disks.lose(undo, self.data(number), rng, everything=everything)
 
@@ -161,7 +161,8 @@ class FaultyNodes(Nodes):
         raise AssertionError(f"the nodes did not converge: {statuses}")
 
     def detect_removed(self) -> list[dict[str, Any]]:
-        """Stop the nodes that report that they were removed, and return the members' statuses.
+        """Stop each node that reports its own removal, and return the statuses of the remaining
+        members.
 
         A removal can succeed even though its request returned an error.
         """

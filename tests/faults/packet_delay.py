@@ -1,7 +1,7 @@
 """Packet delay for network namespaces, implemented with TUN devices.
 
-A namespace routes the packets of a delayed link into its TUN device. One thread reads them, holds
-them for the delay, and writes them to the receiver's device. Jitter may reorder packets.
+A namespace routes the packets of a delayed link into its TUN device. One thread reads each packet,
+waits for the delay, and writes the packet to the receiver's device. Jitter may reorder packets.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ DEVICE: Final = "/dev/net/tun"
 CLONE_NEWNET: Final = 0x40000000
 MAX_PACKET_BYTES: Final = 65_536
 JITTER: Final = 0.2
-"""Fraction by which a delay varies."""
+"""Random variation of each delay, as a fraction of the delay."""
 MAX_QUEUED_PACKETS: Final = 20_000
 """Maximum number of delayed packets. Further packets are dropped."""
 

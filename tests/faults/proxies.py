@@ -1,8 +1,9 @@
 """A test network for machines without network namespaces, with one TCP proxy per directed link.
 
-Each node connects to its peers through the proxies. While a link is cut, its data is held back on
-the connections of both nodes. A lost packet is modeled as a retransmission delay. This approximates
-how a partition looks to a TCP application, but the kernel never sees any loss.
+Each node connects to its peers through the proxies. While a link is cut, the proxies hold back all
+data in that direction, regardless of which node opened the connection. A lost packet is modeled as
+a retransmission delay. The proxies approximate how a partition looks to a TCP application, but the
+kernel never sees any loss.
 """
 
 from __future__ import annotations
@@ -19,10 +20,13 @@ from tests.faults.network import LINKS_VARIABLE, Link
 
 MAX_NODES: Final = 8
 RETRANSMIT_S: Final = 0.2
-"""Delay caused by a lost packet, which is Linux's minimum retransmission timeout."""
+"""Delay in seconds that simulates a lost packet.
+
+The value is Linux's minimum retransmission timeout.
+"""
 MAX_READ_BYTES: Final = 1 << 14
 POLL_S: Final = 0.02
-"""Interval at which a cut link is checked for being restored."""
+"""Interval in seconds at which a proxy checks whether its cut link has been restored."""
 
 
 class Proxies(proxy.Proxies):

@@ -17,11 +17,15 @@ from tests.faults.lifecycle import RECOVERY_PHASES, Phase, phase_durations, phas
 from tests.faults.run import FaultRecord, Outcome
 
 GRACE_S: Final = 0.7
-"""A write pause that starts within this time after a fault ends is attributed to the fault."""
+"""Time in seconds after a fault ends during which a new write pause is still attributed to the
+fault.
+"""
 LEAD_S: Final = 0.2
-"""A write pause that starts within this time before a fault begins is attributed to the fault."""
+"""Time in seconds before a fault begins during which a new write pause is already attributed to the
+fault.
+"""
 MIN_PAUSE_S: Final = 0.005
-"""Minimum interval between two writes that counts as a pause."""
+"""Minimum interval between two writes that counts as a pause, in seconds."""
 SUFFIX: Final = ".json"
 
 
@@ -43,7 +47,7 @@ class WritePause:
 
     @property
     def recovery_time(self) -> float:
-        """The part of the pause in which a majority was available."""
+        """The time during the pause for which a majority was available, in seconds."""
         return self.time_in(*RECOVERY_PHASES)
 
     def __str__(self) -> str:
@@ -79,7 +83,7 @@ class WorkloadCounts:
     operations: int
     status_counts: dict[str, int]
     concurrent_commits: int
-    """The number of concurrent transactions that wrote and were acknowledged."""
+    """Number of acknowledged BEGIN CONCURRENT transactions that contained a write."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,7 +178,7 @@ def longest_of(pauses: Iterable[WritePause]) -> WritePause:
 
 
 def is_alone(injected: FaultRecord, outcome: Outcome) -> bool:
-    """Return whether no other fault overlapped with this one."""
+    """Return whether no other fault overlapped with the fault `injected`."""
     first, last = injected.start - GRACE_S, injected.end + GRACE_S
     others = [item for item in outcome.injected if item is not injected]
     return all(item.start > last or item.end < first for item in others)

@@ -27,12 +27,21 @@ from tests.faults.workloads.workload import Endpoints, Workload
 from tests.support.nodes import call_admin
 
 END_S: Final = 90.0
-"""Time limit for clients to finish after healing. It exceeds their longest operation timeout."""
+"""Time limit in seconds for clients to finish after the faults are healed.
+
+The limit exceeds the longest operation timeout.
+"""
 VERIFY_S: Final = 30.0
 VERIFY_TRIES: Final = 3
-"""Attempts per node to compare the replicas. A comparison is repeated if it missed a node."""
+"""Maximum attempts per node to compare the replicas.
+
+A comparison is repeated if any node was missing from it.
+"""
 FATAL_ERRORS: Final = (AssertionError, TimeoutError, subprocess.TimeoutExpired, raftsql.Error)
-"""Errors that abort a run, such as a node that exits, fails to stop or never converges."""
+"""Errors that abort a run.
+
+They are raised, for example, when a node exits, fails to stop or never converges.
+"""
 
 
 @dataclass(slots=True)
@@ -159,8 +168,9 @@ class Run:
     def _follow_schedule(self, nodes: FaultyNodes, clients: list[asyncio.Task[None]]) -> None:
         """Inject and heal each fault at its scheduled time. This method runs in a thread.
 
-        Some faults take a while to inject or heal. That time postpones the rest of the schedule, so
-        that faults never overlap by accident. Faults that are postponed beyond the end are skipped.
+        Some faults take a while to inject or heal. The rest of the schedule is postponed by the
+        same amount, to prevent accidental overlaps. Faults that are postponed beyond the end of the
+        run are skipped.
         """
         active: list[tuple[float, Fault, FaultContext, FaultRecord]] = []
         schedule = list(self.outcome.plan)
@@ -218,7 +228,9 @@ def beyond_drift_bound(
 
 
 def default_level(workload: str, seed: int) -> str:
-    """Choose by seed among the consistency levels that provide the workload's guarantee."""
+    """Return one of the consistency levels that provide the workload's guarantee, selected by
+    `seed`.
+    """
     levels = WORKLOADS[workload].levels
     return levels[seed % len(levels)]
 

@@ -1,8 +1,8 @@
 """Generates the schedule of faults from a seed.
 
 The schedule is fixed before the run starts, so a seed always yields the same faults at the same
-times. Victims are chosen at injection time, because they depend on which node is the leader. Up to
-two faults may overlap.
+times. The affected nodes are chosen at injection time, because the choice depends on which node is
+the leader. Up to two faults may overlap.
 """
 
 from __future__ import annotations
@@ -15,13 +15,16 @@ from typing import Final
 from tests.faults.nemesis import FAULTS
 
 WARM_UP_S: Final = 1.0
-"""Time without faults at the start of a run, as a baseline."""
+"""Time in seconds without faults at the start of a run. This period provides a baseline."""
 COOL_DOWN_S: Final = 2.0
-"""Time without faults at the end of a run. A later fault would have no observable effect."""
+"""Time in seconds without faults at the end of a run.
+
+A fault in this period would have no observable effect.
+"""
 DURATION_S: Final = (0.5, 3.5)
 QUIET_S: Final = (0.8, 2.5)
 OVERLAP_PROBABILITY: Final = 0.3
-"""Probability that a second fault overlaps with the first."""
+"""Probability that a scheduled fault is accompanied by a second, overlapping fault."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +35,7 @@ class ScheduledFault:
     fault: str
     duration: float
     seed: int
-    """Seed for the fault's own choices, such as the victim or the loss rate."""
+    """Seed for the random choices within the fault, such as the affected node or the loss rate."""
 
     def __str__(self) -> str:
         return f"{self.at:6.2f} s  {self.fault} for {self.duration:.2f} s"
@@ -60,6 +63,8 @@ def plan(seed: int, seconds: float, kinds: Sequence[str] = ()) -> list[Scheduled
 
 
 def _can_overlap(first: str, other: str) -> bool:
-    """Return whether each of two faults can be healed without affecting the other."""
+    """Return whether two faults may overlap, which requires that each can be healed
+    independently.
+    """
     layers = {FAULTS[first].layer, FAULTS[other].layer}
     return len(layers) == 2 and "everything" not in layers

@@ -1,4 +1,4 @@
-"""Tests of the simulated power loss on real files, and of the disk and clock knobs."""
+"""Tests of the simulated power loss on real files, and of the disk and clock fault settings."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Tests that the write lock is released when its holder's node is partitioned from the leader."""
+"""Tests that the write lock is released if the client holding it loses contact with the leader.
+
+The client's node is partitioned from the leader.
+"""
 
 from __future__ import annotations
 

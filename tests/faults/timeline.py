@@ -1,6 +1,7 @@
 """Renders a run as an HTML page with a timeline of faults, node states and client progress.
 
-Violations come first, with one row for each operation that is needed to prove them.
+The page starts with the violations. Each violation has one row for each operation that demonstrates
+it.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from tests.faults.run import Outcome
 
 BUCKETS: Final = 200
 MIN_PAUSE_S: Final = 0.15
-"""Minimum duration of a write pause that is drawn."""
+"""Minimum duration in seconds for a write pause to appear in the timeline."""
 MAX_OPERATIONS: Final = 60
 MAX_HEADING_CHARS: Final = 160
 LAYERS: Final = {

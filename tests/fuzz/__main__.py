@@ -1,8 +1,8 @@
 """Runs rounds of random SQL, for example: `python -m tests.fuzz replicas --minutes 10`.
 
 The fuzzers are `replicas`, `permissions`, `concurrent` and `cluster`. Each round runs in its own
-process, because a statement may crash it. A failure is reported with the seed that reproduces it
-and the last statement or phase that was started.
+process, because a statement may crash the process. A failure is reported with the seed that
+reproduces it and the last statement or phase that was started.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ KINDS: Final = {
 }
 MAX_ROUND_SECONDS: Final = 180
 CI_ROUNDS: Final = {"replicas": 8, "permissions": 15, "concurrent": 40, "cluster": 5}
-"""The number of rounds in CI. Each fuzzer takes about a minute on two idle cores."""
+"""The number of rounds of each fuzzer in CI. Each fuzzer takes about a minute on two idle cores."""
 
 
 def main() -> int:

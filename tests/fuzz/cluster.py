@@ -1,4 +1,5 @@
-"""Sends random SQL to three real nodes, kills them at random, and verifies that they agree.
+"""Sends random SQL to three real nodes, kills nodes at random, and verifies that the replicas
+match.
 
 No statement may crash a node or stop it permanently, whether the statement succeeds or fails.
 """
@@ -24,17 +25,29 @@ BETWEEN_KILLS: Final = 60
 """The average number of statements between two kills."""
 MODES: Final = ("DEFERRED", "IMMEDIATE", "CONCURRENT")
 STATEMENT_TIMEOUT_MS: Final = 1_000
-"""The statement timeout, which is needed because some random statements never finish."""
+"""The statement timeout in milliseconds.
+
+A timeout is needed because some random statements never finish.
+"""
 MAX_DATABASE_BYTES: Final = 512 << 20
-"""The database size at which a round ends early, because larger databases only slow it down."""
+"""The database size in bytes at which a round ends early.
+
+A larger database would only slow the round down.
+"""
 CHUNK_SIZES: Final = (32, 128, chunks.CHUNK_BYTES)
-"""The chunk size of each node. The first two are tiny, so that many writes are replicated in
-chunks while one of those nodes is the leader."""
+"""The chunk size of each node, in bytes.
+
+The first two nodes have tiny chunk sizes. While either of them is the leader, many writes are
+replicated in chunks.
+"""
 FORKS: Final = [
     ForkServer(f"from raftsql.engine import chunks; chunks.CHUNK_BYTES = {size}")
     for size in CHUNK_SIZES
 ]
-"""One fork server per node. Each has its own string hash seed, which must not affect results."""
+"""One fork server per node.
+
+Each server has a different string hash seed, to check that results don't depend on the seed.
+"""
 
 
 class ForkedNodes(Nodes):

@@ -1,14 +1,15 @@
 """Checks that concurrent transactions are serializable, and that they don't conflict needlessly.
 
 Several clients run transactions of all modes and autocommit writes on one leader. The fuzzer
-decides when the writer thread runs and when a follower acknowledges, so transactions also execute
-on top of commits that are not applied yet. A round checks that:
+decides when the writer thread runs and when a follower acknowledges entries. Transactions therefore
+also execute on top of commits that are not applied yet. A round checks that:
 
 - Running the committed transactions on plain SQLite, in log order, gives every result that their
   clients saw, and the same data.
 - A follower that replays the log has the same data and the same change feed.
-- A transaction never conflicts while the other clients only roll back. They still evict it, so a
-  missed replay dependency would change one of its results.
+- A transaction never conflicts while the other clients only roll back. The other clients still
+  evict the transaction from the writer connection, so a missed replay dependency would change one
+  of the transaction's results.
 - Transactions that only insert rows with generated rowids never conflict.
 - Only cheap statements are replayed in the event loop.
 """
@@ -67,7 +68,7 @@ from tests.support.replica_harness import FakeIO, RecordingReply, ReplicaHarness
 PHASES: Final = 12
 CLIENTS: Final = 4
 TRANSACTIONS: Final = 5
-"""The number of transactions and autocommit writes of each client in a phase."""
+"""The number of operations (transactions or autocommit writes) that each client runs in a phase."""
 MAX_STEPS: Final = 20_000
 """The number of steps after which a phase counts as deadlocked."""
 
@@ -77,25 +78,27 @@ MODES: Final = [Mode.CONCURRENT] * 6 + [Mode.DEFERRED, Mode.IMMEDIATE]
 class Phase(Enum):
     MIXED = auto()
     CHEAP = auto()
-    """Only cheap statements run, so commits pile up in the pipeline."""
+    """A phase with only cheap statements, in which unapplied commits accumulate."""
     ONE_COMMITTER = auto()
     INSERTS = auto()
 
 
 @dataclass
 class Committed:
-    """A committed transaction or an autocommit write, as its client saw it."""
+    """A committed transaction or autocommit write, with the results that its client received."""
 
     settings: Settings
     is_autocommit: bool
     requests: list[tuple[list[Query], Outcome]] = field(default_factory=list)
     position: tuple[int, bool] = (0, False)
-    """The position in the serial order: a log index, and whether the transaction is read-only. A
-    read-only transaction has the index of its snapshot."""
+    """The position in the serial order, as a pair of a log index and a read-only flag.
+
+    The index of a read-only transaction is the index of its snapshot.
+    """
 
 
 Process = Iterator[RecordingReply]
-"""A client, which yields each reply that it waits for."""
+"""A client, implemented as a generator that yields each reply that it must wait for."""
 
 
 class Simulation:
@@ -108,7 +111,7 @@ class Simulation:
         self.leader.io.save = self._save  # type: ignore[method-assign]
         self.history: list[Committed] = []
         self.stacked_steps = 0
-        """The number of steps with a concurrent transaction on top of unapplied commits."""
+        """The number of steps in which a concurrent transaction ran on top of unapplied commits."""
         self.leader.lead()
         for sql in SCHEMA:
             self.leader.wrote(sql)
@@ -120,7 +123,10 @@ class Simulation:
     def _on_database(
         self, job: Callable[[], Any], done: Callable[[Any], None] = lambda _: None, *, short: bool
     ) -> Any:
-        """Submit a job, and check its replays if it runs in the event loop."""
+        """Submit a database job.
+
+        If the job runs in the event loop, assert that it replays only cheap statements.
+        """
         io, replay = self.leader.io, ConcurrentTransaction._replay
         if not short or io.has_jobs:
             return FakeIO.on_database(io, job, done, short=False)
@@ -138,7 +144,7 @@ class Simulation:
         return True
 
     def run_phase(self, phase: Phase) -> None:
-        """Run the clients to their end, interleaved with the leader's other work."""
+        """Run all clients to completion, interleaved with the leader's other work."""
         rng, leader, workload = self._rng, self.leader, self._workload
         if phase is Phase.INSERTS:
             generators = workload.inserts()
@@ -290,7 +296,10 @@ def _values(parameters: Any) -> Counter[Any]:
 
 
 def _logged_parameters(entries: list[Entry]) -> Iterator[Any]:
-    """Yield the parameters of each statement in the log. A batch yields its first row."""
+    """Yield the parameters of each statement in the log.
+
+    For a batch, yield only the first row of parameters.
+    """
     for entry in entries:
         if entry.kind != COMMAND or kind_of(entry.payload) is not CommandKind.WRITE:
             continue

@@ -1,7 +1,8 @@
 """The schema and the statements of the `concurrent` fuzzer, and their execution in plain SQLite.
 
-Some values are the leader's choice: generated rowids, random numbers and the time. A statement that
-uses them has a second form for the serial execution, which takes those values as parameters.
+The leader chooses generated rowids, random numbers and the current time. A statement that uses such
+values has a second form for the serial execution. The second form takes the leader's values as
+parameters.
 """
 
 from __future__ import annotations
@@ -62,16 +63,18 @@ class Query:
     sql: str
     rows: list[Any] = field(default_factory=lambda: [None])
     serial_sql: str = ""
-    """The SQL to run in the serial execution, if it differs from the original. It takes the
-    named parameters in `serial_rows`. `:chosen` stands for the first generated rowid, or for the
-    first returned value."""
+    """The SQL to run in the serial execution, if it differs from the original.
+
+    This SQL takes the named parameters in `serial_rows`. `:chosen` stands for the first generated
+    rowid, or for the first returned value.
+    """
     serial_rows: list[dict[str, Any]] = field(default_factory=list)
     tag: str = ""
-    """A unique parameter of an INSERT with generated rowids, which identifies it in the log."""
+    """A unique parameter value that identifies an INSERT with generated rowids in the log."""
 
     @property
     def table(self) -> str:
-        """The table of an INSERT."""
+        """The name of the table that the statement inserts into."""
         return self.sql.partition("INTO")[2].split()[0]
 
     @property
@@ -80,8 +83,11 @@ class Query:
 
 
 Generator = Callable[[int], Query]
-"""A function that returns a statement. Its argument is the rowid of an order that the
-transaction has inserted, or 0."""
+"""A function that returns a statement.
+
+The argument is the rowid of an order that the transaction has inserted, or 0 if there is no such
+order.
+"""
 
 
 class Workload:
@@ -118,7 +124,10 @@ class Workload:
         ]
 
     def chains(self) -> list[Generator]:
-        """Return generators of writes that observe each other through a third table."""
+        """Return generators of writes that each read one table and modify another.
+
+        Together, the writes form indirect dependencies across three tables.
+        """
         plain, total = self._plain, "(SELECT coalesce(sum(v), 0) % 97 + 1 FROM {})".format
         return [
             lambda _: plain(f"UPDATE hot SET v = {total('copies')} WHERE id = 2 RETURNING v"),
@@ -250,7 +259,7 @@ class Result:
 
 
 Outcome = Result | int
-"""A result, or SQLite's extended error code."""
+"""The outcome of a request, which is either a `Result` or SQLite's extended error code."""
 
 COMMIT: Final = Query("COMMIT")
 
@@ -263,14 +272,17 @@ class SerialDatabase:
         self.connection.execute("PRAGMA foreign_keys = ON;" + ";".join(SCHEMA))
 
     def begin(self, settings: Settings) -> None:
-        """Begin a transaction, with the counters of a new connection."""
+        """Begin a transaction, and reset the change counters as on a new connection."""
         self.connection.execute("BEGIN; DELETE FROM hot WHERE 0")
         self.connection.set_last_insert_rowid(0)
         self.connection.pragma("recursive_triggers", Settings.RECURSIVE_TRIGGERS in settings)
         self.connection.pragma("defer_foreign_keys", Settings.DEFER_FOREIGN_KEYS in settings)
 
     def run(self, queries: list[Query], chosen: list[Any], *, is_atomic: bool) -> Outcome:
-        """Run the statements of one request, with the values that the leader has chosen."""
+        """Run the statements of one request.
+
+        `chosen` holds the value that the leader generated for each statement, such as a rowid.
+        """
         connection, changes, rows = self.connection, -1, []
         if is_atomic:
             connection.execute("SAVEPOINT request")
@@ -298,7 +310,7 @@ class SerialDatabase:
         assert not rows.fetchall(), f"not serializable: the new rowid {rowid} is in use in {table}"
 
     def end_autocommit(self) -> int | None:
-        """Commit an autocommit write. If that fails, roll back and return the error code."""
+        """Commit an autocommit write. If the commit fails, roll back and return the error code."""
         try:
             if self.connection.in_transaction:
                 self.connection.execute("COMMIT")

@@ -23,7 +23,7 @@ from raftsql.sql.access import fold_name
 from raftsql_common.tokens import quoted
 
 MAX_DEPTH: Final = 5
-"""The nesting depth at which a rule always takes its first line, to end the recursion."""
+"""The nesting depth at which every rule expands to its first line, which ends the recursion."""
 
 RULES: Final = {
     "statement": """

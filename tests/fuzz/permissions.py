@@ -1,8 +1,8 @@
 """Checks that data which a user may not read never affects the user's results.
 
-Two databases get the same random schema and rows. In the second one, the tables for which the user
-`ann` has no grant are then modified. Every query and write by `ann` must still have the same result
-on both databases.
+Two databases get the same random schema and rows. In the second database, the tables for which the
+user `ann` has no grant are then modified. Every query and write by `ann` must still have the same
+result on both databases.
 """
 
 from __future__ import annotations
@@ -114,7 +114,7 @@ def run_round(directory: Path, seed: int, note: Callable[[str], None]) -> str:
 
 
 def _split_tables(path: Path, rng: Random) -> tuple[list[str], list[str]]:
-    """Split the ordinary tables at random into granted ones and secret ones."""
+    """Randomly split the ordinary tables into tables that the user may access and secret tables."""
     kinds = Schema(rows(path, OBJECTS_SQL)).kinds
     plain = [n for n in sorted(kinds) if kinds[n] == "table" and not n.startswith("sqlite_")]
     rng.shuffle(plain)

@@ -1,7 +1,8 @@
 """Checks that two replicas agree after applying random statements in different batches.
 
-The leader executes each statement. The follower replays them in batches of any size, and is
-sometimes restarted. Both must have the same results and contents, and pass an integrity check.
+The leader executes each statement. The follower replays the statements in batches of any size, and
+is sometimes restarted. Both replicas must have the same results and contents, and pass an integrity
+check.
 """
 
 from __future__ import annotations
@@ -30,7 +31,9 @@ MAX_CHECKS: Final = 3_000
 """The number of progress handler calls after which a write times out."""
 LOGGED: Final = (StatementKind.WRITE, StatementKind.DDL, StatementKind.MAINTENANCE)
 HARMLESS: Final = ("malformed inverted", "unable to validate", "CHECK constraint", "NULL value in")
-"""Prefixes of the integrity errors that ordinary SQL can cause in plain SQLite too."""
+"""Prefixes of the integrity check errors to ignore, because ordinary SQL causes them in plain
+SQLite too.
+"""
 
 
 def admitted(admission: Admission, sql: str) -> bool:
@@ -72,7 +75,9 @@ def run_round(directory: Path, seed: int, note: Callable[[str], None]) -> str:
 def catch_up(
     follower: Harness, pending: list[tuple[Entry, bytes | None, str]], rng: Random
 ) -> None:
-    """Apply the pending entries in batches of random size, and compare their results."""
+    """Apply the pending entries in batches of random size, and compare the results with the
+    leader's.
+    """
     while pending:
         batch = pending[: rng.choice([1, 2, 5, 50])]
         del pending[: len(batch)]

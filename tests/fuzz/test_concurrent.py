@@ -22,7 +22,7 @@ def reuse_rowids(patch: pytest.MonkeyPatch) -> None:
 
 
 def miss_dependency(patch: pytest.MonkeyPatch) -> None:
-    """Leave out the earliest write that a statement could observe."""
+    """Inject a bug that omits the earliest write from each statement's replay dependencies."""
     dependencies = ConcurrentTransaction._dependencies
     patch.setattr(
         ConcurrentTransaction,

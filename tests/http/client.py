@@ -17,7 +17,10 @@ class Client:
         self.headers = {"authorization": authorization} if authorization else {}
 
     def send(self, path: str, body: Any = None, **headers: str) -> tuple[int, bytes]:
-        """Send a request, and return its status and body. Write _ for - in header names."""
+        """Send a request, and return the response's status and body.
+
+        Underscores in header names are sent as hyphens.
+        """
         extra_headers = {name.replace("_", "-"): value for name, value in headers.items()}
         connection = http.client.HTTPConnection(self.address, timeout=SECONDS)
         try:
@@ -43,14 +46,19 @@ class Client:
         return self.query(sql, *params)["rows"]
 
     def pipeline(self, *requests: Any, baton: str | None = None) -> tuple[str | None, list[Any]]:
-        """Return the new baton, and each request's response or error."""
+        """Send a Hrana pipeline.
+
+        Return the new baton (stream token) and each request's response or error.
+        """
         status, result = self.post("/v3/pipeline", {"baton": baton, "requests": requests})
         assert status == 200, result
         results = [item.get("response") or item["error"] for item in result["results"]]
         return result["baton"], results
 
     def rejected(self, path: str, body: Any, **headers: str) -> tuple[int, str]:
-        """Return the status and the code of a request that fails as a whole."""
+        """Send a request that must be rejected entirely, and return the HTTP status and the error
+        code.
+        """
         status, result = self.post(path, body, **headers)
         assert status != 200, result
         assert result["message"]

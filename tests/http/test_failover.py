@@ -30,7 +30,9 @@ class HttpNodes(Nodes):
 
 
 class WriterThread(threading.Thread):
-    """A thread that inserts rows without idempotency keys, relying on the node to retry them."""
+    """A thread that inserts rows without idempotency keys, and relies on the node to retry each
+    insert.
+    """
 
     def __init__(self, client: Client) -> None:
         super().__init__()
@@ -61,7 +63,10 @@ def nodes(tmp_path: Path) -> Iterator[HttpNodes]:
 
 
 def test_writes_apply_exactly_once_when_leader_is_killed(nodes: HttpNodes) -> None:
-    """Each write is retried with its key until it succeeds, and then repeated on another node."""
+    """Each write is retried with its idempotency key until it succeeds.
+
+    The write is then sent again to another node.
+    """
     leader = nodes.wait_for_leader(voters=3)
     dying = nodes.clients[leader - 1]
     first, second = (client for client in nodes.clients if client is not dying)

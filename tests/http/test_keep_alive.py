@@ -90,7 +90,9 @@ async def test_open_connection_is_rejected_after_password_change(
 
 
 async def test_body_of_rejected_request_does_not_run_as_a_request(tmp_path: Path) -> None:
-    """Behind a proxy, the response to the smuggled request would reach another client."""
+    """If the body ran as a second request, a proxy would deliver that request's response to another
+    client.
+    """
     async with served(tmp_path, "--http-sql") as node, KeepAliveConnection(node) as connection:
         for _ in range(3):
             await connection.request("/query", {"sql": "SELECT 1"})

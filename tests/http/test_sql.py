@@ -359,7 +359,7 @@ PRISMA_DB_PUSH = (
     "PRAGMA foreign_keys=ON",
     "PRAGMA defer_foreign_keys=OFF",
 )
-"""The statements with which Prisma 6.19 adds a column with a default to a parent table."""
+"""The statements that Prisma 6.19 runs to add a column with a default value to a parent table."""
 
 
 @pytest.fixture

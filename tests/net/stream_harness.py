@@ -61,7 +61,10 @@ class FakeReplicaLoop:
 
 
 class FakeClientService:
-    """The parts of `ClientService` that a stream uses. Forwarded frames are only recorded."""
+    """The parts of `ClientService` that a stream uses.
+
+    Forwarded frames are recorded instead of being sent.
+    """
 
     def __init__(self, stage: ReplicaHarness) -> None:
         self.replica_loop = FakeReplicaLoop(stage)

@@ -66,7 +66,9 @@ async def test_rejected_membership_change_names_the_node(tmp_path: Path) -> None
 
 
 def test_successor_is_not_lagging_voter() -> None:
-    """A lagging voter would take too long to take over, leaving the cluster without a leader."""
+    """A lagging voter would need a long time to become the leader, and the cluster would have no
+    leader meanwhile.
+    """
     cluster = leading(1, 2, 3)
     replica_loop: Any = SimpleNamespace(node=cluster[1], config=cluster[1].config)
     assert best_successor(replica_loop) == 3

@@ -204,7 +204,7 @@ async def test_token_renewal_stops_at_max_login_time(env: AuthEnv) -> None:
 
 
 async def test_rejects_deeply_nested_token(env: AuthEnv) -> None:
-    """Unauthenticated clients control the token's bytes."""
+    """An unauthenticated client can send arbitrary bytes as its token."""
     nested = b"\x95\x01\x01\xa0\x00" + b"\x91" * 5_000
     credentials = f"{auth.PREFIX}{urlsafe_b64encode(nested).decode().rstrip('=')}.AAAA"
     assert await status_of(env, credentials) is grpc.StatusCode.UNAUTHENTICATED
@@ -409,7 +409,9 @@ async def test_scram_login_accepts_only_valid_proof(env: AuthEnv) -> None:
 
 
 async def test_challenge_does_not_reveal_which_users_exist(env: AuthEnv) -> None:
-    """An unknown name gets a unique, stable salt, like a real user."""
+    """An unknown user name gets its own stable salt, so its challenge looks like that of a real
+    user.
+    """
     ann, eve, again = [
         await env.authenticator.challenge(u, LOCAL_PEER) for u in ("ann", "eve", "eve")
     ]
@@ -449,8 +451,10 @@ def guess(env: AuthEnv, name: str, nonce: bytes) -> grpc.StatusCode:
 
 
 async def test_junk_names_neither_erase_delays_nor_delay_other_users(env: AuthEnv) -> None:
-    """Failed logins with unknown user names are delayed like those with real names. A difference
-    would reveal which users exist."""
+    """Failed logins are delayed equally for unknown and existing user names.
+
+    Different delays would reveal which users exist.
+    """
     nonce = (await env.authenticator.challenge("x", LOCAL_PEER)).nonce
     for name in ("root", "eve") * 5:
         assert guess(env, name, nonce) is grpc.StatusCode.UNAUTHENTICATED
@@ -482,7 +486,9 @@ def test_client_rejects_challenge_with_weak_cost() -> None:
 
 
 async def test_one_address_cannot_fill_password_queue(env: AuthEnv) -> None:
-    """A node verifies plain passwords in a single thread."""
+    """A node verifies plain-text passwords in a single thread, so one client could delay all other
+    logins.
+    """
     other = "ipv4:10.0.0.9:1"
     guesses = [
         asyncio.create_task(status_of(env, f"name{n}:{PASSWORD}"))

@@ -33,8 +33,10 @@ TIMEOUT_SECONDS = 10.0
 
 
 class FakeConnection:
-    """A fake connection whose client is the test. It replaces both the asyncio transport and the
-    listener's `Connection`."""
+    """A fake connection that the test controls as the client.
+
+    The class replaces both the asyncio transport and the listener's `Connection`.
+    """
 
     peer = "ipv4:127.0.0.1:5"
 
@@ -43,7 +45,7 @@ class FakeConnection:
         self.is_authenticated = self.is_closed = False
         self.is_reading = True
         self.unread: deque[bytes] = deque()
-        """Chunks that the client has sent, and the node has not read."""
+        """Chunks that the client has sent but the node has not read yet."""
         self._frames: asyncio.Queue[Any] = asyncio.Queue()
         self.protocol = service.accept(cast("Any", self))
         self.protocol.connection_made(cast("Any", self))
@@ -106,8 +108,10 @@ class FakeConnection:
 
 
 async def connect(service: ClientService, *, node: int = 0) -> FakeConnection:
-    """Return a connection that has completed its handshake. If `node` is set, connect as that
-    node."""
+    """Return a connection that has completed its handshake.
+
+    If `node` is given, the connection identifies itself as that node instead of as a client.
+    """
     wire, proof = FakeConnection(service, is_node=bool(node)), service.authenticator.secret.proof
     hello = frames.Hello(frames.PROTOCOL, token=proof, forwarded=True, node=node) if node else None
     wire.send_bytes(greeting(hello))
@@ -354,7 +358,10 @@ async def test_large_message_is_received_over_several_loop_iterations(
 
 
 async def test_large_message_is_decoded_in_steps(service: ClientService) -> None:
-    """Each name in the message takes twenty times as much memory after it is decoded."""
+    """Each name in the message grows twentyfold when it is decoded.
+
+    Decoding the whole message in one step would therefore use too much memory.
+    """
     wire = await connect(service)
     names = ["ab"] * frames.MAX_NAMES
     data = frames.encode_message([frames.Watch(n, "invalid", names, names) for n in range(100)])
@@ -549,7 +556,7 @@ def test_user_gets_at_most_half_of_free_streams(monkeypatch: pytest.MonkeyPatch)
     service = ClientService(without_users())
 
     def connects(number: int) -> int:
-        """Try to open ten streams for a user, and return how many were accepted."""
+        """Try to open ten streams for a user, and return the number of accepted streams."""
         caller = Caller(f"user{number}", number)
         accepted = 0
         while accepted < 10 and service._is_within_share(caller):

@@ -570,7 +570,7 @@ async def test_long_request_keeps_its_order(harness: StreamHarness) -> None:
 async def test_checks_identity_once_per_message(
     harness: StreamHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The client assumes that an authentication error applies to the whole message."""
+    """The client assumes that an authentication error applies to every frame in the message."""
     checks = list[StreamIdentity]()
     monkeypatch.setattr(StreamIdentity, "check", lambda identity: checks.append(identity))
     long = harness.run("SELECT length(?)", "x" * (client_stream.LONG_BYTES + 1))
@@ -605,8 +605,11 @@ def logged_in(user: User, stage: ReplicaHarness) -> StreamHarness:
 
 
 def test_cannot_hijack_session_that_is_being_opened(tmp_path: Path) -> None:
-    """A session's number is a predictable log index. A forged write that arrived before the owner's
-    first write would be mistaken for it, and the owner's write would be lost."""
+    """A session's ID is a log index, which an attacker can predict.
+
+    If a forged write arrived first, the owner's first write would be treated as a duplicate and
+    would be lost.
+    """
     stage = single_node_stage(tmp_path)
     ann, eve = logged_in(ANN, stage), logged_in(EVE, stage)
     guess = stage.node.log.last.index + 1
@@ -632,9 +635,11 @@ def test_cannot_hijack_session_that_is_being_opened(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("commits", [False, True])
 def test_session_of_another_user_is_reported_as_unknown(tmp_path: Path, commits: bool) -> None:
-    """A session can belong to another user if the first user is created, or a user is recreated,
-    while an application is running. The driver responds to SESSION_UNKNOWN by opening a new
-    session."""
+    """A running application's session can come to belong to another user.
+
+    That happens when the cluster's first user is created, or when a user is dropped and recreated.
+    The driver responds to SESSION_UNKNOWN by opening a new session.
+    """
     stage = single_node_stage(tmp_path)
     session = stage.session()  # Opened before authentication was required.
     ann = logged_in(ANN, stage)

@@ -119,7 +119,10 @@ async def test_resumes_with_disk_space_for_only_one_file(
     monkeypatch: pytest.MonkeyPatch,
     same: bool,
 ) -> None:
-    """Received bytes are not counted twice, and another file's partial download is discarded."""
+    """The free-space check must not require space for bytes that were already received.
+
+    A partial download of a different file must be discarded to free its space.
+    """
     one, two, address = pair
     restore = held(one, tmp_path)
     file_store = two.replica_loop.installer.file_store

@@ -1,4 +1,4 @@
-"""Tests of `Upstream`, which forwards requests to the leader and must respond to every one."""
+"""Tests of `Upstream`, which forwards requests to the leader and must respond to every request."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ DIALER: Any = PlainDialer()
 
 
 class Leader(asyncio.Protocol):
-    """A fake leader that records the frames it receives, and sends the frames a test gives it."""
+    """A fake leader that records the frames it receives, and sends frames supplied by the test."""
 
     def __init__(self) -> None:
         self.received: list[Any] = []
@@ -308,7 +308,10 @@ async def test_unreachable_leader_fails_requests_as_not_applied() -> None:
 
 
 async def test_never_sends_request_after_close(start: Start) -> None:
-    """The client has been told that the request was not applied, and retries it elsewhere."""
+    """The client has been told that the request was not applied, and will retry on another node.
+
+    Sending the request now could apply it twice.
+    """
     leader, upstream = await start()
     client = FakeClient()
     await leader.wait_for_frames(1)
@@ -429,7 +432,7 @@ async def test_splits_queued_requests_at_message_size_limit(
 
 
 async def test_fails_requests_if_closed_before_connecting() -> None:
-    """A leader change can close the connection before its task has started."""
+    """A leader change can close the connection before the task that connects has started."""
     upstream, client = Upstream("127.0.0.1:1", lambda _: None, DIALER), FakeClient()
     upstream.forward(run(7), client)  # type: ignore[arg-type]
     upstream.close()

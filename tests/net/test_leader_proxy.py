@@ -23,7 +23,10 @@ SECONDS = 30.0
 
 
 def follower(**leaders: str) -> Any:
-    """Return a fake follower with these members, which considers the first one the leader."""
+    """Return a fake follower with the given members.
+
+    The follower considers the first member the leader.
+    """
     members = {int(name[1:]): SimpleNamespace(address=address) for name, address in leaders.items()}
     return SimpleNamespace(
         replica=SimpleNamespace(
@@ -75,7 +78,10 @@ async def test_waits_for_new_leader_to_be_confirmed() -> None:
     node = follower(n1="nowhere:1")
 
     class NewLeader:
-        """A new leader that is confirmed on the third check."""
+        """A fake replica that has just been elected.
+
+        `is_confirmed_leader` becomes true on the third access.
+        """
 
         leads, known_leader, checks = True, 1, 0
 
@@ -104,7 +110,7 @@ async def test_switches_from_dead_leader_to_new_leader(address: str) -> None:
     checks = 0
 
     class ChangingLeader:
-        """A replica that reports the dead leader first, and then a new one."""
+        """A fake replica that first reports the failed leader, and later reports a new leader."""
 
         leads = is_confirmed_leader = False
 

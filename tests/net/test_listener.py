@@ -131,7 +131,9 @@ class Port:
 
 @pytest.fixture(params=["asyncio", "uvloop"])
 def run(request: pytest.FixtureRequest) -> Iterator[Run]:
-    """Run a scenario against a new port. No callback of the event loop may fail."""
+    """Run a scenario against a new `Port`, and fail if any event loop callback raises an
+    exception.
+    """
     errors: list[Any] = []
 
     async def serve(scenario: Callable[[Port], Awaitable[None]]) -> None:
@@ -163,7 +165,10 @@ def open_sockets() -> int:
 
 
 def call(method: str, token: str, request: bytes) -> bytes:
-    """Return the first bytes of a connection that makes a call, and grants the largest window."""
+    """Return the bytes that open an HTTP/2 connection and make one gRPC call.
+
+    The bytes also grant the server a very large flow-control window.
+    """
     headers, _ = http2.call_headers(method, f"Bearer {token}")
     window = (1 << 30).to_bytes(4)
     return (
@@ -176,7 +181,9 @@ def call(method: str, token: str, request: bytes) -> bytes:
 
 
 async def settled(value: Callable[[], int]) -> int:
-    """Return a counter once it is positive and has stopped growing."""
+    """Wait until the counter that `value` returns is positive and has stopped growing, and return
+    it.
+    """
     before = 0
     while not before or before != value():
         before = value()

@@ -37,7 +37,9 @@ async def nodes() -> AsyncIterator[tuple[Node, Node, PeerLinks]]:
 
 
 async def connected(links: PeerLinks, two: Node) -> None:
-    """Wait until a message gets through, and then clear what the receiver has recorded."""
+    """Wait until a message reaches the receiver, and then clear the receiver's recorded
+    messages.
+    """
     links.send(to_node_2(m.TimeoutNow(1)))
     await two.until(lambda: bool(two.received))
     two.received.clear()

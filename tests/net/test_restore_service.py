@@ -254,7 +254,10 @@ async def test_adds_checksum_to_every_page_of_plain_sqlite_file(
 
 
 async def started(solo: SingleNode, source_file: Path) -> tuple[Restores, threading.Event]:
-    """Start a restore and disconnect its client. The entry isn't applied until the event is set."""
+    """Start a restore, and disconnect its client once the log entry is committed.
+
+    Return the service and an event. The entry isn't applied until the test sets the event.
+    """
     free, first = threading.Event(), restores(solo)
     solo.replica_loop.database.submit(lambda: free.wait(20), short=False)
     before = solo.replica_loop.node.log.last.index
@@ -271,8 +274,9 @@ async def started(solo: SingleNode, source_file: Path) -> tuple[Restores, thread
 async def test_second_restore_of_same_file_waits_for_first_to_be_applied(
     solo: SingleNode, source_file: Path
 ) -> None:
-    """If the restores overlapped, applying the first would consume the file that the second
-    needs."""
+    """If the restores overlapped, the first restore would consume the file that the second restore
+    needs.
+    """
     _, free = await started(solo, source_file)
     again = asyncio.create_task(run(restores(solo), parts_of(source_file)))
     done, _ = await asyncio.wait([again], timeout=0.1)

@@ -1,4 +1,4 @@
-"""Tests of sending a snapshot to a node that needs log entries that the leader has compacted."""
+"""Tests of sending a snapshot to a follower whose missing log entries have been compacted."""
 
 from __future__ import annotations
 
@@ -231,8 +231,9 @@ async def test_retry_delay_doubles_and_resets_after_success(
 
 
 async def test_keeps_log_entries_that_follow_sent_snapshot(pair: LeaderAndFollower) -> None:
-    """If the leader compacted the entries after the snapshot, the follower would keep needing
-    new snapshots for as long as clients write."""
+    """If the leader compacted the entries that follow the snapshot, the follower would immediately
+    need another snapshot. Under continuous writes, the follower would never catch up.
+    """
     replica_loop = pair.leader.replica_loop
     replica_loop.log_compaction.limits = LogLimits(max_entries=5, tail_entries=2)
     pair.sender.send_snapshot(2)

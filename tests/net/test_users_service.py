@@ -62,7 +62,7 @@ class UsersNode:
         self.users = UsersService(self.authenticator)
 
     async def change(self, connection: Connection = LOCAL, by: str = "root", **fields: Any) -> Any:
-        """Call `Change` as a user, or anonymously if there is no such user."""
+        """Call `Change` as the user named `by`, or anonymously if that user doesn't exist."""
         request, user = ChangeRequest(**fields), self.authenticator.access().users.get(by)
         with Call(self.authenticator, CHANGE_USER, connection) as call:
             await call.authenticate(self.authenticator.token_of(user) if user else "")

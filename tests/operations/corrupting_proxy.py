@@ -9,13 +9,13 @@ from types import TracebackType
 
 MAX_READ_BYTES = 1 << 16
 ACCEPT_SECONDS = 0.2
-"""Interval at which the accepting thread checks whether the proxy is closed."""
+"""Interval in seconds at which the accepting thread checks whether the proxy is closed."""
 
 
 class CorruptingProxy:
     """A proxy that flips one bit at byte `offset` of the data that the node sends.
 
-    Only the first `times` connections that send that much data are corrupted.
+    The proxy corrupts only the first `times` connections that reach this offset.
     """
 
     def __init__(self, port: int, *, offset: int, times: int) -> None:

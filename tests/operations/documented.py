@@ -17,7 +17,7 @@ def voters(node: Node) -> list[int]:
 
 @contextmanager
 def documented(directory: Path) -> Iterator[Cluster]:
-    """Run a cluster that keeps only a short log, so that new nodes receive snapshots."""
+    """Run a cluster that keeps only a short log, which forces new nodes to join from a snapshot."""
     cluster = Cluster(directory)
     for _ in range(3):
         cluster.node(*FAST, "--bootstrap-expect", "3", "--log-tail-entries", "1")

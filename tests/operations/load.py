@@ -11,7 +11,10 @@ from tests.operations.background import BackgroundThreads
 
 WRITERS = 4
 PAUSE_SECONDS = 0.02
-"""Pause between a client's statements. Without it, the load would starve other tests of CPU."""
+"""Pause between a client's statements, in seconds.
+
+Without the pause, the load would starve other tests of CPU.
+"""
 
 
 class Load(BackgroundThreads):
@@ -62,7 +65,9 @@ class Load(BackgroundThreads):
             self.errors.append(f"reader: {type(error).__name__}: {error}")
 
     def wait_for_progress(self, wait_until: Callable[[Callable[[], bool], str], object]) -> None:
-        """Wait until every client has completed another statement, or one has failed."""
+        """Wait until every client has completed another statement, or until any client has
+        failed.
+        """
         before, read = list(self.written), self.read
 
         def has_progressed() -> bool:

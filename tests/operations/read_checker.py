@@ -12,7 +12,7 @@ import raftsql
 from tests.operations.background import BackgroundThreads
 
 ROWS = 4_000
-"""Number of rows in the read-only table. They fill about 500 pages."""
+"""Number of rows in the read-only table, which is enough to fill about 500 database pages."""
 RANGE = 40
 
 
@@ -32,8 +32,10 @@ class ReadChecker(BackgroundThreads):
         self.acknowledged = 0
         self.read_counts = dict.fromkeys(addresses, 0)
         self.error_count = 0
-        """Number of failed requests. Errors are allowed while a node is down, unlike wrong
-        results."""
+        """Number of failed requests.
+
+        Requests may fail while a node is down, but must never return wrong results.
+        """
         self._threads = [
             threading.Thread(target=self._read, args=(address,)) for address in addresses
         ]

@@ -66,7 +66,7 @@ def test_recovers_deleted_rows_from_branch_under_load(tmp_path: Path) -> None:
 
 
 def test_restores_lost_cluster_from_archive(tmp_path: Path) -> None:
-    """The archive must be complete even if leaders are killed while they write to it."""
+    """The archive must be complete even if leaders are killed in the middle of archiving."""
     with archiving_cluster(tmp_path, 3) as nodes:
         connection = nodes.connect()
         connection.execute("CREATE TABLE log(n INTEGER)")

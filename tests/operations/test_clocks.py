@@ -1,4 +1,7 @@
-"""The log clock ignores one skewed wall clock, and an operator can reset it if it runs ahead."""
+"""The log clock, which timestamps writes, ignores a single node's skewed wall clock.
+
+An operator can reset the log clock if it runs ahead.
+"""
 
 from __future__ import annotations
 

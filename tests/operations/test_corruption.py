@@ -1,7 +1,7 @@
 """Corruption of a database page, a journal record or a snapshot chunk in a cluster under load.
 
 The node must detect and report the corruption without returning wrong results. The commands in
-docs/operations/runbooks/corrupted-node.md must then rebuild it from the other nodes.
+docs/operations/runbooks/corrupted-node.md must then rebuild the node's data from the other nodes.
 """
 
 from __future__ import annotations
@@ -43,7 +43,9 @@ def follower(cluster: Cluster) -> Node:
 
 
 def caught_up(node: Node, other: Node) -> Callable[[], bool]:
-    """Return a predicate that is true once `node` has applied `other`'s current commit index."""
+    """Return a predicate that is true once `node` has applied all entries that `other` has
+    committed so far.
+    """
     index = other.status()["commit_index"]
     return lambda: node.status().get("applied_index", 0) >= index
 
@@ -80,7 +82,8 @@ def corrupt_row(node: Node, number: int) -> int:
 def checkpoint(node: Node) -> None:
     """Checkpoint a stopped node's WAL into its database file.
 
-    Corrupting the WAL would have no effect, because the node rebuilds it from the journal.
+    Corrupting the WAL would have no effect, because the node would apply the affected entries again
+    from its journal.
     """
     with closing(
         open_connection(node.directory / "database.db", ConnectionKind.SERVICE)
@@ -203,7 +206,10 @@ def test_detects_corrupted_journal_record_at_startup(cluster: Cluster) -> None:
 
 
 def test_leader_does_not_replicate_corrupted_journal_record(cluster: Cluster) -> None:
-    """The leader exits, and the next leader sends its intact copy to the lagging follower."""
+    """The leader exits.
+
+    The next leader sends an intact copy of the record to the lagging follower.
+    """
     slow = follower(cluster)
     slow.kill()
     victim = cluster.leader()

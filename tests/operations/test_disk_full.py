@@ -1,7 +1,7 @@
 """A node whose disk fills up exits with a clear error, and can be restarted once there is space.
 
-Most tests mount a small tmpfs, which requires root. One uses RLIMIT_FSIZE instead, which makes the
-same system calls fail.
+Most tests mount a small tmpfs, which requires root. One test uses RLIMIT_FSIZE instead, which makes
+the same system calls fail.
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ from tests.support.admin_cluster import AdminCluster
 pytestmark = pytest.mark.e2e
 
 DISK_BYTES = 192 << 20
-"""Size of the file system: enough for MAX_ROWS rows in the database, the WAL and the journal."""
+"""Size of the test file system in bytes.
+
+The file system can hold MAX_ROWS rows in each of the database, the WAL and the journal.
+"""
 ROW_BYTES = 20_000
 MAX_ROWS = 2_000
 
@@ -39,7 +42,10 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 
 
 def fill_disk(nodes: AdminCluster, connection: Any, *words: str) -> int:
-    """Write until node 3 exits with one of `words` in its error. Return the number of rows."""
+    """Insert rows until node 3 exits with one of `words` in its error.
+
+    Return the number of inserted rows.
+    """
     number, victim = 0, nodes.processes[3]
     while " CRITICAL " not in nodes.log(3):
         connection.execute("INSERT INTO item VALUES (?, ?)", (number, b"x" * ROW_BYTES))
@@ -60,7 +66,7 @@ def assert_writable(connection: Any, number: int) -> None:
 
 
 def restart_and_verify(nodes: AdminCluster) -> None:
-    """Restart node 3, and assert that it becomes identical to the others."""
+    """Restart node 3, and assert that its data becomes identical to that of the other nodes."""
     nodes.start(3)
     nodes.wait_until(lambda: nodes.status(3).get("ready"), "the node to be ready again")
     nodes.wait_until_caught_up(3)

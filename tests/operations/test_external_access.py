@@ -1,4 +1,4 @@
-"""Opening a node's database file with stock SQLite, from another process, must not harm it."""
+"""Another process can open a node's database file with stock SQLite without harming the node."""
 
 from __future__ import annotations
 
@@ -55,7 +55,8 @@ def assert_healthy(nodes: AdminCluster, count: int) -> None:
 def assert_external_read_keeps_wal(path: Path) -> None:
     """Assert that reading the database from another process doesn't delete the node's WAL.
 
-    The other connection deletes the WAL when it closes, unless the node holds its file lock.
+    SQLite deletes the WAL when the external connection closes, unless the node still holds its lock
+    on the database file.
     """
     assert query_file(path, "SELECT name FROM sqlite_schema")
     assert path.with_name("database.db-wal").exists()

@@ -1,4 +1,4 @@
-"""A write that hangs or crashes SQLite fails, and the cluster continues without an operator."""
+"""If a write hangs or crashes SQLite, the write fails and the cluster recovers automatically."""
 
 from __future__ import annotations
 

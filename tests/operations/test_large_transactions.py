@@ -15,7 +15,7 @@ from tests.support.admin_cluster import AdminCluster
 pytestmark = pytest.mark.e2e
 
 ROWS = 150_000
-"""A row count that needs several chunks."""
+"""Number of rows to write, which is large enough to split the transaction into several chunks."""
 INSERT = "INSERT INTO t VALUES (?, ?)"
 
 

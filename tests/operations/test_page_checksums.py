@@ -1,5 +1,7 @@
-"""Every page of a snapshot or backup has a valid checksum, because readers reject any other
-page."""
+"""Every page of a snapshot or backup must have a valid checksum.
+
+Nodes refuse to read a page without one.
+"""
 
 from __future__ import annotations
 

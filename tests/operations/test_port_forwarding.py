@@ -35,7 +35,10 @@ Run = Callable[..., Any]
 
 
 def forward_port(monkeypatch: pytest.MonkeyPatch, node: str, others: str = UNRESOLVABLE) -> None:
-    """Route the admin client: FORWARDED leads to `node`, and every other address to `others`."""
+    """Redirect the admin client's connections.
+
+    The address FORWARDED connects to `node`, and every other address connects to `others`.
+    """
 
     def open_routed(address: str, *options: Any) -> Any:
         return open_channel(node if address == FORWARDED else others, *options)
@@ -129,7 +132,9 @@ def test_relayed_restore_reports_rejection_and_can_be_cancelled(follower: int) -
 
 
 def test_relayed_restore_reports_rejection_during_upload(follower: int) -> None:
-    """The rejection races with the follower's next write, so the test repeats it."""
+    """The leader's rejection races with the follower's next write to the stream, so the test
+    repeats the upload.
+    """
     chunks = [bytes(MAX_PART_BYTES)] * 20
     chunks[2] += b"too large"
     for _ in range(20):
@@ -157,7 +162,9 @@ def test_statuses_list_each_member_once(follower: int) -> None:
 def test_ignores_other_cluster_at_advertised_addresses(
     nodes: Nodes, cluster: Cluster, run: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """Through a tunnel, an advertised loopback address may belong to a cluster on this machine."""
+    """When the client connects through a tunnel, a node's advertised loopback address may belong to
+    a different cluster on the client's machine.
+    """
     local, number = cluster.bootstrap(), follower_of(nodes)
     leader = nodes.status(number)["leader"]
     forward_port(monkeypatch, nodes.addresses[number - 1], others=local.address)

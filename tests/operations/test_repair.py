@@ -36,7 +36,10 @@ def diverge(nodes: AdminCluster, diverged: int, sql: str) -> None:
 
 
 def update_balances(nodes: AdminCluster, where: str) -> int:
-    """Run a transaction whose row count reveals divergence, and return that count."""
+    """Update the balances that match `where`, and return the row count.
+
+    A node with diverged data computes a different row count.
+    """
     connection = raftsql.connect(nodes.url, timeout=40.0)
     try:
         count = connection.execute(f"UPDATE account SET balance = balance + 1 WHERE {where}")
@@ -48,7 +51,10 @@ def update_balances(nodes: AdminCluster, where: str) -> int:
 
 @contextmanager
 def background_writes(nodes: AdminCluster) -> Iterator[list[int]]:
-    """Insert rows in the background, and check after each insert that all of them are visible."""
+    """Insert rows in the background.
+
+    After each insert, check that all rows inserted so far are visible.
+    """
     done: list[int] = []
     wrong: list[Any] = []
     stop = threading.Event()

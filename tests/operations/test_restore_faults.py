@@ -26,7 +26,10 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(110)]
 
 
 def create_database(path: Path, rows: int, mark: str) -> Path:
-    """Create a database of about `rows` kilobytes, with `mark` in a table to identify it."""
+    """Create a database with `rows` rows of about 1 KB each.
+
+    The value `mark` is stored in a table to identify the database.
+    """
     with closing(sqlite3.connect(path)) as connection:
         connection.execute("CREATE TABLE big(id INTEGER PRIMARY KEY, filling BLOB)")
         connection.execute("CREATE TABLE mark(text)")
@@ -89,7 +92,9 @@ def test_follower_killed_during_file_transfer_catches_up(
 
 
 def test_follower_that_missed_restore_installs_snapshot(tmp_path: Path) -> None:
-    """The restore file no longer exists, because it has become the other nodes' database."""
+    """The restore file no longer exists, because each of the other nodes has installed its copy as
+    the database.
+    """
     path = create_database(tmp_path / "f.db", 500, "new")
     with AdminCluster(tmp_path / "nodes", 3) as nodes:
         connection = nodes.connect()
@@ -124,8 +129,9 @@ def test_node_that_joins_after_restore_catches_up(tmp_path: Path) -> None:
 
 
 def test_learner_is_not_promoted_before_it_has_restored_data(tmp_path: Path) -> None:
-    """After an early promotion, an operator could remove the old nodes, which have the only copy
-    of the data."""
+    """If the learner were promoted early, an operator could remove the old nodes while they still
+    have the only copies of the data.
+    """
     path = create_database(tmp_path / "f.db", 3_000, "new")
     with AdminCluster(tmp_path / "nodes", 1, "--snapshot-bytes-per-second", "1000000") as nodes:
         assert wait_for_result(start_restore(nodes, path))[0] == 0

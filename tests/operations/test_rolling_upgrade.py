@@ -66,8 +66,10 @@ class Machine(Node):
         return self
 
     def operator(self, **values: str) -> Operator:
-        """Return an operator for the installed release. `fingerprint` replaces the page's
-        example."""
+        """Return an `Operator` that uses the installed release.
+
+        The keyword `fingerprint` replaces the example fingerprint in the documented commands.
+        """
         number = len(list(self.directory.parent.glob("operator*")))
         return Operator(
             self.directory.parent / f"operator{number}",

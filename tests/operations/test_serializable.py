@@ -71,7 +71,10 @@ def test_writes_to_other_rows_cause_no_serialization_failure(nodes: AdminCluster
 
 
 async def increment_same_row(nodes: AdminCluster) -> tuple[int, int]:
-    """Increment one row concurrently. Return its value and the number of serialization failures."""
+    """Increment one row from concurrent clients.
+
+    Return the row's final value and the number of serialization failures.
+    """
     first = await connect(nodes, 0)
     await first.execute("CREATE TABLE t(id INTEGER PRIMARY KEY, n)")
     await first.execute("INSERT INTO t VALUES(1, 0)")

@@ -53,7 +53,10 @@ class Disk:
         self.writing.clear()
 
     def read(self, first: int, last: int, max_bytes: int) -> Sequence[Entry]:
-        """Return durable entries from `first` on, up to `max_bytes` but at least one."""
+        """Return the durable entries from `first` to `last`, limited to `max_bytes`.
+
+        At least one entry is always returned.
+        """
         assert self.base.index < first <= last <= self.last, f"no entries {first}..{last} on disk"
         entries = self.entries[first - self.base.index - 1 : last - self.base.index]
         size = 0
@@ -71,7 +74,9 @@ class Disk:
             self.base = Position(upto, entry.term)
 
     def holds(self, position: Position) -> bool:
-        """Return whether `position` is the base or an entry of the durable log."""
+        """Return whether `position` is an entry of the durable log or the log's base (its last
+        compacted entry).
+        """
         if position == self.base:
             return True
         offset = position.index - self.base.index - 1
@@ -80,8 +85,8 @@ class Disk:
     def log(self, applied: Position) -> Log:
         """Return the log for a node that starts with its state machine at `applied`.
 
-        If the journal doesn't contain that position, the node crashed between installing a snapshot
-        and resetting the journal. The journal is then reset to that position.
+        If the journal doesn't contain `applied`, the node crashed between installing a snapshot and
+        resetting the journal. The journal is then reset to `applied`.
         """
         if not self.holds(applied):
             self.base, self.entries = applied, []

@@ -27,11 +27,17 @@ from raftsql.raft.progress import StateReplicate
 from tests.raft.replica import Replica, show
 
 MAX_LISTED_ENTRIES = 12
-"""Maximum number of entries to list. Longer logs show only each term's first and last entry."""
+"""Maximum number of entries to list in full.
+
+For a longer log, only the first and last entry of each term are shown.
+"""
 
 
 def format_log(log: Log) -> str:
-    """Format each entry as index@term, preceded by the base in parentheses if there is one."""
+    """Format each entry as index@term.
+
+    If the log is compacted, start with its base position in parentheses.
+    """
     base = [f"({show(log.base)})"] if log.base.index else []
     positions = [log.position(i) for i in range(log.base.index + 1, log.last.index + 1)]
     if len(positions) <= MAX_LISTED_ENTRIES:

@@ -1,7 +1,7 @@
 """A deterministic, single-threaded Raft cluster for scripts and tests.
 
-Messages stay in flight until they are delivered, and clocks move only when they are advanced. Disk
-writes complete immediately unless the disk is paused. Raft's invariants are checked across all
+Messages stay in flight until they are delivered, and clocks move only when the test advances them.
+Disk writes complete immediately unless the disk is paused. Raft's invariants are checked across all
 nodes after every step.
 """
 
@@ -44,7 +44,10 @@ def voters(*nodes: NodeId, learners: Iterable[NodeId] = (), **priority: int) -> 
 
 
 def entries(terms: Sequence[int], initial_membership: Membership) -> list[Entry]:
-    """Return a log with one entry for each term. The first entry is the initial membership."""
+    """Return a log with one entry for each item of `terms`.
+
+    The first entry holds the initial membership.
+    """
     log_entries = [
         Entry(term, index, EntryKind.COMMAND, f"{index}@{term}".encode())
         for index, term in enumerate(terms, 1)
@@ -85,7 +88,10 @@ class Cluster:
         base: int = 0,
         applied: int | None = None,
     ) -> Replica:
-        """Start a node whose log has entries of these terms, compacted up to `base`."""
+        """Start a node.
+
+        `log` lists the term of each entry, and the log is compacted up to index `base`.
+        """
         log_entries = entries(log, self.initial_membership)
         state = HardState(max(log, default=0) if term is None else term, vote)
         machine = Machine(log_entries[: base if applied is None else applied])
@@ -154,7 +160,7 @@ class Cluster:
         self.do(node, lambda raft: raft.tick(replica.now))
 
     def advance(self, ms: int, *, stabilize: bool = False, paused: Iterable[NodeId] = ()) -> None:
-        """Advance all clocks, ticking each node exactly when it asked to be ticked.
+        """Advance all clocks by `ms`, and tick each node exactly at its timer deadlines.
 
         Nodes in `paused` are not ticked. If `stabilize` is set, messages are delivered immediately.
         """
@@ -186,7 +192,9 @@ class Cluster:
         raise AssertionError(f"node {node} did not campaign")
 
     def elect(self, node: NodeId) -> None:
-        """Elect this node, and wait until all nodes know that its first entry is committed."""
+        """Elect `node`, and wait until all nodes know that the first entry of its term is
+        committed.
+        """
         self.campaign(node)
         self.stabilize()
         assert self.leader == node, f"node {node} was not elected"
@@ -194,7 +202,7 @@ class Cluster:
 
     @property
     def leader(self) -> NodeId:
-        """The leader of the highest term, or 0."""
+        """The ID of the leader with the highest term, or 0 if there is no leader."""
         leading = [r.status for r in self.live if r.status.role is RoleName.LEADER]
         return max(leading, key=lambda status: status.term).node if leading else 0
 
@@ -246,7 +254,10 @@ class Cluster:
         self.replicas[node].crash()
 
     def restart(self, node: NodeId, *, applied: int | None = None) -> None:
-        """Restart a node from its durable state. `applied` rolls its state machine back first."""
+        """Restart a node from its durable state.
+
+        If `applied` is given, first roll the state machine back to that index.
+        """
         replica = self.replicas[node]
         assert replica.node is None, f"node {node} is already running"
         if applied is not None:

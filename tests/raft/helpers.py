@@ -31,7 +31,9 @@ def responses(cluster: Cluster, source: int, target: int, message: Message) -> l
 
 
 def follower(*log: int, term: int | None = None, vote: int = 0) -> Cluster:
-    """Start only node 1 of a three-node cluster, and wait until it is willing to vote."""
+    """Start only node 1 of a three-node cluster, and advance time until the node may grant
+    votes.
+    """
     cluster = Cluster()
     cluster.initial_membership = Cluster(1, 2, 3).initial_membership
     cluster.start(1, log=log, term=term, vote=vote)

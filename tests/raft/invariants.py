@@ -1,7 +1,7 @@
 """Checks Raft's safety properties across all nodes after every step (Raft paper, figure 3).
 
-A script may start nodes with arbitrary logs. Those initial logs are trusted, and only what happens
-afterward is checked.
+A script may start nodes with arbitrary logs. The initial logs are assumed to be valid, and only
+later changes are checked.
 """
 
 from __future__ import annotations

@@ -54,7 +54,7 @@ class Network:
         return taken
 
     def hold(self, pattern: Pattern) -> None:
-        """Hold back matching messages, both those in flight and future ones."""
+        """Hold back all messages that match `pattern`, including messages that are sent later."""
         self.holding.append(pattern)
         self.held += self.take(pattern)
 

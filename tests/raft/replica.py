@@ -127,7 +127,7 @@ class Replica:
             self._log_event(f"n{self.id} must send a snapshot to {peer}")
 
     def read(self, node: Node, request: int, *, lease: bool) -> None:
-        """Request a read index, which a valid lease grants immediately."""
+        """Request a read index. With a valid lease, the read index is available immediately."""
         index = node.read(request, self.now, lease=lease)
         if index is not None:
             self._grant(request, index)

@@ -14,7 +14,10 @@ class Machine:
     def __init__(
         self, entries: Sequence[Entry] = (), initial_membership: Membership | None = None
     ) -> None:
-        """Start with `entries` applied. `initial_membership` applies until an entry changes it."""
+        """Start with `entries` already applied.
+
+        `initial_membership` is in effect until an entry changes the membership.
+        """
         self.entries = list(entries)
         self.initial_membership = Membership() if initial_membership is None else initial_membership
 
@@ -40,7 +43,9 @@ class Machine:
             self.entries.append(entry)
 
     def forget_after(self, index: int) -> None:
-        """Discard the entries after `index`, as a crash may do to an unsynced database."""
+        """Discard the entries after `index`, to simulate a crash that loses unsynced database
+        writes.
+        """
         del self.entries[index:]
 
     def snapshot(self) -> SnapshotMeta:

@@ -70,7 +70,10 @@ def test_lagging_follower_delays_campaign(monkeypatch: pytest.MonkeyPatch) -> No
 def test_campaign_delay_ends_after_catching_up(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Under load, all followers lag when the leader fails, but they catch up soon afterward."""
+    """Under load, all followers lag when the leader fails.
+
+    A follower must campaign as soon as it has caught up.
+    """
     behind = {2, 3}
     monkeypatch.setattr(Node, "is_behind", property(lambda node: node.id in behind))
     cluster = leading(1, 2, 3)
@@ -161,7 +164,7 @@ def test_rejection_hint_skips_higher_terms() -> None:
 
 
 def test_read_index_commits_only_matched_entries() -> None:
-    """Later entries may conflict with the leader's log (scylladb#10578)."""
+    """Entries after the last matched entry may conflict with the leader's log (scylladb#10578)."""
     cluster = follower(1, 1, 1, 1)
     responses(cluster, 2, 1, Append(2, Position(2, 1), [], 0, read_sequence=0))
     cluster.read(1, 7)

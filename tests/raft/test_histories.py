@@ -1,7 +1,8 @@
 """A property-based test that runs random sequences of events and faults on a small cluster.
 
-The harness checks its own invariants after every step, and this module adds those that compare
-logs. At the end, all faults are healed, and the cluster must converge and commit a new entry.
+The harness checks its own invariants after every step, and this module adds invariants that compare
+the nodes' logs. At the end, all faults are healed, and the cluster must converge and commit a new
+entry.
 """
 
 from __future__ import annotations
@@ -216,7 +217,9 @@ class Histories(RuleBasedStateMachine):
 
     @invariant()
     def logs_match(self) -> None:
-        """Log Matching: logs that share an entry's index and term are identical up to it."""
+        """Check Log Matching: if two logs share an entry's index and term, they are identical up to
+        that entry.
+        """
         for one, other in combinations(self.cluster.live, 2):
             left, right = one.running.log, other.running.log
             first = max(left.base.index, right.base.index)
@@ -272,7 +275,7 @@ class Histories(RuleBasedStateMachine):
         raise AssertionError("the cluster did not converge after healing")
 
     def has_converged(self) -> bool:
-        """Return whether there is a leader and all members have applied its whole log."""
+        """Return whether there is a leader and all members have applied the leader's whole log."""
         leader = self.cluster.replicas.get(self.cluster.leader)
         if leader is None or leader.status.applied < leader.status.last.index:
             return False

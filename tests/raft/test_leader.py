@@ -210,7 +210,10 @@ def test_ignores_rejection_during_snapshot_transfer() -> None:
 
 
 def with_priority(priority: int) -> Cluster:
-    """Return a cluster led by node 1, in which node 3 has this priority and is partitioned."""
+    """Return a cluster led by node 1.
+
+    Node 3 has the given priority and is partitioned from the other nodes.
+    """
     cluster = Cluster()
     cluster.initial_membership = voters(1, 2, 3, n3=priority)
     for node in (1, 2, 3):
@@ -336,8 +339,10 @@ def test_acknowledgment_of_unsent_sequence_is_fatal() -> None:
 
 
 def test_demoted_leader_leads_until_commit() -> None:
-    """A demoted leader is a learner without a `Progress` entry. It must not try to promote
-    itself."""
+    """A demoted leader is a learner that has no `Progress` entry.
+
+    The leader must not try to promote itself.
+    """
     cluster = leading(1, 2, 3)
     cluster.do(1, lambda node: node.change(DemoteMember(1)))
     cluster.advance(2 * cluster[1].config.heartbeat_interval_ms)
@@ -347,7 +352,7 @@ def test_demoted_leader_leads_until_commit() -> None:
 
 
 def test_rejects_removing_last_caught_up_voter() -> None:
-    """The other voters may be waiting for a restore file that only this voter has."""
+    """The other voters may be waiting for a restore file that only the caught-up voter has."""
     cluster = leading(1, 2, 3)
     heartbeat_interval_ms = cluster[1].config.heartbeat_interval_ms
     cluster[3].awaits_file = True
@@ -385,7 +390,11 @@ def test_lagging_node_is_neither_promoted_nor_made_leader(
 def test_transfer_continues_when_target_catches_up(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Under load every follower lags briefly, and writes are blocked during the transfer."""
+    """Under load, every follower lags briefly.
+
+    The transfer must continue as soon as the target catches up, because writes are blocked until
+    the transfer ends.
+    """
     cluster = leading(1, 2, 3)
     behind = {2}
     monkeypatch.setattr(Node, "is_behind", property(lambda node: node.id in behind))
@@ -399,8 +408,9 @@ def test_transfer_continues_when_target_catches_up(
 
 
 def test_no_priority_transfer_to_node_that_is_shutting_down() -> None:
-    """A node that is shutting down has transferred leadership, but keeps serving its clients for
-    a few seconds."""
+    """A node that is shutting down keeps serving its clients for a few seconds after it has
+    transferred leadership. The node must not regain leadership during that time.
+    """
     cluster = Cluster()
     cluster.initial_membership = voters(1, 2, 3, n1=1)
     for node in (1, 2, 3):

@@ -24,7 +24,10 @@ def make_log(*terms: int) -> Log:
 
 
 class LogMachine(RuleBasedStateMachine):
-    """Applies random operations to a `Log` and to a list in which `entries[i]` has index i + 1."""
+    """Applies the same random operations to a `Log` and to a plain list.
+
+    In the list, `entries[i]` has log index i + 1.
+    """
 
     def __init__(self) -> None:
         super().__init__()

@@ -147,7 +147,9 @@ def test_acknowledgments_follow_save_order() -> None:
 
 
 def test_heartbeat_response_does_not_wait_for_entries() -> None:
-    """A follower's slow disk must not make the leader lose its quorum."""
+    """If the response waited for the save, a follower's slow disk could make the leader lose its
+    quorum.
+    """
     raft = make_node(1)
     ready = receive(raft, Append(2, Position(1, 1), commands((2, 2)), 1, read_sequence=0))
     assert ready.save

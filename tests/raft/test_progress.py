@@ -130,7 +130,9 @@ def test_accepted_probe_starts_pipelining() -> None:
 
 
 def test_new_acknowledgment_ends_snapshot_state() -> None:
-    """An acknowledgment below the pending snapshot shows that the peer caught up another way."""
+    """An acknowledgment below the pending snapshot's index shows that the peer is catching up
+    without the snapshot.
+    """
     progress = Progress(next_index=10, heard_at=0, match=2)
     progress.send_snapshot(now=5)
     assert progress.accepted(4)

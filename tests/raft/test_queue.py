@@ -1,4 +1,6 @@
-"""Tests of `MessageQueue`, which holds messages until their save is durable."""
+"""Tests of `MessageQueue`, which holds each message until the state that it depends on is
+durable.
+"""
 
 from __future__ import annotations
 

@@ -59,7 +59,9 @@ def test_rejects_acknowledgment_of_unsent_number() -> None:
     )
 )
 def test_lease_follows_latest_confirmed_number(steps: list[tuple[str, int]]) -> None:
-    """The model is a dictionary with the send time of each sequence number."""
+    """Compare `ReadSequences` with a dictionary that holds the send time of each sequence
+    number.
+    """
     sequences, sent, newest, now = ReadSequences(), {0: -1000}, 0, 0
     for action, value in steps:
         match action:

@@ -1,4 +1,7 @@
-"""Tests of read batching on leaders and followers: a response never confirms a later read."""
+"""Tests of read batching on leaders and followers.
+
+A response must never confirm a read that arrived after the request was sent.
+"""
 
 from __future__ import annotations
 

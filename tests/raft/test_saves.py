@@ -72,7 +72,9 @@ def test_finished_save_returns_stored_index() -> None:
 
 
 def test_truncated_save_does_not_advance_stored_index() -> None:
-    """The stored index must not advance even if another leader's entry takes the same index."""
+    """The stored index must not advance, even if another leader's entry replaces the truncated
+    entry.
+    """
     harness = Harness()
     harness.append(1, 1, 2)
     harness.taken()

@@ -46,7 +46,7 @@ def test_rejects_overlapping_membership_changes() -> None:
 
 
 def test_rejects_change_before_commit_in_current_term() -> None:
-    """The correction of thesis 4.1 (raft-dev, July 2015)."""
+    """The rule comes from the correction to thesis 4.1 (raft-dev mailing list, July 2015)."""
     cluster = Cluster(1, 2, 3)
     cluster.network.hold(Pattern(kinds=frozenset({"AppendAccepted"})))
     cluster.campaign(1)

@@ -1,4 +1,4 @@
-"""Fixtures that provide a replica, either alone or as the leader of three nodes."""
+"""Fixtures that provide a replica as a single-node cluster or as the leader of three nodes."""
 
 from __future__ import annotations
 
@@ -47,7 +47,9 @@ def leader(make_harness: HarnessFactory) -> ReplicaHarness:
 
 @pytest.fixture
 def cheap_statements(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Treat all statements except DDL and WITH as cheap, even at their first use."""
+    """Treat all statements except DDL and WITH as cheap enough for the event loop, even on first
+    use.
+    """
     monkeypatch.setattr(
         Pipeline,
         "is_cheap_statement",

@@ -27,7 +27,9 @@ def database(tmp_path: Path) -> Path:
 
 
 async def test_checksum_after_stop_is_rejected_without_blocking(database: Path) -> None:
-    """A VERIFY entry that is applied during shutdown must not block or fail the apply."""
+    """A VERIFY entry that is applied during shutdown must not block the state machine or make it
+    fail.
+    """
     checksums = Checksums(BackgroundJobs())
     checksums.stop()
     checksums.begin(database, 1)

@@ -1,4 +1,4 @@
-"""Large writes are replicated in chunks. A tiny chunk size stands in for large data."""
+"""Large writes are replicated in chunks. The tests use a tiny chunk size instead of large data."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def large_transaction(harness: ReplicaHarness) -> Client:
 
 
 def halfway(harness: ReplicaHarness) -> None:
-    """Replicate some of the chunks."""
+    """Replicate some, but not all, chunks of the pending large write."""
     harness.pump()
     harness.acknowledge()
     harness.acknowledge()
@@ -230,8 +230,11 @@ def test_membership_between_chunks_is_stored(
 def test_next_transaction_sees_large_commit_that_leader_has_to_replay(
     leader: ReplicaHarness, follower: StateMachine
 ) -> None:
-    """The small commit is applied in the same batch as the first chunk of the large commit. That
-    rolls back the leader's execution of the large commit, so the leader has to replay it."""
+    """The small commit is applied in the same batch as the first chunk of the large commit.
+
+    Applying that batch rolls back the leader's speculative execution of the large commit, so the
+    leader has to replay the large commit.
+    """
     small, large, last = leader.begin(), leader.begin(), leader.begin()
     small.execute("INSERT INTO t(y) VALUES (1)")
     small.commit()
@@ -249,8 +252,9 @@ def test_next_transaction_sees_large_commit_that_leader_has_to_replay(
 
 
 def test_large_write_conflicts_with_earlier_read(leader: ReplicaHarness) -> None:
-    """The last log entry of a large write summarizes it, but may not name every table that it
-    changed."""
+    """The last log entry of a large write is only a summary, which may not list every table that
+    the write changed.
+    """
     leader.wrote("CREATE TABLE other(x)")
     reader = leader.begin()
     assert reader.select(COUNT).rows == [[0]]

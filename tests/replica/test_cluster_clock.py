@@ -9,7 +9,7 @@ YEAR = 365 * 86_400_000
 
 
 class Machine:
-    """A node's fake clocks. `others` are the offsets of its peers' clocks in milliseconds."""
+    """A node's fake clocks. `others` holds the offset of each peer's clock in milliseconds."""
 
     def __init__(self, *others: int) -> None:
         self.wall, self.monotonic = NOW, 5_000

@@ -137,8 +137,11 @@ def test_pragma_sees_own_writes_to_tables_it_does_not_report(node: ReplicaHarnes
 
 
 def test_failed_commit_keeps_write_lock(node: ReplicaHarness) -> None:
-    """The failed COMMIT has told the client that the parent row is missing. The transaction
-    keeps the write lock, so that no other client can insert that row."""
+    """The failed COMMIT has told the client that the parent row is missing.
+
+    The transaction must keep the write lock, or another client could insert the parent row and
+    invalidate that result.
+    """
     node.wrote("CREATE TABLE c (p REFERENCES t DEFERRABLE INITIALLY DEFERRED)")
     client = started(node, "INSERT INTO c VALUES (7)")
     assert client.commit().failed

@@ -1,8 +1,8 @@
 """Tests of startup after a bit has flipped in one of a killed node's files.
 
-The node must either recover all of its data, or stop with an error that names the file and says
-what to do. Database pages and WAL frames are protected by SQLite's checksums. Entries in corrupted
-WAL frames are applied again from the log.
+The node must either recover all of its data, or stop with an error that names the file and explains
+how to repair the node. Database pages and WAL frames are protected by SQLite's checksums. Entries
+in corrupted WAL frames are applied again from the log.
 """
 
 from __future__ import annotations

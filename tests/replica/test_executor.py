@@ -34,7 +34,10 @@ LONG = (
     " INSERT INTO t SELECT i FROM x"
 )
 TURNS = 20
-"""Minimum event loop iterations during a job in a thread. An inline job allows two or three."""
+"""Minimum number of event loop iterations that shows that a job ran in a thread.
+
+A job that runs inline allows only two or three iterations.
+"""
 
 
 @pytest.fixture
@@ -99,7 +102,10 @@ async def test_restart_waits_for_running_job_and_drops_its_result(
 
 
 async def turns_of(result: asyncio.Future[Any]) -> tuple[Any, int]:
-    """Return a future's result, and the number of event loop iterations that it took."""
+    """Await a future.
+
+    Return its result and the number of event loop iterations that passed meanwhile.
+    """
     turns = await turns_until(result.done)
     return result.result(), turns
 

@@ -39,8 +39,9 @@ def receive(file_store: FileStore, content: bytes) -> Restore:
 def test_concurrent_verifications_read_file_once(
     file_store: FileStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A second verification could outlast the first. It would then close the file after the file
-    has become the node's database."""
+    """If two verifications ran, the second could finish after the file has become the node's
+    database. Closing the file at that point would release SQLite's locks on the database.
+    """
     restore = receive(file_store, b"rows")
     restarted = FileStore(tmp_path / "restores", Disk())
     reads, second_read = [], threading.Event()
@@ -230,7 +231,7 @@ def test_incremental_sync_overlaps_with_writes(tmp_path: Path) -> None:
 
 
 class BrokenDisk(Disk):
-    """A disk that reports lost writes only once, as Linux does."""
+    """A disk that loses writes and, like Linux, reports the loss to only one sync call."""
 
     def __init__(self) -> None:
         self.has_failed = False

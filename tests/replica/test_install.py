@@ -270,7 +270,9 @@ def test_state_machine_can_skip_restore_entry(tmp_path: Path) -> None:
 async def test_excess_checksums_do_not_block_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Unfinished checksums must stay in the cache, so that they count toward the limit."""
+    """Checksums that are still being computed must stay in the cache, where they count toward the
+    limit.
+    """
     free = threading.Event()
 
     def held(path: Path, begun: Any, between: Callable[[], None], **more: Any) -> Checksum:
@@ -307,8 +309,10 @@ async def test_outdated_snapshot_is_deleted(tmp_path: Path) -> None:
 async def test_uninstalled_snapshot_is_deleted_at_startup(
     tmp_path: Path,
 ) -> None:
-    """The leader sends another snapshot if one is needed, and `raftsql recover` could make the
-    old snapshot obsolete."""
+    """Deleting the snapshot is safe, because the leader sends a new snapshot if necessary.
+
+    Keeping it is not, because `raftsql recover` could make the snapshot obsolete.
+    """
     received = tmp_path / "data" / "database.db-received"
     async with SingleNode(tmp_path / "data"):
         received.write_bytes(b"received")

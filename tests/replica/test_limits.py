@@ -1,4 +1,6 @@
-"""The statement timeout and the disk reserve stop a running write, and leave nothing behind."""
+"""The statement timeout and the disk reserve each abort a running write and roll back its
+changes.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,9 @@ MIB = 1 << 20
 
 @pytest.mark.parametrize("has_progress_handler", [True, False])
 async def test_endless_write_times_out(tmp_path: Path, has_progress_handler: bool) -> None:
-    """Without the handler, this is like a statement whose rows are very large or slow."""
+    """Removing the progress handler simulates a statement that rarely calls the handler, because
+    each row is very large or slow.
+    """
     async with running(tmp_path) as node:
         await node.write("CREATE TABLE big(a)")
         if not has_progress_handler:

@@ -145,7 +145,9 @@ async def test_lease_expires_during_system_suspend(
 async def test_transport_learns_of_membership_change_during_transaction(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Without the notification, the node would not connect to a new member until the next write."""
+    """The transport must be notified, or the node would not connect to a new member until the next
+    write.
+    """
     async with running(tmp_path / "d") as node:
         replica_loop, addresses = node.replica_loop, []
         replica_loop.maintenance.cancel()  # Disable background commands.
@@ -173,8 +175,10 @@ async def test_transport_learns_of_membership_change_during_transaction(
 async def test_transport_is_notified_on_append_and_on_commit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The node must connect to a new member before the change is committed. It must stay
-    connected to a removed member until the change is committed."""
+    """The node must connect to a new member before the change is committed.
+
+    The node must also stay connected to a removed member until the change is committed.
+    """
     async with running(tmp_path / "d") as node:
         replica_loop, known = node.replica_loop, list[tuple[str, str]]()
         core = replica_loop.node
@@ -216,7 +220,9 @@ async def test_disk_failure_stops_node_and_fails_all_requests(tmp_path: Path) ->
 async def test_error_in_inline_transaction_job_stops_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """If the error reached the caller, it would only close that client's stream."""
+    """If the error propagated to the caller, only that client's stream would close, and the node
+    would keep running.
+    """
 
     def broken(*_: object, **__: object) -> None:
         raise OSError("the journal can't be read")
@@ -238,7 +244,7 @@ async def test_error_in_inline_transaction_job_stops_node(
 
 
 def received(node: RunningReplica) -> FetchedSnapshot:
-    """Create a snapshot next to the node's database, as if a leader had sent it."""
+    """Create a snapshot file in the node's directory, as if a leader had sent the snapshot."""
     database = node.replica_loop.stores.database
     path = database.with_name("received")
     return FetchedSnapshot(path, take_snapshot(database, path, Disk()).last)
@@ -254,8 +260,10 @@ async def assert_install_fails(node: RunningReplica, meta: SnapshotMeta) -> None
 
 
 async def test_repair_fails_pending_snapshot_install(tmp_path: Path) -> None:
-    """If the install didn't fail, the Raft core would wait for it forever, and accept no
-    entries."""
+    """The install must report a failure.
+
+    Otherwise, the Raft core would wait for the install forever and accept no entries.
+    """
     async with running(tmp_path / "d") as node:
         replica_loop, release = node.replica_loop, threading.Event()
         replica_loop.database.submit(release.wait, short=False)

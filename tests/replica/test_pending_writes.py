@@ -104,7 +104,10 @@ def test_overwritten_entry_rejects_its_write() -> None:
 
 
 def test_entry_without_result_has_unknown_outcome() -> None:
-    """A snapshot already included the entry, so it is committed but its result is unavailable."""
+    """The entry reached this node as part of a snapshot.
+
+    The entry is committed, but its result is unavailable.
+    """
     pending, write = PendingWrites(), make_write()
     propose(pending, write)
     pending.respond([entry(5, 2)], [None])
@@ -167,7 +170,9 @@ def test_timeout_before_and_after_proposal() -> None:
 
 
 def test_timeout_message_distinguishes_apply_from_replication() -> None:
-    """If applying is slow, the error must not suggest that nodes have failed."""
+    """If the write timed out because applying is slow, the error must not suggest that nodes have
+    failed.
+    """
     pending, stored, sent = (
         PendingWrites(),
         make_write(deadline_ms=100),
@@ -218,7 +223,9 @@ def test_write_overwritten_by_new_leader_is_rejected(leader: ReplicaHarness) -> 
 
 
 def test_write_beyond_new_leaders_log_is_rejected(leader: ReplicaHarness) -> None:
-    """Without the rejection, the client would wait until another write reached the same index."""
+    """Without the rejection, the client would wait until the new leader's log reached the write's
+    index.
+    """
     writes = [leader.write(f"INSERT INTO t (y) VALUES ({n})") for n in range(3)]
     leader.pump()
     index = leader.node.log.last.index - 2
@@ -230,7 +237,7 @@ def test_write_beyond_new_leaders_log_is_rejected(leader: ReplicaHarness) -> Non
 
 
 class RecordingObserver:
-    """A `RequestObserver` that records each stage."""
+    """A `RequestObserver` that records each stage that a request reaches."""
 
     def __init__(self) -> None:
         self.stages: list[tuple[requests.RequestStage, int]] = []

@@ -1,4 +1,4 @@
-"""Cheap reads run inline, in batches that leave the event loop time for other work."""
+"""Cheap reads run in the event loop, in small batches that let other work run in between."""
 
 from __future__ import annotations
 
@@ -62,7 +62,9 @@ async def test_batch_with_one_long_read_completes_all_reads(
 async def test_event_loop_runs_between_batches(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Responses to earlier batches, and heartbeats, can be sent while later reads are waiting."""
+    """The node can send heartbeats and the responses to earlier batches while later reads are
+    waiting.
+    """
     monkeypatch.setattr(replica_read_executor, "TURN_SECONDS", 60)
     async with running(tmp_path / "d") as node:
         replies = [FutureResponder() for _ in range(3 * MAX_BATCH)]

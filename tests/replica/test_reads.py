@@ -13,7 +13,7 @@ COUNT = "SELECT count(*) FROM t"
 
 
 def follower(harness: ReplicaHarness) -> ReplicaHarness:
-    """Make the node a follower of node 3 that has applied every committed entry."""
+    """Make the node a follower of node 3, and apply every committed entry."""
     harness.lose_leadership(leader=3)
     harness.replicate(noop(harness.node.log.last.index + 1, harness.node.term))
     harness.io.sent.clear()
@@ -200,7 +200,7 @@ def test_age_is_known_only_after_read_index_is_applied(leader: ReplicaHarness) -
 
 
 def test_age_includes_process_pause(leader: ReplicaHarness) -> None:
-    """The read arrives before the Raft core has been ticked with the new time."""
+    """The read arrives right after a pause, before a tick has given the Raft core the new time."""
     harness = follower(leader)
     harness.replica.reads.refresh_commit_index()
     harness.pump()

@@ -50,7 +50,7 @@ def begin(repair: Repair, error: Exception) -> None:
 
 
 def diverged(voters: int = 3, outvoted: OutvotedLeader | None = None) -> Repair:
-    """Return the repair of node 1, which has a different result at entry 10."""
+    """Return the `Repair` of node 1 after the node has diverged at entry 10."""
     repair = Repair(replica_at_entry_9(voters, outvoted))
     begin(repair, Diverged("injected"))
     if outvoted is None:

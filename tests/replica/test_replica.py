@@ -86,7 +86,9 @@ def test_membership_change_completes_when_applied(leader: ReplicaHarness) -> Non
 
 
 def test_leader_reports_success_of_its_own_removal(make_harness: HarnessFactory) -> None:
-    """The node loses leadership at the commit, before its busy database has applied the entry."""
+    """The leader steps down when its removal commits, before its busy database has applied the
+    entry.
+    """
     outcomes: list[RequestError | None] = []
     leader = make_harness(2).lead()
     leader.io.database_paused = True
@@ -146,7 +148,7 @@ def test_removed_node_rejects_reads(leader: ReplicaHarness) -> None:
 
 
 def test_removal_rejects_waiting_reads(leader: ReplicaHarness) -> None:
-    """The entries that these reads are waiting for will never reach this node."""
+    """A removed node never receives the entries that its pending reads are waiting for."""
     leader.lose_leadership(leader=3)
     waiting = leader.read("SELECT 1", Consistency.SESSION, token=leader.node.log.last.index + 9)
     leader.pump()
@@ -239,7 +241,9 @@ def test_rejects_write_after_stop(single_node: ReplicaHarness) -> None:
 
 
 def idle(follower: ReplicaHarness) -> None:
-    """Advance time until the follower has applied its log and would apply again without delay."""
+    """Advance time until the follower has applied its log and its delay between applies has
+    expired.
+    """
     for _ in range(2):
         follower.advance(FOLLOWER_APPLY_MS)
 

@@ -350,7 +350,9 @@ def test_commit_batching_has_time_limit(leader: ReplicaHarness) -> None:
 
 
 def test_autocommit_write_ends_commit_batching(leader: ReplicaHarness) -> None:
-    """No transaction can start before the write is applied, so the batch can't grow."""
+    """No transaction can start until the autocommit write is applied, so waiting for more commits
+    would be pointless.
+    """
     leader.replica.scheduler.commit_batch_size = 2
     clients = [leader.begin() for _ in range(4)]
     for client in clients:
@@ -376,7 +378,10 @@ def test_slow_statement_ends_commit_batching(leader: ReplicaHarness) -> None:
 
 
 def test_commit_queued_behind_read_is_sent_immediately(leader: ReplicaHarness) -> None:
-    """The client pipelines a read, a write and a COMMIT. The read finishes at the end of a turn."""
+    """The client pipelines a read, a write and a COMMIT.
+
+    The read finishes at the end of an iteration of the replica loop.
+    """
     client, reply = leader.begin(), RecordingReply()
     read = Read("SELECT y FROM t", None, reply, Consistency.LINEARIZABLE)
     client.transaction.execute(TransactionRequest([Statement(read.sql)], 10, reply), read)
@@ -508,7 +513,9 @@ def test_commit_in_flight_can_be_overwritten_after_leadership_loss(leader: Repli
 
 
 def test_waiting_transaction_is_redirected_after_leadership_loss(leader: ReplicaHarness) -> None:
-    """The client has seen no result, so the driver can retry the transaction transparently."""
+    """The client has not received any result yet, so the driver can retry the transaction
+    transparently.
+    """
     first, second = leader.begin(), leader.begin()
     first.execute("INSERT INTO t (y) VALUES ('a')")
     waiting = second.execute("INSERT INTO t (y) VALUES ('b')")
@@ -543,7 +550,10 @@ def test_leadership_loss_while_statement_runs(leader: ReplicaHarness) -> None:
 
 
 def test_interrupted_statement_reports_leadership_loss(leader: ReplicaHarness) -> None:
-    """The driver may retry an aborted transaction, but it would not retry a cancelled statement."""
+    """The error must report an aborted transaction, which the driver may retry.
+
+    The driver would not retry a canceled statement.
+    """
     client = leader.begin()
     client.execute("INSERT INTO t (y) VALUES ('a')")
     leader.io.database_paused = True
@@ -599,7 +609,9 @@ def test_idle_timeout_is_longer_without_contention(single_node: ReplicaHarness) 
 
 
 def test_transaction_timeout_limits_time_blocking_others(single_node: ReplicaHarness) -> None:
-    """The limit applies even to a busy client, but only counts time during which others wait."""
+    """The timeout applies even if the client is active, but counts only the time during which other
+    writers wait.
+    """
     client = single_node.begin()
     client.transaction.timeouts = replace(DEFAULT_TIMEOUTS, transaction_ms=4_000)
     for _ in range(9):
@@ -830,7 +842,10 @@ def test_dropped_proposal_rolls_back_transaction(make_harness) -> None:  # type:
 
 
 def test_write_waits_for_leaders_own_disk(leader: ReplicaHarness) -> None:
-    """The followers alone can commit the entry, but the leader must store it before applying it."""
+    """The followers' acknowledgments are enough to commit the entry.
+
+    The leader must still store the entry on its own disk before applying it.
+    """
     for _ in range(4):
         leader.advance(80)
         leader.acknowledge(3)

@@ -110,7 +110,9 @@ def stop_node(stores: Stores) -> None:
 
 
 def run_and_stop(directory: Path, applied: int) -> None:
-    """Leave the files of a node that applied this many entries, and then voted in term 7."""
+    """Create the files of a stopped node that applied `applied` entries and then voted in
+    term 7.
+    """
     stores = start_node(directory)
     stores.journal.save(HardState(1, 0), entries(1, 9))
     stores.machine.apply(entries(1, applied))

@@ -121,7 +121,11 @@ def test_deferred_foreign_key_fails_commit_and_leaves_transaction_open(
 
 
 def test_statement_pipelined_after_commit_is_rejected(single_node: ReplicaHarness) -> None:
-    """The client can't know yet whether the transaction will still be open for the statement."""
+    """A failed COMMIT can leave the transaction open.
+
+    A client that pipelines a statement after COMMIT therefore can't know whether the statement
+    would run inside the transaction.
+    """
     single_node.wrote("CREATE TABLE c (p REFERENCES t (x) DEFERRABLE INITIALLY DEFERRED)")
     client = single_node.begin()
     client.execute("INSERT INTO c VALUES (7)")
@@ -212,7 +216,9 @@ def test_unrelated_write_causes_no_conflict(single_node: ReplicaHarness) -> None
 
 @pytest.mark.parametrize("theirs", [1, 2])
 def test_reads_are_validated_against_commit_in_flight(leader: ReplicaHarness, theirs: int) -> None:
-    """The write lock is released during replication, so the next holder sees uncommitted rows."""
+    """The write lock is released while a commit is replicated, so the next lock holder sees rows
+    that are not committed yet.
+    """
     leader.wrote("INSERT INTO t VALUES (1, 'a'), (2, 'b')")
     before, client = leader.begin(), leader.begin()
     client.select("SELECT y FROM t WHERE x = 1")
@@ -289,7 +295,10 @@ def test_transaction_can_end_during_read_validation(leader: ReplicaHarness, ends
 
 
 def test_opening_session_causes_no_conflict(single_node: ReplicaHarness) -> None:
-    """A client opens its session between its first read and its first write."""
+    """A client opens its session between its first read and its first write.
+
+    The session's log entry must not count as a conflicting write.
+    """
     client = single_node.begin()
     client.select("SELECT count(*) FROM t")
     single_node.session()
@@ -315,7 +324,9 @@ def test_immediate_takes_lock_even_for_read(single_node: ReplicaHarness) -> None
 def test_write_pipelined_after_read_waits_for_it(
     leader: ReplicaHarness,
 ) -> None:
-    """The client sends both requests without waiting, and they complete in order."""
+    """The client sends the read and the write without waiting, and the requests complete in
+    order.
+    """
     client = leader.begin()
     reading, writing = RecordingReply(), RecordingReply()
     sql = Statement("SELECT count(*) FROM t")
@@ -331,7 +342,10 @@ def test_write_pipelined_after_read_waits_for_it(
 
 
 def test_read_pipelined_after_write_sees_it(leader: ReplicaHarness) -> None:
-    """The client sends all three requests without waiting. The last must not use the snapshot."""
+    """The client pipelines a read, a write and a second read.
+
+    The second read must not use the snapshot of the first read.
+    """
     client = leader.begin()
     before, writing, after = RecordingReply(), RecordingReply(), RecordingReply()
     sql = Statement("SELECT count(*) FROM t")

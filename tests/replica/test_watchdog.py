@@ -1,4 +1,6 @@
-"""The watchdog notifies the client of a slow statement, and fails one that ignores an interrupt."""
+"""The watchdog notifies the client when a statement is slow, and fails a statement that ignores an
+interrupt.
+"""
 
 from __future__ import annotations
 

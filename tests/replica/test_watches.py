@@ -62,7 +62,11 @@ async def test_extending_watch_does_not_wait_for_write_lock(
 async def test_leader_confirms_leadership_before_rejecting_future_position(
     tmp_path: Path,
 ) -> None:
-    """A deposed leader can't commit, and its log may lack the positions of the new leader."""
+    """A position beyond the node's log may be valid if the node has been deposed.
+
+    The node must therefore commit an entry, which proves its leadership, before rejecting the
+    position.
+    """
     async with served(tmp_path, "--http-sql") as node:
         assert node.sql is not None
         cluster = node.sql.clusters[None]

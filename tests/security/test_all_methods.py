@@ -1,7 +1,7 @@
 """Calls every gRPC method anonymously and as a user without permissions.
 
-The methods come from the service descriptors, so a new method is tested automatically, and must
-reject these callers unless it is listed here.
+The methods come from the service descriptors, so a new method is tested automatically. Every method
+must reject both callers, unless the method is listed in PUBLIC_METHODS or USER_METHODS.
 """
 
 from __future__ import annotations
@@ -45,7 +45,10 @@ SQL_METHODS = {"raftsql.v1.Database.Execute", "raftsql.v1.Database.Query"}
 
 
 def requests_of(method: MethodDescriptor) -> Any:
-    """Return a request for a method. Where possible, the request would have an effect."""
+    """Return a request for `method`.
+
+    Where possible, the request would change the cluster if it were accepted.
+    """
     kind = message_factory.GetMessageClass(method.input_type)
     match method.full_name:
         case "raftsql.v1.Database.Execute":
@@ -96,7 +99,9 @@ def rejection_code(channel: grpc.Channel, method: MethodDescriptor, metadata: An
 
 
 def state(secured: Secured) -> Any:
-    """Return the rows, users and members, which a call could have changed."""
+    """Return the cluster state that a call could have changed: the rows, the users and the
+    members.
+    """
     with secured.connect("root") as root:
         rows = [root.execute(f"SELECT * FROM {t}").fetchall() for t in ("orders", "secrets")]
     url = secured.url(secured.port, "root")

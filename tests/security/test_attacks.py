@@ -1,7 +1,7 @@
 """Tests that known attacks through SQL and restore files are rejected and change nothing.
 
-The attacks run as an admin, so permissions can't be what stops them. After each attack, all three
-nodes must still respond and have the same data.
+The attacks run as an admin, so a missing permission is never the reason for a rejection. After each
+attack, all three nodes must still respond and have the same data.
 """
 
 from __future__ import annotations
@@ -104,7 +104,10 @@ EMPTY = [
     'WITH "as"(z) AS (SELECT 1) SELECT value FROM "as" AS window, "as",'
     " 'sqlite_raftsql_facts' NATURAL LEFT JOIN (SELECT 1 AS value)",
 ]
-"""Queries on internal tables. They see empty tables, and are rejected in a write transaction."""
+"""Queries on internal tables.
+
+These queries see empty tables, and are rejected inside a write transaction.
+"""
 
 HARMLESS = [
     "SELECT count(*) FROM (WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i+1 FROM n"

@@ -1,4 +1,4 @@
-"""Tests that nodes fail closed while starting or joining, and recheck permissions during a call."""
+"""Tests that nodes deny access while starting or joining, and recheck permissions during a call."""
 
 from __future__ import annotations
 
@@ -112,7 +112,7 @@ def test_node_waiting_for_its_snapshot_rejects_anonymous_clients(cluster: Cluste
 
 
 class OpenBackup:
-    """A call of `Backup` whose headers have been sent, but not its request."""
+    """A `Backup` call that has sent its headers but has not sent its request message yet."""
 
     def __init__(self, channel: grpc.Channel, metadata: Any) -> None:
         self._requests: SimpleQueue[bytes | None] = SimpleQueue()
@@ -127,7 +127,9 @@ class OpenBackup:
 
 @pytest.fixture
 def channel_to() -> Iterator[Any]:
-    """Open a channel whose window is small, so that a stream can't run far ahead of its reader."""
+    """Open a channel with a small flow-control window, which keeps the node from sending far ahead
+    of the reader.
+    """
     channels = []
 
     def connect(node: Node) -> grpc.Channel:
@@ -209,7 +211,7 @@ finally:
     cluster.close()
     remote.communicate()
 """
-"""A script that runs two nodes in one network namespace, and their client in another."""
+"""A script that runs two nodes in one network namespace, and their client in a second namespace."""
 
 
 def test_remote_client_cannot_create_the_first_user(tmp_path: Path) -> None:

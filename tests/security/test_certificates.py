@@ -144,8 +144,9 @@ def test_error_names_invalid_certificate_file(tmp_path: Path) -> None:
 
 
 def test_server_context_reflects_earlier_refresh(tmp_path: Path) -> None:
-    """Incoming and outgoing connections share the certificate, and either can trigger the
-    reload."""
+    """Incoming and outgoing connections share the certificate, and either kind of connection can
+    trigger a reload.
+    """
     nodes = Authority(tmp_path, "nodes")
     certificate, key = nodes.sign("node")
     certificates = Certificates(certificate, key, nodes.certificate)

@@ -90,8 +90,10 @@ def test_transaction_keeps_snapshot_for_expensive_query(cluster: Secured) -> Non
 
 @pytest.mark.parametrize("sql", ["BEGIN IMMEDIATE", "BEGIN EXCLUSIVE", "SELECT 1 FOR UPDATE"])
 def test_read_only_user_cannot_read_on_writer(cluster: Secured, sql: str) -> None:
-    """The writer connection rejects `sqlite_version()`, because its result can differ between
-    nodes."""
+    """The test uses `sqlite_version()` to detect which connection runs a query.
+
+    Only the writer connection rejects that function, because its result can differ between nodes.
+    """
     with closing(cluster.connect("ann", autocommit=False)) as ann:
         ann.execute(sql)
         with pytest.raises(raftsql.NotSupportedError):

@@ -1,4 +1,4 @@
-"""Tests of where the first user can be created, and that creating it enables authentication."""
+"""Tests of which clients and nodes may create the first user, which enables authentication."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ from tests.support.secure_cluster import Secured
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(180)]
 
 FLOOD_SECONDS = 3.0
-"""Twice the longest election timeout."""
+"""Duration of each flood in seconds, which is twice the longest election timeout."""
 
 CONNECTIONS = 48
 
@@ -66,7 +66,7 @@ def target(
 
 @contextmanager
 def unharmed_leader(target: Target, growth_mb: int) -> Iterator[Node]:
-    """Yield the leader, and check afterwards that it is still the leader in the same term."""
+    """Yield the leader, and check afterward that its role and term are unchanged."""
     leader = wait_until(
         lambda: next((node for node in target.nodes if node.is_leader()), None), "a leader"
     )
@@ -162,7 +162,7 @@ def test_large_message_must_be_one_exact_frame(target: Target, shape: str) -> No
 
 @pytest.mark.parametrize("prefix", ["", "a"])
 def test_long_non_ascii_error_logs_no_traceback(target: Target, prefix: str) -> None:
-    """SQLite truncates the message for its error log, in the middle of a character."""
+    """SQLite truncates the message for its error log, and may cut a multibyte character in half."""
     body = frames.encode(frames.Statement(f"SELECT {prefix}{'é' * 20_000}"))
     with unharmed_leader(target, growth_mb=150) as leader, target.log_in(leader) as client:
         client.send(frames.Run(1, frames.Work.EXECUTE, body))

@@ -1,5 +1,8 @@
-"""Tests that floods of HTTP/2 frames, gRPC calls and connections cause no election, crash or large
-memory growth, and don't lock out other clients."""
+"""Tests that floods of HTTP/2 frames, gRPC calls and connections don't harm a node.
+
+A flood must not cause an election, a crash or large memory growth, and must not lock out other
+clients.
+"""
 
 from __future__ import annotations
 
@@ -34,11 +37,14 @@ from tests.support.secure_cluster import Secured
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(180)]
 
 FLOOD_SECONDS = 1.6
-"""Longer than the longest election timeout."""
+"""Duration of each flood in seconds, which exceeds the longest election timeout."""
 
 NETWORKS = count(1)
-"""Each test attacks from new addresses, so that it doesn't inherit the penalties of an earlier
-test. The nodes and their legitimate clients use 127.0.0.1."""
+"""A counter that gives each test new source addresses to attack from.
+
+A test that reused an address would inherit the penalties of an earlier test. The nodes and their
+legitimate clients use 127.0.0.1.
+"""
 
 CONNECTIONS = 32
 MAX_GROWTH_MB = 200
@@ -84,7 +90,7 @@ def target(
 
 @pytest.fixture
 def leader(target: Target) -> Iterator[Node]:
-    """The leader. After the test, it must still be the leader in the same term."""
+    """The leader node. The test fails if the node's role or term has changed afterward."""
     network = next(NETWORKS)
     target.sources = cycle([(f"127.0.{network}.{host}", 0) for host in range(1, 5)])
     nodes = target.cluster.nodes
@@ -108,7 +114,9 @@ def leader(target: Target) -> Iterator[Node]:
 
 @contextmanager
 def running(attack: Callable[[], None]) -> Iterator[None]:
-    """Repeat an attack for `FLOOD_SECONDS`, and then for as long as the block runs."""
+    """Repeat `attack` for `FLOOD_SECONDS` before entering the block, and continue until the block
+    exits.
+    """
     stop = threading.Event()
 
     def repeat() -> None:
@@ -196,7 +204,10 @@ FLOODS: dict[str, list[Flood]] = {
 
 
 def drain(connection: socket.socket) -> bool:
-    """Discard what a non-blocking socket has received. Return whether it is still open."""
+    """Discard the data that a non-blocking socket has received.
+
+    Return whether the socket is still open.
+    """
     try:
         while connection.recv(1 << 16):
             pass
@@ -236,7 +247,9 @@ def test_flood(target: Target, leader: Node, attacker: str, flood: str) -> None:
 
 
 def until_responded(connection: socket.socket) -> None:
-    """Wait for the response to the first call, after which a user has authenticated."""
+    """Wait for the response to the first call, after which the connection counts as
+    authenticated.
+    """
     while b"grpc-status" not in (data := connection.recv(1 << 16)):
         assert data, "the node closed the connection"
 
@@ -309,7 +322,7 @@ def test_compressed_messages(target: Target, leader: Node) -> None:
 def connection_flood(
     target: Target, address: str, first_bytes: bytes, size: int = 2_000
 ) -> Iterator[None]:
-    """Keep many connections open, and replace each one that the node closes."""
+    """Keep many connections open, and open a new connection whenever the node closes one."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, 2 * size)), hard))
     selector = selectors.DefaultSelector()

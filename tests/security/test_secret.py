@@ -15,7 +15,9 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
 
 
 def test_node_with_different_secret_cannot_join(tmp_path: Path) -> None:
-    """A node that joined would receive all data, and could act on behalf of any user."""
+    """A process that joined without the secret would receive all data, and could act on behalf of
+    any user.
+    """
     cluster = Cluster(tmp_path)
     try:
         founder = cluster.bootstrap()

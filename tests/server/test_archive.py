@@ -1,5 +1,7 @@
-"""Archiving and point-in-time recovery: each point is restored exactly, or the error explains why
-not."""
+"""Archiving and point-in-time recovery.
+
+Each restore either reproduces the requested point in time exactly, or fails with an explanation.
+"""
 
 from __future__ import annotations
 
@@ -121,7 +123,10 @@ async def archived(tmp_path: Path) -> AsyncIterator[ArchivedCluster]:
 
 
 async def fill(archived: ArchivedCluster, *, segments: int = 3) -> list[int]:
-    """Archive a base backup and segments of three inserts each. Return the inserts' indexes."""
+    """Archive a base backup and `segments` segments of three inserts each.
+
+    Return the log indexes of the inserts.
+    """
     await archived.send()
     entries = []
     for _ in range(segments):
@@ -258,8 +263,10 @@ async def test_detects_renamed_file(archived: ArchivedCluster) -> None:
 
 
 async def test_ignores_segments_of_another_history(archived: ArchivedCluster) -> None:
-    """Segments from another history have different Raft terms. This happens if `raftsql recover`
-    is run on another surviving node."""
+    """Segments from another history have different Raft terms.
+
+    A second history arises if `raftsql recover` is run on another surviving node.
+    """
     entries = await fill(archived)
     second = archived.files("*.log")[1]
     stray = archived.archive().segments[1]
@@ -475,8 +482,10 @@ async def test_idle_cluster_uploads_nothing(archived: ArchivedCluster) -> None:
 async def test_base_backup_inside_segment_restores_with_another_release(
     archived: ArchivedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """When later entries need another release, the error suggests restoring the base backup
-    instead, so that restore must work."""
+    """If later entries need another release, the error suggests restoring only the base backup.
+
+    The suggested restore must succeed.
+    """
     await fill(archived, segments=1)
     await archived.sql("INSERT INTO t(b) VALUES (1)")
     archived.archiver._base = 0
@@ -518,7 +527,7 @@ async def test_base_backup_after_last_write_leaves_no_gap(archived: ArchivedClus
 async def test_retention_ignores_wrong_clock_on_leader(
     archived: ArchivedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Retention uses the cluster's clock instead of the leader's."""
+    """Retention uses the cluster's clock instead of the leader's system clock."""
     await fill(archived)
     before = archived.files("*")
     now = archiver.time.time()
@@ -529,8 +538,10 @@ async def test_retention_ignores_wrong_clock_on_leader(
 
 
 async def test_latest_point_after_recovery_is_in_new_history(archived: ArchivedCluster) -> None:
-    """After a recovery, the latest point is in the recovered cluster's history, even while its
-    log is shorter than the log of the lost nodes."""
+    """After `raftsql recover`, the latest point in time belongs to the recovered cluster's history.
+
+    That holds even while the recovered log is shorter than the log of the lost nodes.
+    """
     await fill(archived)
     content = archived.archive().read(archived.archive().segments[1])
     clock_ms = archived.archive().point_at_time(1 << 45).clock_ms + 1000
@@ -596,7 +607,7 @@ async def test_compaction_waits_if_new_leader_cannot_reach_destination(
 async def test_branch_into_another_file_system(
     archived: ArchivedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A mounted volume is an existing empty directory that a file cannot be renamed into."""
+    """The target is a mounted volume, so a file can't be moved into it with a rename."""
     entries = await fill(archived)
     archived.rebuilt(entries[-1])
     backup, volume = archived.directory / "rebuilt.db", archived.directory / "volume"

@@ -27,7 +27,10 @@ pytestmark = pytest.mark.e2e
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    """A node that all tests in this module share. No test may leave it unusable."""
+    """A node that all tests in this module share.
+
+    Each test must leave the node in working order.
+    """
     cluster = Cluster(tmp_path_factory.mktemp("bad"))
     first = cluster.bootstrap()
     with client.connect(first.url, autocommit=True) as connection:
@@ -52,8 +55,8 @@ def other_clients_work(node: Node) -> Iterator[None]:
 class BlockedTime:
     """The longest time for which a busy node blocked a client's trivial query.
 
-    A wait counts only while both this process and the node were running, so that an overloaded
-    machine does not look like a blocked event loop.
+    Only time during which both this process and the node were running is counted. Otherwise, an
+    overloaded machine would look like a blocked event loop.
     """
 
     def __init__(self, node: Node) -> None:
@@ -100,7 +103,7 @@ def exchange(node: Node, *requests: frames.Run) -> list[Any]:
 
 
 def violation(node: Node, data: bytes, *, handshake: bool = True) -> str:
-    """Send bytes that violate the protocol, and return the node's explanation."""
+    """Send bytes that violate the protocol, and return the node's error message."""
     with RawClient(node.address) as raw:
         if handshake:
             raw.handshake()
@@ -230,7 +233,9 @@ def test_query_with_expensive_steps_does_not_block_others(node: Node) -> None:
 
 
 def test_many_statements_in_one_message_do_not_block_others(node: Node) -> None:
-    """Each statement is short enough to parse on the event loop. Together they take minutes."""
+    """Each statement is short enough to parse in the event loop, but parsing all of the statements
+    takes minutes.
+    """
     texts = [frames.Validate(n + 1, f"INSERT INTO t{n} VALUES" + "(" * 16_000) for n in range(400)]
     assert worst_wait(node, texts) < 1
 

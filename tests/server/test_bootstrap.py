@@ -1,4 +1,4 @@
-"""Bootstrap: exactly one of the waiting nodes creates the cluster, once all of them are present."""
+"""Bootstrap: once all expected nodes are present, exactly one node creates the cluster."""
 
 from __future__ import annotations
 
@@ -101,7 +101,9 @@ def test_waits_for_all_join_addresses_beyond_expected_count(tmp_path: Path) -> N
 
 
 def test_bootstraps_if_join_uses_aliases_of_advertised_addresses(tmp_path: Path) -> None:
-    """If --join lists other host names than the nodes advertise, each node also contacts itself."""
+    """If --join lists different host names from those that the nodes advertise, each node also
+    connects to itself.
+    """
     named = ("--join", "db1:1,db2:1,db3:1")
     nodes = [waiting_node(tmp_path, number, *named) for number in (1, 2, 3)]
     for some in itertools.combinations(nodes, 2):
@@ -111,7 +113,9 @@ def test_bootstraps_if_join_uses_aliases_of_advertised_addresses(tmp_path: Path)
 
 
 def test_node_missing_from_join_list_does_not_bootstrap(tmp_path: Path) -> None:
-    """The fourth node has the lowest ID, but the other three do not know about it."""
+    """The fourth node has the lowest ID, but is missing from the --join list of the other three
+    nodes.
+    """
     nodes = [waiting_node(tmp_path, n, "--node-id", str(5 - n)) for n in (1, 2, 3, 4)]
     assert not nodes[3]._may_bootstrap([introduction(other) for other in nodes[:3]])
     assert nodes[2]._may_bootstrap([introduction(other) for other in nodes[:2]])

@@ -1,7 +1,7 @@
 """The packages that a node imports at startup.
 
-Each one slows down every start of every node. Import any other package in the function that uses
-it.
+Every package that is imported at startup makes nodes start more slowly. A package that is not
+listed here must be imported inside the function that uses it.
 """
 
 from __future__ import annotations

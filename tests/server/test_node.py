@@ -75,7 +75,9 @@ async def test_join_updates_address_of_moved_member(tmp_path: Path) -> None:
 async def test_rejects_new_node_at_address_of_lost_member(
     tmp_path: Path,
 ) -> None:
-    """Keeping both members would enlarge the quorum, although one of them can never respond."""
+    """Keeping both the lost member and the new node would enlarge the quorum, although the lost
+    member can never respond.
+    """
     async with running(tmp_path) as server:
         await wait_until_leader(server)
         await server.peers.join(join_request())
@@ -128,8 +130,10 @@ async def test_keeps_comparing_clocks_after_secret_mismatch(
 
 
 async def test_keeps_link_to_removed_node_until_removal_commits(tmp_path: Path) -> None:
-    """The leader needs the link to tell the node that it was removed. A removed learner has no
-    other way to find out."""
+    """The leader needs the link to notify the node of its removal.
+
+    A removed learner can't detect its removal in any other way.
+    """
     async with running(tmp_path) as server:
         await wait_until_leader(server)
         await server.peers.join(join_request())

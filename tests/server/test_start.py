@@ -35,7 +35,11 @@ def test_single_node_survives_sigkill_and_restart(
 
 
 def test_rejects_copy_of_running_nodes_directory(cluster: Cluster) -> None:
-    """If `raftsql recover` had been run on the copy, the other members would follow the copy."""
+    """The copy must not start.
+
+    If `raftsql recover` had been run on the copy, the other members would accept the copy as their
+    leader.
+    """
     node, copy = cluster.bootstrap(), cluster.node(name="copy")
     with client.connect(node.url, autocommit=True) as connection:
         connection.execute("CREATE TABLE t (x)")
@@ -55,7 +59,7 @@ def test_rejects_copy_of_running_nodes_directory(cluster: Cluster) -> None:
 def test_recovers_from_sigkill_during_first_start(
     cluster: Cluster,
 ) -> None:
-    """The node is killed at some point between creating its first file and its first entry."""
+    """The node is killed after creating its first file, but before writing its first log entry."""
     node = cluster.node()
     for _ in range(6):
         node.start()

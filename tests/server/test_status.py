@@ -30,7 +30,9 @@ from tests.support.running_replica import running
 
 
 def received(status: NodeStatus) -> dict[str, Any]:
-    """Return a status as a client sees it."""
+    """Return `status` after a round trip through its protobuf encoding, as a client would receive
+    it.
+    """
     sent = to_message(admin_pb2.StatusResponse, status).SerializeToString()
     return to_dict(admin_pb2.StatusResponse.FromString(sent))
 

@@ -136,8 +136,10 @@ async def test_leader_reports_every_declared_metric(
 
 
 async def test_verify_metric_is_cleared_by_later_verification(tmp_path: Path) -> None:
-    """The metric must be cleared even if another leader ran the later verification, or this
-    node's alert would fire forever."""
+    """The metric must be cleared even if another leader ran the later verification.
+
+    Otherwise, the alert for this node would fire forever.
+    """
     async with running(tmp_path) as host:
         await wait_until_leader(host)
         await call_method(host.authenticator, host.admin.Verify, admin_pb2.VerifyRequest())
@@ -351,8 +353,11 @@ def create_server_with_tiny_buffer(hostname: tuple[str, int], **options: Any) ->
 async def test_malformed_requests_are_not_logged(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Neither malformed bytes at the start of a connection nor a malformed body that arrives
-    after the response may be logged."""
+    """The node must not log malformed requests.
+
+    The test sends malformed bytes at the start of a connection, and a malformed body after the
+    response.
+    """
     chunked = b"POST /livez HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n"
     for before in (b"", chunked):
         async with http_client(tmp_path) as (reader, writer):

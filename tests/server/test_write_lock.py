@@ -117,7 +117,9 @@ def test_fetching_rows_does_not_count_as_idle(nodes: AdminCluster) -> None:
 
 
 def blocking_holder(leader: dict[str, Any]) -> dict[str, Any] | None:
-    """Return the write lock holder from the leader's status, if it is blocking other writers."""
+    """Return the write lock holder from the leader's status, if other writers are waiting for the
+    lock.
+    """
     lock_holder: dict[str, Any] | None = leader.get("write_lock_holder")
     return lock_holder if lock_holder and lock_holder["blocked_writers"] else None
 

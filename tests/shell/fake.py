@@ -204,7 +204,10 @@ class ShellServer(fake.FakeServer):
         self.extra_entries = 0
         """The number of entries to add to each node's applied and commit index."""
         self.hide_ports = False
-        """Whether to report addresses as `nodeN`, which hides the ports that vary between runs."""
+        """Whether to report addresses as `nodeN`.
+
+        Real addresses contain ports that vary between runs.
+        """
         self.learners: set[int] = set()
         self.lock_holder: dict[str, Any] | None = {
             "transaction": 12,

@@ -15,7 +15,10 @@ from tests.support.nodes import WAIT_TIMEOUT_SECONDS, Cluster, status_of
 
 
 def short_ports(count: int) -> list[int]:
-    """Return free four-digit ports, which are as wide as the ports in the documentation."""
+    """Return free four-digit ports.
+
+    The documentation also uses four digits, so output tables have the same width.
+    """
     candidates = random.sample(
         range(4100, 5200), 1100
     )  # Shuffle, so parallel workers rarely collide.
@@ -55,7 +58,9 @@ class Nodes:
         return leader.address
 
     def wait_until_busy(self, address: str) -> None:
-        """Wait until a node has used much more CPU time than the status requests account for."""
+        """Wait until a node has used much more CPU time than responding to status requests would
+        need.
+        """
         initial, deadline = self._cpu_seconds(address), time.monotonic() + WAIT_TIMEOUT_SECONDS
         while self._cpu_seconds(address) < initial + 0.3:
             assert time.monotonic() < deadline, "the node never became busy"

@@ -48,7 +48,9 @@ def test_closed_stdout_raises_output_closed() -> None:
 
 
 def test_reports_failure_of_output_program() -> None:
-    """Without a report, a nightly dump could be empty for months before anyone noticed."""
+    """If the shell ignored the program's failure, a nightly dump could be empty for months before
+    anyone noticed.
+    """
     output, messages = Output(StringIO()), list[str]()
     output.report = messages.append
     output.redirect("|cat >/no/such/folder/file 2>/dev/null")
@@ -116,7 +118,9 @@ def test_closes_generator_when_reader_disconnects() -> None:
 
 
 def test_once_survives_command_without_output(tmp_path: Path) -> None:
-    """For example, `.mode csv` or a second `.once` may come between `.once` and the statement."""
+    """`.once` must still apply to the next statement if a command such as `.mode csv` or a second
+    `.once` comes first.
+    """
     standard = StringIO()
     output = Output(standard)
     output.redirect(str(tmp_path / "mistyped"), once=True)
@@ -132,8 +136,9 @@ def test_once_survives_command_without_output(tmp_path: Path) -> None:
 
 
 def test_ctrl_c_is_ignored_while_output_program_keeps_running(tmp_path: Path) -> None:
-    """If the shell stopped waiting, a pager that handles Ctrl-C would share the terminal with
-    the next prompt."""
+    """If the shell stopped waiting on Ctrl-C, a pager that keeps running would share the terminal
+    with the shell's next prompt.
+    """
     output = Output(StringIO())
     path = tmp_path / "read"
     output.redirect(f"|trap '' INT; cat > {path}; kill -INT $PPID; echo more >> {path}")

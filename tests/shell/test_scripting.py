@@ -260,7 +260,9 @@ MAX_MODULES = 330
 
 
 def test_single_statement_imports_few_modules(server: ShellServer) -> None:
-    """Module counts don't depend on the machine. benchmarks/shell.py measures the startup time."""
+    """The test counts modules instead of measuring time, because the count doesn't depend on the
+    machine. benchmarks/shell.py measures the startup time.
+    """
     program = (
         "import sys; from raftsql.cli.main import main; "
         f"main([{server.url!r}, '-c', 'SELECT 1']); print(*sys.modules)"

@@ -76,7 +76,7 @@ def report(results: Iterator[Outcome] | Sequence[Outcome], *, verbose: bool = Fa
 
 
 def report_injected_bugs(names: Sequence[str], options: argparse.Namespace) -> int:
-    """Inject each bug, and print the first seed and the invariant that detect it."""
+    """Inject each bug, and print the first seed that detects it and the violated invariant."""
     undetected = 0
     print("| injected bug | description | violated invariant | seed |")
     print("|---|---|---|---|")

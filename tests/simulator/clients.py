@@ -1,8 +1,9 @@
 """Simulated clients, which send reads and writes and report the responses to the oracle.
 
-A client runs one operation at a time. It may retry a write under the same sequence number after a
-rejection, and also after an unknown outcome, because the state machine deduplicates writes. A write
-has definitely failed only if every attempt got a response and none can still be applied.
+A client runs one operation at a time. After a rejection or an unknown outcome, the client may retry
+a write with the same sequence number. Retries are safe, because the state machine deduplicates
+writes. A write has definitely failed only if every attempt got a response and no attempt can still
+be applied.
 """
 
 from __future__ import annotations
@@ -18,18 +19,18 @@ if TYPE_CHECKING:
     from tests.simulator.process import Process
 
 CLIENT_TIMEOUT_MS = 1500
-"""Time after which a client treats the outcome of a request as unknown."""
+"""Time in milliseconds after which a client treats the outcome of a request as unknown."""
 
 
 class Client:
-    """A client that alternates between think time and a random read or write."""
+    """A client that sends random reads and writes, with a random pause before each operation."""
 
     def __init__(self, sim: Cluster, number: int) -> None:
         self.sim = sim
         self.number = number
         self.sequence = 0
         self.leader_hint: NodeId = 0
-        """The last known leader, or 0."""
+        """The ID of the last known leader, or 0 if no leader is known."""
 
     def begin(self) -> None:
         """Schedule the next operation after a random think time."""
@@ -72,7 +73,10 @@ class Client:
         target.input(submit_read, target, ReadOperation(self, key), lease)
 
     def target(self) -> Process | None:
-        """Choose a node, preferring the last known leader. Return None if that node is down."""
+        """Choose a node to send a request to, preferring the last known leader.
+
+        Return None if the chosen node is down.
+        """
         sim = self.sim
         if self.leader_hint and sim.rng.random() < 0.7:
             process = sim.processes.get(self.leader_hint)
@@ -85,7 +89,7 @@ class Client:
 
 
 def submit_read(process: Process, operation: ReadOperation, lease: bool) -> None:
-    """Submit a read, and record which writes it must observe."""
+    """Submit a read, and record which writes the read must observe."""
     operation.min_length = operation.client.sim.oracle.begin_read(operation.key)
     process.read(operation, lease=lease)
 
@@ -130,7 +134,7 @@ class ReadOperation:
 
 
 class WriteOperation:
-    """A write and its retries, until the client learns the outcome or gives up."""
+    """A write that is retried until the client learns the outcome or gives up."""
 
     __slots__ = ("background", "client", "finished", "pending", "attempts", "uncertain", "write")
 
@@ -140,7 +144,7 @@ class WriteOperation:
         self.pending = 0
         """Number of attempts that have no response yet."""
         self.uncertain = False
-        """Whether an earlier attempt may have been applied, or may still be."""
+        """Whether an earlier attempt may have been applied, or may be applied later."""
         self.finished = False
         self.attempts = 0
         self.background = False
@@ -214,7 +218,10 @@ class WriteOperation:
 
 
 class WriteAttempt:
-    """One attempt to send a write to a node. Its outcome is reported to the operation once."""
+    """One attempt to send a write to a node.
+
+    The attempt reports its outcome to the `WriteOperation` exactly once.
+    """
 
     __slots__ = ("operation", "reported")
 

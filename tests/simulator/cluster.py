@@ -1,8 +1,8 @@
 """A simulated Raft cluster that runs in one thread and is fully determined by a seed.
 
-A simulation has two phases. In the safety phase, the nemesis injects faults. In the liveness phase,
-all faults are healed and the cluster must recover within a time limit. An invariant violation
-raises AssertionError at the step where it occurs.
+A simulation has two phases. In the safety phase, the nemesis (the fault injector) disrupts the
+cluster. In the liveness phase, all faults are healed and the cluster must recover within a time
+limit. An invariant violation raises AssertionError at the step where it occurs.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from tests.simulator.state_machine import StateMachine
 from tests.simulator.timeline import MS, Clock, Timeline
 
 MAX_STEPS = 150_000
-"""Maximum number of events in a simulation. Exceeding it indicates a message storm."""
+"""Maximum number of events in a simulation. More events than this indicate a message storm."""
 
 
 class Cluster:
@@ -52,12 +52,18 @@ class Cluster:
         self.workload_running = True
         """Whether clients keep starting operations."""
         self.quiet_until = 0
-        """Time until which clients are idle, so that partitioned nodes don't fall behind."""
+        """Time until which clients send no requests.
+
+        Without new writes, partitioned nodes don't fall behind.
+        """
         self.digest = 0
         """Digest of all recorded events. Two runs of the same seed have the same digest."""
         self.trace = trace
         self.on_vote: Callable[[Process], None] = lambda voter: None
-        """Hook that is called when a node grants a vote, so that the nemesis can crash it."""
+        """Hook that is called when a node grants a vote.
+
+        The nemesis uses the hook to crash the voter.
+        """
         self.last_id = 0
         self.wiped: NodeId | None = None
         """A member that has lost its disk and has not been removed yet."""
@@ -107,7 +113,7 @@ class Cluster:
             client.write_in_background(target)
 
     def alive(self) -> list[Process]:
-        """Return the nodes that still have their disks, whether or not they are running."""
+        """Return the nodes whose disks have not been wiped, including nodes that are down."""
         return [process for process in self.processes.values() if not process.disk_lost]
 
     def leader(self) -> Process | None:
@@ -118,7 +124,10 @@ class Cluster:
     # Messages.
 
     def send(self, sender: Process, envelope: Envelope) -> None:
-        """Send a message. If it is lost, sometimes report the target as unreachable."""
+        """Send a message.
+
+        If the message is dropped, sometimes tell the sender that the target is unreachable.
+        """
         message = envelope.message
         if isinstance(message, VoteResponse) and message.granted and not message.pre:
             self.on_vote(sender)

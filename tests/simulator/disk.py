@@ -1,8 +1,9 @@
 """An in-memory model of a node's journal, which tracks durable state and pending saves.
 
 Saves become durable in the order in which they were issued, each after a delay. A crash keeps a
-prefix of the pending saves, and possibly part of the next one: its term and vote, and a prefix of
-its entries. The disk never loses durable data and never reorders saves.
+prefix of the pending saves, and possibly part of the next save. A partial save consists of the
+term, the vote and a prefix of the entries. The disk never loses durable data and never reorders
+saves.
 """
 
 from __future__ import annotations
@@ -38,7 +39,9 @@ class Disk:
         return Position(self.entries[-1].index, self.entries[-1].term)
 
     def holds(self, position: Position) -> bool:
-        """Return whether the position is in the durable log or is its base."""
+        """Return whether `position` is an entry of the durable log or the log's base (its last
+        compacted entry).
+        """
         return self.term(position.index) == position.term
 
     def term(self, index: int) -> int | None:
@@ -86,7 +89,7 @@ class Disk:
         self.pending.clear()
 
     def reset(self, base: Position) -> None:
-        """Discard the log, and durably restart it after `base`."""
+        """Durably replace the log with an empty log that starts after `base`."""
         self.on_loss(self.entries[max(0, base.index - self.base.index) :])
         self.base, self.entries = base, []
 
@@ -100,7 +103,10 @@ class Disk:
             del self.entries[:offset]
 
     def _write(self, save: Save, count: int) -> None:
-        """Write the term and vote, the reset, and the first `count` entries, in that order."""
+        """Make part of `save` durable.
+
+        The term and vote are written first, then any log reset, and then the first `count` entries.
+        """
         if save.state is not None:
             assert save.state.term >= self.state.term, "durable: the term decreased"
             if save.state.term == self.state.term and self.state.vote:

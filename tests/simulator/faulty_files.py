@@ -3,7 +3,7 @@
 The model separates the state that applications see (the page cache) from the durable state:
 
 - A write is visible immediately and durable after `sync`. In a `crash`, each unsynced write is
-  randomly kept, dropped, truncated at any byte, or kept in only some of its sectors.
+  randomly kept, dropped, truncated at any byte, or kept only in some sectors.
 - A directory change (create, rename, unlink) is durable after `sync_directory`. A crash may lose
   any of the unsynced changes, regardless of their order.
 - A failed `sync` drops the dirty data, as Linux does. The data stays visible but never reaches the
@@ -234,11 +234,18 @@ class MemoryFiles(Files):
                 content[offset] ^= 1 << bit
 
     def content(self, path: Path) -> bytes:
-        """Return the visible contents of a file, without counting as a call."""
+        """Return the visible contents of a file.
+
+        The access doesn't count as a call for `fail_at`.
+        """
         return bytes(self._inode(path).seen)
 
     def called(self, name: str) -> Fault | None:
-        """Count a call. Raise its scheduled fault, or return it if the caller must handle it."""
+        """Count a file system call, and inject the fault that is scheduled for the call.
+
+        Most faults are raised as exceptions. A fault that the caller has to simulate is returned
+        instead.
+        """
         self.calls += 1
         if self.log is not None:
             self.log(name)
@@ -260,7 +267,11 @@ class MemoryFiles(Files):
         return fault
 
     def _survive_names(self, rng: Random) -> None:
-        """Drop a suffix or a random subset of the directory changes, and their dependents."""
+        """Lose some of the unsynced directory changes in a crash.
+
+        Either a suffix or a random subset is lost, together with any changes that depend on a lost
+        change.
+        """
         keep = rng.randint(0, len(self.names_pending))
         any_order = rng.random() < 0.5
         lost: set[str] = set()
@@ -326,6 +337,6 @@ def _survive(content: bytearray, change: tuple[int, bytes | None], rng: Random) 
 
 
 def _sectors(offset: int, size: int) -> list[tuple[int, int]]:
-    """Split a write at sector boundaries, and return ranges relative to its start."""
+    """Split a write at sector boundaries, and return ranges relative to the start of the write."""
     cuts = list(range(SECTOR_BYTES - offset % SECTOR_BYTES, size, SECTOR_BYTES))
     return list(zip([0, *cuts], [*cuts, size], strict=True))

@@ -1,8 +1,8 @@
 """Bugs that are injected into the Raft core to verify that the simulator detects them.
 
-Each bug is a plausible mistake in a Raft implementation. It monkey-patches the core for the
-duration of a `with` block, so the product needs no test switches. `find_bug` runs seeds with a bug
-injected until an invariant is violated.
+Each bug is a plausible mistake in a Raft implementation. The bug is monkey-patched into the core
+for the duration of a `with` block, so the product needs no test switches. `find_bug` runs seeds
+with a bug injected until an invariant is violated.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from raftsql.raft.read_index import ReadIndexRequests
 from tests.simulator.run import simulate
 
 Patch = tuple[Any, str, Any]
-"""An object, the name of its attribute, and the replacement value."""
+"""A monkey patch, given as an object, an attribute name and the replacement value."""
 
 _STALE_PATCH_ERRORS = re.compile(r"\b(AttributeError|NameError|TypeError)\b")
 
@@ -33,7 +33,8 @@ _STALE_PATCH_ERRORS = re.compile(r"\b(AttributeError|NameError|TypeError)\b")
 def assert_bug_is_current(name: str, output: str) -> None:
     """Fail if an injected bug caused a Python error instead of a violation.
 
-    Such an error means that the patch no longer fits the product, so the failure proves nothing.
+    Such an error means that the patch no longer matches the code that it replaces, so the failure
+    proves nothing.
     """
     assert _STALE_PATCH_ERRORS.search(output) is None, (
         f"injected bug {name!r} no longer matches the code that it patches:\n{output}"
@@ -54,7 +55,10 @@ BUGS: dict[str, InjectedBug] = {}
 
 @contextmanager
 def patched(*patches: Patch) -> Iterator[None]:
-    """Replace attributes for the duration of the block. Raise KeyError if one doesn't exist."""
+    """Replace attributes for the duration of the block.
+
+    Raise KeyError if an attribute doesn't exist.
+    """
     before = [(owner, name, vars(owner)[name]) for owner, name, _ in patches]
     for owner, name, value in patches:
         setattr(owner, name, value)
@@ -68,7 +72,10 @@ def patched(*patches: Patch) -> Iterator[None]:
 def injected_bug(
     description: str,
 ) -> Callable[[Callable[[], list[Patch]]], Callable[[], list[Patch]]]:
-    """Register a function that returns patches as a bug with the function's name."""
+    """Return a decorator that registers a bug under the name of the decorated function.
+
+    The decorated function returns the bug's patches.
+    """
 
     def register(patches: Callable[[], list[Patch]]) -> Callable[[], list[Patch]]:
         name = patches.__name__
@@ -100,7 +107,7 @@ def find_bug(name: str, *, start: int, max_seeds: int) -> Detection:
 
 
 def matches(leader: Leader, own: int, *, voters: list[NodeId] | None = None) -> list[int]:
-    """Return the match index of each voter, using `own` for the leader."""
+    """Return the match index of each voter. `own` is used as the leader's match index."""
     node = leader.node
     return [
         own if voter == node.id else leader.progress[voter].match
@@ -154,7 +161,10 @@ def commits_unverified_entries() -> list[Patch]:
 
 
 def backtracks_too_far() -> list[Patch]:
-    """Make the leader backtrack further than necessary. This is safe, but exposes other bugs."""
+    """Make the leader backtrack further than necessary.
+
+    The patch alone violates no invariant, but it makes other bugs easier to trigger.
+    """
     original = Leader._on_rejected
 
     def on_rejected(self: Leader, source: NodeId, progress: Any, message: Any) -> None:

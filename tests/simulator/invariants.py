@@ -1,7 +1,7 @@
 """The safety invariants of Raft, which the simulator checks after every step.
 
-The checks are incremental: each one examines only what changed in the step. A violation message
-starts with the name of the invariant and a colon.
+Each check examines only the state that changed in the latest step. A violation message starts with
+the name of the invariant and a colon.
 """
 
 from __future__ import annotations
@@ -43,7 +43,10 @@ class Invariants:
         """Every appended entry and the term of its predecessor, by (index, term)."""
         first = decode(first_entry.payload)
         self.memberships: dict[tuple[int, int], tuple[int, Membership]] = {(1, 1): (1, first)}
-        """The index and value of the membership in effect at each entry, by (index, term)."""
+        """The membership in effect at each entry, with the index at which it took effect.
+
+        The key is the entry's (index, term).
+        """
 
     def after_input(self, process: Process) -> None:
         """Check the entries that a node committed while it handled one input."""
@@ -110,7 +113,10 @@ class Invariants:
         )
 
     def _new_entry(self, entry: Entry, before: int | None) -> None:
-        """Record a new entry. If it changes the membership, check that the change is safe."""
+        """Record a new entry.
+
+        If the entry changes the membership, check that the change is safe.
+        """
         assert before is not None, "log matching: a new entry has no known predecessor"
         index, membership = self.memberships[entry.index - 1, before]
         if entry.kind is EntryKind.MEMBERSHIP:
@@ -204,7 +210,9 @@ class Invariants:
         )
 
     def _check_message(self, process: Process, envelope: Envelope) -> None:
-        """Check that an acknowledgment or a vote is durable before it is sent."""
+        """Check that the entries or the vote that a message confirms are durable before the message
+        is sent.
+        """
         match envelope.message:
             case AppendAccepted(term, match):
                 node = process.node
@@ -241,7 +249,7 @@ class Invariants:
             )
 
     def applied(self, entry: Entry) -> None:
-        """Check that an applied entry is the one that was committed at its index."""
+        """Check that an applied entry equals the committed entry at the same index."""
         known = self.committed[entry.index - 1] if entry.index <= len(self.committed) else None
         assert known is not None, f"applied: entry {entry.index} is not committed"
         assert known is entry or known == entry, (

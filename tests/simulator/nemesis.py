@@ -1,8 +1,8 @@
 """The nemesis, which injects random faults into the simulated cluster.
 
 Each fault is a method. The seed's settings determine which faults are enabled and their weights.
-Every fault is healed after a random time or at the end of the safety phase. The exception is a
-wiped disk: that node never restarts, and must be removed from the cluster.
+Every fault is healed after a random time or at the end of the safety phase. Only a wiped disk is
+never healed. A node with a wiped disk never restarts, and must be removed from the cluster.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class Nemesis:
         self._weights = list(self.settings.faults.values())
 
     def crash_voter(self) -> None:
-        """Crash an upcoming voter just after it grants its vote, and restart it immediately."""
+        """Arrange for a node to crash just after it grants a vote, and to restart immediately."""
         self._crash_next_voter = True
 
     def _voted(self, voter: Process) -> None:
@@ -215,10 +215,10 @@ class Nemesis:
             victim.resume()
 
     def suspend(self) -> None:
-        """Suspend a random subset of the machines, and resume each at a different time.
+        """Suspend a random subset of the machines, and resume each machine at a different time.
 
         Messages to a suspended machine are either dropped or delivered when it resumes. The clock
-        of a node other than the leader may stop while it is suspended.
+        of a suspended machine may stop, unless the machine hosts the leader.
         """
         running = [process for process in self.sim.alive() if process.up and not process.paused]
         for victim in self.rng.sample(running, self.rng.randrange(len(running) + 1)):
@@ -234,7 +234,7 @@ class Nemesis:
             self.sim.timeline.after(duration_us, self._resume, victim)
 
     def slow_disk(self) -> None:
-        """Slow down a disk by a factor of up to 1,000, and sometimes crash its node."""
+        """Slow down a node's disk by a factor of up to 1,000, and sometimes crash the node."""
         victim = self._choose_victim()
         if victim is None:
             return
@@ -250,10 +250,10 @@ class Nemesis:
         victim.set_disk_speed(self.settings.disk_us)
 
     def challenge_lease(self) -> None:
-        """Make the followers elect a new leader as early as possible while the old one serves
+        """Make the followers elect a new leader as early as possible while the old leader serves
         reads.
 
-        This is the most demanding scenario for the leader lease.
+        An early election is the most demanding scenario for the leader lease.
         """
         sim, leader = self.sim, self.sim.leader()
         others = [p for p in sim.alive() if p is not leader and p.up]
@@ -282,7 +282,9 @@ class Nemesis:
         )
 
     def _report_exit(self, leader: Process, others: list[Process], max_delay_ms: int) -> None:
-        """Report that the leader's process exited, as a stale connection error would."""
+        """Falsely report to `others` that the leader's process has exited, as a stale connection
+        error would.
+        """
         for other in others:
             delay = self._random_delay(2, max_delay_ms)
             self.sim.timeline.after(delay, other.input, other.peer_exited, leader.id)
@@ -379,7 +381,9 @@ class Nemesis:
             self._cut(self._isolating_links(leader, others), 1500)
 
     def strand_writes(self) -> None:
-        """Send writes to a leader that can't replicate them, while the other nodes continue."""
+        """Send writes to a leader that can't replicate them, while the other nodes keep making
+        progress.
+        """
         sim, leader = self.sim, self.sim.leader()
         if leader is None:
             return
@@ -448,7 +452,7 @@ class Nemesis:
             self.propose(leader, change)
 
     def propose(self, leader: Process, change: Change) -> None:
-        """Propose a membership change, and record whether the leader accepted it."""
+        """Propose a membership change, and record whether the leader accepted the change."""
         assert leader.node is not None
         try:
             leader.node.change(change)
@@ -482,7 +486,9 @@ class Nemesis:
         return UpdateMember(target, "moved", rng.choice([0, 0, 1, 2]))
 
     def wipe(self) -> None:
-        """Destroy a voter and its disk permanently, if a majority is certain to remain."""
+        """Destroy a voter and its disk permanently, unless the cluster could lose its majority as a
+        result.
+        """
         alive = self.sim.alive()
         memberships = {process.newest_membership().encode() for process in alive}
         is_committed = all(

@@ -1,7 +1,7 @@
 """A simulated network that drops, delays, duplicates and reorders messages.
 
-A link is a directed (source, target) pair. A cut link drops its messages. A clogged link holds its
-messages and delivers them when it is unclogged. All randomness comes from the simulation's rng.
+A link is a directed (source, target) pair. A cut link drops its messages. A clogged link queues its
+messages until the link is unclogged. All randomness comes from the simulation's rng.
 """
 
 from __future__ import annotations
@@ -25,10 +25,15 @@ class NetworkConditions:
     delay_us: int = 300
     """Mean of the exponentially distributed delay, in microseconds."""
     straggler: float = 0.0
-    """Probability that a message is delayed by up to `straggler_us` more."""
+    """Probability that a message is a straggler, which gets an extra delay of up to
+    `straggler_us`.
+    """
     straggler_us: int = 400 * MS
     ordered: bool = True
-    """Whether each link delivers in order, like a TCP stream. Stragglers are exempt."""
+    """Whether each link delivers messages in order, like a TCP stream.
+
+    Stragglers may still arrive out of order.
+    """
 
     @classmethod
     def healthy(cls) -> NetworkConditions:
@@ -75,7 +80,7 @@ class Network:
         return True
 
     def reaches(self, source: NodeId, target: NodeId) -> bool:
-        """Return whether the link is not cut."""
+        """Return whether the link from `source` to `target` is intact, that is, not cut."""
         return (source, target) not in self.cut
 
     def _schedule_delivery(

@@ -1,15 +1,15 @@
 """A linearizability checker for append-only lists.
 
 Every value is written once, and the result of a write is the value's position in the list. The
-oracle reconstructs each list from the responses, and checks every response against it:
+oracle reconstructs each list from the responses, and checks every response against that list:
 
 - No acknowledged value is lost, and no value appears twice.
 - No value appears whose write definitely failed or was never invoked.
 - A read returns a prefix of the list. The prefix includes every value that was acknowledged, or
   returned by another read, before the read began.
 
-Responses are recorded on the node, so the real-time order is stricter than a client could observe.
-The oracle does not depend on Raft.
+Responses are recorded when the node produces them, without network delay. The oracle therefore
+enforces a stricter real-time order than a client could observe. The oracle does not depend on Raft.
 """
 
 from __future__ import annotations
@@ -79,7 +79,9 @@ class Oracle:
         known.min_length = max(known.min_length, len(values))
 
     def end(self, lists: Mapping[int, Sequence[int]]) -> None:
-        """Check the final state of a node, after all operations have finished."""
+        """Check a node's final `lists` against all responses, after all operations have
+        finished.
+        """
         for key, known in self.known.items():
             values = lists.get(key, ())
             assert len(values) >= known.min_length, (

@@ -35,12 +35,15 @@ if TYPE_CHECKING:
 
 
 COMMIT_BATCH_MS = 20
-"""The delay for batching commits. It applies only if the `lazy` setting is on, and only to
-batches with an odd number of entries."""
+"""The delay in milliseconds for batching commits.
+
+The delay applies only if the `lazy` setting is on, and only to batches with an odd number of
+entries.
+"""
 
 
 class WriteWaiter(Protocol):
-    """The receiver of the outcome of a write."""
+    """An object that is notified of the outcome of a write."""
 
     def payload(self) -> bytes: ...
     def acked(self, position: int | None) -> None: ...
@@ -50,7 +53,7 @@ class WriteWaiter(Protocol):
 
 
 class ReadWaiter(Protocol):
-    """The receiver of the outcome of a read."""
+    """An object that is notified of the outcome of a read."""
 
     def completed(self, machine: StateMachine) -> None: ...
     def rejected(self, leader: NodeId) -> None: ...
@@ -58,7 +61,10 @@ class ReadWaiter(Protocol):
 
 @dataclass(slots=True)
 class Seen:
-    """The state of the node when the invariants were last checked. A restart resets it."""
+    """The state of the node when the invariants were last checked.
+
+    The record is reset when the node restarts.
+    """
 
     term: int
     vote: NodeId
@@ -67,7 +73,7 @@ class Seen:
 
 
 class Process:
-    """A node of the simulated cluster; `node` is None while it is down."""
+    """A node of the simulated cluster. The attribute `node` is None while the process is down."""
 
     def __init__(self, sim: Cluster, node_id: NodeId, disk: Disk, clock: Clock) -> None:
         self.id = node_id
@@ -87,7 +93,9 @@ class Process:
         self.incarnation = 0
         self.paused = False
         self._stopped_at: int | None = None
-        """The clock reading at the start of a pause that also stops the clock."""
+        """The clock reading at which the clock stopped, if the current pause also stops the
+        clock.
+        """
         self.disk_lost = False
         """Whether the disk was wiped. Such a node never restarts."""
         self.seen = Seen(0, 0, 0, 0)
@@ -184,7 +192,10 @@ class Process:
         self._stopped_at = self.clock.now() if stop_clock else None
 
     def resume(self) -> None:
-        """Resume the process, and handle its queued inputs in order, sometimes after a tick."""
+        """Resume the process, and handle its queued inputs in order.
+
+        Sometimes a timer tick is handled before the inputs.
+        """
         if not self.paused:
             return
         self.sim.record("resume", self.id)
@@ -202,7 +213,10 @@ class Process:
     # Inputs.
 
     def post(self, incarnation: int, call: Callable[..., None], *arguments: Any) -> None:
-        """Deliver an input to one run (incarnation) of the process, unless that run has crashed."""
+        """Deliver an input to the process, unless the process has crashed since the input was sent.
+
+        `incarnation` identifies the run of the process that the input is meant for.
+        """
         if incarnation != self.incarnation or self.node is None:
             return
         if self.paused:
@@ -345,7 +359,10 @@ class Process:
     # The disk.
 
     def set_disk_speed(self, disk_us: int) -> None:
-        """Set the mean duration of a save, including the save in flight."""
+        """Set the mean duration of a save in microseconds.
+
+        The new speed also applies to the save in flight.
+        """
         self.disk_us = disk_us
         if self._disk_busy:
             self._disk_busy = False
@@ -359,7 +376,11 @@ class Process:
             self.timeline.after(delay, self._disk_done, self.incarnation, self._disk_generation)
 
     def _disk_done(self, incarnation: int, generation: int) -> None:
-        """Complete a save. In a paused process, the save completes but the notification waits."""
+        """Complete a save.
+
+        If the process is paused, the save becomes durable now, but the Raft core is notified only
+        after the process resumes.
+        """
         if incarnation != self.incarnation or generation != self._disk_generation:
             return
         self._disk_busy = False
@@ -484,7 +505,10 @@ class Process:
     # Support for the invariant checker.
 
     def holds_lease(self) -> bool:
-        """Return whether the node would serve a lease read now, if it were not paused."""
+        """Return whether the node's lease would allow a read now.
+
+        A pause of the process is ignored.
+        """
         node = self.node
         if node is None or not isinstance(node.role, Leader):
             return False

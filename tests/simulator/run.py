@@ -13,9 +13,10 @@ from tests.simulator.process import Process
 from tests.simulator.state_machine import Write
 
 MAX_RECOVERY_MS = 15_000
-"""Time limit for the liveness phase.
+"""Time limit in milliseconds for the liveness phase.
 
-It allows for several elections and for one snapshot whose loss is not reported.
+The limit allows for several elections, and for one snapshot transfer that fails silently and has to
+time out.
 """
 
 
@@ -67,7 +68,7 @@ def simulate(seed: int, *, trace: bool = False, suspend: bool = False) -> Outcom
 
 
 class Recovery:
-    """The liveness phase."""
+    """The liveness phase, which checks that the cluster recovers after all faults are healed."""
 
     def __init__(self, sim: Cluster, nemesis: Nemesis) -> None:
         self.sim = sim

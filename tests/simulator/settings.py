@@ -1,7 +1,7 @@
 """The parameters that a seed chooses: cluster size, limits, latencies and fault rates.
 
-The Raft core uses its production heartbeat and election timeouts. Its limits are often tiny, so
-that flow control, compaction and snapshots are exercised constantly.
+The Raft core uses its production heartbeat and election timeouts. The core's size limits are often
+tiny, in order to exercise flow control, compaction and snapshots constantly.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ CLUSTER = 7
 
 @dataclass(slots=True)
 class Settings:
-    """The parameters of one simulation, which are drawn before its first event."""
+    """The parameters of one simulation, which are chosen at random before the simulation starts."""
 
     initial_nodes: int
     max_processes: int
     safety_ms: int
     """Duration of the safety phase, in which faults are injected."""
     fault_every_ms: int
-    """The mean time between two faults."""
+    """The mean time between two faults, in milliseconds."""
     faults: dict[str, int]
     """The enabled faults and their weights."""
     conditions: NetworkConditions
@@ -42,7 +42,9 @@ class Settings:
     apply_us: int
     max_batch_size: int
     lazy: bool
-    """Whether a node takes saves and committed entries only when idle, as the replica does."""
+    """Whether a node collects new saves and committed entries only after finishing the previous
+    ones. The production replica behaves this way.
+    """
     checkpoint: float
     """Probability of a checkpoint after a batch of entries is applied."""
     log_tail: int

@@ -1,7 +1,7 @@
 """The replicated state machine of the simulated cluster: append-only lists and client sessions.
 
 A write appends a unique value to the list of a key, and its result is the value's 1-based position
-in that list. This is enough to expose any reordering. The lists are immutable tuples, so a
+in that list. These positions expose any reordering of writes. The lists are immutable tuples, so a
 checkpoint or a snapshot only copies two small dictionaries.
 """
 
@@ -43,7 +43,11 @@ class StateMachine:
         return StateMachine(self.position, self.membership, dict(self.lists), dict(self.sessions))
 
     def apply(self, entry: Entry) -> int | None:
-        """Apply an entry. Return a write's list position, or None if the write is superseded."""
+        """Apply an entry.
+
+        For a write, return the value's list position, or None if the session has already applied a
+        later write.
+        """
         assert entry.index == self.position.index + 1, (
             f"applied: entry {entry.index} follows {self.position.index}"
         )

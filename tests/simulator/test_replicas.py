@@ -62,7 +62,10 @@ def test_concurrent_commits_end_in_every_possible_way() -> None:
 
 @pytest.mark.slow
 def test_repairs_corrupted_node_without_violating_guarantees() -> None:
-    """The corrupted node may be a follower or the leader, which the majority then outvotes."""
+    """The corrupted node may be a follower or the leader.
+
+    A corrupted leader is outvoted by the majority.
+    """
     outcomes = [simulate(seed, corrupt=True) for seed in CORRUPTION_SEEDS]
     for outcome in outcomes:
         assert outcome.failure is None, f"seed {outcome.seed}: {outcome.details}"
@@ -71,7 +74,9 @@ def test_repairs_corrupted_node_without_violating_guarantees() -> None:
 
 
 def test_repair_finishes_after_restart_of_node_that_outvoted_leader() -> None:
-    """Any change to the replica can shift the recorded seed, so other seeds are tried after it."""
+    """Any change to the replica can stop the recorded seed from reaching this scenario, so the test
+    also tries other seeds.
+    """
     for seed in (14, *range(1, 240)):
         outcome = simulate(seed, corrupt=True)
         assert outcome.failure is None, f"seed {seed}: {outcome.details}"

@@ -50,7 +50,10 @@ def test_invariants_hold_when_machines_are_suspended() -> None:
 
 @pytest.mark.slow
 def test_elects_leader_when_all_nodes_have_apply_backlog(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node with a backlog normally defers to other candidates, but one of them must win."""
+    """A node with an apply backlog normally lets other nodes campaign first.
+
+    If all nodes have a backlog, one node must still win the election.
+    """
     original = settings._random_limits
     no_backlog = {"max_backlog_entries": 0}
     monkeypatch.setattr(settings, "_random_limits", lambda rng: original(rng) | no_backlog)

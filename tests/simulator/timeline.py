@@ -1,7 +1,7 @@
 """Simulated time: an event queue, and the clocks that nodes read.
 
-Time advances only when the queue runs. It is measured in whole microseconds, and nodes can't read
-it directly. Each node has a `Clock` with its own offset and rate.
+Simulated time is measured in whole microseconds, and advances only when events run. Nodes can't
+read the simulated time directly. Each node has a `Clock` with its own offset and rate.
 """
 
 from __future__ import annotations
@@ -56,7 +56,9 @@ class Clock:
         return self.offset_ms + int(self.timeline.now * self.rate / MS)
 
     def resume_from(self, since_ms: int) -> None:
-        """Continue from the reading `since_ms`, as if the clock had been stopped since then."""
+        """Set the clock back to the reading `since_ms`, as if the clock had stopped at that
+        reading.
+        """
         self.offset_ms -= self.now() - since_ms
 
     def wait_us(self, until_ms: int) -> int:

@@ -165,7 +165,7 @@ def page() -> str:
 
 
 def _rejections(texts: list[str], mode: Mode = Mode.PINNED) -> Iterator[tuple[str, str]]:
-    """Yield each rejected statement with its alternative."""
+    """Yield each rejected statement with the alternative that its error message suggests."""
     for text in texts:
         validation = statement_info(text, mode).validation
         assert isinstance(validation, Rejected), text
@@ -173,13 +173,13 @@ def _rejections(texts: list[str], mode: Mode = Mode.PINNED) -> Iterator[tuple[st
 
 
 def _reasons(lists: Mapping[str, Explanation], template: str) -> Iterator[tuple[str, str]]:
-    """Yield each rejected name with its alternative."""
+    """Yield each rejected name with the alternative that its error message suggests."""
     for name, reason in sorted(lists.items()):
         yield template.format(name.lower()), reason.alternative
 
 
 def _table(heading: str, rejected: Iterable[tuple[str, str]]) -> str:
-    """Return a Markdown table with one row per alternative."""
+    """Return a Markdown table of the rejected items, with one row per suggested alternative."""
     groups: dict[str, list[str]] = {}
     for text, alternative in rejected:
         groups.setdefault(alternative, []).append(f"`{text}`")

@@ -486,8 +486,10 @@ REJECTED = {
 
 
 def lines(block: str) -> list[str]:
-    """Split a block of text into statements, one per line. A multiline string stays in one
-    piece."""
+    """Split a block of text into statements, one per line.
+
+    Line breaks inside an SQL string literal don't split the statement.
+    """
     statements: list[str] = []
     for line in block.strip("\n").split("\n"):
         if line in ("break')",):

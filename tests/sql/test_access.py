@@ -28,7 +28,10 @@ KNOWN["docs_content"] = "docs"
 
 
 def after(*changes: Change, start: Access = NO_USERS, by: int = 1) -> Access:
-    """Return the state after one user makes these changes, starting at index 10."""
+    """Return the access state after the user `by` makes `changes`.
+
+    The changes get log indexes from 10 upward.
+    """
     for index, change in enumerate(changes, start=10):
         start = apply_change(start, change, by=by, index=index)
     return start

@@ -1,4 +1,6 @@
-"""Differential test: the validator reports every use of the clock or random numbers by SQLite."""
+"""Differential test: whenever SQLite uses the clock or random numbers, the validator must report
+it.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +38,9 @@ def witness() -> Iterator[Witness]:
 
 
 def assert_calls_reported(info: StatementInfo, witness: Witness) -> None:
-    """Check that the validation result covers everything that SQLite has just called."""
+    """Assert that `info` accounts for every nondeterministic call that `witness` has just
+    recorded.
+    """
     if isinstance(info.validation, Rejected):
         return
     named = (

@@ -109,11 +109,17 @@ def test_read_pragmas_do_not_modify_database() -> None:
 
 
 TABLE_FUNCTIONS = {"JSON_EACH", "JSON_TREE"}
-"""Table-valued functions that are deterministic and need no CREATE, so they are not listed."""
+"""Deterministic table-valued functions.
+
+The allowlist omits them, because they are used without CREATE VIRTUAL TABLE.
+"""
 
 
 VFS_FUNCTIONS = {"VERIFY_CHECKSUM"}
-"""Functions of the checksum VFS. They are not listed, so writes cannot call them."""
+"""Functions of the checksum VFS.
+
+The allowlist omits these functions, so writes cannot call them.
+"""
 
 
 READER_FUNCTIONS = {"RAFTSQL_POSITION"}

@@ -1,4 +1,4 @@
-"""libSQL's ALTER COLUMN is rejected by name, and SQLite's own is allowed."""
+"""libSQL's ALTER COLUMN syntax gets a specific error, and SQLite's own ALTER COLUMN is allowed."""
 
 import pytest
 

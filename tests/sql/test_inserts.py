@@ -1,4 +1,6 @@
-"""Adding explicit rowids to an INSERT: the result is compared with the original in SQLite."""
+"""An INSERT that is rewritten to use explicit rowids has the same effect in SQLite as the
+original.
+"""
 
 from __future__ import annotations
 

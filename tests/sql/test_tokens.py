@@ -188,7 +188,7 @@ def test_splits_long_script() -> None:
 def test_rejects_statement_with_too_many_tokens(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The splitter cuts an overlong statement at the token limit, so that memory stays limited."""
+    """The splitter truncates an overlong statement at the token limit, to limit memory use."""
     for module in (tokens, classify):
         monkeypatch.setattr(module, "MAX_TOKENS", 100)
     long = "SELECT 1 IN (" + "a, " * 10_000 + "a)"
@@ -257,8 +257,9 @@ def test_every_statement_but_last_is_complete(script: str) -> None:
 @settings(deadline=None)
 @given(st.lists(SPLITS, max_size=15).map(" ".join))
 def test_no_split_statement_contains_two(script: str) -> None:
-    """If a split statement contains a semicolon, SQLite must agree that the statement doesn't
-    end there."""
+    """If the splitter leaves a semicolon inside a statement, SQLite must agree that the statement
+    doesn't end at that semicolon.
+    """
     for statement in split(script):
         for token in tokenize(statement.text):
             if token.kind is TokenKind.SEMICOLON:

@@ -123,7 +123,7 @@ def _parse_nested(seeds: range) -> None:
 
 @pytest.mark.e2e
 def test_nesting_does_not_hang_or_crash_parser() -> None:
-    """sqlglot backtracks, and cannot be interrupted."""
+    """sqlglot's parser backtracks and cannot be interrupted, so deep nesting could block a node."""
     process = multiprocessing.get_context("spawn").Process(target=_parse_nested, args=(range(200),))
     process.start()
     process.join(40)

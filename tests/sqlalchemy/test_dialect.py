@@ -93,7 +93,10 @@ def test_ddl_is_part_of_serializable_transaction(engine: Engine) -> None:
 
 
 def test_first_transaction_of_process_can_read_before_writing(table: Engine) -> None:
-    """The session is opened between the read and the write, which appends a log entry."""
+    """The driver opens its session between the read and the write.
+
+    Opening the session appends a log entry, which must not cause a conflict.
+    """
     other = create_engine(table.url.update_query_dict({"application_name": "another"}))
     with other.begin() as connection:
         assert connection.execute(text("SELECT count(*) FROM t")).scalar() == 0
@@ -103,7 +106,10 @@ def test_first_transaction_of_process_can_read_before_writing(table: Engine) -> 
 
 
 def test_first_transaction_of_process_can_begin_with_savepoint(table: Engine) -> None:
-    """The savepoint acquires the write lock, which would block opening the session afterwards."""
+    """The savepoint acquires the write lock.
+
+    The driver must open its session first, because opening a session also needs the write lock.
+    """
     other = create_engine(
         table.url.update_query_dict({"application_name": "a third", "timeout": "9"})
     )

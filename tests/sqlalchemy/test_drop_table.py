@@ -31,7 +31,9 @@ def create_tables(connection: Connection, action: str = "CASCADE") -> None:
 
 
 def migrate(connection: Connection, *, transactional_ddl: bool = False) -> None:
-    """Rebuild the parent table in batch mode, in the transactions that `alembic upgrade` uses."""
+    """Rebuild the parent table in Alembic's batch mode, with the same transactions as `alembic
+    upgrade`.
+    """
     context = MigrationContext.configure(connection, opts={"transactional_ddl": transactional_ddl})
     with context.begin_transaction(), context.begin_transaction(_per_migration=True):
         operations = Operations(context)

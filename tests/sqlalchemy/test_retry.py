@@ -37,7 +37,10 @@ def count(engine: Engine) -> int:
 
 
 class ConflictingIncrement:
-    """An increment that conflicts with another client's write between its read and its write."""
+    """A read-modify-write increment.
+
+    Another client writes between the read and the write, which causes a conflict.
+    """
 
     def __init__(self, engine: Engine, times: int) -> None:
         self.engine = engine

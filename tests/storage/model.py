@@ -40,7 +40,10 @@ class Compact:
 
 @dataclass(frozen=True)
 class Reset:
-    """Reset the journal to `ahead` entries after the end of the log. `ahead` may be negative."""
+    """Reset the journal to the index that is `ahead` entries past the end of the log.
+
+    `ahead` may be negative.
+    """
 
     ahead: int
 
@@ -129,7 +132,10 @@ def opened(files: Files) -> Journal:
 
 
 def contents(journal: Journal) -> Model:
-    """Read a journal's contents as a model, and check its term runs."""
+    """Return a journal's contents as a `Model`.
+
+    Also check that the journal reports the correct first entry of each term.
+    """
     entries: list[Entry] = []
     while (first := journal.base.index + len(entries) + 1) <= journal.last.index:
         entries += journal.read(first, journal.last.index, 700)

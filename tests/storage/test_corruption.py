@@ -1,4 +1,6 @@
-"""Tests that corruption of the journal is either reported or harmless, and never goes unnoticed."""
+"""Tests that every corruption of the journal is either reported or has no effect on the
+contents.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +47,10 @@ def written(files: MemoryFiles, *, close: bool) -> Model:
 
 
 def check_recovery(files: MemoryFiles, model: Model) -> CorruptJournal | None:
-    """Return the corruption error, or check that the journal matches the model and return None."""
+    """Open the journal, and return the error if corruption is reported.
+
+    Otherwise, check that the journal matches `model`, and return None.
+    """
     try:
         actual = contents(opened(files))
     except CorruptJournal as error:
@@ -273,7 +278,7 @@ def test_header_bytes_in_payload_are_not_mistaken_for_batch() -> None:
 
 
 def last_batch_start(files: MemoryFiles) -> int:
-    """Return the offset of the third batch, considering only aligned headers."""
+    """Return the offset of the third batch, by searching for batch headers at aligned offsets."""
     content = files.content(FIRST)
     starts = [at for at in range(0, 2048, ALIGNMENT) if content[at : at + 4] == b"\x0c\xb1\xa5\xf1"]
     return starts[2]

@@ -27,7 +27,7 @@ FAST = (
 )
 """Flags for short Raft timeouts, which make failover tests fast."""
 STABLE_LEADER = (*FAST, "--election-timeout-ms", "2000")
-"""Flags that keep a briefly stalled leader in place.
+"""Flags that prevent an election when the leader stalls briefly.
 
 An unplanned election would abort restores and transactions, and lose the last `verify` result.
 """

@@ -34,13 +34,17 @@ TIMED_OUT = Failed(ErrorCode.SQL, apsw.SQLITE_INTERRUPT, "statement timeout")
 
 
 def timeout_after(checks: int = 20_000) -> Check:
-    """Return a timeout that counts calls of the progress handler instead of time."""
+    """Return a timeout that expires after `checks` calls of the progress handler, regardless of
+    time.
+    """
     calls = count(1)
     return lambda: TIMED_OUT if next(calls) > checks else None
 
 
 def request(body: object = None, **fields: Any) -> Write:
-    """Return a client's write, or a COMMIT if there is no body."""
+    """Return a client's write request with the given body, or a COMMIT request if there is
+    no body.
+    """
     work = Work.EXECUTE
     if isinstance(body, Many | list):
         work = Work.MANY if isinstance(body, Many) else Work.SCRIPT
@@ -61,8 +65,8 @@ def logged_write(sql: str, result: Done, *, clock_ms: int, **header: Any) -> byt
 class Log:
     """A fake Raft log that gives each entry an index, a clock and a seed, as a leader would.
 
-    A write must be executed before it can be logged. Unless the caller passes a state machine for
-    that, the log uses a private database.
+    A write must be executed before it can be logged. The write runs on the state machine that the
+    caller passes, or by default on the log's private database.
     """
 
     def __init__(self) -> None:
@@ -90,7 +94,7 @@ class Log:
         return {"clock_ms": header.pop("clock_ms", self.clock_ms), "seed": seed}
 
     def append(self, kind: CommandKind, body: object, **header: Any) -> Entry:
-        """Append a command that is not executed first."""
+        """Append a command without executing it first."""
         pinned = self._pinned(header)
         payload = commands.encode_command(kind, commands.encode(body), **pinned, **header)
         return self.plain(EntryKind.COMMAND, payload)
@@ -98,7 +102,10 @@ class Log:
     def write(
         self, body: object, *, on: StateMachine | None = None, checks: int = 20_000, **header: Any
     ) -> Entry:
-        """Execute a write and append its command. The write times out after `checks` checks."""
+        """Execute a write and append its command.
+
+        The write times out after `checks` calls of the progress handler.
+        """
         if isinstance(body, Statement) and leading_word(body.sql) == "VACUUM":
             return self.append(CommandKind.VACUUM, body, **header)
         pinned, pipeline = self._pinned(header), (on or self._updated_leader()).pipeline
@@ -139,8 +146,8 @@ class Log:
 class Harness:
     """A state machine and its log.
 
-    `sql`, `script` and `many` make the machine act as the leader. `apply` and `batch` make it act
-    as a follower. All of them return decoded results.
+    With `sql`, `script` and `many`, the state machine acts as the leader. With `apply` and `batch`,
+    it acts as a follower. All five methods return decoded results.
     """
 
     def __init__(self, path: Path, **settings: Any) -> None:
@@ -186,7 +193,10 @@ class Harness:
 def execute(
     transaction: OpenTransaction, statement: str | Statement | Batch, **options: Any
 ) -> Any:
-    """Execute a statement in a transaction. The statement times out after `checks` checks."""
+    """Execute a statement in a transaction.
+
+    The statement times out after `checks` calls of the progress handler.
+    """
     if isinstance(statement, str):
         statement = Statement(statement)
     check = timeout_after(options.pop("checks", 20_000))

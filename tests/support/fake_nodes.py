@@ -1,6 +1,7 @@
 """Fake nodes that have real peer connections on loopback ports, but no Raft core or database.
 
-Each node records the messages and events that it receives. Tests wait for them with `until`.
+Each node records the messages and events that it receives. Tests use `until` to wait for a message
+or an event.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from raftsql_proto.peers_pb2_grpc import add_PeersServicer_to_server
 CLUSTER = 0xC1
 
 DIALER = Dialer(new_secret())
-"""The dialer whose secret all nodes in these tests share."""
+"""The dialer that all fake nodes use, which gives them the same cluster secret."""
 
 
 @asynccontextmanager
@@ -67,7 +68,9 @@ def me(node: int, port: int) -> NodeInfo:
 
 @dataclass
 class Node:
-    """A node's end of its peer connections, with the messages and events that it has recorded."""
+    """A fake node that has peer connections and records the messages and events that it
+    receives.
+    """
 
     me: NodeInfo
     members: Membership

@@ -1,8 +1,8 @@
 """`python -IS fork_client.py ADDRESS -m MODULE ...`: runs a module through the fork server.
 
-This script stands in for `python` in shell commands. It passes its standard streams to the forked
-process, forwards signals to it, and exits with the same status. To start quickly, it imports almost
-nothing.
+This script stands in for `python` in shell commands. The script passes its standard streams and
+signals to the forked process, and exits with that process's status. The script imports almost
+nothing, in order to start quickly.
 """
 
 import _signal

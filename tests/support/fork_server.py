@@ -2,8 +2,8 @@
 
 Importing a node's modules takes half a second of CPU time, and the test suite starts about a
 thousand nodes. Each test process therefore has one fork server, which imports the modules once and
-forks for every node or command. Unlike normal processes, the forked ones share a string hash seed.
-The fault tests don't use the fork server.
+forks for every node or command. Unlike normal processes, the forked processes share a string hash
+seed. The fault tests don't use the fork server.
 
 The server forks twice. The intermediate process waits for its child and writes the exit code to a
 pipe, so the test process can wait for it without polling.
@@ -58,7 +58,10 @@ class ForkedProcess:
         self.pid = pid
         self.returncode: int | None = None
         self._exit_code = exit_code
-        """The pipe that delivers the exit code. It stays readable after the process has exited."""
+        """The pipe that delivers the exit code.
+
+        The pipe stays readable after the process has exited.
+        """
         self._lock = threading.Lock()
 
     def __del__(self) -> None:
@@ -124,12 +127,15 @@ class ForkServer:
         return self._socket
 
     def begin(self) -> None:
-        """Start the server now, so that children forked from this process share it."""
+        """Start the server now instead of on first use.
+
+        Children that are later forked from this process then share the server.
+        """
         with self._lock:
             self._connect()
 
     def close(self) -> None:
-        """Stop the server. The processes that it started keep running."""
+        """Stop the server. Processes that the server started keep running."""
         if self._socket is not None and self._process is not None:
             self._socket.close()
             self._process.wait()
@@ -206,7 +212,10 @@ class ForkServer:
 
 
 def serve(requests: socket.socket, listener: socket.socket) -> None:
-    """Fork for each request until `requests` is closed. Return only in the forked processes."""
+    """Fork a process for each request, until `requests` is closed.
+
+    The function returns only in the forked processes.
+    """
     for module in PRELOADED:
         __import__(module)
     gc.freeze()  # Otherwise each process spends 0.2 s scanning the imported objects at exit.
@@ -243,7 +252,8 @@ def serve(requests: socket.socket, listener: socket.socket) -> None:
 def _set_up_process(files: list[int], directory: str, count: str, *words: str) -> None:
     """Set up the forked process as `subprocess.Popen` would.
 
-    The first `count` words are its arguments, and the rest are its environment variables.
+    The first `count` items of `words` are the arguments of the process. The remaining items are its
+    environment variables.
     """
     # Linux divides CPU time between sessions. In its own session, a node can still send
     # heartbeats while other tests overload the machine.

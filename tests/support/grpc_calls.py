@@ -13,7 +13,10 @@ from raftsql.sql.access import NO_USERS
 
 
 def without_users() -> Authenticator:
-    """Return the authenticator of a cluster that has no users, and so accepts every client."""
+    """Return an authenticator for a cluster without users.
+
+    Such an authenticator accepts every client.
+    """
     authenticator = Authenticator(Audit())
     authenticator.attach(lambda: NO_USERS)
     return authenticator

@@ -1,8 +1,8 @@
 """A cross-process readers-writer lock on the machine's network interfaces.
 
-Chromium aborts its requests when a network interface is added or removed, and some fault tests do
-both. Browser tests therefore take the lock in shared mode, and those fault tests take it
-exclusively.
+Chromium aborts its requests when a network interface is added or removed, and some fault tests add
+and remove interfaces. Browser tests therefore take the lock in shared mode, and those fault tests
+take it exclusively.
 """
 
 from __future__ import annotations
@@ -17,8 +17,10 @@ from typing import Final
 
 LOCK_FILE: Final = "raftsql-tests-interfaces"
 QUEUE_FILE: Final = "raftsql-tests-interfaces-next"
-"""The file of a second lock, which a process holds while it waits for the main lock. It keeps
-new shared holders from starving a process that waits for exclusive access."""
+"""The file of a second lock, which a process holds while it waits for the main lock.
+
+The second lock keeps new shared holders from starving a process that needs exclusive access.
+"""
 
 
 @contextmanager
@@ -30,7 +32,10 @@ def stable_network() -> Iterator[None]:
 
 @contextmanager
 def changing_network() -> Iterator[None]:
-    """Take the lock exclusively. Calling this inside `stable_network` deadlocks."""
+    """Take the lock exclusively, in order to add or remove interfaces.
+
+    Calling this function inside `stable_network` deadlocks.
+    """
     with _locked(fcntl.LOCK_EX):
         yield
 
@@ -52,7 +57,10 @@ def _locked(kind: int) -> Iterator[None]:
 
 
 def _open(path: Path) -> int:
-    """Open or create a lock file. Read-only mode also works if another user owns the file."""
+    """Open or create a lock file.
+
+    The file is opened read-only, which works even if another user owns it.
+    """
     try:
         return os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:

@@ -5,8 +5,8 @@ There are two ways to run a cluster:
 - `Cluster` starts empty. A test adds `Node` objects, each with its own flags.
 - `Nodes` is a context manager that starts identical nodes, which are identified by number.
 
-Both kill their processes when they are closed. To wait for something, use `wait_until`, which polls
-a condition and fails after a timeout.
+Both classes kill their node processes on close. To wait for a state change, use `wait_until`, which
+polls a condition and fails after a timeout.
 """
 
 from __future__ import annotations
@@ -35,17 +35,25 @@ T = TypeVar("T")
 Process: TypeAlias = subprocess.Popen[bytes] | ForkedProcess
 
 WAIT_TIMEOUT_SECONDS: Final = 60.0
-"""Default timeout for any wait. It only detects hangs, so it is generous enough for a busy
-machine."""
+"""Default timeout in seconds for any wait.
+
+The timeout exists only to detect hangs, so it is generous enough for a busy machine.
+"""
 POLL_SECONDS: Final = 0.05
 PROGRAM: Final = (sys.executable, "-m", "raftsql")
 
 fork_server: ForkServer | None = None
-"""The fork server that starts nodes and commands. Tests set it. Benchmarks use `subprocess`."""
+"""The fork server that starts nodes and commands in tests.
+
+Benchmarks leave this variable as None, and start processes with `subprocess`.
+"""
 
 
 def wait_until(condition: Callable[[], T], what: str, seconds: float = WAIT_TIMEOUT_SECONDS) -> T:
-    """Poll `condition` and return its first truthy result. `what` describes it in the error."""
+    """Poll `condition` and return its first truthy result.
+
+    `what` describes the condition in the timeout error.
+    """
     deadline = time.monotonic() + seconds
     while True:
         if result := condition():
@@ -87,7 +95,8 @@ def shell_command(module: str = PROGRAM[-1]) -> list[str]:
 def install_launcher(directory: Path, *, forked: bool = True) -> None:
     """Write a `raftsql` script to a directory, for use in PATH.
 
-    Pass `forked=False` to run a different source tree from the one that the fork server imported.
+    The fork server can only run the source tree that it has imported. Pass `forked=False` to run a
+    different source tree.
     """
     directory.mkdir(parents=True, exist_ok=True)
     program = directory / "raftsql"
@@ -98,7 +107,7 @@ def install_launcher(directory: Path, *, forked: bool = True) -> None:
 
 
 def kill_all(processes: Sequence[Process]) -> None:
-    """Kill processes and wait for them. They may be paused or may have exited already."""
+    """Kill processes and wait for them to exit. Paused and already exited processes are allowed."""
     for process in processes:
         process.kill()
     for process in processes:
@@ -114,7 +123,10 @@ def status_of(url: str) -> dict[str, Any]:
 
 
 def wait_until_archived(leader: Callable[[], dict[str, Any]]) -> None:
-    """Wait until the archive contains all previous writes. `leader` returns the leader's status."""
+    """Wait until the archive contains all previous writes.
+
+    `leader` is a function that returns the leader's status.
+    """
     started = time.monotonic()
 
     def is_archived() -> bool:
@@ -242,7 +254,10 @@ class Node:
 
 
 class Cluster:
-    """A group of nodes that can have different flags. Their data is under one directory."""
+    """A group of nodes that can have different flags.
+
+    All data directories share one parent directory.
+    """
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -285,7 +300,10 @@ class Cluster:
 
 
 class Nodes:
-    """A cluster of identical nodes, numbered from 1. By default it uses a temporary directory."""
+    """A cluster of identical nodes, numbered from 1.
+
+    The data is stored in a temporary directory by default.
+    """
 
     program: tuple[str, ...] = PROGRAM
 
@@ -340,7 +358,10 @@ class Nodes:
         return self.addresses
 
     def start(self, number: int) -> None:
-        """Start or restart a node. A new number adds a node to the cluster."""
+        """Start or restart node `number`.
+
+        If the number has not been used before, a new node joins the cluster.
+        """
         while number > len(self.addresses):
             self.addresses.append(f"127.0.0.1:{free_port()}")
         log = self.directory / f"node{number}.log"
@@ -359,7 +380,9 @@ class Nodes:
         return status_of(self.addresses[number - 1])
 
     def leader(self) -> int:
-        """Return the number of a node that reports being the leader, or 0 if none does."""
+        """Return the number of a node that reports being the leader, or 0 if there is no
+        such node.
+        """
         running = [n for n, process in self.processes.items() if process.poll() is None]
         return next((n for n in running if self.status(n).get("role") == "leader"), 0)
 

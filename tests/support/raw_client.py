@@ -16,7 +16,7 @@ def message(payload: bytes) -> bytes:
 
 
 def greeting(hello: frames.Hello | None = None) -> bytes:
-    """Return the preamble and a Hello."""
+    """Return the bytes that open a connection: the protocol preamble and a Hello frame."""
     return frames.PREAMBLE + frames.encode_message([hello or frames.Hello(frames.PROTOCOL)])
 
 

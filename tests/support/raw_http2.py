@@ -1,4 +1,4 @@
-"""HTTP/2 frames (RFC 9113), for tests that send what no gRPC library would send."""
+"""HTTP/2 frames (RFC 9113), for tests that send traffic that a gRPC library would never produce."""
 
 from __future__ import annotations
 
@@ -35,7 +35,11 @@ def _string(text: str) -> bytes:
 
 
 def call_headers(method: str, authorization: str = "", **more: str) -> tuple[bytes, bytes]:
-    """Return the header block of a connection's first call, and the few bytes that repeat it."""
+    """Return two HTTP/2 header blocks for a call.
+
+    The first block is for a connection's first call, and adds the headers to HPACK's dynamic table.
+    The second block repeats the same headers by index.
+    """
     fields = {
         ":method": "POST", ":scheme": "http", ":path": method, ":authority": "node",
         "te": "trailers", "content-type": "application/grpc",

@@ -1,6 +1,7 @@
 """Runs reads through the real `WorkerPool`, with in-process workers that respond immediately.
 
-`Readers` adds a synchronous interface. Like a node, it tries an autocommit read inline first.
+`Readers` adds a synchronous interface. Like a node, `Readers` first tries to run an autocommit read
+inline, before using a worker.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ class Rejected(Exception):
 
 
 class Outcome:
-    """A responder that stores a read's result and fails on a second response."""
+    """A responder that stores a read's result, and raises an error if the read responds twice."""
 
     def __init__(self) -> None:
         self.value: Page | Failed | Rejected | None = None
@@ -137,7 +138,7 @@ class Readers:
         return outcome.get()
 
     def open_snapshot(self) -> ReadSnapshot:
-        """Begin a transaction that has not seen any result yet."""
+        """Open and return a read snapshot, as for a transaction that has not run any query yet."""
         read = Read("", None, Outcome(), hold=lambda snapshot: snapshot)
         self.pool.submit(read)
         assert read.snapshot is not None

@@ -298,7 +298,9 @@ class ReplicaHarness:
         return any(isinstance(envelope.message, VoteRequest) for envelope in self.io.sent)
 
     def acknowledge(self, source: NodeId = 2) -> None:
-        """Acknowledge the appends and heartbeats sent to one peer, and drop all other messages."""
+        """Acknowledge the appends and heartbeats sent to the peer `source`, and drop all other
+        messages.
+        """
         sent, self.io.sent = self.io.sent, []
         for envelope in sent:
             if envelope.target != source:
@@ -315,7 +317,9 @@ class ReplicaHarness:
                     pass
 
     def acknowledge_all(self, source: NodeId) -> None:
-        """Acknowledge only the latest append to one peer, which covers all earlier ones."""
+        """Acknowledge only the latest append to the peer `source`, which implies all earlier
+        appends.
+        """
         *_, newest = [e.message for e in self.io.sent if e.target == source]
         assert isinstance(newest, Append), "expected an append"
         match = newest.prev.index + len(newest.entries)
@@ -324,7 +328,7 @@ class ReplicaHarness:
         )
 
     def settle(self) -> None:
-        """Acknowledge messages as node 2 until the replica sends no more."""
+        """Act as node 2 and acknowledge messages until the replica stops sending."""
         self.pump()
         while any(envelope.target == 2 for envelope in self.io.sent):
             self.acknowledge()
@@ -349,7 +353,10 @@ class ReplicaHarness:
     # Clients.
 
     def write(self, sql: str, *parameters: Any, **fields: Any) -> RecordingReply:
-        """Queue an autocommit write, which the replica starts in its next turn."""
+        """Queue an autocommit write.
+
+        The replica starts the write in the next iteration of its loop.
+        """
         reply = RecordingReply()
         self.replica.write(
             Write(CommandKind.WRITE, encode(Statement(sql, list(parameters))), reply, **fields)
@@ -423,7 +430,7 @@ class Client:
         return reply
 
     def commit(self, session: int = 0, sequence: int = 0) -> RecordingReply:
-        """Request a COMMIT, without acknowledging it from any peer."""
+        """Send a COMMIT and return its reply. No peer acknowledges the log entry yet."""
         reply = RecordingReply()
         write = Write(CommandKind.WRITE, b"", reply, session=session, sequence=sequence)
         self.transaction.commit(write)
@@ -437,7 +444,9 @@ class Client:
 
 
 def command(index: int, term: int, sql: str, *, rowid: int = 1) -> Entry:
-    """Return another leader's entry that creates a table or inserts the row `rowid`."""
+    """Return a log entry, as from another leader, that creates a table or inserts the row
+    `rowid`.
+    """
     result = Done(-1, 0) if sql.startswith("CREATE") else Done(1, rowid)
     return Entry(term, index, EntryKind.COMMAND, logged_write(sql, result, clock_ms=2_000_000))
 

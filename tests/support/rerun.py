@@ -1,7 +1,8 @@
-"""Runs the tests that have just failed once more, one at a time.
+"""Reruns the tests that failed in the previous run, one at a time.
 
 `make test` overloads the machine on purpose, so a test with a real timeout occasionally fails for
-that reason alone. The first failure stays in the output, and its race should still be fixed.
+that reason alone. The original failure stays in the output, because the race that caused it should
+still be fixed.
 
 A test that checks durability or consistency is never repeated, because even one failure may be a
 real violation.
@@ -19,8 +20,10 @@ from typing import Final
 LAST_FAILED: Final = Path(".pytest_cache/v/cache/lastfailed")
 
 MAX_FAILURES: Final = 3
-"""Maximum number of failed tests to run again. More failures than this are unlikely to be caused
-by load."""
+"""Maximum number of failed tests to rerun.
+
+A larger number of failures is unlikely to be caused by load.
+"""
 
 NEVER_REPEATED: Final = (
     "tests/driver/test_exactly_once.py",

@@ -38,7 +38,10 @@ class FutureResponder:
     def __init__(self) -> None:
         self.future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         self.index = 0
-        """The index in the last page, which would become the client's bookmark."""
+        """The log index reported with the latest page of rows.
+
+        A real client would use this index as its bookmark.
+        """
 
     def result(self, payload: bytes, index: int) -> None:
         self.future.set_result(decode_result(payload))
@@ -92,7 +95,7 @@ class RunningReplica:
         return result
 
     def ask(self, sql: str, **fields: Any) -> tuple[Read, asyncio.Future[Any]]:
-        """Start a read, and return it with a future for its result."""
+        """Start a read. Return the read and a future for its result."""
         reply = FutureResponder()
         fields.setdefault("consistency", Consistency.STALE)
         read = Read(sql, fields.pop("parameters", None), reply, **fields)
@@ -139,7 +142,10 @@ def opened(directory: Path) -> Stores:
 async def running(
     directory: Path, limits: LogLimits | None = None
 ) -> AsyncIterator[RunningReplica]:
-    """Start a single-node cluster, wait for it to lead, and stop it after the block."""
+    """Start a single-node cluster, and wait until the node is the leader.
+
+    Stop the node when the block exits.
+    """
     replica_loop = ReplicaLoop(Config(node=1, cluster=7), opened(directory), Transport())
     replica_loop.log_compaction.limits = limits or LogLimits()
     replica_loop.start()

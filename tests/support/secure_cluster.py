@@ -21,7 +21,7 @@ OFFSET = 1_000
 
 
 def free_port_pair() -> int:
-    """Return a free client port whose peer port is free too."""
+    """Return a free client port for which the corresponding peer port is also free."""
     while True:
         port = free_port()
         if port + OFFSET > 65_535:

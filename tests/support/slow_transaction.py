@@ -11,8 +11,9 @@ FLAGS = ("--transaction-timeout-ms", "1000")
 class Stall:
     """A callable that blocks inside a write transaction until the node aborts that transaction.
 
-    It waits for a write on another connection, which needs the transaction's write lock. Only the
-    first call stalls, so a test of code that wrongly retries fails quickly.
+    The callable runs a write on a second connection, which blocks until the transaction loses the
+    write lock. Only the first call blocks. If the code under test wrongly retries the transaction,
+    the test therefore fails quickly.
     """
 
     def __init__(self, url: str) -> None:

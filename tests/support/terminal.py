@@ -1,7 +1,7 @@
 """Runs a program in a pseudo-terminal, sends it keys, and inspects its screen.
 
-A background thread emulates the terminal with pyte. It replies to cursor position requests
-immediately, as a real terminal does, because the program would mistake a late reply for input.
+A background thread emulates the terminal with pyte. The thread replies to cursor position requests
+immediately, as a real terminal does. The program would mistake a late reply for keyboard input.
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ import pyte
 from tests.support import nodes
 
 WAIT_S = float(os.environ.get("TERMINAL_WAIT_S", "50"))
-"""Timeout for all waits. It is generous, because the machine may be under load."""
+"""Timeout in seconds for all waits.
+
+The value is generous, because the machine may be under load.
+"""
 PROMPTS = ("raftsql>", "raftsql*>", "...")
 
 
@@ -73,14 +76,16 @@ class Terminal:
         return self
 
     def enter(self, text: str) -> Terminal:
-        """Wait for an empty prompt, type the text, and press Enter once it has been echoed."""
+        """Wait for an empty prompt, type `text`, and press Enter once the text appears on the
+        screen.
+        """
         return self.prompted().type(text).see(text[-20:]).type("\r")
 
     def prompted(self) -> Terminal:
         """Wait until the cursor is at an empty prompt.
 
-        Before that, the terminal is still in canonical mode, where Ctrl-D is lost and Ctrl-C
-        interrupts the running statement.
+        Until the prompt appears, the terminal is still in canonical mode, where Ctrl-D is lost and
+        Ctrl-C interrupts the running statement.
         """
         return self._until(lambda: self._line_at_cursor() in PROMPTS, "an empty prompt")
 
@@ -94,8 +99,8 @@ class Terminal:
     def insist(self, key: str, text: str) -> Terminal:
         """Press a key repeatedly until `text` appears.
 
-        This is needed for Ctrl-C, because Python misses a signal that arrives just before a thread
-        blocks on a lock.
+        Ctrl-C may have to be repeated, because Python misses a signal that arrives just before a
+        thread blocks on a lock.
         """
         deadline = time.monotonic() + WAIT_S
         with self._drawn:

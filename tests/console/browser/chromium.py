@@ -1,6 +1,6 @@
 """Drives a headless Chromium through Selenium.
 
-The helpers never sleep for a fixed time. They wait for a condition, with a timeout.
+The helpers never sleep for a fixed time. Each helper waits for a condition, with a timeout.
 """
 
 from __future__ import annotations
@@ -26,7 +26,10 @@ T = TypeVar("T")
 UNKNOWN = "\N{EN DASH}"
 """The placeholder that the console shows for an unknown value."""
 WAIT_TIMEOUT_SECONDS = 60.0
-"""Default timeout for all waits. It is generous, because browsers are slow on a busy machine."""
+"""Default timeout in seconds for all waits.
+
+The value is generous, because browsers are slow on a busy machine.
+"""
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or ""
 DRIVER = shutil.which("chromedriver") or ""
@@ -149,7 +152,10 @@ class Browser:
         return self.driver.execute_script(script, *arguments)
 
     def run_async(self, script: str, *arguments: Any) -> Any:
-        """Run asynchronous JavaScript, which passes its result to its last argument."""
+        """Run asynchronous JavaScript and return its result.
+
+        The script must pass the result to the callback in its last argument.
+        """
         self.driver.set_script_timeout(60)
         return self.driver.execute_async_script(script, *arguments)
 
@@ -177,10 +183,10 @@ class Browser:
         return True
 
     def action(self, name: str) -> None:
-        """Click an administrator's action as soon as it is enabled.
+        """Click the button of the admin action `name` as soon as the button is enabled.
 
-        The script checks and clicks in one step. A mouse click could miss, because the table of
-        members moves its buttons whenever a value changes its width.
+        A script checks the button and clicks it in one step. A simulated mouse click could miss,
+        because the buttons move whenever a column of the members table changes width.
         """
         self.until(
             lambda: self.run(
@@ -220,7 +226,10 @@ class Browser:
     def until(
         self, done: Callable[[], T | None], what: str, seconds: float = WAIT_TIMEOUT_SECONDS
     ) -> T:
-        """Wait for a condition, retrying if the page replaces an element during the check."""
+        """Wait until `done` returns true.
+
+        The check is retried if the page replaces an element while `done` is running.
+        """
 
         def check() -> T | None:
             try:
@@ -264,7 +273,7 @@ class Browser:
         return [[str(cell) for cell in row] for row in rows]
 
     def rows(self, expected: list[list[str]]) -> None:
-        """Wait until the table shows these rows."""
+        """Wait until the result grid shows the rows in `expected`."""
         self.until(lambda: self.cells() == expected, f"{expected} (current rows: {self.cells()})")
 
     def logged_errors(self) -> list[str]:

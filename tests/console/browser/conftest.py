@@ -1,4 +1,7 @@
-"""Fixtures for a browser and a cluster. Both are shared, because they take seconds to start."""
+"""Fixtures for a browser and a cluster.
+
+Tests share the browser and the cluster, because each takes seconds to start.
+"""
 
 from __future__ import annotations
 

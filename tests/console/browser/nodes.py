@@ -58,7 +58,7 @@ class Consoles:
         return (self.leader() + 1) % len(self.nodes)
 
     def number(self, index: int) -> int:
-        """Return the ID of the node at an index."""
+        """Return the node ID of the node at position `index` in the list of nodes."""
         with urlopen(f"http://{self.pages[index]}/console/api/me", timeout=10) as response:
             return int(json.loads(response.read())["node_id"])
 
@@ -79,7 +79,7 @@ class Consoles:
     def wait_for_apply(self) -> None:
         """Wait until every running node has applied all committed entries.
 
-        The console may read from its local node, which could otherwise lag behind.
+        The console may read from its own node, so a test could otherwise see stale data.
         """
         committed = self.cluster.leader().wait_for(bool, "a status")["commit_index"]
         for node in self.nodes:

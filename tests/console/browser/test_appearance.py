@@ -1,8 +1,8 @@
 """Appearance and accessibility of the views, and the screenshots in docs/guides/console.md.
 
 Run this file with `--rewrite` to regenerate the screenshots. Font rendering differs between
-machines, so the tests don't compare pixels. They check that each view shows the expected content
-and has a screenshot.
+machines, so the tests don't compare pixels. The tests only check that each view shows the expected
+content and has a screenshot.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ DOCUMENT = Path(__file__).parents[3] / "docs/guides/console.md"
 SCREENSHOTS = DOCUMENT.parents[1] / "images" / "console"
 MAX_SCREENSHOT_BYTES = 200_000
 SAMPLES_SECONDS = 150.0
-"""Timeout for collecting 20 samples, which normally arrive once per second."""
+"""Timeout in seconds for collecting 20 chart samples. Samples normally arrive once per second."""
 CLIENTS = 32
 QUERY = (
     "-- what there is to read, and by whom\n"

@@ -40,7 +40,10 @@ def is_replicated(nodes: Consoles) -> bool:
 
 @pytest.fixture(scope="module")
 def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Consoles]:
-    """Three nodes with users. `root` is an admin, `ann` can write `orders`, `eva` can read it."""
+    """Three nodes with users.
+
+    `root` is an admin, `ann` can write to `orders`, and `eva` can read `orders`.
+    """
     need_chromium()
     nodes = Consoles(tmp_path_factory.mktemp("guarded"))
     try:

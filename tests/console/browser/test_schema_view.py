@@ -20,7 +20,10 @@ JSON.parse = (text) => {
   return event;
 };
 """
-"""Records the second cell of the first row as soon as it arrives, even if it is not displayed."""
+"""A script that records the second cell of the first row in each update.
+
+The value is recorded on arrival, even if the page never displays it.
+"""
 
 STREAMS = """
 window.streams = [];
@@ -28,7 +31,7 @@ window.EventSource = class extends EventSource {
   constructor(url) { super(url); streams.push(this); }
 };
 """
-"""Records every EventSource that the page creates."""
+"""A script that records every EventSource that the page creates."""
 OPEN = """
 return streams.filter((each) => each.readyState < 2)
   .map((each) => new URL(each.url).searchParams.get('table'))

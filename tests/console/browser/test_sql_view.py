@@ -29,7 +29,7 @@ def counting(count: int, columns: str = "i") -> str:
 
 @pytest.fixture
 def page(browser: Browser, nodes: Consoles) -> Browser:
-    """The SQL view of a node that joined the cluster, rather than the one that bootstrapped it."""
+    """The SQL view of a node that joined the cluster after the bootstrap."""
     browser.open(nodes.pages[1], "#sql").find("#sql")
     return browser
 

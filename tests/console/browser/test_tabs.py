@@ -1,4 +1,7 @@
-"""Many console tabs in one browser, which share its limit of six connections per host."""
+"""Many console tabs in one browser.
+
+All tabs share the browser's limit of six connections per host.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +16,10 @@ pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(300)]
 PAGES = 7
 """The number of pages to open, which exceeds the connection limit."""
 SECONDS = 30.0
-"""Timeout for a query. Chromium closes a leaked connection after a minute, so a longer timeout
-would hide the leak."""
+"""Timeout for a query, in seconds.
+
+Chromium closes a leaked connection after a minute, so a longer timeout would hide the leak.
+"""
 
 
 def assert_query_works(page: Browser) -> None:

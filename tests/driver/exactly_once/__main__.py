@@ -1,6 +1,6 @@
 """Run the exactly-once test for longer: `python -m tests.driver.exactly_once --minutes 60`.
 
-Each round uses a new cluster and a new seed. The first anomaly exits with status 1.
+Each round uses a new cluster and a new seed. The command exits with status 1 at the first anomaly.
 """
 
 from __future__ import annotations

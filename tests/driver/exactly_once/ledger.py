@@ -1,8 +1,8 @@
 """Records the outcomes that clients observed, and checks them against the tables.
 
 Each operation inserts its name into `ledger` a known number of times. The table has no unique
-constraint, so a duplicate write is visible. A trigger maintains a counter for each worker, which
-checks that side effects are also applied exactly once.
+constraint, so a duplicate write is visible. A trigger maintains a counter for each worker. The
+counters show whether side effects are also applied exactly once.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ ROLLED_BACK = (raftsql.SerializationFailure, raftsql.TransactionTimeout)
 
 
 def commit_status_of(error: raftsql.Error) -> CommitStatus:
-    """Return the outcome that an error guarantees. Re-raise an unexpected error."""
+    """Return the commit status that `error` implies. Re-raise `error` if it is unexpected."""
     if isinstance(error, raftsql.OutcomeUnknown):
         return CommitStatus.UNKNOWN
     if isinstance(error, (*ROLLED_BACK, raftsql.Unavailable, raftsql.TimedOut)):
@@ -48,8 +48,9 @@ def commit_status_of(error: raftsql.Error) -> CommitStatus:
 
 
 def is_suspected_of_crash(error: raftsql.Error) -> bool:
-    """Return whether the driver stopped retrying a statement because leaders failed while running
-    it."""
+    """Return whether the driver gave up on a statement because it may have crashed several
+    leaders.
+    """
     return getattr(error, "sqlite_errorname", "") == "SQLITE_ABORT"
 
 

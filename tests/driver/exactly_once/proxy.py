@@ -1,8 +1,8 @@
 """A TCP proxy in front of each node that drops responses and resets connections.
 
 Faults affect only client connections, which are recognized by their preamble. A fault is triggered
-by a response, so the request has always reached the node. In this case a faulty driver would apply
-the write twice or wrongly report that it failed.
+by a response, so the request has always reached the node. A faulty driver would then apply the
+write twice, or wrongly report that the write failed.
 """
 
 from __future__ import annotations
@@ -47,7 +47,10 @@ class Link:
 
 
 class Proxies:
-    """One proxy per node, running in a background thread and injecting faults from one seed."""
+    """One proxy for each node.
+
+    The proxies run in a background thread, and one seed determines all of their faults.
+    """
 
     def __init__(self, seed: int, targets: dict[int, int], *, fault_every_s: float) -> None:
         self.injected: Counter[str] = Counter()

@@ -24,7 +24,7 @@ KILL_EVERY_S: Final = (2.0, 4.0)
 LEADER_FAULTS: Final = {"kill": 5, "terminate": 1, "pause": 2}
 """The relative frequency of each leader fault: SIGKILL, a graceful shutdown, or a pause.
 
-The pause outlasts the election timeout, so the node resumes as a stale leader.
+The pause outlasts the election timeout, so another leader has been elected when the node resumes.
 """
 PAUSE_S: Final = 1.2
 WAIT_S: Final = 30.0

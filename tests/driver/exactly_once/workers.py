@@ -22,7 +22,7 @@ from tests.driver.exactly_once.ledger import (
 LONG_TIMEOUT_S: Final = 150.0
 """Timeout in seconds for workers that must always learn the outcome of a write.
 
-It is much longer than consecutive outages last, even on a busy machine.
+The timeout is much longer than any series of outages, even on a busy machine.
 """
 SHORT_TIMEOUT_RANGE_S: Final = (0.05, 0.6)
 KINDS: Final = ("single", "many", "transaction")
@@ -112,8 +112,10 @@ class ThreadWorker(Worker):
 
 
 class TaskWorker(Worker):
-    """A worker that uses an asyncio connection. With a short timeout, it also cancels
-    operations."""
+    """A worker that uses an asyncio connection.
+
+    A worker with a short timeout also cancels some of its operations.
+    """
 
     async def work(self, stop: Callable[[], bool]) -> None:
         """Write until `stop` returns true."""

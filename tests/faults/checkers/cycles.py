@@ -1,9 +1,10 @@
 """A strict serializability checker for list-append transactions, modeled on Jepsen's Elle.
 
-Every value is appended once, so a list that was read reveals the order of its writers. From these
-orders, the checker builds Adya's dependency graph, with write-write (ww), write-read (wr) and
-read-write (rw) edges. It adds a real-time edge wherever one transaction ended before another began.
-Every cycle is a violation, and its edge types name the anomaly.
+Every value is appended once, so each list that a client reads reveals the order of the transactions
+that appended to it. From these orders, the checker builds Adya's dependency graph, with write-write
+(ww), write-read (wr) and read-write (rw) edges. The checker also adds a real-time edge wherever one
+transaction ended before another began. Every cycle is a violation, and the edge types in the cycle
+determine the name of the anomaly.
 
 Anomalies that are not cycles are checked separately: aborted reads, intermediate reads,
 incompatible orders, duplicate values and lost appends.
@@ -23,7 +24,7 @@ from tests.faults.history import Operation, Violation
 Key = Any
 Element = tuple[Key, Any]
 Edges = dict[int, str]
-"""The outgoing edges of a transaction: the edge type by the index of the target."""
+"""The outgoing edges of a transaction, as a map from the target's index to the edge type."""
 
 
 def steps(operation: Operation) -> list[tuple[str, Key, Any]]:
@@ -84,7 +85,10 @@ def _index_writers(analysis: Analysis) -> None:
 
 
 def _reads(analysis: Analysis) -> Iterator[tuple[int, Key, tuple[Any, ...]]]:
-    """Yield the external reads, which exclude the reading transaction's own appends."""
+    """Yield (transaction index, key, list) for each read.
+
+    Values that the reading transaction appended itself are removed from the list.
+    """
     for index, operation in enumerate(analysis.operations):
         own: dict[Key, list[Any]] = {}
         for name, key, value in steps(operation):
@@ -136,7 +140,9 @@ def _check_intermediate_read(analysis: Analysis, index: int, key: Key, last: Any
 
 
 def _check_lost_appends(analysis: Analysis, reads: list[tuple[int, Key, tuple[Any, ...]]]) -> None:
-    """Report acknowledged appends that no read observed, although a read began afterward."""
+    """Report each acknowledged append that no read observed, although its key was read
+    afterward.
+    """
     latest: dict[Key, tuple[float, int]] = {}
     for index, key, _ in reads:
         latest[key] = max(latest.get(key, (0.0, index)), (analysis.operations[index].start, index))
@@ -186,10 +192,10 @@ def _edges(analysis: Analysis, reads: list[tuple[int, Key, tuple[Any, ...]]]) ->
 
 
 def _add_realtime_edges(analysis: Analysis, graph: dict[int, set[int]]) -> None:
-    """Add edges from each transaction to all that began after it ended.
+    """Add edges from each transaction to all transactions that began after it ended.
 
-    The edges go through a chain of auxiliary nodes with negative numbers, one for each end time, so
-    that their number is linear instead of quadratic.
+    Direct edges would need quadratic space. The edges therefore go through a chain of auxiliary
+    graph nodes, one for each end time. Auxiliary nodes have negative numbers.
     """
     ends = sorted((op.end, index) for index, op in enumerate(analysis.operations) if op.done)
     for time_node, (_, index) in enumerate(ends, 1):
@@ -245,7 +251,7 @@ def strong_components(graph: dict[int, set[int]]) -> list[list[int]]:
 def _describe_cycle(
     analysis: Analysis, edges: dict[int, Edges], members: set[int], *, strict: bool
 ) -> Violation:
-    """Return a violation that shows and names the shortest cycle in a component."""
+    """Return a violation that lists the shortest cycle in a component and names the anomaly."""
     shortest: list[tuple[int, str]] = []
     for start in members:
         cycle = _shortest_cycle(analysis, edges, members, start, strict=strict)

@@ -15,7 +15,8 @@ def sets(operations: Iterable[Operation], *, current: bool = True) -> list[Viola
     """Check a history of grow-only sets, in which `add` inserts a value and `read` returns all.
 
     A read must not contain duplicates, values that were never added, or values whose `add` failed.
-    If `current` is true, it must contain every value that was acknowledged before it began.
+    If `current` is true, a read must also contain every value that was acknowledged before the read
+    began.
     """
     violations: list[Violation] = []
     for key, ops in by_key(operations).items():
@@ -93,7 +94,8 @@ def transfers(
 def sessions(operations: Iterable[Operation]) -> list[Violation]:
     """Check read-your-writes and monotonic reads for each client.
 
-    A `write` raises the client's own counter to its argument. A `read` returns all counters.
+    A `write` increases the client's own counter to the value of the operation's argument. A `read`
+    returns all counters.
     """
     violations = []
     by_client: dict[int, list[Operation]] = {}
@@ -118,10 +120,11 @@ def sessions(operations: Iterable[Operation]) -> list[Violation]:
 
 
 def staleness(operations: Iterable[Operation], margin: float = 0.0) -> list[Violation]:
-    """Check that each `read` observes every write that is older than its staleness limit.
+    """Check that each `read` observes every write that is older than the read's staleness limit.
 
-    The argument of a `read` is its limit in seconds. A `write` raises the counter to its argument.
-    `margin` is the fraction of the limit that is allowed for clock drift.
+    The argument of a `read` is the staleness limit in seconds. The argument of a `write` is the
+    new, higher value of the counter. `margin` is the fraction of the limit that is allowed for
+    clock drift.
     """
     ops = list(operations)
     writes = sorted((op for op in ops if op.name == "write" and op.done), key=lambda o: o.end)

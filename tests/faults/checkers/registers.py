@@ -1,9 +1,9 @@
 """A linearizability checker for registers.
 
-It uses Wing and Gong's search with Lowe's memoization, as Porcupine does. The search picks an
-operation that may be linearized next, checks its result against the register's value, and
-backtracks when no operation fits. It never revisits a state, which is the set of linearized
-operations and the value.
+The checker uses Wing and Gong's search with Lowe's memoization, as Porcupine does. The search picks
+an operation that may be linearized next, checks its result against the register's value, and
+backtracks when no operation fits. A search state consists of the set of linearized operations and
+the register's value. No state is visited twice.
 
 Each key is checked separately, because linearizability is compositional. An indeterminate operation
 (one with an unknown outcome) may take effect at any time after it starts, or never.
@@ -19,7 +19,10 @@ from tests.driver.exactly_once.ledger import CommitStatus
 from tests.faults.history import NEVER_ENDED, Operation, Violation, by_key
 
 MAX_STATES: Final = 2_000_000
-"""Maximum number of search states per key. Exceeding it is reported as a violation."""
+"""Maximum number of search states per key.
+
+A search that exceeds the limit is reported as a violation.
+"""
 
 IMPOSSIBLE: Final = object()
 
@@ -32,7 +35,8 @@ class SearchLimitExceeded(Exception):
 
 
 def apply_operation(value: Any, operation: Operation) -> Any:
-    """Return the register's value after an operation, or IMPOSSIBLE if its result doesn't fit.
+    """Return the register's value after an operation, or IMPOSSIBLE if the operation's result
+    contradicts `value`.
 
     A `read` returns the value, and a `write` sets it. A `swap` is a compare-and-swap that takes
     (expected, new) and returns whether it succeeded.
@@ -63,8 +67,8 @@ def is_linearizable(operations: list[Operation], initial: Any = None) -> bool:
     """Return whether the history of one register is linearizable. Written values must be unique.
 
     An indeterminate write whose value was never observed can only matter as the reason why a swap
-    failed. Each such write would double the number of states, so the search leaves them out and
-    consumes one only when a failed swap needs it.
+    failed. Each such write would double the number of states, so the search omits these writes. An
+    omitted write is used only when it is needed to explain a failed swap.
     """
     ops = relevant(operations)
     seen = {op.result for op in ops if op.name == "read"}
@@ -120,7 +124,7 @@ def _written(operation: Operation) -> Any:
 
 
 def _candidates(ops: list[Operation], linearized: int) -> list[int]:
-    """Return the operations that may be linearized next, with the most likely one last.
+    """Return the operations that may be linearized next, ordered from least to most likely.
 
     An operation qualifies if no other pending operation ended before it began.
     """
@@ -164,8 +168,8 @@ def shortest(operations: list[Operation], initial: Any = None) -> list[Operation
 
     The function tries to remove a suffix of the history, the failed swaps, a single read, or a
     value together with all operations that involve it. None of these removals can make a valid
-    history invalid. A write is never removed alone, because that would invalidate the reads of its
-    value.
+    history invalid. A write is never removed alone, because the reads of the written value would
+    then become invalid.
     """
     kept = _shortest_invalid_prefix(relevant(operations), initial)
     kept = _remove_if_still_invalid(
@@ -180,7 +184,10 @@ def shortest(operations: list[Operation], initial: Any = None) -> list[Operation
 
 
 def _shortest_invalid_prefix(operations: list[Operation], initial: Any) -> list[Operation]:
-    """Find the shortest invalid prefix. Writes in flight at its end become indeterminate."""
+    """Return the shortest prefix of the history that is not linearizable.
+
+    Writes that are still in flight at the end of the prefix become indeterminate.
+    """
     ends = sorted(op.end for op in operations if op.done)
     low, high = 0, len(ends) - 1
     while low < high:
@@ -212,7 +219,10 @@ def touched(operation: Operation) -> set[Any]:
 
 
 def _value_groups(operations: list[Operation]) -> list[set[Any]]:
-    """Return the groups of values that swaps connect, which can only be removed together."""
+    """Group the values that are connected by swaps.
+
+    The values of a group can only be removed from a history together.
+    """
     groups: list[set[Any]] = []
     for op in operations:
         own = touched(op)

@@ -1,9 +1,9 @@
 """Run a soak test, which checks for resource leaks under a steady load.
 
-The test runs three real nodes and one client process on this machine. Every few seconds, it samples
-each node's memory, file descriptors, threads and disk use, and the client's latencies. After a
-warm-up, each series must stay within its growth limit. Use --leak to check that an injected leak
-exceeds the limits.
+The test runs three real nodes and one client process on this machine. Every few seconds, the test
+samples each node's memory, file descriptors, threads and disk use, and the client's latencies.
+After a warm-up, each series must stay within its growth limit. Use --leak to check that an injected
+leak exceeds the limits.
 """
 
 from __future__ import annotations

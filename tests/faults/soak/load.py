@@ -1,8 +1,8 @@
 """A constant-rate load for the soak test.
 
-Latency is measured from the time at which an operation was due, which avoids coordinated omission:
-a stall counts against every operation that it delays. Rows are updated in place or replace the
-oldest ones, so the tables keep a constant size.
+Latency is measured from the time at which an operation was due, so a stall counts against every
+operation that it delays (no coordinated omission). The tables keep a constant size, because each
+write either updates a row or replaces the oldest rows.
 """
 
 from __future__ import annotations
@@ -76,7 +76,9 @@ class Load:
         await connection.close()
 
     def latencies(self) -> dict[str, float]:
-        """Return the latency percentiles in milliseconds since the last call, and reset them."""
+        """Return percentiles of the latencies since the last call, in milliseconds, and clear the
+        samples.
+        """
         latencies, self._latencies = self._latencies, {}
         percentiles = {}
         for kind, times in latencies.items():

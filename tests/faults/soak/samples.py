@@ -43,7 +43,10 @@ def sample(nodes: Nodes, number: int) -> Sample:
 
 
 def stolen_seconds() -> float:
-    """Return the CPU steal time since boot, which the hypervisor gave to other machines."""
+    """Return the CPU steal time since boot, in seconds.
+
+    Steal time is CPU time that the hypervisor gave to other virtual machines.
+    """
     with open("/proc/stat") as stat:
         return int(stat.readline().split()[8]) / os.sysconf("SC_CLK_TCK")
 

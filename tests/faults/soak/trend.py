@@ -1,8 +1,9 @@
 """Detects growth in a series of measurements by fitting a line to the samples after warm-up.
 
-Compaction causes a sawtooth pattern, and other processes cause outliers. To be robust against both,
-the samples are averaged in blocks, and the slope is the median of the slopes between all pairs of
-blocks (the Theil-Sen estimator). A series is flat if the line rises by no more than a limit.
+Compaction causes a sawtooth pattern, and other processes cause outliers. To reduce both effects,
+the samples are averaged in blocks. The slope of the line is the median of the slopes between all
+pairs of blocks (the Theil-Sen estimator). A series is flat if the line rises by no more than a
+limit.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from statistics import fmean, median
 from typing import Final
 
 WARM_UP: Final = 0.25
-"""Fraction of the run that is ignored, while caches fill and compaction starts."""
+"""Fraction of the run that is ignored at the start, while caches fill and compaction begins."""
 BLOCKS: Final = 12
 SECONDS_PER_HOUR: Final = 3600.0
 
@@ -23,7 +24,10 @@ Points = Sequence[tuple[float, float]]
 
 @dataclass(frozen=True, slots=True)
 class Limit:
-    """A growth limit: the larger of a fraction of the median and an absolute amount."""
+    """The allowed growth of a series.
+
+    The limit is a fraction of the series' median or an absolute amount, whichever is larger.
+    """
 
     fraction: float
     amount: float

@@ -1,7 +1,7 @@
 """The counter workload, which checks that the driver's retries apply each write exactly once.
 
-It reuses the workers and the ledger of the exactly-once test, which injects faults into client
-connections instead of nodes and disks.
+The workload reuses the workers and the ledger in tests/driver/exactly_once. That test injects
+faults into client connections instead of nodes and disks.
 """
 
 from __future__ import annotations

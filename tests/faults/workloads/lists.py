@@ -20,7 +20,10 @@ APPEND: Final = (
     "INSERT INTO list(key, position, value)"
     " VALUES(:key, (SELECT count(*) FROM list WHERE key = :key), :value)"
 )
-"""The rowid can't serve as the position, because reserved rowids don't follow the commit order."""
+"""The statement that appends a value at an explicit position.
+
+The rowid can't serve as the position, because reserved rowids don't follow the commit order.
+"""
 READ: Final = "SELECT value FROM list WHERE key = ? ORDER BY position"
 
 Step = tuple[str, int, int | None]

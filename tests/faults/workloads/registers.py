@@ -4,8 +4,9 @@ Some reads go to followers, which must obtain a read index from the leader. Ever
 unique, so a read identifies the write that it observed. The keys change regularly, which keeps the
 checker's search small.
 
-Some clients only read, each from one node. They are the ones that catch a deposed leader serving
-reads from its lease: a client that also writes is soon blocked there, or moves to the new leader.
+Some clients only read, and each of them stays on one node. Only these clients can detect a deposed
+leader that still serves reads under its lease. A client that also writes would soon block on the
+deposed leader, or move to the new leader.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ OPERATIONS_PER_KEY: Final = 150
 
 WRITERS: Final = 6
 READERS: Final = 5
-"""Number of read-only clients, which is at least one per node of the largest cluster."""
+"""Number of read-only clients. Even the largest cluster gets at least one reader per node."""
 READER_TIMEOUT_S: Final = 0.5
 READER_PAUSE_S: Final = 0.05
 

@@ -1,6 +1,6 @@
 """The session workload, which checks read-your-writes and monotonic reads.
 
-Each client switches between nodes at random, and carries its bookmark along.
+Each client switches between nodes at random, and passes its bookmark to each new node.
 """
 
 from __future__ import annotations
@@ -12,8 +12,10 @@ from tests.faults.history import Violation
 from tests.faults.workloads.workload import Endpoints, Workload, random_timeout, rows
 
 RAISE: Final = "UPDATE pulse SET number = max(number, ?) WHERE client = ?"
-"""The statement that increases a client's counter. It uses `max`, so that a delayed write can't
-undo a newer one."""
+"""The statement that increases a client's counter.
+
+`max` prevents a delayed write from overwriting a newer value.
+"""
 
 
 class Sessions(Workload):

@@ -29,8 +29,11 @@ CREATE TABLE element(
     at DEFAULT (strftime('%Y-%m-%d %H:%M:%f', 'now')), nonce DEFAULT (random())
 )
 """
-"""The workload's table. Each row stores the time and a random number, so that the replicas
-diverge if they compute these differently."""
+"""The workload's table.
+
+Each row stores the time and a random number, to expose any replica that computes a different time
+or random number.
+"""
 READ: Final = "SELECT value FROM element WHERE owner = ?"
 
 
@@ -49,8 +52,10 @@ class Sets(Workload):
         await connection.execute("CREATE INDEX element_owner ON element(owner)")
 
     def _padding(self, rng: random.Random) -> bytes | None:
-        """Occasionally return a large blob, because nodes handle large writes in separate
-        threads."""
+        """Return padding for a row, which is occasionally a large blob.
+
+        Large blobs exercise the code that handles large writes in separate threads.
+        """
         return rng.randbytes(HEAVY_BYTES) if rng.random() < HEAVY else None
 
     async def work(self, client: int, endpoints: Endpoints) -> None:

@@ -10,7 +10,7 @@ from tests.faults.workloads.workload import Endpoints, Workload, random_timeout,
 
 MAX_STALENESS_S: Final = (0.3, 1.0, 3.0)
 DRIFT_MARGIN: Final = 0.06
-"""Fraction of the staleness limit that is allowed for the clock drift that the nemesis injects."""
+"""Tolerance for the clock drift that the nemesis injects, as a fraction of the staleness limit."""
 RAISE: Final = "UPDATE latest SET number = max(number, ?)"
 
 

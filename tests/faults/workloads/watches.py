@@ -12,7 +12,10 @@ from tests.faults.workloads.workload import Endpoints, Workload, random_timeout,
 
 ROWS: Final = 40
 LAST: Final = -1
-"""ID of the sentinel row that is written after healing, which marks the end of the changes."""
+"""ID of a sentinel row that marks the end of the changes.
+
+The row is written after all faults are healed.
+"""
 LAST_TRIES: Final = 30
 STATEMENTS: Final = (
     "INSERT INTO seen(id, number) VALUES (?, ?) ON CONFLICT DO UPDATE SET number = excluded.number",
@@ -78,7 +81,10 @@ class Watches(Workload):
                         break
 
     def _apply(self, change: Any, position: str) -> None:
-        """Apply a change to the mirror, and check that its old row matches."""
+        """Apply a change to the local copy of the table.
+
+        Check that the change's old row matches the row in the copy.
+        """
         old, new = change.old, change.new
         known = None if old is None else self._mirror.pop(old["id"], None)
         if known != old or (new is not None and new["id"] in self._mirror):

@@ -15,7 +15,10 @@ from tests.driver.exactly_once.workers import LONG_TIMEOUT_S, SHORT_TIMEOUT_RANG
 from tests.faults.history import History, Operation, Violation
 
 LONG_TIMEOUT_PROBABILITY: Final = 0.6
-"""Probability that an operation has a long timeout. Short timeouts produce indeterminate writes."""
+"""Probability that an operation has a long timeout.
+
+The other operations have short timeouts, which produce writes with unknown outcomes.
+"""
 MAX_THINK_S: Final = 0.012
 CONCURRENT: Final = "CONCURRENT"
 
@@ -35,7 +38,10 @@ class Endpoints:
         return f"raftsql://{','.join(self.addresses)}/"
 
     async def connect(self, first: int, *, only: bool = False, **options: Any) -> Any:
-        """Connect with one node listed first in the URL. With `only`, list no other nodes."""
+        """Connect with the node `first` at the start of the URL.
+
+        If `only` is true, the URL lists no other nodes.
+        """
         index = first % len(self.addresses)
         rotated = (
             [self.addresses[index]] if only else self.addresses[index:] + self.addresses[:index]
@@ -57,7 +63,10 @@ class Workload:
     name: ClassVar[str]
     clients: ClassVar[int] = 3
     levels: ClassVar[tuple[str, ...]] = ("linearizable",)
-    """The consistency levels that provide the guarantee. The seed selects one."""
+    """The consistency levels that provide the workload's guarantee.
+
+    Each run selects one level by its seed.
+    """
     guarantee: ClassVar[str]
     """A short description of the guarantee, for the report."""
 
@@ -102,7 +111,9 @@ class Workload:
         return ", ".join(parts)
 
     def concurrent_commits(self) -> int:
-        """Return the number of concurrent transactions that wrote and were acknowledged."""
+        """Return the number of acknowledged BEGIN CONCURRENT transactions that contained a
+        write.
+        """
         return sum(
             op.mode == CONCURRENT and op.done and is_write(op) for op in self.history.operations
         )
@@ -116,13 +127,15 @@ class Workload:
         return [op.end for op in self.history.operations if op.done and is_write(op)]
 
     async def think(self, rng: random.Random) -> None:
-        """Sleep for a random think time."""
+        """Sleep for a random time between two operations."""
         await asyncio.sleep(rng.uniform(0, MAX_THINK_S))
 
     @asynccontextmanager
     async def recording(self, operation: Operation) -> AsyncIterator[Callable[[Any], None]]:
-        """Record the outcome of the operation in the block. Yield a function that sets its
-        result."""
+        """Record the outcome of `operation`, which runs inside the `with` block.
+
+        Yield a function that sets the operation's result.
+        """
         results: list[Any] = []
         try:
             yield results.append
@@ -170,7 +183,10 @@ def random_timeout(rng: random.Random) -> float:
 
 
 def random_mode(rng: random.Random) -> str:
-    """Return a transaction mode. Half of all transactions are concurrent, so that they overlap."""
+    """Return a random transaction mode.
+
+    Half of all transactions use CONCURRENT mode, in which transactions can overlap.
+    """
     return rng.choice(["DEFERRED", "IMMEDIATE", CONCURRENT, CONCURRENT])
 
 

@@ -74,7 +74,7 @@ def parallel_map(function: Callable[[T], R], items: Iterable[T], jobs: int) -> I
 
 
 def report_injected_bugs(jobs: int) -> int:
-    """Inject each bug, and print the first seed and the invariant that detect it."""
+    """Inject each bug, and print the first seed that detects it and the violated invariant."""
     undetected = 0
     for name, outcome in zip(BUGS, parallel_map(find_bug, BUGS, jobs), strict=True):
         undetected += outcome is None

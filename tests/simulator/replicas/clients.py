@@ -1,11 +1,13 @@
-"""Simulated clients of complete replicas, which count, transfer money, place orders and read.
+"""Simulated clients of complete replicas, which update counters, balances and orders, and run
+reads.
 
-A client is a generator. It yields either a (node, request function) pair or a delay, and is resumed
-with the response. Clients follow the same retry rules as the driver:
+Each client is a generator that yields either a (node, request function) pair or a delay, and is
+resumed with the response. Clients follow the same retry rules as the driver:
 
 - A write is resent with the same sequence number until its outcome is known.
 - A statement inside a transaction is never resent.
-- If the outcome of a COMMIT is unknown, the client queries it until it is known.
+- If the outcome of a COMMIT is unknown, the client asks the cluster for the outcome until it gets a
+  definite result.
 """
 
 from __future__ import annotations
@@ -54,7 +56,10 @@ UPDATE_BALLAST = "UPDATE ballast SET v = v + 1"
 
 MODES = (Mode.DEFERRED, Mode.IMMEDIATE, Mode.CONCURRENT, Mode.CONCURRENT)
 MAX_PAUSE_US = 8 * MS
-"""Maximum pause before a request of a concurrent transaction, in which other clients can write."""
+"""Maximum pause in microseconds before each request of a concurrent transaction.
+
+Other clients can write during the pause.
+"""
 DEPOSE_PROBABILITY = 0.02
 """Probability that the leader is deposed just before or during a concurrent COMMIT."""
 
@@ -76,7 +81,10 @@ class Response:
 
 @dataclass(eq=False)
 class Request:
-    """A request in flight. It gets exactly one response, which may be an unknown outcome."""
+    """A request in flight.
+
+    Each request gets exactly one response, which may report an unknown outcome.
+    """
 
     client: Client
     process: Process
@@ -269,7 +277,9 @@ class Client:
         assert kinds == [Done, Failed, Done, Failed], f"sessions: a failure was lost: {results}"
 
     def _write_without_session(self) -> Script:
-        """Send a write without a session once, and record its outcome for the final check."""
+        """Send a write that has no session, without retries, and record its outcome for the final
+        check.
+        """
         oracle = self.sim.oracle
         oracle.marks += 1
         mark = oracle.marks
@@ -286,7 +296,10 @@ class Client:
             oracle.failed_marks.add(mark)
 
     def _order(self) -> Script:
-        """Insert an order without lines, which must not take a rowid that is reserved."""
+        """Insert an order that has no order lines.
+
+        The insert must not use a rowid that a concurrent transaction has reserved.
+        """
         number = next(self.sim.oracle.order_numbers)
         result = yield from self._write(Work.EXECUTE, encode(Statement(INSERT_ORDER, [number, 0])))
         assert isinstance(result, Done), f"rowids: an INSERT failed: {result}"
@@ -409,7 +422,10 @@ class Client:
         yield from self._transact(work)
 
     def _increment_in_transaction(self) -> Script:
-        """Increment a counter by read-modify-write, which loses updates without isolation."""
+        """Increment a counter with a read followed by a write.
+
+        Without isolation, this pattern would lose updates.
+        """
         key = self._key()
         writes_first = self.sim.rng.random() < 0.5
 
@@ -433,10 +449,10 @@ class Client:
             self.sim.oracle.record_increment(key, self.sim.timeline.now)
 
     def _order_in_transaction(self) -> Script:
-        """Insert an order, and lines that refer to its generated rowid.
+        """Insert an order, and order lines that refer to the order's generated rowid.
 
-        The final check requires exactly the committed orders, with the rowids that their clients
-        saw, and with all of their lines.
+        At the end of the simulation, the database must contain exactly the committed orders. Each
+        order must have all of its lines, and the rowid that its client saw.
         """
         rng, oracle = self.sim.rng, self.sim.oracle
         number, lines = next(oracle.order_numbers), rng.randint(1, 3)
@@ -501,16 +517,24 @@ class Client:
 
 @dataclass(eq=False)
 class Transaction:
-    """An interactive transaction, which is bound to one node and ends if that node restarts."""
+    """An interactive transaction.
+
+    The transaction is bound to one node, and is aborted if that node restarts.
+    """
 
     client: Client
     process: Process
     settings: Settings
     mode: Mode
     may_fail: bool = False
-    """Whether the statements are random, so that they or the COMMIT may fail with SQL errors."""
+    """Whether SQL errors are expected from the statements or the COMMIT, because the statements are
+    random.
+    """
     may_conflict: bool = True
-    """Whether other clients can change the results, other than by changing the schema."""
+    """Whether other clients' writes can change this transaction's results.
+
+    Schema changes are not considered.
+    """
     transaction: ClientTransaction | None = None
     incarnation: int = 0
 
@@ -588,7 +612,10 @@ class Transaction:
         yield self.process, send
 
     def commit(self) -> Generator[Any, Response, bool]:
-        """Commit, and return whether the transaction was applied. Resolve an unknown outcome."""
+        """Commit, and return whether the transaction was applied.
+
+        If the outcome is unknown, query the cluster until the outcome is known.
+        """
         client = self.client
         client.sequence += 1
         sequence = client.sequence
@@ -636,7 +663,7 @@ class Transaction:
         return True
 
     def describe_commit(self, *, committed: bool) -> str:
-        """Return how COMMIT ended, for the statistics."""
+        """Return a label for the outcome of the COMMIT, for use in the statistics."""
         if self._queried_sequences:
             return "unknown and applied" if committed else "unknown and not applied"
         if self._error_code is ErrorCode.SERIALIZATION:

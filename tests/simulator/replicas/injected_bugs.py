@@ -135,10 +135,10 @@ def _returns_outdated_result(self: Read) -> Any:
 
 
 SKIPPED_DIGEST: Final = "a follower does not compare result digests"
-"""The name of the one bug that can be detected only in a simulation that corrupts a node's data."""
+"""The name of the only bug whose detection requires a simulation that corrupts a node's data."""
 
 Patch = tuple[object, str, Any]
-"""An object, the name of its attribute, and the replacement value."""
+"""A monkey patch, given as an object, an attribute name and the replacement value."""
 
 
 def _stores_position_of_chunk(self: StateMachine, entry: Entry) -> None:
@@ -215,7 +215,10 @@ BUGS: dict[str, Patch] = {
 
 @contextmanager
 def injected(name: str) -> Iterator[None]:
-    """Inject a bug for the duration of the block. Raise AttributeError if its target is gone."""
+    """Inject a bug for the duration of the block.
+
+    Raise AttributeError if the patched attribute no longer exists.
+    """
     with patch.object(*BUGS[name]):
         yield
 
@@ -230,10 +233,10 @@ KNOWN_SEEDS: dict[str, int] = {
     "the stored position advances over staged chunks": 1,
     "the chunks of a deposed leader are applied": 33,
 }
-"""Seeds that are known to detect these bugs. `find_bug` tries them first."""
+"""A seed that is known to detect each of these bugs. `find_bug` tries the known seed first."""
 
 DEFAULT_SEED = 4
-"""The first seed to try for all other bugs."""
+"""The first seed to try for bugs that are not in `KNOWN_SEEDS`."""
 
 
 def find_bug(name: str, *, max_seeds: int = 240) -> Outcome | None:

@@ -55,12 +55,14 @@ if TYPE_CHECKING:
 SWEEP_US = 100 * MS
 SEGMENT_BYTES = 64 << 10
 CHUNK_POWER_LOSS_PROBABILITY = 0.02
-"""Probability of a power loss while a node saves chunks of a large write. Without it, faults
-would rarely occur between two chunks."""
+"""Probability of a power loss while a node saves chunks of a large write.
+
+The nemesis alone would rarely inject a fault between two chunks.
+"""
 
 
 class Process:
-    """A node of the cluster; `replica` is None while it is down."""
+    """A node of the cluster. The attribute `replica` is None while the process is down."""
 
     def __init__(self, sim: ReplicaSimulation, node: NodeId, directory: Path, clock: Clock) -> None:
         self.id = node
@@ -83,9 +85,14 @@ class Process:
         self.snapshots_installed = 0
         self._received: dict[SnapshotMeta, Path] = {}
         self._installed_position: Position | None = None
-        """Position of an installed snapshot. It survives crashes until the journal is reset."""
+        """Position of the last installed snapshot.
+
+        The value survives crashes, and is cleared when the journal is reset.
+        """
         self._outvoted_in: dict[int, int] = {}
-        """The incarnation in which this node outvoted a leader, by the leader's term."""
+        """The run (incarnation) of this process that voted against a leader's data, keyed by the
+        leader's term.
+        """
 
     # Lifecycle.
 
@@ -119,7 +126,10 @@ class Process:
         self.pump()
 
     def crash(self) -> None:
-        """Stop immediately. The journal keeps its synced data and a random part of the rest."""
+        """Stop immediately.
+
+        The journal keeps its synced data and a random part of its unsynced data.
+        """
         assert self.replica is not None
         self.sim.record("crash", self.id)
         self.incarnation += 1
@@ -155,7 +165,10 @@ class Process:
             self.pump()
 
     def post(self, incarnation: int, call: Callable[[], None]) -> None:
-        """Deliver an input to one run (incarnation) of the process, unless that run has crashed."""
+        """Deliver an input to the process, unless the process has crashed since the input was sent.
+
+        `incarnation` identifies the run of the process that the input is meant for.
+        """
         if incarnation != self.incarnation or self.replica is None:
             return
         if self.paused:
@@ -263,7 +276,10 @@ class Process:
     def on_database(
         self, job: Callable[[], Any], done: Callable[[Any], None] = lambda _: None, *, short: bool
     ) -> Any:
-        """Run a database job inline or later, in order. An error is always reported later."""
+        """Run a database job, either inline or after the queued jobs.
+
+        An error is always reported asynchronously, even for an inline job.
+        """
         if self.is_repairing:
             return None
         if short and not self._jobs and not self._working and self.rng.random() < 0.5:
@@ -276,7 +292,9 @@ class Process:
         return None
 
     def _run_job(self, job: Callable[[], Any]) -> Any:
-        """Run a job with a clock that advances at each reading, so that statements can time out."""
+        """Run a job with a clock that advances each time it is read, which lets statements time
+        out.
+        """
         self._job_ms = count()
         try:
             return job()
@@ -362,7 +380,9 @@ class Process:
         return isinstance(self.repair.fault, Outvoted)
 
     def restarted_after_outvoting(self, term: int) -> bool:
-        """Return whether this node outvoted the leader of a term, and has restarted since."""
+        """Return whether this node has restarted since it voted against the data of the leader of
+        `term`.
+        """
         return self._outvoted_in.get(term, self.incarnation) < self.incarnation
 
     def handle_report(self, index: int, majority: Sequence[NodeId]) -> None:
@@ -371,7 +391,7 @@ class Process:
             self._begin_repair(fault)
 
     def keep_data(self) -> None:
-        """Continue with this node's data, as after `raftsql recover`."""
+        """Declare this node's data correct and keep running with it, as `raftsql recover` does."""
         fault = self.repair.fault
         assert isinstance(fault, Divergence)
         self._open()
@@ -379,7 +399,9 @@ class Process:
         self._finish_repair(was_replaced=False)
 
     def discard_data(self, source: NodeId) -> None:
-        """Copy another node's data, as after joining with an empty data directory."""
+        """Replace this node's data with a copy from `source`, as if the node had rejoined with an
+        empty directory.
+        """
         self._begin_repair(Outvoted("the operator keeps another node", [source]))
 
     def _begin_repair(self, fault: RepairFault) -> None:
@@ -477,7 +499,9 @@ class Process:
             self._later(self.sim.apply_us(), lambda: self._run(reads))
 
     def read_early(self, read: Read) -> None:
-        """Run a read speculatively, half of the time."""
+        """With a probability of one half, run `read` speculatively, before its read index is
+        confirmed.
+        """
         assert self.node is not None
         if self.rng.random() < 0.5:
             with suppress(Rejected):

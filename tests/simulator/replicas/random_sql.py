@@ -1,4 +1,7 @@
-"""Random SQL statements. Their results are not predicted, but must be the same on all nodes."""
+"""Random SQL statements.
+
+The simulator doesn't predict the results, but checks that all nodes agree on them.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +66,9 @@ def settings(rng: Random) -> Settings:
 
 
 def timeout_ms(rng: Random) -> int:
-    """Return a generous timeout, or occasionally one that a long statement may exceed."""
+    """Return a statement timeout that is usually generous, and occasionally short enough to
+    expire.
+    """
     return rng.choice([1_500] * 9 + [15])
 
 
@@ -88,7 +93,10 @@ def step(rng: Random) -> list[Statement] | list[Batch]:
 
 
 def _statements(rng: Random, count: int) -> list[Statement]:
-    """Return statements that share their parameters, so that foreign keys often match."""
+    """Return `count` random statements.
+
+    The statements share their parameter values, which makes foreign keys match more often.
+    """
     row = _row(rng)
     return [
         Statement(rng.choice(_UNPARAMETERIZED))

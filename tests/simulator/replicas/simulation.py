@@ -1,8 +1,8 @@
 """A deterministic simulation of three complete replicas with real SQLite databases.
 
 The simulation injects faults for a fixed time, heals them, and waits for the replicas to converge.
-It then checks that the counters and orders match the acknowledged writes, and that the databases
-have equal checksums. Clients check isolation and read consistency throughout the run.
+The simulation then checks that the counters and orders match the acknowledged writes, and that the
+databases have equal checksums. Clients check isolation and read consistency throughout the run.
 """
 
 from __future__ import annotations
@@ -90,11 +90,13 @@ class Outcome:
     details: str = ""
     repairs: int = 0
     outvoted_leaders: int = 0
-    """Number of repairs in which the majority outvoted the leader."""
+    """Number of repairs in which the majority found that the leader's data was wrong."""
     votes_after_restart: int = 0
-    """Number of votes in repairs by nodes that had outvoted the leader and then restarted."""
+    """Number of repair votes cast by a node that had restarted after voting against the leader's
+    data.
+    """
     concurrent_commits: Counter[str] = field(default_factory=Counter)
-    """Number of COMMITs of concurrent transactions, by how they ended."""
+    """Number of COMMITs of concurrent transactions, by outcome."""
 
 
 class ReplicaSimulation:
@@ -106,7 +108,7 @@ class ReplicaSimulation:
         self.rng = Random(seed)
         self.repairs = self.outvoted_leaders = self.votes_after_restart = 0
         self.corrupt_node = 1 + seed % NODES if corrupt else 0
-        """The node that repeatedly loses rows, or 0."""
+        """The ID of the node whose rows are repeatedly deleted, or 0 if no node is corrupted."""
         self.corruption_spread = False
         """Whether a leader's snapshot has spread the corruption to another node."""
         self.trace = trace
@@ -166,15 +168,15 @@ class ReplicaSimulation:
             print(f"{self.timeline.now / MS:10.2f}  {' '.join(map(str, event))}")
 
     def disk_us(self) -> int:
-        """Draw the duration of a save."""
+        """Return a random duration for a save, in microseconds."""
         return 20 + int(self.rng.expovariate(1.0) * self._disk_us)
 
     def apply_us(self) -> int:
-        """Draw the duration of a database job."""
+        """Return a random duration for a database job, in microseconds."""
         return 10 + int(self.rng.expovariate(1.0) * self._apply_us)
 
     def network_us(self) -> int:
-        """Draw the latency of a message between a client and a node."""
+        """Return a random latency for a message between a client and a node, in microseconds."""
         return 50 + int(self.rng.expovariate(1.0) * 500)
 
     def leader(self) -> Process | None:
@@ -322,9 +324,10 @@ class ReplicaSimulation:
         self._check(has_majority=has_majority)
 
     def _intervene(self) -> None:
-        """Act as an operator when all nodes differ: keep one voter, and let the others copy it.
+        """Simulate an operator's manual recovery when all nodes have different data.
 
-        As long as only one node is corrupt, the cluster has to repair itself without help.
+        The operator keeps one voter's data and copies it to the other nodes. If only one node is
+        corrupt, the operator does nothing, because the cluster must repair itself.
         """
         waiting = [p for p in self.processes.values() if p.repair.awaits_majority]
         if waiting and self.corruption_spread:
@@ -378,8 +381,8 @@ class ReplicaSimulation:
     def _verify(self) -> bool:
         """Repair the nodes that differ from the majority, as `raftsql verify` does.
 
-        Return False if there is no majority. That happens if the corrupted node sends a snapshot as
-        the leader and then loses more rows.
+        Return False if no majority has the same data. All nodes can differ if the corrupted node
+        sends a snapshot as the leader and then loses more rows.
         """
         totals = {node: database_checksum(p.database) for node, p in self.processes.items()}
         total, votes = Counter(totals.values()).most_common(1)[0]
@@ -474,7 +477,10 @@ def _transfer(leader: Process, target: NodeId) -> None:
 def simulate(
     seed: int, *, trace: bool = False, corrupt: bool = False, chunked: bool = False
 ) -> Outcome:
-    """Run one seed. With `chunked`, the chunk size is so small that many writes need chunks."""
+    """Simulate one seed.
+
+    If `chunked` is true, use a tiny chunk size, which splits many writes into chunks.
+    """
     size = TINY_CHUNK_BYTES[seed % len(TINY_CHUNK_BYTES)] if chunked else chunks.CHUNK_BYTES
     with patch.object(chunks, "CHUNK_BYTES", size):
         return _simulate(seed, trace=trace, corrupt=corrupt)

@@ -1,4 +1,7 @@
-"""Loads SQLAlchemy's pytest plugin, which requires this directory to run separately."""
+"""Loads SQLAlchemy's pytest plugin.
+
+The plugin requires a separate pytest run for this directory.
+"""
 
 from typing import Any
 
@@ -21,7 +24,8 @@ def _disable_foreign_keys(connection: Any, record: Any) -> None:
 def pytest_sessionstart(session: pytest.Session) -> None:
     """Set up the dialect and the second schema, which some tests use unconditionally.
 
-    On plain SQLite, SQLAlchemy attaches a database for this schema. A cluster uses `main`.
+    On plain SQLite, SQLAlchemy attaches a database for this schema. On a cluster, `main` serves as
+    the second schema.
     """
     from sqlalchemy.dialects.sqlite.provision import _upsert
     from sqlalchemy.testing import provision

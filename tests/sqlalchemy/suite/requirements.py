@@ -1,6 +1,6 @@
 """Declares to SQLAlchemy's dialect suite which features raftsql supports.
 
-These are SQLite's features, except those that a cluster rejects. Features that are not listed here
+raftsql supports SQLite's features, except those in `REJECTED`. Features that are not listed here
 use SQLAlchemy's defaults.
 """
 

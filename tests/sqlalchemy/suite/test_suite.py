@@ -7,7 +7,9 @@ from sqlalchemy.testing.suite import *  # noqa: F403
 
 
 class ServerSideCursorsTest(suite.ServerSideCursorsTest):
-    """Server-side cursor tests, with a check for this driver, which the suite does not know."""
+    """SQLAlchemy's server-side cursor tests, extended to recognize this driver's server-side
+    cursors.
+    """
 
     def _is_server_side(self, cursor: Any) -> bool:
         return bool(getattr(cursor, "server_side", False))
