@@ -4,7 +4,7 @@ A node ID belongs to one data directory permanently. A node that loses its disk 
 votes and acknowledgments, so it must rejoin with a new ID. The identity file is therefore written
 first, atomically, and a directory without that file is never opened.
 
-    beginning       the node's provisional identity, until it has bootstrapped or joined a cluster
+    bootstrap       the node's provisional identity, until it has bootstrapped or joined a cluster
     identity        the cluster ID, node ID, a random unique ID and the format version
     address         the node's last advertised address
     lease           the node's last `lease_ms`, which the next process must still honor
