@@ -1,8 +1,9 @@
 """Reads all rows of a table, including TEXT values that are not valid UTF-8.
 
 SQLite stores any bytes as TEXT, for example the result of `CAST(x'ff' AS TEXT)`, and fetching such
-a value is an error. Checksums and dumps need every row. They use a plain query until it fails, and
-read the remaining rows with a slower query that returns TEXT as bytes.
+a value is an error. Checksums and dumps need every row. Rows are therefore read with a plain query
+at first. If that query fails, the remaining rows are read with a slower query that returns TEXT as
+bytes.
 """
 
 from __future__ import annotations
@@ -26,8 +27,9 @@ def exact_rows(
 ) -> Iterator[Sequence[Any]]:
     """Yield the rows of a table, with invalid bytes in TEXT decoded by "surrogateescape".
 
-    `execute` is a function that runs a query. It must run all queries in one transaction, and must
-    raise `decode_error` for invalid UTF-8. `table` and `columns` must already be quoted.
+    `execute` is the function that runs a query. The function must run all queries in one
+    transaction, and must raise `decode_error` for invalid UTF-8. `table` and `columns` must already
+    be quoted.
     """
     # Without an index, both queries return the rows in the same order.
     source, count = f"{table} NOT INDEXED", 0

@@ -17,8 +17,9 @@ sends `Fatal` before it closes the connection.
 
 **Exactly-once writes.** `OpenSession` registers a client session in the Raft log. Repeating it with
 the same nonce returns the same session. Each write carries the session's next `sequence` number,
-starting at 1. The `acknowledged` field tells the cluster that the client will never resend that
-sequence number or a lower one, so the cluster can discard their results.
+starting at 1. The `acknowledged` field is a sequence number. The client promises never to resend a
+write with that number or a lower number, which lets the cluster discard the results of those
+writes.
 
 - If there is no response, or the response is `OUTCOME_UNKNOWN`, resend the write to any node with
   the same session and sequence number until a `Result` arrives. Any other `ErrorResponse` only
@@ -41,8 +42,8 @@ other failure, send `Rollback` and use a new transaction number.
   stream. `TRANSACTION_ABORTED`, `TRANSACTION_TIMEOUT` and `NOT_APPLIED` mean that the transaction
   was not committed and never will be. As in SQLite, a COMMIT that violates a constraint leaves the
   transaction open.
-- Commit a transaction that acquired the write lock even if it wrote nothing. Its reads are only
-  guaranteed to be current once the commit succeeds.
+- Commit a transaction that acquired the write lock even if it wrote nothing. The transaction's
+  reads are only guaranteed to be current once the commit succeeds.
 
 `driver/raftsql_driver/generators.py` implements these rules without doing any I/O.
 """
@@ -61,8 +62,8 @@ PROTOCOL: Final = 1
 """The protocol version. A node rejects a client whose version it doesn't support."""
 
 PREAMBLE: Final = b"raftsql\n"
-"""The first bytes that a client sends. A node uses them to distinguish this protocol from TLS
-and HTTP, which arrive on the same port."""
+"""The first bytes that a client sends. A node uses these bytes to distinguish the driver's protocol
+from TLS and HTTP, which arrive on the same port."""
 
 MAX_HANDSHAKE_BYTES: Final = 4 << 10
 """Maximum number of bytes that a client may send before it receives `Welcome`."""
@@ -94,8 +95,8 @@ Trace = Annotated[str, msgspec.Meta(max_length=600)]
 """The trace context of a request: a W3C `traceparent`, optionally followed by a space and the
 `tracestate`. Empty if the request is not traced."""
 MESSAGE_BYTES: Final = 1 << 20
-"""Maximum total size of the variable-length fields, such as SQL, when a client batches several
-frames in one message. The limit leaves room for the fixed fields of `MAX_FRAMES` frames within
+"""Maximum total size of the variable-length fields, such as SQL, in a message that batches several
+frames. Even with the fixed-size fields of `MAX_FRAMES` frames added, such a message stays within
 `MAX_BATCH_BYTES`."""
 # One byte of a message can decode to a hundred bytes of list in memory, so every list has a maximum
 # length. The decoder checks the length before it reads the items.
@@ -114,14 +115,17 @@ class Consistency(IntEnum):
     """The consistency level of a read."""
 
     LINEARIZABLE = 0
-    """Sees every write acknowledged before it began, on any node. Uses the leader lease while it is
-    valid, and ReadIndex otherwise, so it assumes that clock drift is bounded."""
+    """The read sees every write that was acknowledged before the read began. The leader relies on
+    its lease while the lease is valid, and uses ReadIndex otherwise. This level assumes that clock
+    drift is bounded."""
     QUORUM = 1
-    """Like LINEARIZABLE, but always uses ReadIndex, so it makes no assumption about clocks."""
+    """The same guarantee as LINEARIZABLE, without any assumption about clocks. The leader always
+    uses ReadIndex."""
     SESSION = 2
-    """Sees at least everything that this client has read or written, as given by `Run.token`."""
+    """The read sees at least everything that this client has read or written. `Run.token` carries
+    the log index that the node must have applied."""
     STALE = 3
-    """Reads the receiving node's current data, which may be out of date."""
+    """The read sees the receiving node's current data, which may be out of date."""
 
 
 class Work(IntEnum):
@@ -146,8 +150,8 @@ class Begin(IntEnum):
     CONCURRENT = 3
     """Holds the write lock only while a statement runs. COMMIT checks for conflicts."""
     LOCK = 4
-    """Not a new transaction. Sent with the statement BEGIN IMMEDIATE, this value makes an
-    already open transaction acquire the write lock and keep it."""
+    """A request that an already open transaction acquire the write lock and keep the lock until the
+    transaction ends. The client sends this value with the statement BEGIN IMMEDIATE."""
 
 
 class Settings(IntFlag):
@@ -179,7 +183,7 @@ the comment also works inside a transaction."""
 class _Strict(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """The base class of the structures that clients send.
 
-    Unknown fields are rejected, because skipping millions of them would block the node.
+    Unknown fields are rejected, because a node would block while skipping millions of fields.
     """
 
 
@@ -200,8 +204,9 @@ class Many(_Strict, frozen=True):
 class Timeouts(_Strict, frozen=True):
     """A connection's statement, transaction and idle timeouts. 0 selects the server's default.
 
-    Any user can lower the timeouts. A user who may change the schema can also raise them, up to the
-    server's maximum. The server caps a value that is higher than the user is allowed.
+    Any user can lower the timeouts. A user who may change the schema can also raise the timeouts,
+    up to the server's maximum. If a value is too high, the server uses the highest value that the
+    user is allowed.
     """
 
     statement_ms: Number = 0
@@ -230,9 +235,9 @@ class Hello(_Strict, frozen=True, tag=0):
     token: str = ""
     """The user's token, from a login or an earlier Welcome; empty if the cluster has no users."""
     forwarded: bool = False
-    """Whether the client is another node that forwards requests for its own clients. If so,
-    `token` proves that the sender knows the cluster secret, and its requests are not forwarded
-    again."""
+    """Whether the client is another node that forwards requests for its own clients. If so, `token`
+    proves that the sender knows the cluster secret, and the receiving node doesn't forward the
+    requests again."""
     node: Number = 0
     """The ID of the forwarding node."""
     user: str = ""
@@ -252,7 +257,7 @@ class Run(msgspec.Struct, array_like=True, forbid_unknown_fields=True, tag=1):
     """The session ID. A write without a session (0) is not deduplicated, so don't retry it."""
     sequence: Number = 0
     acknowledged: Number = 0
-    """The client will never resend this sequence number or a lower one."""
+    """The highest sequence number up to which the client will never resend a write."""
     settings: int = 1
     consistency: int = 0
     timeout_ms: Number = 0
@@ -276,9 +281,9 @@ class Run(msgspec.Struct, array_like=True, forbid_unknown_fields=True, tag=1):
     trace: Trace = ""
     timeouts: Timeouts | None = None
     max_term: Number = 0
-    """The last Raft term in which the statement may be executed, or 0 for any term. A leader
-    with a later term doesn't execute the statement. It returns the stored result of an earlier
-    attempt, or NOT_APPLIED if there is none."""
+    """The last Raft term in which the statement may be executed, or 0 for any term. Instead of
+    executing the statement, a leader with a later term returns the stored result of an earlier
+    attempt, or NOT_APPLIED if no result is stored."""
 
 
 class Fetch(_Strict, frozen=True, tag=2):
@@ -297,9 +302,10 @@ class Release(_Strict, frozen=True, tag=3):
 
 
 class Cancel(_Strict, frozen=True, tag=4):
-    """A request to stop working on another request.
+    """A request to cancel an earlier request that is still in flight.
 
-    The other request still gets a response: its result, CANCELLED or OUTCOME_UNKNOWN.
+    The canceled request still gets a response, which is either its result, CANCELLED or
+    OUTCOME_UNKNOWN.
     """
 
     id: Number
@@ -419,7 +425,7 @@ class ErrorCode(IntEnum):
     SEQUENCE_ACKNOWLEDGED = 5
     """The client has already acknowledged the result of this write."""
     RESULT_DISCARDED = 6
-    """The write was applied earlier, but its result was too large to keep."""
+    """The write was applied earlier, but its result was too large to store for a retry."""
     PERMISSION_DENIED = 7
     """The user lacks a permission. An `ErrorResponse` can have this code too."""
     TOO_MANY_SESSIONS = 8
@@ -427,11 +433,13 @@ class ErrorCode(IntEnum):
     NOT_APPLIED = 9
     """The COMMIT, or the write with a `max_term`, was not applied and never will be."""
     CHANGES_LOST = 10
-    """The changes after this position are no longer kept. Read the tables again."""
+    """The cluster no longer retains the changes after the watch's position. The client must read
+    the tables again."""
 
     # Codes of `ErrorResponse`.
     NOT_LEADER = 32
-    """Retry at `leader`. If that is empty, retry at any node after a pause."""
+    """This node is not the leader. Retry at the address in `leader`. If `leader` is empty, retry at
+    any node after a pause."""
     OVERLOADED = 33
     """Too many requests are waiting. Retry later."""
     TIMEOUT = 34
@@ -468,7 +476,8 @@ class Done(msgspec.Struct, array_like=True, frozen=True, tag=0):
     """The result of a successful command. `rows` holds the rows of a RETURNING clause."""
 
     changes: int
-    """The `rowcount`: rows inserted, updated or deleted by the statement itself."""
+    """The number of rows that the statement inserted, updated or deleted, excluding changes by
+    triggers. The driver reports this number as `rowcount`."""
     last_insert_rowid: int
     columns: list[Column] | None = None
     rows: list[list[Value]] | None = None
@@ -517,8 +526,8 @@ class Welcome(msgspec.Struct, array_like=True, frozen=True, tag=0):
     """The address of each member as host:port, by node ID."""
     version: str
     token: str = ""
-    """A login token that any node accepts instead of the password. It is valid for
-    `token_seconds`."""
+    """A login token that any node accepts instead of the password. The token expires after
+    `token_seconds` seconds."""
     token_seconds: int = 0
     signature: bytes = b""
     """After a password login, the proof that the node knows the user's verifier."""
@@ -533,7 +542,8 @@ class Result(msgspec.Struct, array_like=True, frozen=True, tag=1):
     payload: msgspec.Raw
     """An encoded `CommandResult`, as stored in the session table."""
     index: int = 0
-    """The command's log index, for the connection's next `token`. 0 if it was not logged."""
+    """The command's log index, or 0 if the command was not logged. The client sends the index as
+    `Run.token` in later requests."""
 
 
 class Page(msgspec.Struct, array_like=True, frozen=True, tag=2):
@@ -547,7 +557,8 @@ class Page(msgspec.Struct, array_like=True, frozen=True, tag=2):
     cursor: int = 0
     """The ID with which to fetch the next page, or 0 if this is the last page."""
     index: int = 0
-    """The log index of the state that was read, for the connection's next `token`."""
+    """The log index of the database state that the query read. The client sends the index as
+    `Run.token` in later requests."""
     age_ms: int = 0
     """For a stale read, an upper bound on the age of the data in milliseconds, or -1 if the age
     is unknown. The age is the time since the node was last up to date with the leader."""
@@ -624,10 +635,12 @@ class Fatal(msgspec.Struct, array_like=True, frozen=True, tag=8):
 
 
 class Executing(msgspec.Struct, array_like=True, frozen=True, tag=9):
-    """A notice that the leader has been executing a request for a second. The response comes later.
+    """A notice that the leader is still executing a request after one second.
+
+    The response comes later.
 
     If the response is lost after this notice, the statement may have crashed the leader. The client
-    must then set `max_term` on its retries, so that the next leader doesn't execute it.
+    must then set `max_term` on its retries, to keep the next leader from executing the statement.
     """
 
     id: int
@@ -711,7 +724,7 @@ def encode_message(batch: Sequence[object]) -> bytes:
 
 
 def encode_message_slices(batch: Sequence[object], max_bytes: int) -> list[bytes | memoryview]:
-    """Return the message that `encode_message` would, in slices that can be sent one at a time."""
+    """Encode `batch` like `encode_message`, but split the message into slices for sending."""
     payload = memoryview(encode(batch))
     first = _LENGTH.pack(len(payload)) + payload[:max_bytes]
     starts = range(max_bytes, len(payload), max_bytes)
@@ -730,7 +743,7 @@ class MessageReader:
 
     def __init__(self, max_bytes: int, preamble: bytes = b"") -> None:
         self.max_bytes = max_bytes
-        """Maximum size of a message. It may be changed between messages."""
+        """Maximum size of a message in bytes. The caller may change the limit between messages."""
         self._preamble = preamble
         """The part of the preamble that has not arrived yet."""
         self._buffer = bytearray()

@@ -15,14 +15,15 @@ from typing import Final
 import msgspec
 
 COST: Final = 15
-"""The base-2 logarithm of scrypt's parameter N. Each verifier stores the cost that it was
-created with, so raising this value doesn't invalidate existing passwords."""
+"""The base-2 logarithm of scrypt's parameter N. Raising this value doesn't invalidate existing
+passwords, because each verifier stores its own cost."""
 
 BLOCK: Final = 8
 """The block size of scrypt (its parameter r)."""
 
 MIN_COST: Final = 14
-"""Minimum cost that a client accepts. A cheaper proof would help an impostor guess the password."""
+"""Minimum scrypt cost that a client accepts. With a lower cost, a fake node could use the client's
+proof to guess the password by brute force."""
 
 MAX_MEMORY_BYTES: Final = 256 << 20
 
@@ -39,7 +40,7 @@ class Verifier(msgspec.Struct, array_like=True, frozen=True):
     server_key: bytes
 
     def matches(self, password: str) -> bool:
-        """Return whether the password is correct. This takes about 0.1 seconds."""
+        """Return whether `password` is correct. The check takes about 0.1 seconds."""
         client_key, _ = _keys(password, self.salt, self.cost, self.block)
         return hmac.compare_digest(_hash(client_key), self.stored_key)
 
@@ -65,7 +66,7 @@ def auth_message(user: str, client_nonce: bytes, server_nonce: bytes) -> bytes:
 def prove(password: str, salt: bytes, cost: int, block: int, message: bytes) -> tuple[bytes, bytes]:
     """Return the proof for a password, and the signature that the node must return.
 
-    This takes about 0.1 seconds. Raises ValueError if `cost` is below `MIN_COST`.
+    The computation takes about 0.1 seconds. Raises ValueError if `cost` is below `MIN_COST`.
     """
     if cost < MIN_COST:
         raise ValueError(

@@ -1,10 +1,10 @@
 """A sequence of records that may be too large for memory.
 
 A spool holds the rows of an `executemany` in the driver, and the statements of a large transaction
-on a node. It starts in memory and moves to a temporary file when it grows. The file has no name, so
-the operating system removes it even if the process crashes.
+on a node. The records are kept in memory at first, and are moved to a temporary file when the spool
+grows large. The file has no name, so the operating system removes it even if the process crashes.
 
-Each record is stored after its length. The raw bytes can be copied to another spool in slices of
+Each record is prefixed with its length. The raw bytes can be copied to another spool in slices of
 any size, which is how a transaction is replicated in chunks.
 """
 
@@ -25,13 +25,15 @@ _LENGTH: Final = struct.Struct("<I")
 
 
 class Spool:
-    """An append-only sequence of records. It is thread-safe, and its methods raise OSError if the
-    temporary file can't be written or read."""
+    """An append-only, thread-safe sequence of records.
+
+    The methods raise OSError if the temporary file can't be written or read.
+    """
 
     def __init__(self, directory: Path | None = None) -> None:
-        """Create an empty spool. Its temporary file goes in `directory`, or else in `TMPDIR`."""
+        """Create an empty spool whose temporary file goes in `directory` (`TMPDIR` by default)."""
         self.size = 0
-        """The number of raw bytes, including the lengths of the records."""
+        """The size of the spool in bytes, including the length prefix of each record."""
         self._file = SpooledTemporaryFile(dir=str(directory) if directory else None)  # noqa: SIM115
         self._lock = threading.Lock()
 

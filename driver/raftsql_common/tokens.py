@@ -1,9 +1,9 @@
 """A SQL tokenizer for nodes and clients, with helpers to split scripts and parse simple statements.
 
-If the tokenizer overlooked a call to a nondeterministic function, replicas could diverge. It
-therefore matches SQLite's tokenizer exactly: an unterminated comment extends to the end of the
-input, every character above U+007F is a letter, and `$a(b)` is one variable. sqlglot's tokenizer
-differs in these cases. All positions are character offsets.
+If the tokenizer overlooked a call to a nondeterministic function, replicas could diverge. This
+module therefore matches SQLite's tokenizer exactly. For example, an unterminated comment extends to
+the end of the input, every character above U+007F is a letter, and `$a(b)` is one variable.
+sqlglot's tokenizer differs in these cases. All positions are character offsets.
 """
 
 from __future__ import annotations
@@ -129,8 +129,8 @@ _VALID_FORMS: Final = {
     ),
     TokenKind.BLOB: re.compile(r"[xX]'(?:[0-9a-fA-F]{2})*'"),
 }
-"""Patterns for valid number and blob literals. `_PATTERN` deliberately matches malformed
-literals too, so that each becomes one illegal token instead of several tokens."""
+"""Patterns for valid number and blob literals. `_PATTERN` deliberately matches malformed literals
+too, so that a malformed literal becomes a single illegal token."""
 
 MAX_TOKENS: Final = 250_000
 """Maximum number of tokens in a statement. Validating this many takes 70 MB and about a second."""
@@ -233,7 +233,7 @@ _TRIGGER_WORDS: Final = ("CREATE", "TEMP", "TEMPORARY", "TRIGGER", "END", "EXPLA
 def _begins_trigger(tokens: list[Token]) -> bool:
     """Return whether a statement is a CREATE TRIGGER, whose body contains semicolons.
 
-    As in SQLite, any other tokens may appear between EXPLAIN and CREATE.
+    As in SQLite, arbitrary tokens may appear between EXPLAIN and CREATE.
     """
     index = 0
     if word(tokens, 0) == "EXPLAIN":
@@ -311,9 +311,9 @@ BEGIN_MODES: Final = ("DEFERRED", "IMMEDIATE", "EXCLUSIVE", "CONCURRENT")
 def parse_control(tokens: list[Token]) -> tuple[Control, int]:
     """Parse a transaction control statement.
 
-    Returns its effect and the token index of its argument, which is the mode of a BEGIN or the name
-    of a savepoint. The index is 0 if there is no argument. A malformed statement returns
-    `Control.NONE`.
+    Returns the statement's effect and the token index of its argument. The argument is the mode of
+    a BEGIN or the name of a savepoint. The index is 0 if there is no argument. A malformed
+    statement returns `Control.NONE`.
     """
     control, index, argument = CONTROLS[word(tokens, 0)], 1, 0
     if control is Control.BEGIN and word(tokens, 1) in BEGIN_MODES:
@@ -336,8 +336,8 @@ def parse_control(tokens: list[Token]) -> tuple[Control, int]:
 def parse_pragma(tokens: list[Token]) -> tuple[int, str | None]:
     """Parse a PRAGMA, and return the token index of its name and the text of its value.
 
-    The value is written as `= value` or `(value)`, and includes its sign. It is None if the PRAGMA
-    has no value.
+    The value is written as `= value` or `(value)`, and includes its sign. The returned value is
+    None if the PRAGMA has no value.
     """
     index = 3 if len(tokens) > 3 and tokens[2].key == "." else 1
     if index + 1 >= len(tokens):

@@ -1,7 +1,8 @@
 """The database backend, which is Django's SQLite backend running on the raftsql driver.
 
-It differs from the SQLite backend in how it connects and how it begins transactions. It also
-registers no Python functions, because the nodes implement Django's SQL functions themselves.
+This backend differs from the SQLite backend in how it connects and how it begins transactions. The
+backend registers no Python functions, because the nodes implement Django's SQL functions
+themselves.
 
 By default, a transaction begins at its first write, which acquires the write lock. Reads and
 savepoints before that write don't begin a transaction in the cluster. Two options change this:
@@ -50,7 +51,8 @@ for _name, _parse in {
 Database.register_converter("bool", b"1".__eq__)
 
 _BACKEND_OPTIONS: Final = ("transaction_mode", "init_command")
-"""The `OPTIONS` that the backend implements itself. The others are passed to the driver."""
+"""The keys of `OPTIONS` that the backend handles itself. All other keys are passed to the
+driver."""
 
 
 class Connection(Database.Connection):
@@ -67,7 +69,7 @@ class Connection(Database.Connection):
         self._is_managed = not self._autocommit
 
     def begin(self, level: IsolationLevel | None) -> None:
-        """Begin a transaction at the given isolation level, or by default at the configured one.
+        """Begin a transaction at `level`, which defaults to the configured isolation level.
 
         BEGIN is sent with the first write, or with the first statement if the level is
         serializable.
@@ -77,7 +79,7 @@ class Connection(Database.Connection):
     def _begins_before(self, traits: StatementTraits, consistency: int) -> Begin:
         """Extend the base class to begin a transaction before a schema change too.
 
-        This makes a migration atomic.
+        Running schema changes in the transaction makes a migration atomic.
         """
         if traits.reads:
             return super()._begins_before(traits, consistency)
@@ -88,7 +90,10 @@ class Connection(Database.Connection):
         return self._transaction is not None and not self._transaction.reads_only
 
     def _savepoint(self, traits: StatementTraits, sql: str, deadline: float) -> Steps[None]:
-        """Defer savepoints until the first write, because there is nothing to undo before it."""
+        """Run a savepoint statement, or defer the statement if the transaction hasn't written yet.
+
+        Before the first write, a savepoint has nothing to undo.
+        """
         if self._autocommit or (self._has_written and not self._savepoints):
             yield from super()._savepoint(traits, sql, deadline)
             return
@@ -106,8 +111,9 @@ class Connection(Database.Connection):
     ) -> Steps[StatementResult]:
         """Send a statement, preceded by the deferred savepoints if it is the first write.
 
-        If the transaction is lost before that write returns, it is restarted. This is safe because
-        the application hasn't seen any result from the transaction yet.
+        If the transaction is lost before the first write returns, the driver restarts the
+        transaction. Restarting is safe because the application hasn't seen any result from the
+        transaction yet.
         """
         if alone or not self._savepoints or (traits.reads and not traits.locks):
             return (yield from super()._send(run, traits, deadline, *texts, alone=alone))
@@ -124,7 +130,10 @@ class Connection(Database.Connection):
                 yield from self._rollback()
 
     def _sync(self) -> Steps[None]:
-        """Flush the pipeline, preceded by the deferred savepoints if it contains a write."""
+        """Flush the pipeline.
+
+        If the pipeline contains a write, send the deferred savepoints first.
+        """
         if self._savepoints and any(
             traits.locks or not traits.reads for _, traits, _ in self._queue or ()
         ):
@@ -136,8 +145,8 @@ class Connection(Database.Connection):
     def _pragma(self, cursor: Any, traits: StatementTraits, deadline: float) -> Steps[None]:
         """Ignore changes to `foreign_keys` inside a transaction, as SQLite does.
 
-        The base class ignores them only in a transaction that it knows about. Django's transaction
-        may be open although its BEGIN has not been sent yet.
+        The base class can't detect every such transaction. Django's transaction may be open
+        although its BEGIN has not been sent yet.
         """
         if traits.argument != "foreign_keys" or traits.value is None or not self._is_managed:
             yield from super()._pragma(cursor, traits, deadline)
@@ -177,7 +186,10 @@ class DatabaseOperations(SQLiteOperations):
     def for_update_sql(
         self, nowait: bool = False, skip_locked: bool = False, of: Any = (), no_key: bool = False
     ) -> str:
-        """Omit SKIP LOCKED, because no rows are locked for a client that has the write lock."""
+        """Return the FOR UPDATE clause without SKIP LOCKED.
+
+        FOR UPDATE acquires the database's write lock, so there are never any locked rows to skip.
+        """
         sql: str = super().for_update_sql(nowait=nowait, of=of, no_key=no_key)
         return sql
 
@@ -191,7 +203,11 @@ class DatabaseClient(BaseDatabaseClient):
     def settings_to_cmd_args_env(
         cls, settings_dict: dict[str, Any], parameters: list[str]
     ) -> tuple[list[str], dict[str, str]]:
-        """Pass the URL in the environment, because other users can see a command line."""
+        """Return the shell's command line and environment.
+
+        The URL is passed in the environment, because other users of the machine can see command
+        lines.
+        """
         url = settings_dict["NAME"] or os.environ.get("RAFTSQL_URL") or "raftsql://"
         options = urlencode(driver_options(settings_dict))
         if options:
@@ -225,8 +241,8 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
     connection: Connection
     _isolation_level: IsolationLevel | None = None
     write_commits = 0
-    """The number of write transactions that this connection has committed. The retry helpers
-    check it, so that they never repeat code that has already committed."""
+    """The number of write transactions that this connection has committed. The retry helpers check
+    this counter to avoid repeating code that has already committed."""
 
     def get_connection_params(self) -> dict[str, Any]:
         """Return the driver's options, and set `transaction_mode` as the SQLite backend does."""
@@ -263,7 +279,11 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
         return False
 
     def _start_transaction_under_autocommit(self) -> None:
-        """Begin an `atomic()` block. Packages may change `transaction_mode` for one block."""
+        """Begin the transaction of an `atomic()` block.
+
+        `transaction_mode` is read on every call, because third-party packages may change the mode
+        for a single block.
+        """
         mode, level = self.transaction_mode, self._isolation_level
         if mode in ("IMMEDIATE", "EXCLUSIVE"):
             level = "SERIALIZABLE IMMEDIATE"

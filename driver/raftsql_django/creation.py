@@ -22,11 +22,12 @@ from django.db.backends.base.creation import BaseDatabaseCreation
 from raftsql_driver.testing import RESET_TIMEOUT_S, clean, is_clean, single_node_cluster
 
 TEST_APPLICATION_ID: Final = int.from_bytes(b"test")
-"""The `application_id` that marks a test database, whose tables may be dropped."""
+"""The `application_id` that marks a database as a test database. The test runner may drop the
+tables of a marked database."""
 
 _DERIVED_NAME: Final = re.compile(r"^test_|_gw\d+$")
-"""Matches a `TEST["NAME"]` that pytest-django has derived from the configured URL, to give a
-parallel process its own database. Such a name doesn't refer to any cluster."""
+"""A pattern for the `TEST["NAME"]` values that pytest-django derives from the configured URL, to
+give each parallel process its own database. A derived name doesn't refer to any cluster."""
 
 
 class DatabaseCreation(BaseDatabaseCreation):
@@ -44,7 +45,10 @@ class DatabaseCreation(BaseDatabaseCreation):
         return None if name and _DERIVED_NAME.search(name) else name
 
     def test_db_signature(self) -> tuple[str, ...]:
-        """Identify a test database: aliases share it if they have the same `TEST["NAME"]`."""
+        """Return a key that identifies the test database.
+
+        Aliases that have the same `TEST["NAME"]` share a test database.
+        """
         return self.connection.settings_dict[
             "ENGINE"
         ], self._configured_url or self.connection.alias

@@ -1,8 +1,8 @@
 """Retries Django transactions after a conflict or a failover.
 
 A transaction that fails with `SerializationFailure` was rolled back, so it can safely run again
-from the start. The driver can't do this alone, because the application's code has to run again too.
-This module retries either a function or a whole HTTP request.
+from the start. The driver can't retry the transaction by itself, because the application's code has
+to run again too. This module retries either a function or a whole HTTP request.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from raftsql_driver.transaction import MAX_RETRIES, SERIALIZABLE, TransactionRet
 T = TypeVar("T")
 
 _LOCKING: Final[IsolationLevel] = "SERIALIZABLE IMMEDIATE"
-"""The isolation level of a retry. The retry takes the write lock before it reads, so that faster
-clients can't make it conflict again."""
+"""The isolation level for retries. At this level, a transaction acquires the write lock before its
+first read, so the retry can't conflict with other clients."""
 
 
 def run_transaction(
@@ -34,8 +34,8 @@ def run_transaction(
 ) -> T:
     """Call a function in a serializable transaction, and retry after a conflict or a failover.
 
-    `work` may be called more than once, so it must not have side effects outside the database. Use
-    `transaction.on_commit()` for those.
+    `work` may be called more than once, so it must not have side effects outside the database.
+    Register such side effects with `transaction.on_commit()`.
 
     The first attempt uses the database's `isolation_level` option if that level is serializable,
     such as `"CONCURRENT"`. Retries take the write lock first, so that they can't conflict again.
@@ -78,7 +78,7 @@ def _is_rolled_back(error: BaseException) -> bool:
 class _RolledBack(HttpResponseServerError):
     """A placeholder response for a request whose transaction was rolled back.
 
-    It has status 500, so that the session middleware doesn't save the session.
+    The status is 500, which keeps Django's session middleware from saving the session.
     """
 
     def __init__(self, error: Exception) -> None:
@@ -87,15 +87,16 @@ class _RolledBack(HttpResponseServerError):
 
 
 _BODY: Final = ("_stream", "_read_started", "_body", "_post", "_files")
-"""The request attributes that hold the body. A retry reuses them, because the body can be read only
-once."""
+"""The names of the request attributes that hold the HTTP body. A retry reuses these attributes,
+because the body can be read only once."""
 
 _CHANGES: Final = "_raftsql_changes"
-"""The name of the request attribute that stores each database's count of changed rows from
-before the request."""
+"""The name of a request attribute. For each database, the attribute stores the number of rows that
+had been changed before the request started."""
 
 _COMMITS: Final = "_raftsql_commits"
-"""The name of the request attribute that stores the number of commits from before the view."""
+"""The name of a request attribute. The attribute stores the number of transactions that had been
+committed before the view was called."""
 
 
 class RetryMiddleware:
@@ -105,8 +106,9 @@ class RetryMiddleware:
     that each request is one transaction. A request is retried up to 10 times. After a conflict,
     the retry takes the write lock first, so that it can't conflict again.
 
-    A request is not retried if that would apply changes twice: if it changed rows in a database for
-    which it isn't atomic, or if the view's transaction was committed before the error.
+    To avoid applying changes twice, the middleware doesn't retry a request that has changed rows in
+    a database outside the request's transaction. The middleware also doesn't retry if the view's
+    transaction was committed before the error.
 
     Args:
         get_response: The next middleware or the view. Django passes this argument.

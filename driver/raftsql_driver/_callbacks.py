@@ -5,11 +5,11 @@ applications register functions whenever they connect, and rarely or never use t
 therefore succeeds, and the driver only remembers the name:
 
 - If the nodes don't have the function, they reject a statement that calls it. The driver replaces
-  their error with one that explains why the registration didn't help.
+  the node's error with an error that explains why the registration didn't help.
 - If the nodes have a function with that name, statements use it, and the driver warns once.
 
-An authorizer is the exception. It applies to every statement, and ignoring it would allow what the
-application forbids, so registering one is an error.
+Registering an authorizer raises an error instead. An authorizer applies to every statement, so
+ignoring the authorizer would allow statements that the application forbids.
 """
 
 from __future__ import annotations
@@ -100,10 +100,11 @@ class CallbackMethods(ConnectionState):
     def create_function(
         self, name: str, narg: int, func: Callable[..., Any] | None, *, deterministic: bool = False
     ) -> None:
-        """Accept a Python function for compatibility with sqlite3. It is never called.
+        """Accept a Python function for compatibility with sqlite3. The function is never called.
 
         A statement that needs the function raises `NotSupportedError`. If the nodes have a function
-        with the same name, statements use that one, and this method issues a `RuntimeWarning` once.
+        with the same name, statements use the nodes' function, and this method issues a
+        `RuntimeWarning` once.
 
         Args:
             name: The name of the SQL function.
@@ -147,7 +148,9 @@ class CallbackMethods(ConnectionState):
         _register(self, "collation", name, callback)
 
     def set_progress_handler(self, progress_handler: Callable[[], Any] | None, n: int) -> None:
-        """Accept a progress handler, and issue a `RuntimeWarning` once. It is never called.
+        """Accept a progress handler, and issue a `RuntimeWarning` once.
+
+        The handler is never called.
 
         Args:
             progress_handler: The handler, or None.

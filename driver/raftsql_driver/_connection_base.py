@@ -1,6 +1,7 @@
 """The base class of the blocking and asyncio connections.
 
-A connection is built in layers. None of them does I/O, and each uses only the layers before it:
+A connection is built in layers. No layer does I/O, and each layer depends only on the earlier
+layers:
 
 1. `_connection_state`: settings, counters and the bookmark.
 2. `_sqlite3_compat`: sqlite3's limits, trace callback and unsupported methods.
@@ -30,8 +31,8 @@ class BaseConnection(StatementExecution, Generic[CursorT]):
     """The part of a connection that does no I/O."""
 
     _loan: tuple[object, int] | None = None
-    """The pool from which the connection is borrowed, and the number of forks that the pool had
-    seen when the connection was borrowed."""
+    """If the connection is borrowed from a pool, a tuple of the pool and the pool's fork count at
+    the time of borrowing. Otherwise None."""
 
     def __init__(
         self,

@@ -2,7 +2,8 @@
 
 A connection has no socket of its own, and the nodes keep no state for it outside a transaction. The
 driver therefore stores what SQLite would store for a connection, such as the PRAGMA settings and
-the last rowid, and sends it with every statement. This is why a connection survives a failover.
+the last rowid, and sends that state with every statement. As a result, a connection survives a
+failover.
 """
 
 from __future__ import annotations
@@ -31,8 +32,8 @@ DEFAULT_SETTINGS: Final = int(Settings.FOREIGN_KEYS)
 _BOOKMARK_PREFIX: Final = "raftsql:1:"
 
 _MAX_INDEX_DIGITS: Final = 18
-"""Maximum length of a bookmark's log index. A bookmark may come from an untrusted source such as a
-cookie, and a larger index would not fit in a frame."""
+"""Maximum number of digits in a bookmark's log index. A bookmark may come from an untrusted source
+such as a cookie, and a larger index would not fit in a frame."""
 
 
 class _FalsyInt(int):
@@ -41,8 +42,9 @@ class _FalsyInt(int):
 
 
 _LEGACY_WITHOUT_AUTOCOMMIT: Final = _FalsyInt(LEGACY_TRANSACTION_CONTROL)
-"""Code for sqlite3 compares `autocommit` with -1, but other code tests it as a boolean, and would
-skip its commit if it were truthy."""
+"""The value of `autocommit` in legacy mode while autocommit is off. The value equals -1, which code
+written for sqlite3 expects. The value is also falsy, because other code tests `autocommit` as a
+boolean to decide whether a commit is needed."""
 
 
 class ConnectionState:
@@ -53,20 +55,23 @@ class ConnectionState:
         """The row factory for new cursors. If it is None, rows are tuples."""
         self.timeout: float = address.timeout
         """Maximum duration of a call in seconds, including retries. If the connection sets
-        `statement_timeout`, the driver waits for the sum of both timeouts."""
+        `statement_timeout`, the driver adds that value to this timeout."""
         self.max_staleness: float = address.max_staleness
         """Maximum age in seconds of the data that a stale read may return, or 0 for no limit."""
         self.consistency: ConsistencyLevel = address.consistency
-        """The default consistency level of reads. A cursor or an `execute()` can override it."""
+        """The default consistency level of reads. A cursor or an `execute()` call can override the
+        default."""
         self.text_factory: Callable[[bytes], Any] = str
-        """The function that converts TEXT values in rows. It receives UTF-8 bytes."""
+        """The function that converts TEXT values in rows. The function receives each value as UTF-8
+        bytes."""
         self._address = address
         self._cluster = cluster
         self._timeouts = timeouts.from_options(address)
         self._detect_types = options.get("detect_types", 0)
         self._autocommit = address.autocommit
         self._legacy_autocommit = options.get("isolation_level", "") is None
-        """Whether `isolation_level` was set to None. It applies unless `autocommit` is explicit."""
+        """Whether `isolation_level` was set to None, which enables autocommit unless `autocommit`
+        was set explicitly."""
         self._is_autocommit_explicit = (
             options.get("autocommit") in (True, False)
             or self._autocommit != self._legacy_autocommit  # The URL has set it.
@@ -105,8 +110,9 @@ class ConnectionState:
     def autocommit(self) -> int:
         """Whether each statement outside an explicit transaction is committed immediately.
 
-        As in sqlite3, the value equals `LEGACY_TRANSACTION_CONTROL` until it is set, because
-        `isolation_level` decides. That value is truthy only in autocommit mode.
+        As in sqlite3, the value equals `LEGACY_TRANSACTION_CONTROL` until you set this attribute.
+        Until then, `isolation_level` determines the mode, and the value is truthy only in
+        autocommit mode.
         """
         if self._is_autocommit_explicit:
             return self._autocommit
@@ -152,7 +158,8 @@ class ConnectionState:
     def read_node(self) -> str:
         """The address of the node that serves session and stale reads, as host:port.
 
-        This is the first reachable node in the URL. It changes if that node fails.
+        The driver uses the first reachable node in the URL, and switches to another node after a
+        failure.
         """
         return self._cluster.state.routes.home
 
@@ -170,8 +177,9 @@ class ConnectionState:
     def bookmark(self) -> str:
         """An opaque string that identifies the newest state that this connection has seen.
 
-        Assign it to another connection, even in another process, to make that connection's session
-        reads at least as recent. Assigning an older bookmark has no effect.
+        You can assign the bookmark to another connection, even in another process. Session reads on
+        the other connection then see this state or a newer state. Assigning an older bookmark has
+        no effect.
 
         Raises:
             ProgrammingError: The assigned value is not a bookmark of this cluster.
@@ -274,8 +282,8 @@ class ConnectionState:
     def _abandon(self, transaction: RemoteTransaction) -> None:
         """Roll back a transaction without waiting.
 
-        If another thread is still opening the transaction, that thread rolls it back when its
-        response arrives.
+        If another thread is still opening the transaction, that thread performs the rollback after
+        the node has responded.
         """
         transaction.lost = transaction.lost or TransactionLost("the connection was closed")
         if transaction.open:

@@ -61,8 +61,8 @@ _decode_rows: Final = msgspec.msgpack.Decoder(list[tuple[Any, ...]]).decode
 _EMPTY: Final[Iterator[Any]] = iter(())
 
 _ROWS_LOST: Final = (ErrorCode.CURSOR_CLOSED, ErrorCode.NOT_LEADER)
-"""The error codes that mean that a node no longer has a cursor's rows. A follower returns
-NOT_LEADER if it was forwarding the rows from a leader that has since failed."""
+"""The error codes that indicate that a node no longer has a cursor's rows. NOT_LEADER is included
+because a follower that forwards rows returns this code after the leader has failed."""
 
 
 @dataclass(slots=True, eq=False)
@@ -153,7 +153,8 @@ class BaseCursor(Generic[ConnectionT]):
     """Whether a converter or the iterator of `executemany` is running. The cursor then behaves as
     if it were closed."""
     _is_used = False
-    """Whether the cursor has executed a statement, so that the next one must reset the result."""
+    """Whether the cursor has executed a statement. If so, the result must be reset before the next
+    statement runs."""
     _lastrowid: int | None = None
 
     # These are class-level defaults, which makes a cursor cheap to create.
@@ -210,7 +211,7 @@ class BaseCursor(Generic[ConnectionT]):
     def row_factory(self) -> RowFactory[Any] | None:
         """The function that builds each fetched row, or None for tuples.
 
-        Its initial value is the connection's `row_factory`.
+        The initial value is the connection's `row_factory`.
         """
         return self._row_factory
 
@@ -229,8 +230,8 @@ class BaseCursor(Generic[ConnectionT]):
     def description(self) -> Description | None:
         """A 7-tuple for each result column, or None if the last statement has no result set.
 
-        The first item is the column's name. The second is its declared type, which can be compared
-        with type objects such as `STRING`. The other items are None.
+        The first item is the column's name. The second item is the column's declared type, which
+        can be compared with type objects such as `STRING`. The other items are None.
         """
         if self._description is None and self._columns is not None:
             detect_types = self._connection._detect_types
@@ -241,7 +242,7 @@ class BaseCursor(Generic[ConnectionT]):
     def rowcount(self) -> int:
         """The number of rows that the last INSERT, UPDATE, DELETE or REPLACE changed.
 
-        It is -1 after any other statement.
+        The value is -1 after any other statement.
         """
         return self._rowcount
 
@@ -249,7 +250,8 @@ class BaseCursor(Generic[ConnectionT]):
     def lastrowid(self) -> int | None:
         """The rowid of the connection's most recent INSERT, as of this cursor's last `execute()`.
 
-        As in sqlite3, it is None before the first `execute()`, and 0 if no row has been inserted.
+        As in sqlite3, the value is None before the first `execute()`, and 0 if no row has been
+        inserted.
         """
         return self._lastrowid
 
@@ -283,7 +285,7 @@ class BaseCursor(Generic[ConnectionT]):
 
     @contextmanager
     def _busy(self) -> Iterator[None]:
-        """Mark the cursor as busy, so that a converter or an iterator can't use it recursively."""
+        """Mark the cursor as busy, so that a converter or parameter iterator can't use it."""
         self._closed = self._is_busy = True
         try:
             yield
@@ -344,7 +346,7 @@ class BaseCursor(Generic[ConnectionT]):
             self._page = map(partial(factory, self), self._values)
 
     def _next_page(self) -> Steps[None]:
-        """Fetch the next page, and request the one after it."""
+        """Fetch the next page, and start prefetching the following page."""
         connection, remaining = self._connection, self._remaining
         connection._check_open()
         assert remaining is not None, "the caller checks that more rows exist"
@@ -383,6 +385,7 @@ AnyCursor: TypeAlias = BaseCursor[Any]
 def given_options(**options: Any) -> dict[str, Any]:
     """Return only the keyword options that are not None.
 
-    Unset options are omitted because a cursor subclass written for sqlite3 may not accept them.
+    Unset options are omitted because a cursor subclass written for sqlite3 may not accept these
+    keyword arguments.
     """
     return {name: value for name, value in options.items() if value is not None}

@@ -1,7 +1,8 @@
 """Executes statements, batches and scripts on a connection, without doing any I/O.
 
-The driver handles transaction control and connection PRAGMAs itself. It sends every other statement
-to a node: in autocommit mode, in the open transaction, or as the first statement of a new one.
+The driver handles transaction control and connection PRAGMAs itself. Every other statement is sent
+to a node. The statement runs in autocommit mode, runs in the open transaction, or begins a new
+transaction.
 """
 
 from __future__ import annotations
@@ -70,7 +71,7 @@ class StatementExecution(TransactionControl):
     """Adds the execution of statements to a connection."""
 
     _cache_size = -2000
-    """The value that PRAGMA cache_size reports. It has no effect on the nodes."""
+    """The value that PRAGMA cache_size returns. The nodes ignore this setting."""
 
     def _execute(self, cursor: AnyCursor, *arguments: *ExecuteArguments) -> Steps[None]:
         """Execute one statement, and store its result in the cursor."""
@@ -111,8 +112,9 @@ class StatementExecution(TransactionControl):
     ) -> Steps[StatementResult]:
         """Send a request, beginning an implicit transaction if necessary.
 
-        `texts` are the statements to pass to the trace callback. If `alone` is true, the request
-        never begins a transaction, although it still runs in a transaction that is already open.
+        `texts` are the statements to pass to the trace callback. If `alone` is true, no implicit
+        transaction is begun. If a transaction is already open, the request runs in that transaction
+        regardless of `alone`.
         """
         state = self._cluster.state
         current = self._transaction
@@ -212,9 +214,12 @@ class StatementExecution(TransactionControl):
         return isinstance(error, Error) and error._has_ended
 
     def _execute_script(self, cursor: AnyCursor, script: str, timeout: float | None) -> Steps[None]:
-        """Execute a script. The statements between two control statements are atomic.
+        """Execute a script.
 
-        As in sqlite3, this first commits an implicit transaction, and doesn't begin a new one.
+        The script is split at transaction control statements, and each part is applied atomically.
+
+        As in sqlite3, an open implicit transaction is committed first, and the script doesn't begin
+        a transaction implicitly.
         """
         cursor._check_open()
         deadline = self._deadline(timeout)
@@ -252,7 +257,7 @@ class StatementExecution(TransactionControl):
         yield from self._complete(traits, steps)
 
     def _validate(self, sql: str, strict: bool) -> Steps[ValidationResult]:
-        """Have a node validate a statement. This doesn't involve the open transaction."""
+        """Send `sql` to a node for validation, outside of any open transaction."""
         self._check_open()
         deadline = self._deadline(None)
         body = conversion.pack(self._check_sql(sql), None)

@@ -1,9 +1,9 @@
 """Executes ordinary statements without creating generators.
 
-Most statements need no preparation and succeed on their first attempt. For these, `prepare` builds
-the request, the transport sends it, and `finish` stores the result. If the attempt has no result,
-`resume` passes its outcome to the regular retry logic in `generators`. The fast path therefore
-makes no retry decisions itself.
+Most statements need no preparation and succeed on their first attempt. For such a statement,
+`prepare` builds the request, the transport sends the request, and `finish` stores the result. If
+the attempt has no result, `resume` passes its outcome to the regular retry logic in `generators`.
+The fast path therefore makes no retry decisions itself.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ context is the open transaction, the session of an autocommit write, or None for
 def prepare(
     connection: StatementExecution, cursor: AnyCursor, *arguments: *ExecuteArguments
 ) -> Attempt | None:
-    """Build the first attempt to run a statement, or return None if the fast path can't run it.
+    """Build the first attempt to run a statement, or return None if the fast path doesn't apply.
 
-    After None, the caller must use `StatementExecution._execute`.
+    If the result is None, the caller must use `StatementExecution._execute`.
     """
     sql, parameters, consistency, timeout = arguments
     seconds = connection._call_timeout if timeout is None else timeout

@@ -1,7 +1,8 @@
 """The parts of a connection that exist for compatibility with `sqlite3.Connection`.
 
-These are the exception attributes, the limits, the trace callback, and the methods that raftsql
-can't support because the database is not in the application's process.
+This module provides the exception attributes, the limits and the trace callback. The module also
+has stubs for the methods that raftsql can't support because the database is not in the
+application's process.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Decides when a connection's transactions begin and end, without doing any I/O.
 
-This covers implicit transactions as in sqlite3, BEGIN, COMMIT, ROLLBACK, savepoints and pipelines.
-`transaction.RemoteTransaction` implements the protocol for a single transaction.
+This module handles implicit transactions as in sqlite3, BEGIN, COMMIT, ROLLBACK, savepoints and
+pipelines. `transaction.RemoteTransaction` implements the protocol for a single transaction.
 """
 
 from __future__ import annotations
@@ -55,7 +55,8 @@ class TransactionControl(Sqlite3Compat):
     def _set_managed(self, is_managed: bool) -> None:
         """Set `_is_managed`.
 
-        This is a method because SQLAlchemy's proxies forward method calls, but not assignments.
+        A setter method is needed because SQLAlchemy's proxies forward method calls, but not
+        attribute assignments.
         """
         self._is_managed = is_managed
 
@@ -71,7 +72,10 @@ class TransactionControl(Sqlite3Compat):
         self._legacy_autocommit, self._is_autocommit_explicit = level is None, False
 
     def _switch_mode(self, autocommit: bool) -> Steps[None]:
-        """Change autocommit. As in sqlite3, turning it on commits an open transaction."""
+        """Enable or disable autocommit.
+
+        As in sqlite3, enabling autocommit commits an open transaction.
+        """
         self._check_open()
         yield from self._sync()
         if autocommit and not self._autocommit:
@@ -81,9 +85,9 @@ class TransactionControl(Sqlite3Compat):
     def _begins_before(self, traits: StatementTraits, consistency: int) -> Begin:
         """Return the kind of transaction that begins implicitly before a statement, if any.
 
-        As in sqlite3, a transaction begins at the first INSERT, UPDATE or DELETE. It acquires the
-        write lock immediately, so it can't conflict. Earlier reads and schema changes run in
-        autocommit mode.
+        As in sqlite3, a transaction begins at the first INSERT, UPDATE or DELETE. Such a
+        transaction acquires the write lock immediately, so conflicts are impossible. Earlier reads
+        and schema changes run in autocommit mode.
 
         With SERIALIZABLE or CONCURRENT, any statement begins a transaction, except for session and
         stale reads, which may return old data anyway.
@@ -127,7 +131,10 @@ class TransactionControl(Sqlite3Compat):
                 raise
 
     def _acquire_write_lock(self, current: RemoteTransaction, deadline: float) -> Steps[None]:
-        """Acquire the write lock for the rest of a transaction, unless it already has the lock."""
+        """Acquire the write lock for the transaction `current`, unless the lock is already held.
+
+        The transaction keeps the lock until it ends.
+        """
         if current.open and not current.holds_lock:
             run = self._make_run(conversion.pack("BEGIN IMMEDIATE", None), None)
             run.begin = Begin.LOCK
@@ -179,7 +186,7 @@ class TransactionControl(Sqlite3Compat):
         self._settings &= ~statements.SETTINGS["defer_foreign_keys"]
 
     def _end_block(self, failed: bool, deadline: float | None = None) -> Steps[None]:
-        """Commit or roll back at the end of a `with` block. A failed commit is rolled back."""
+        """Commit at the end of a `with` block. Roll back if the block or the commit fails."""
         if failed:
             yield from self._rollback()
             return
@@ -192,7 +199,8 @@ class TransactionControl(Sqlite3Compat):
     def _savepoint(self, traits: StatementTraits, sql: str, deadline: float) -> Steps[None]:
         """Run SAVEPOINT, RELEASE or ROLLBACK TO.
 
-        As in SQLite, a SAVEPOINT outside a transaction begins one, and its RELEASE commits it.
+        As in SQLite, a SAVEPOINT outside a transaction begins a transaction. Releasing that
+        savepoint commits the transaction.
         """
         name = traits.argument.casefold()
         current, begins = self._transaction, self._transaction is None
@@ -221,9 +229,10 @@ class TransactionControl(Sqlite3Compat):
     def _sync(self) -> Steps[None]:
         """Send the pipeline's queued statements, and wait for all results.
 
-        The statements run in one transaction. If no transaction is open, this method begins one. It
-        also commits that new transaction in two cases: in autocommit mode, and if the statements
-        only read and the isolation level begins transactions at the first write.
+        The statements run in one transaction. If no transaction is open, this method begins a new
+        transaction. In autocommit mode, the new transaction is committed immediately. A new
+        transaction that only reads is also committed immediately, unless reads begin a transaction
+        at the connection's isolation level.
         """
         self._check_open()
         if not self._queue:

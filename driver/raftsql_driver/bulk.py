@@ -1,9 +1,10 @@
 """Makes `executemany` atomic under autocommit.
 
-The rows travel in chunks, and a node applies one chunk atomically. To apply several chunks
-atomically, the driver wraps them in a transaction that the application never sees. It encodes all
-rows into a spool before that transaction begins, for two reasons: a slow iterator doesn't hold the
-write lock, and the chunks can be sent again after a leader failure.
+The rows are sent in chunks, and a node applies each chunk atomically. To apply several chunks
+atomically, the driver wraps them in a transaction that the application never sees.
+
+The driver encodes all rows into a spool before the transaction begins. A slow iterator therefore
+can't keep the write lock held, and the chunks can be sent again after a leader failure.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from raftsql_driver.transaction import MAX_RETRIES, RemoteTransaction, Transacti
 
 
 class SpooledChunks:
-    """The encoded chunks of one `executemany` call, stored so that a retry can send them again."""
+    """The encoded chunks of one `executemany` call, which are stored in case of a retry."""
 
     def __init__(self) -> None:
         self._spool = Spool()
@@ -110,7 +111,7 @@ def _write_in_transaction(
 
 
 def _combine(results: Sequence[Done]) -> Done:
-    """Return the result that the chunks would have had as a single request."""
+    """Merge the results of the chunks into a single result for the whole `executemany` call."""
     counted = [done.counted or (done.changes, done.changes) for done in results]
     return Done(
         changes=sum(done.changes for done in results),

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from raftsql_driver.protocol import BaseStream
 
 HANDSHAKE_S: Final = 3.0
-"""The handshake timeout in seconds, if there are other nodes to try."""
+"""The handshake timeout in seconds. The timeout applies only if there are other nodes to try."""
 
 
 class BaseCluster:
@@ -123,7 +123,7 @@ class BaseCluster:
             self.wake_retries()
 
     def send(self, step: Send) -> Any:
-        """Perform a `Send` step, and return the ticket for its response."""
+        """Perform a `Send` step, and return the ticket that will receive the response."""
         ticket, stream = self._new_ticket(), self.streams.get(step.node)
         if stream is None or stream.serial != step.serial:
             ticket.set_result(stream_lost(step.node))
@@ -137,7 +137,10 @@ class BaseCluster:
     _new_ticket: Callable[[], Any]
 
     def defer(self, call: Callable[[], None]) -> None:
-        """Schedule a function that uses the streams. Finalizers may call this from any thread."""
+        """Schedule `call`, a function that uses the streams.
+
+        This method is safe to call from any thread, including from a finalizer.
+        """
         raise NotImplementedError
 
     def wake_retries(self) -> None:

@@ -52,8 +52,8 @@ _PERFORM: Final[dict[type[Step], Callable[[Cluster, Any], Any]]] = {
 def run(cluster: Cluster, steps: Steps[T]) -> T:
     """Perform a generator's steps, and return its result.
 
-    An exception such as KeyboardInterrupt is thrown into the generator, so that the generator can
-    cancel its work on the node.
+    If an exception such as KeyboardInterrupt occurs, the exception is thrown into the generator.
+    The generator can then cancel its request on the node.
     """
     resume: Callable[[Any], Step] = steps.send
     value: Any = None
@@ -98,8 +98,8 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
     A connection fails over to another node automatically, and can be used after `fork()`. Threads
     may share a connection, but a transaction belongs to the thread that began it.
 
-    As in sqlite3, `with connection:` commits if the block succeeds and rolls back if it raises. It
-    does not close the connection.
+    As in sqlite3, `with connection:` commits if the block succeeds and rolls back if it raises. The
+    connection stays open after the block.
 
     The type parameter is the type of the rows, which is determined by `row_factory`.
     """
@@ -118,8 +118,9 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
         """A reentrant lock, because the iterator passed to `executemany` may query this
         connection."""
         self._running: dict[str, int] = {}
-        """The ID of the thread that is running a statement. This is not a lock, because a lock
-        would stay held forever if KeyboardInterrupt arrived just before the `try` block."""
+        """The ID of the thread that is running a statement. A lock can't serve this purpose,
+        because the lock would never be released if KeyboardInterrupt arrived just before the `try`
+        block."""
         self._cluster = connected(address)
         self._closed = False
 
@@ -142,7 +143,10 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
             raise
 
     def _reattach(self) -> None:
-        """Switch to new streams in a forked child. An open transaction stays with the parent."""
+        """Switch to new streams in a forked child.
+
+        An open transaction remains in the parent process.
+        """
         self._lock = threading.RLock()
         self._running.clear()
         self._cluster = shared_cluster(self._address)
@@ -168,7 +172,7 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
         return None
 
     def _exclusively(self, work: Callable[..., Any], *args: Any) -> Any:
-        """Call `work`, making sure that no other thread uses the transaction meanwhile."""
+        """Call `work` while preventing other threads from using the connection's transaction."""
         if not self._check_same_thread:
             with self._lock:
                 return work(*args)
@@ -186,9 +190,11 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
     def autocommit(self) -> int:
         """Whether each statement outside an explicit transaction is committed immediately.
 
-        Changing it from False to True commits the open transaction. As in sqlite3, the value equals
-        `LEGACY_TRANSACTION_CONTROL` until it is set, because `isolation_level` decides. That value
-        is truthy only in autocommit mode.
+        Changing the value from False to True commits the open transaction.
+
+        As in sqlite3, the value equals `LEGACY_TRANSACTION_CONTROL` until you set this attribute.
+        Until then, `isolation_level` determines the mode, and the value is truthy only in
+        autocommit mode.
         """
         return super().autocommit
 
@@ -287,8 +293,8 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
     def iterdump(self, *, filter: str | None = None) -> Iterator[str]:
         """Dump the database as SQL, in the same way as sqlite3.
 
-        Iterate inside a transaction to get a consistent snapshot. Unlike sqlite3, this writes a
-        virtual table as CREATE VIRTUAL TABLE and ordinary INSERT statements.
+        Iterate inside a transaction to get a consistent snapshot. Unlike sqlite3, this method
+        writes a virtual table as CREATE VIRTUAL TABLE and ordinary INSERT statements.
 
         Args:
             filter: A LIKE pattern for the names of the objects to dump. Requires Python 3.13.
@@ -327,8 +333,8 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
     def commit(self) -> None:
         """Commit the open transaction, if there is one.
 
-        When this returns, the transaction is durable on a majority of the voters. If the response
-        is lost, the driver retries the commit, which is applied at most once.
+        When this method returns, the transaction is durable on a majority of the voters. If the
+        response is lost, the driver retries the commit, which is applied at most once.
 
         Raises:
             SerializationFailure: The transaction was not committed, because of a conflict or a
@@ -343,7 +349,8 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
     def rollback(self) -> None:
         """Roll back the open transaction, if there is one.
 
-        This also succeeds if the leader is unreachable, or has already rolled the transaction back.
+        The call succeeds even if the leader is unreachable or has already rolled back the
+        transaction.
 
         Raises:
             ProgrammingError: The connection is closed, or another thread owns the transaction.
@@ -355,8 +362,8 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
         """Return a context manager that runs its block in a serializable transaction.
 
         The transaction is committed if the block succeeds, and rolled back if it raises. If a
-        transaction is already open, the block uses a savepoint instead. The block is never retried:
-        use [`run_transaction()`][raftsql.Connection.run_transaction] for that.
+        transaction is already open, the block uses a savepoint instead. The block is never retried.
+        To retry after a conflict, use [`run_transaction()`][raftsql.Connection.run_transaction].
 
         Args:
             mode: When to acquire the write lock. The default follows `isolation_level`, and is
@@ -410,8 +417,8 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
         The transaction is committed if `work` returns, and rolled back if it raises. Only
         `SerializationFailure` and its subclass `TransactionLost` cause a retry. Any other exception
         propagates immediately. The first attempt uses the mode that `isolation_level` selects, such
-        as `"CONCURRENT"`. Retries use exponential backoff, and acquire the write lock first, so
-        that they can't conflict again.
+        as `"CONCURRENT"`. Retries use exponential backoff. A retry acquires the write lock before
+        its first statement, which rules out another conflict.
 
         `work` may be called more than once, so it must not have side effects outside the database.
 
@@ -558,7 +565,8 @@ class Cursor(BaseCursor[Connection[RowT]], Generic[RowT]):
         """Execute several statements atomically.
 
         As in sqlite3, an implicit transaction is committed first. If the script contains
-        transaction control statements or connection PRAGMAs, each part between them is atomic.
+        transaction control statements or connection PRAGMAs, the script is split at those
+        statements, and each part is applied atomically.
 
         Args:
             script: SQL statements separated by semicolons. They can't have parameters, and their
@@ -685,7 +693,8 @@ class Watch(BaseWatch[Connection[Any]]):
 class Pipeline(PipelineBlock[Connection[Any]]):
     """The context manager that [`Connection.pipeline()`][raftsql.Connection.pipeline] returns.
 
-    The queued statements are sent at the end of the block. If the block raises, they are discarded.
+    The queued statements are sent at the end of the block. If the block raises an exception, the
+    queued statements are discarded.
     """
 
     __module__ = "raftsql"
@@ -693,7 +702,8 @@ class Pipeline(PipelineBlock[Connection[Any]]):
     def sync(self) -> None:
         """Send the queued statements, and wait for their results.
 
-        The statements run in one transaction. In autocommit mode, this call also commits it.
+        The statements run in one transaction. In autocommit mode, this call also commits the
+        transaction.
 
         Raises:
             Error: The error of the first statement that failed. None of the statements has a
@@ -716,7 +726,8 @@ class Transaction(TransactionBlock[Connection[Any]]):
     """The context manager that [`Connection.transaction()`][raftsql.Connection.transaction]
     returns.
 
-    It commits if its block succeeds, and rolls back if the block raises.
+    The transaction is committed if the block succeeds, and rolled back if the block raises an
+    exception.
     """
 
     __module__ = "raftsql"

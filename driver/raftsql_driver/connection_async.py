@@ -48,8 +48,8 @@ coroutines."""
 async def run(cluster: AsyncCluster, steps: Steps[T]) -> T:
     """Perform a generator's steps, and return its result.
 
-    An exception such as CancelledError is thrown into the generator, so that the generator can
-    cancel its work on the node.
+    If an exception such as CancelledError occurs, the exception is thrown into the generator. The
+    generator can then cancel its request on the node.
     """
     resume: Callable[[Any], Step] = steps.send
     value: Any = None
@@ -83,7 +83,10 @@ async def retry_async(
 
 
 class Closing(Coroutine[Any, Any, C]):
-    """A coroutine that also supports `async with`, which closes its result after the block."""
+    """A coroutine that can also be used in `async with`.
+
+    The object that the coroutine returns is closed at the end of the block.
+    """
 
     __slots__ = ("_coroutine", "_result")
 
@@ -129,13 +132,14 @@ class Connecting(Closing["AsyncConnection[RowT]"], Generic[RowT]):
 class AsyncConnection(BaseConnection["AsyncCursor[RowT]"], AsyncCallbackMethods, Generic[RowT]):
     """An asyncio connection to a cluster.
 
-    Create one with [`connect_async()`][raftsql.connect_async] or `AsyncConnection.connect()`. It
-    behaves like [`Connection`][raftsql.Connection], and belongs to the event loop that created it.
-    In autocommit mode, tasks can run statements on one connection concurrently. Tasks that share a
-    connection also share its transaction, so use a separate connection for each transaction.
+    Create a connection with [`connect_async()`][raftsql.connect_async] or
+    `AsyncConnection.connect()`. The connection behaves like [`Connection`][raftsql.Connection], and
+    belongs to the event loop that created it. In autocommit mode, tasks can run statements on one
+    connection concurrently. Tasks that share a connection also share its transaction, so use a
+    separate connection for each transaction.
 
-    `async with connection:` commits if the block succeeds and rolls back if it raises. It does not
-    close the connection. Canceling a task cancels its statement.
+    `async with connection:` commits if the block succeeds and rolls back if it raises. The
+    connection stays open after the block. Canceling a task cancels its statement.
     """
 
     __module__ = "raftsql"
@@ -653,7 +657,7 @@ class AsyncWatch(BaseWatch[AsyncConnection[Any]]):
     async def begin(self) -> None:
         """Start watching now, so that no commit before the first iteration is missed.
 
-        Only call this on a watch that was created without `since`.
+        Only call this method on a watch that was created without `since`.
         """
         await self._connection._run(self._begin(), shared=True)
 
@@ -706,8 +710,9 @@ def connect_async(
 ) -> Connecting[RowT]:
     """Connect to a cluster from asyncio code.
 
-    Await the result to get an `AsyncConnection`, or use it in `async with`. The block commits if it
-    succeeds and rolls back if it raises. In both cases, it then closes the connection.
+    Await the result to get an `AsyncConnection`, or use the result in `async with`. At the end of
+    the block, the transaction is committed, or rolled back if the block raised an exception. In
+    both cases, the connection is then closed.
 
     Args:
         url: The cluster's URL. The default is the `RAFTSQL_URL` environment variable.

@@ -44,12 +44,12 @@ if TYPE_CHECKING:
 ConsistencyLevel: TypeAlias = Literal["linearizable", "quorum", "session", "stale"]
 """The consistency level of a read.
 
-- `"linearizable"` (the default) sees every write that was acknowledged before the read began. It
-  uses the leader lease, so it assumes that clock drift is bounded.
+- `"linearizable"` (the default) sees every write that was acknowledged before the read began. This
+  level relies on the leader lease, and assumes that clock drift is bounded.
 - `"quorum"` gives the same guarantee without any assumption about clocks, at the cost of a round
   trip from the leader to a majority.
-- `"session"` can be served by any node. It sees at least everything that this connection has read
-  or written.
+- `"session"` can be served by any node. The read sees at least everything that this connection has
+  read or written.
 - `"stale"` is served immediately by any node, and may return old data.
 """
 
@@ -59,13 +59,15 @@ IsolationLevel: TypeAlias = Literal[
 """The rule by which a connection begins transactions implicitly.
 
 - `""` (the default), `"DEFERRED"`, `"IMMEDIATE"` and `"EXCLUSIVE"` begin a transaction before the
-  first INSERT, UPDATE, DELETE or REPLACE, as in sqlite3. Earlier reads are not part of it.
-- `"SERIALIZABLE"` begins a transaction before the first statement, including a read. Its first
-  write raises `SerializationFailure` if the rows that it has read have changed.
+  first INSERT, UPDATE, DELETE or REPLACE, as in sqlite3. Earlier reads are not part of the
+  transaction.
+- `"SERIALIZABLE"` begins a transaction before the first statement, including a read. The first
+  write raises `SerializationFailure` if the rows that the transaction has read have changed.
 - `"SERIALIZABLE IMMEDIATE"` also acquires the write lock before the first statement, so the
-  transaction can't conflict with another one.
-- `"CONCURRENT"` begins a concurrent transaction before the first statement. It is serializable and
-  holds no lock between statements. Any statement, or the commit, can raise `SerializationFailure`.
+  transaction can't conflict with other transactions.
+- `"CONCURRENT"` begins a concurrent transaction before the first statement. The transaction is
+  serializable and holds no lock between statements. Any statement, or the commit, can raise
+  `SerializationFailure`.
 """
 
 TransactionMode: TypeAlias = Literal["DEFERRED", "IMMEDIATE", "EXCLUSIVE", "CONCURRENT"]
@@ -73,7 +75,7 @@ TransactionMode: TypeAlias = Literal["DEFERRED", "IMMEDIATE", "EXCLUSIVE", "CONC
 
 - `"DEFERRED"` reads from a snapshot, and acquires the write lock at its first write.
 - `"IMMEDIATE"` acquires the write lock when the transaction begins.
-- `"EXCLUSIVE"` is the same as `"IMMEDIATE"`. It never blocks readers.
+- `"EXCLUSIVE"` is the same as `"IMMEDIATE"`. Readers are never blocked.
 - `"CONCURRENT"` holds no lock between statements, and is checked for conflicts when it commits.
 """
 
@@ -160,8 +162,8 @@ class ConnInfo:
     statement_timeout: float = 0.0
     transaction_timeout: float = 0.0
     idle_transaction_timeout: float = 0.0
-    """The idle transaction timeout in seconds. Here and in the two timeouts above, 0 selects the
-    server's default."""
+    """The idle transaction timeout in seconds. For this timeout, `statement_timeout` and
+    `transaction_timeout`, 0 selects the server's default."""
     max_staleness: float = 0.0
     autocommit: bool = False
     isolation_level: IsolationLevel = ""
@@ -178,7 +180,7 @@ class ConnInfo:
 
     @property
     def key(self) -> tuple[Any, ...]:
-        """A value that is equal for connections that can share streams."""
+        """A lookup key for the cluster. Connections that have equal keys can share streams."""
         tls = (self.sslmode, self.sslrootcert, self.sslcert, self.sslkey)
         return (self.nodes, self.user, self.password, self.application_name, tls)
 
@@ -285,7 +287,8 @@ def _positive(value: Any) -> float:
 def _timeout(value: Any) -> float:
     """Parse the `timeout` option, and replace 0 with one second.
 
-    In sqlite3, 0 means that a call never waits. Here, every call must wait for a round trip.
+    In sqlite3, 0 means that a call never waits. That is impossible in raftsql, because every call
+    needs a network round trip.
     """
     return _seconds(value) or 1.0
 
@@ -372,7 +375,8 @@ _HINTS: Final = {
     "database": "a cluster has only one database, which has no name",
     "dbname": "a cluster has only one database, which has no name",
 }
-"""Hints for options that other database drivers have."""
+"""Hints to include in the error message if the application passes an option of another database
+driver."""
 
 
 def _with_option(address: ConnInfo, name: str, value: Any) -> ConnInfo:

@@ -7,7 +7,8 @@ from typing import Final
 from raftsql_common.tokens import words
 
 LEGACY_TRANSACTION_CONTROL: Final = -1
-"""sqlite3's default value of `autocommit`. It leaves the mode to `isolation_level`."""
+"""sqlite3's default value of `autocommit`. With this value, `isolation_level` determines the
+transaction mode."""
 
 SQLITE_OK: Final = 0
 SQLITE_ERROR: Final = 1
@@ -124,8 +125,8 @@ SQLITE_IOERR_BADKEY: Final = 8970
 SQLITE_IOERR_CODEC: Final = 9226
 
 NAMES: Final = {code: name for name, code in list(globals().items()) if name[:7] == "SQLITE_"}
-"""The name of each result code. The dict is built before the constants below are defined,
-because some of those have the same values as result codes."""
+"""The name of each result code. This dict must be built before the remaining constants are defined,
+because some of those constants have the same values as result codes."""
 
 # The categories of `getlimit`.
 SQLITE_LIMIT_LENGTH: Final = 0
@@ -224,6 +225,7 @@ BUILT_IN_FUNCTIONS: Final = words(
     vector_distance_l2 vector_extract zeroblob
     """
 )
-"""The SQL functions that the nodes have, in uppercase. A test compares this with the allowlist."""
+"""The uppercase names of the SQL functions that the nodes provide. A test checks that these names
+match the nodes' allowlist."""
 
 BUILT_IN_COLLATIONS: Final = words("binary nocase rtrim")

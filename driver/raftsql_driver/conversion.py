@@ -104,8 +104,8 @@ def register_converter(name: str, converter: Converter, /) -> None:
 def adapt(value: Any, protocol: Any = PrepareProtocol, /, *default: Any) -> Any:
     """Adapt a Python object, as `sqlite3.adapt` does.
 
-    This tries a registered adapter, then the protocol's `__adapt__` method, and then the object's
-    `__conform__` method.
+    This function tries a registered adapter, then the protocol's `__adapt__` method, and then the
+    object's `__conform__` method.
 
     Args:
         value: The object to adapt.
@@ -243,11 +243,11 @@ _DATE_TYPES: Final = (datetime.datetime, datetime.date, datetime.time)
 
 _NUMPY_KINDS: Final = frozenset("biufUS")
 """The NumPy dtype kinds for booleans, integers, floats and strings. Scalars of these kinds are
-converted with `item()`, because they would otherwise be stored as blobs."""
+converted with `item()`. Without the conversion, the scalars would be stored as blobs."""
 
 
 def as_bytes(value: Any) -> bytes:
-    """Return a value as sqlite3 passes it to a converter."""
+    """Convert `value` to the bytes that sqlite3 would pass to a converter."""
     if type(value) is bytes:
         return value
     return (value if type(value) is str else repr(value)).encode()
@@ -354,10 +354,11 @@ ROWID: Final = TypeObject("ROWID", "INTEGER", exact=True)
 """Compares equal to the type of an INTEGER column in `Cursor.description`."""
 
 MAX_CHUNK_ROWS: Final = 10_000
-"""Maximum number of rows in a chunk. This limits how long one request delays other clients."""
+"""Maximum number of rows in a chunk. The limit keeps a single request from delaying other clients
+for long."""
 
 MAX_CHUNK_BYTES: Final = 1 << 20
-"""Maximum size of a chunk. A single row that is larger gets a chunk of its own."""
+"""Maximum size of a chunk in bytes. A row that exceeds this size is sent in a chunk of its own."""
 
 _ARRAY_HEADER_BYTES: Final = 4
 """Maximum number of bytes by which a msgpack array's header grows with its length."""
@@ -374,8 +375,8 @@ class Chunk(NamedTuple):
 def chunks(sql: str, rows: Iterable[Any]) -> Iterator[Chunk]:
     """Encode the rows of `executemany` as chunks.
 
-    Each row is encoded before the next one is taken. This limits memory use for rows of any size,
-    and allows an iterator to reuse a list, dict or buffer.
+    Each row is encoded before the next row is read from `rows`. Memory use therefore stays limited,
+    and an iterator may reuse the same list, dict or buffer for every row.
     """
     capacity = MAX_CHUNK_BYTES - len(pack(sql, [])) - _ARRAY_HEADER_BYTES
     encoded: list[bytes] = []

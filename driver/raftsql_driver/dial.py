@@ -1,7 +1,7 @@
 """Opens TCP connections, for both blocking and asyncio code.
 
-A host name may resolve to several addresses. The timeout is divided among them, so that an
-unresponsive address doesn't prevent a connection to one that works.
+A host name may resolve to several addresses. The timeout is divided among the addresses, so that an
+unresponsive address can't use up the time for the remaining addresses.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     P = TypeVar("P", bound=asyncio.BaseProtocol)
 
 CONNECT_SECONDS: Final = 5.0
-"""The TCP connect timeout in seconds. Without it, connecting to a host that drops packets would
-take two minutes to fail."""
+"""The TCP connect timeout in seconds. Without this timeout, connecting to a host that drops packets
+would take two minutes to fail."""
 
 _NO_ADDRESS: Final = "the host name has no address"
 

@@ -1,11 +1,13 @@
 """Translates the virtual tables in SQLite's dumps into SQL that a cluster accepts.
 
-A dump from `sqlite3 .dump` or `sqlite3.Connection.iterdump()` doesn't create a virtual table. It
-turns on PRAGMA writable_schema, inserts the definition into sqlite_schema, and fills the table's
-shadow tables directly. Nodes allow neither, because wrong contents there can crash SQLite.
+A dump from `sqlite3 .dump` or `sqlite3.Connection.iterdump()` doesn't create a virtual table.
+Instead, the dump turns on PRAGMA writable_schema, inserts the definition into sqlite_schema, and
+fills the table's shadow tables directly. Nodes reject writes to sqlite_schema and to shadow tables,
+because invalid contents can crash SQLite.
 
 - `DumpLoader` rewrites such a dump while it is loaded. The shadow tables are loaded as ordinary
-  tables. At the end, they are replaced with the virtual table, and their text is indexed again.
+  tables. At the end of the dump, the virtual table replaces these tables, and the text is indexed
+  again.
 - `iterdump` writes a dump that has CREATE VIRTUAL TABLE and ordinary INSERTs in the first place.
 """
 
@@ -31,7 +33,8 @@ _SHADOWS: Final = {
     "RTREE": _RTREE_SHADOWS,
     "RTREE_I32": _RTREE_SHADOWS,
 }
-"""The suffixes of each module's shadow tables. Other modules store nothing."""
+"""The name suffixes of the shadow tables of each virtual table module. Modules that are not listed
+store no data."""
 
 _WRITABLE_SCHEMA: Final = re.compile(r"\s*PRAGMA\s+writable_schema\s*=\s*(\w+)[\s;]*", re.I)
 
@@ -52,8 +55,9 @@ class VirtualTable:
     columns: list[str]
     """The names of the stored columns."""
     content: str | None
-    """The table that holds a full-text table's text. It is None if the table stores the text
-    itself, and empty if the table is contentless."""
+    """The name of the external table that holds the text of a full-text table. The value is None if
+    the full-text table stores its own text, and an empty string if the full-text table is
+    contentless."""
 
     @classmethod
     def parse(cls, name: str, sql: str) -> VirtualTable:
@@ -88,7 +92,10 @@ class VirtualTable:
 
     @property
     def row(self) -> list[str]:
-        """The quoted columns of a row. The first column of an R-tree is its rowid."""
+        """The quoted names of the rowid and the stored columns.
+
+        An R-tree has no separate rowid, because its first column is the rowid.
+        """
         rowid = [] if self.module.startswith("RTREE") else ["rowid"]
         return rowid + [quoted(column) for column in self.columns]
 
@@ -113,7 +120,7 @@ def _arguments(tokens: list[Token]) -> list[list[Token]]:
 
 
 def _inserted_table(sql: str) -> VirtualTable | None:
-    """Return the virtual table that a statement inserts into sqlite_schema, if it does."""
+    """Return the virtual table that `sql` inserts into sqlite_schema, or None for any other SQL."""
     match = _SCHEMA_INSERT.fullmatch(sql)
     strings = [t.key for t in tokenize(match[1]) if t.kind is STRING] if match else []
     if len(strings) != 4 or word(tokenize(strings[3]), 1) != "VIRTUAL":
@@ -131,7 +138,10 @@ def _target(sql: str) -> str:
 
 
 class DumpLoader:
-    """Translates the statements of a script one at a time. Most are returned unchanged."""
+    """Translates the statements of a script one at a time.
+
+    Most statements are returned unchanged.
+    """
 
     def __init__(self) -> None:
         self._in_dump = False
@@ -209,7 +219,10 @@ def translate_script(script: Iterable[str]) -> list[str]:
 
 
 def iterdump(dump: Iterable[str], query: Callable[[str], Iterable[Any]]) -> Iterator[str]:
-    """Rewrite the virtual tables in a dump from sqlite3. `query` runs SQL on its database."""
+    """Rewrite the virtual tables in `dump`, the output of sqlite3's `iterdump()`.
+
+    `query` is a function that runs SQL on the database that is being dumped.
+    """
     definitions = query("SELECT name, sql FROM sqlite_schema WHERE sql GLOB 'CREATE VIRTUAL *'")
     tables = [VirtualTable.parse(name, sql) for name, sql in definitions]
     replaced = {ascii_upper(name) for table in tables for name in (table.name, *table.shadows)}

@@ -1,8 +1,8 @@
 """The driver's interface for the front ends inside a node: gRPC, HTTP and the web console.
 
-These front ends run their clients' statements through an in-process driver connection. They need a
-few operations that applications don't, such as reading a result one page at a time. This module
-provides those operations, so that the node never uses the driver's private attributes.
+These front ends run their clients' statements through an in-process driver connection. The front
+ends need a few operations that the public API lacks, such as reading a result one page at a time.
+This module provides those operations, so that the node never uses the driver's private attributes.
 """
 
 from __future__ import annotations

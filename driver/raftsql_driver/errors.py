@@ -2,7 +2,7 @@
 
 Each PEP 249 class also derives from the sqlite3 class of the same name, so that existing `except`
 clauses keep working. Where sqlite3 raises a built-in exception such as TypeError, the driver's
-exception derives from that class too.
+exception also derives from the built-in exception.
 
 If a write raises anything other than `OutcomeUnknown`, it was not applied.
 """
@@ -86,8 +86,8 @@ class DataError(DatabaseError, sqlite3.DataError):
 class OperationalError(DatabaseError, sqlite3.OperationalError):
     """A statement could not be executed.
 
-    As in sqlite3, this includes syntax errors and missing tables. Its subclasses report conditions
-    of the cluster.
+    As in sqlite3, this exception is also raised for syntax errors and missing tables. The
+    subclasses report cluster conditions, such as the lack of a leader.
     """
 
 
@@ -168,8 +168,8 @@ class AuthenticationFailed(OperationalError):
 class OutcomeUnknown(OperationalError):
     """The write may or may not have been applied, and could still be applied later.
 
-    The driver raises this if a response was lost and no retry succeeded before the timeout. Check
-    the data before you repeat the write.
+    The driver raises this exception if a response was lost and no retry succeeded before the
+    timeout. Check the data before you repeat the write.
     """
 
 
@@ -183,25 +183,27 @@ class ResultLost(OutcomeUnknown):
 class SerializationFailure(OperationalError):
     """The transaction was rolled back, because the rows that it read have changed.
 
-    Call `rollback()`, and run the whole transaction again. `run_transaction()` does this for you.
+    Call `rollback()`, and run the whole transaction again. `run_transaction()` retries
+    automatically.
     """
 
 
 class TransactionLost(SerializationFailure):
     """The cluster rolled back the transaction, usually because of a failover.
 
-    Handle it like any other `SerializationFailure`.
+    Handle this exception like any other `SerializationFailure`.
     """
 
     _lost: Lost | None = None
-    """Details of the lost response that ended the transaction, or None if it ended another way."""
+    """Details of the lost response that ended the transaction, or None if the transaction ended for
+    a different reason."""
 
 
 class TransactionTimeout(OperationalError):
     """The cluster rolled back the transaction, because it was idle or open for too long.
 
-    Call `rollback()`, and make the transaction shorter. This is not a `SerializationFailure`,
-    because a retry would probably block other writers and time out again.
+    Call `rollback()`, and make the transaction shorter. This exception is not a
+    `SerializationFailure`, because a retry would probably block other writers and time out again.
     """
 
 
@@ -249,7 +251,7 @@ def from_sqlite(code: int, message: str, position: int = -1) -> DatabaseError:
 
 
 def suspected_of_crash() -> DatabaseError:
-    """Return the error for a statement that is not retried because it may have crashed a leader."""
+    """Return the error for a statement that may have crashed a leader and is not retried."""
     return from_sqlite(
         sqlite3.SQLITE_ABORT,
         "the statement was not applied or retried, because it may have crashed the leader or"

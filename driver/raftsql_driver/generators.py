@@ -3,8 +3,9 @@
 The generators yield the steps defined in `steps`, so blocking and asyncio connections share these
 rules:
 
-1. A request that definitely had no effect is retried until the deadline. It goes to another node if
-   this one is not the leader or is shutting down, and is delayed if the node is overloaded.
+1. A request that definitely had no effect is retried until the deadline. If the node is not the
+   leader or is shutting down, the retry goes to another node. If the node is overloaded, the retry
+   is delayed.
 2. A write that may have been applied is retried with the same sequence number, so the cluster
    applies it only once. If there is no result by the deadline, `OutcomeUnknown` is raised.
 3. A read is idempotent, so it is always retried.
@@ -51,7 +52,7 @@ from raftsql_driver.session import KEEP_MS, Routes, Session
 from raftsql_driver.steps import Lost, Pause, Request, Steps, Wait
 
 PAUSE_S: Final = 0.005
-"""The pause before the first retry, in seconds. It doubles with each further retry."""
+"""The delay before the first retry, in seconds. The delay doubles with each further retry."""
 
 MAX_PAUSE_S: Final = 0.25
 
@@ -64,21 +65,22 @@ next_id: Final = count(1).__next__
 
 
 MAX_LOST_LEADERS: Final = 2
-"""Maximum number of leaders that may fail while a statement is in flight. After that many, the
-statement is not executed again."""
+"""Maximum number of leaders that may fail while a statement is in flight. Once this limit is
+reached, the statement is not executed again."""
 
 
 class LostLeaders:
     """Prevents a statement that crashes SQLite from being retried on one leader after another.
 
-    The driver can't distinguish such a crash from any other leader failure, after which it should
-    retry. It therefore suspects a statement only in two cases: the leader had reported that the
-    statement was still executing, or a second leader is lost too. Leaders are counted by Raft term,
-    because one failure can lose the responses to several attempts.
+    The driver normally retries after a leader fails, and can't tell whether the statement caused
+    the failure. A statement is suspected of causing a crash in two cases: the leader had reported
+    that the statement was still executing, or a second leader has also failed while the statement
+    was in flight. Leaders are counted by Raft term, because one failure can lose the responses to
+    several attempts.
 
     A lost response doesn't prove that the leader has failed, so a suspected statement is still
-    retried, but with `max_term` set. The same leader may execute it again. A later leader only
-    reports whether it was applied.
+    retried, but with `max_term` set. The same leader may execute the statement again. A later
+    leader only reports whether the statement was applied.
     """
 
     __slots__ = ("_terms", "max_term")
@@ -105,7 +107,7 @@ class ClusterState:
     session: Session = field(default_factory=Session)
 
     def renew(self, session: Session) -> None:
-        """Discard a session that may have expired. The next write opens a new one."""
+        """Discard a session that may have expired. The next write opens a new session."""
         if self.session is session:
             self.session = Session()
 
@@ -133,7 +135,8 @@ class Retries:
     state: ClusterState
     deadline: float
     idempotent: bool = False
-    """Whether repeating the request is harmless, so that its outcome is never in doubt."""
+    """Whether repeating the request is harmless. An idempotent request never raises
+    `OutcomeUnknown`."""
     in_doubt: bool = False
     """Whether an earlier attempt may have been applied, or may still be."""
     attempts: int = 0
@@ -245,7 +248,7 @@ def write(
     session: Session | None = None,
     first: FirstAttempt | None = None,
 ) -> Steps[StatementResult]:
-    """Run a statement that may write, outside a transaction. It is applied at most once.
+    """Run a statement that may write, outside a transaction. The write is applied at most once.
 
     `session` and `first` describe a first attempt that was already made on the fast path.
     """
@@ -272,7 +275,7 @@ def write(
 
 
 def check_not_fenced(result: Any) -> None:
-    """Raise an error if a new leader declined to execute a statement because of its `max_term`."""
+    """Raise an error if a new leader refused to execute a statement whose `max_term` had passed."""
     if type(result) is Failed and result.error_code == ErrorCode.NOT_APPLIED:
         raise suspected_of_crash()
 
@@ -289,11 +292,12 @@ _NOT_STORED: Final = frozenset(
 
 
 def write_error(retries: Retries, session: Session, result: Any, index: int) -> Error | None:
-    """Return the exception for a failed write, or None if it may be sent again in a new session.
+    """Return the exception for a failed write, or None to retry the write in a new session.
 
     `index` is the log index of the response, or 0 if the node responded without using the log. If
-    the session stores the failure, then no earlier attempt was applied either. Otherwise an earlier
-    attempt may have been applied, and the exception may be `OutcomeUnknown`.
+    the failure is stored in the session as the write's result, no earlier attempt can have been
+    applied. For any other failure, the exception is `OutcomeUnknown` if an earlier attempt may have
+    been applied.
     """
     assert type(result) is Failed, "only OpenSession returns SessionOpened"
     if result.error_code == ErrorCode.SESSION_UNKNOWN:
@@ -350,7 +354,7 @@ def open_session(state: ClusterState, session: Session, deadline: float) -> Step
 def validate(
     state: ClusterState, sql: str, strict: bool, deadline: float
 ) -> Steps[ValidationResult]:
-    """Have a node validate a statement without executing it."""
+    """Send `sql` to a node, which validates the statement without executing it."""
     retries = Retries(state, deadline, idempotent=True)
     while True:
         outcome = yield (

@@ -91,7 +91,10 @@ class _Pool(Generic[C, R]):
             }
 
     def _enqueue(self, waiter: Waiter) -> None:
-        """Let a caller take a connection if fewer than `max_size` are in use, or else queue it."""
+        """Grant `waiter` a connection if fewer than `max_size` are in use.
+
+        Otherwise, queue `waiter`.
+        """
         with self._lock:
             self._check_open()
             if self.max_size is None or self._in_use < self.max_size:
@@ -106,7 +109,7 @@ class _Pool(Generic[C, R]):
                 self._waiting.append(waiter)
 
     def _take_idle(self, waiter: Waiter) -> C | None:
-        """Return an idle connection, or None if the caller must create one."""
+        """Return an idle connection, or None if the caller must create a new connection."""
         with self._lock:
             self._check_open()
             if not waiter.is_set():
@@ -125,8 +128,11 @@ class _Pool(Generic[C, R]):
             raise PoolClosed(f"the pool {self.name!r} is not open; call open(), or use `with`")
 
     def _cancel(self, waiter: Waiter) -> None:
-        """Remove a waiter from the queue. If it was already granted a connection, wake the next
-        one."""
+        """Remove `waiter` from the queue.
+
+        If `waiter` was already granted a connection, the connection is granted to the next waiter
+        instead.
+        """
         with self._lock:
             if waiter in self._waiting:
                 self._waiting.remove(waiter)
@@ -171,8 +177,10 @@ class _Pool(Generic[C, R]):
             return idle
 
     def _after_fork_in_child(self) -> None:
-        """Reset the lock, the queue and the borrowed connections, which the parent's threads
-        owned."""
+        """Reset the lock, the queue and the borrowed connections in a forked child.
+
+        This state belonged to the parent's threads, which don't exist in the child.
+        """
         self._lock, self._waiting, self._in_use = threading.Lock(), deque(), 0
         self._forks += 1
 
@@ -191,7 +199,7 @@ os.register_at_fork(after_in_child=_after_fork_in_child)
 class ConnectionPool(_Pool[Connection, None]):
     """A thread-safe pool of connections, with the same API as psycopg_pool.
 
-    Use a pool to limit the number of concurrent transactions. You don't need one for performance.
+    Use a pool to limit the number of concurrent transactions. A pool doesn't improve performance.
     Connections are created on demand. `with pool:` opens the pool, and closes it after the block.
 
     Args:
@@ -337,7 +345,7 @@ class ConnectionPool(_Pool[Connection, None]):
 class AsyncConnectionPool(_Pool[AsyncConnection, Awaitable[None]]):
     """The asyncio version of [`ConnectionPool`][raftsql.ConnectionPool].
 
-    It takes the same arguments, except that `configure` and `reset` are coroutine functions.
+    The arguments are the same, except that `configure` and `reset` are coroutine functions.
     """
 
     __module__ = "raftsql"

@@ -63,7 +63,7 @@ class Login:
         self._signature = b""
 
     def prove(self, salt: bytes, cost: int, block: int, nonce: bytes) -> bytes:
-        """Return the proof for a node's challenge. This takes about 0.1 seconds."""
+        """Return the proof for a node's challenge. The computation takes about 0.1 seconds."""
         message = scram.auth_message(self.user, self.nonce, nonce)
         try:
             proof, self._signature = scram.prove(self._password, salt, cost, block, message)
@@ -198,9 +198,9 @@ def loss_reason(error: Exception | None) -> str:
 # The stream.
 
 PROBE_AFTER_S: Final = 1.5
-"""Seconds without any data after which the driver probes a node that has requests in flight. If
-the probe also gets no response within this time, the stream is closed. TCP alone would not
-detect a suspended process or a network partition."""
+"""Seconds without any received data after which the driver probes a node that has requests in
+flight. If the node stays unresponsive for the same time again, the driver closes the stream. TCP
+alone would not detect a suspended process or a network partition."""
 
 LARGE_MESSAGE_BYTES: Final = 64 << 10
 
@@ -215,7 +215,10 @@ _next_serial: Final = count(1).__next__
 
 
 class Ticket(Protocol):
-    """Receives the response to a request. This is the subset of a future that a stream needs."""
+    """An object that receives the response to a request.
+
+    A ticket has only those methods of a future that a stream needs.
+    """
 
     def done(self) -> bool: ...
 
@@ -246,8 +249,8 @@ class BaseStream:
         """The pending requests for which the node has sent `Executing`."""
         self._term = self.welcome.term
         self._waiting: list[Any] = []
-        """The frames that haven't been sent yet. Threads append, and the sender removes from the
-        front."""
+        """The frames that haven't been sent yet. Any thread may append a frame. The sending thread
+        removes frames from the front."""
         self._is_probed = False
         """Whether the node has been probed and has sent nothing since."""
         self._grace_s = 0.0
@@ -322,7 +325,8 @@ class BaseStream:
     def on_unresponsive(self) -> None:
         """Handle a node that has sent nothing for `PROBE_AFTER_S`.
 
-        The first call sends a probe. If the node is still unresponsive, the next closes the stream.
+        The first call sends a probe. If the node is still unresponsive, the second call closes the
+        stream.
         """
         if self._grace_s > 0:
             self._grace_s -= PROBE_AFTER_S

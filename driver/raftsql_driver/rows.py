@@ -129,7 +129,10 @@ def is_sqlite3_row(factory: object) -> bool:
 
 
 def sqlite3_cursor(cursor: HasDescription) -> sqlite3.Cursor:
-    """Return a cursor with the same column names for `sqlite3.Row`, which accepts no other type."""
+    """Return a `sqlite3.Cursor` that has the same column names as `cursor`.
+
+    The constructor of `sqlite3.Row` accepts no other type of cursor.
+    """
     return _cursor_with_columns(tuple(column[0] for column in cursor.description or ()))
 
 
@@ -226,8 +229,10 @@ def describe(columns: list[Column], first: Values | None, detect_types: int) -> 
     """Return the PEP 249 description of each column: its name, its type and five None fields.
 
     The type is the column's declared type. For an expression, the type is taken from the value in
-    the first row. Types are `UserString` objects instead of `str`, because Polars would assume that
-    every value in the column has a type given as `str`. SQLite doesn't guarantee that.
+    the first row.
+
+    Each type is a `UserString` instead of a `str`. Given a `str`, Polars assumes that every value
+    in the column has that type, which SQLite doesn't guarantee.
     """
     described: list[ColumnDescription] = []
     for number, column in enumerate(columns):

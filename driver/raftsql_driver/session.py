@@ -1,8 +1,8 @@
 """Tracks the sequence numbers of exactly-once writes, and chooses the node for each request.
 
 A write is *settled* once its response has arrived or its caller has stopped waiting. Each request
-tells the cluster the highest sequence number up to which all writes are settled, so that the
-cluster can discard their results.
+carries the highest sequence number up to which all writes are settled. The cluster then discards
+the stored results of those writes.
 
 Writes and linearizable reads go to the leader, if it is known. Session and stale reads go to the
 *home node*, which is the first node that the driver could reach.
@@ -21,9 +21,9 @@ KEEP_MS: Final = 300_000
 """Minimum time, in milliseconds, for which the cluster keeps an idle session."""
 
 MAX_UNACKNOWLEDGED: Final = 4_000
-"""Maximum number of unacknowledged writes in a session. The cluster rejects writes once a
-session has 4,096 stored results. This limit is lower, to leave room for the COMMITs of open
-transactions."""
+"""Maximum number of unacknowledged writes in a session. The cluster rejects writes once a session
+has 4,096 stored results. The driver's limit is lower than the cluster's, to leave room for the
+COMMITs of open transactions."""
 
 
 @dataclass(slots=True, eq=False)
@@ -47,8 +47,8 @@ class Session:
     def is_ready(self, now: float) -> bool:
         """Return whether the session can take another write.
 
-        The session must be registered, must have been used too recently to have expired, and must
-        have fewer than `MAX_UNACKNOWLEDGED` unacknowledged writes.
+        A session is ready if it is registered, has been used recently enough to rule out expiry,
+        and has fewer than `MAX_UNACKNOWLEDGED` unacknowledged writes.
         """
         return (
             self.number != 0
@@ -91,8 +91,8 @@ class Routes:
         self.home = self.nodes[0]
         """The node for session and stale reads, and for all requests while no leader is known."""
         self._avoided: dict[str, float] = {}
-        """The time until which each node is avoided. Threads share this dict, so it is replaced
-        instead of modified."""
+        """The time until which each node is avoided, by address. Threads share this dict, so
+        updates replace the dict instead of modifying it."""
 
     def write_node(self, now: float) -> str:
         """Return the node for a write or a transaction."""
@@ -102,8 +102,8 @@ class Routes:
     def record_leader(self, leader: str, members: Iterable[str], now: float) -> None:
         """Record the leader and the members that a node has reported.
 
-        The known leader is kept in two cases. One is a report without a leader, because the
-        reporting node may be partitioned. The other is a report of a recently unreachable leader.
+        If `leader` is empty, the known leader is kept, because the reporting node may be
+        partitioned. The known leader is also kept if `leader` was recently unreachable.
         """
         if leader and (self._is_usable(leader, now) or not self.leader):
             self.leader = leader
@@ -112,7 +112,7 @@ class Routes:
                 self.nodes.append(member)
 
     def stepped_down(self, node: str) -> None:
-        """Record that a node knows of no leader, and therefore is not the leader itself."""
+        """Record that `node` knows of no leader, which means that `node` is not the leader."""
         if self.leader == node:
             self.leader = ""
 

@@ -50,7 +50,8 @@ class StatementTraits(NamedTuple):
     value: str | None = None
     """The new value of a setting, or None if the PRAGMA only reads it."""
     end: int | None = None
-    """The offset of a trailing FOR UPDATE, which the driver removes. None if there is none."""
+    """The offset of a trailing FOR UPDATE clause, or None if the statement has no such clause. The
+    driver removes the clause before sending the statement."""
     is_plain: bool = False
     """Whether the statement can be sent unchanged and has no effect on the connection's state."""
 
@@ -71,12 +72,16 @@ _PARAMETER: Final = re.compile(
     r"""|(\?\d*|(?:[:@]|(?<![\w$])\$)(?:[\w$]|::)++(?:\([^\s)]{0,100}\))?)""",
     re.DOTALL,
 )
-"""A pattern that matches parameters, and also the strings, quoted names and comments to skip.
-The tokenizer can't find all parameters, because it skips the rows of VALUES."""
+"""A pattern that matches parameters. The pattern also matches strings, quoted names and comments,
+so that their contents are not mistaken for parameters. The tokenizer can't be used instead, because
+it skips the rows of a VALUES clause."""
 
 
 def numbered_parameters(sql: str) -> list[str]:
-    """Return a statement's parameter names in SQLite's order, with "" for each unnamed one."""
+    """Return a statement's parameter names in SQLite's order.
+
+    An unnamed parameter is listed as "".
+    """
     names, known = list[str](), {""}
     for match in _PARAMETER.finditer(sql):
         name = match[1] or ""
@@ -123,8 +128,8 @@ MAX_CONTROL_TOKENS: Final = 20
 """An upper bound on the number of tokens in a transaction control statement or a setting."""
 
 MAX_CACHED_LENGTH: Final = 4_000
-"""Maximum length of a cached statement. Longer ones are rarely repeated, and use too much
-memory."""
+"""Maximum length of a cached statement, in characters. Longer statements are rarely repeated, and
+would use too much memory."""
 
 
 def statement_traits(sql: str) -> StatementTraits:

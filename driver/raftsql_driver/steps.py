@@ -24,15 +24,16 @@ class Request(Struct, eq=False):
     frame: Any
     deadline: float
     serial: int = 0
-    """The serial number of the stream to use. If it is 0, the transport picks a stream to the node
-    and stores its serial number here."""
+    """The serial number of the stream to use. If the value is 0, the transport picks a stream to
+    the node and stores that stream's serial number in this field."""
     pipelined: Sequence[Wait] = ()
-    """Requests to send immediately after this one. The transport sets their tickets."""
+    """Further requests to send immediately after this request. The transport sets the `ticket`
+    field of each."""
 
 
 @dataclass(slots=True)
 class Send:
-    """A step that sends a frame without waiting. Its outcome is a ticket for the response."""
+    """A step that sends a frame without waiting. The outcome is a ticket for the response."""
 
     node: str
     frame: Any
@@ -54,7 +55,7 @@ class Wait:
 
 @dataclass(slots=True)
 class Pause:
-    """A step that waits before a retry. It ends early if a node reports a leader."""
+    """A step that waits before a retry. The wait ends early if a node reports a leader."""
 
     seconds: float
 
@@ -73,7 +74,7 @@ class Lost:
     term: int = 0
     """The Raft term in which the response was lost, or 0 if it is unknown."""
     was_executing: bool = False
-    """Whether the leader had reported that the statement was taking long to execute."""
+    """Whether the leader had sent an `Executing` notice, which marks a long-running statement."""
 
 
 Step: TypeAlias = Request | Send | Wait | Pause
@@ -85,7 +86,7 @@ Steps: TypeAlias = Generator[Step, Any, T]
 def has_ended(steps: Steps[Any]) -> bool:
     """Return whether a generator has finished.
 
-    After an exception, the caller uses this to tell whether the generator raised the exception, or
-    whether the exception interrupted the caller between two steps.
+    After an exception, the caller uses this function to tell whether the generator raised the
+    exception, or whether the exception interrupted the caller between two steps.
     """
     return getgeneratorstate(steps) == GEN_CLOSED

@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from raftsql_driver.connection import Connection
 
 PAUSE_TIMEOUT_MS: Final = 3_600_000
-"""A test cluster's transaction timeouts. They are long so that a test keeps its transaction while
-it is paused in a debugger."""
+"""The transaction timeouts of a test cluster, in milliseconds. The long timeouts keep a transaction
+open while its test is paused in a debugger."""
 
 
 @contextmanager
@@ -53,8 +53,8 @@ def single_node_cluster(directory: Path) -> Iterator[str]:
 
 
 RESET_TIMEOUT_S: Final = 300.0
-"""The timeout for resetting a database. SQLite reloads the schema after each DROP TABLE, which is
-slow if there are hundreds of tables."""
+"""The timeout for resetting a database, in seconds. SQLite reloads the schema after each DROP
+TABLE, which is slow if there are hundreds of tables."""
 
 _USER_OBJECTS: Final = "FROM sqlite_schema WHERE name NOT LIKE 'sqlite\\_%' ESCAPE '\\'"
 

@@ -1,7 +1,7 @@
-"""A connection's own values for the server's statement and transaction timeouts.
+"""Per-connection overrides of the server's statement and transaction timeouts.
 
-The connection keeps them and sends them with each statement, so they survive a change of leader.
-The server reduces values that the user is not allowed to have.
+The connection sends its timeouts with each statement, so the timeouts survive a change of leader.
+If a timeout is higher than the user is allowed, the server caps the value.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from raftsql_driver.conninfo import ConnInfo
 from raftsql_driver.errors import ProgrammingError
 
 MIGRATION_MS: Final = 3_600_000
-"""The timeouts that Django and Alembic migrations request."""
+"""The value in milliseconds to which Django and Alembic migrations increase the timeouts."""
 
 _MAX_DIGITS: Final = 12
 

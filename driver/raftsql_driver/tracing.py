@@ -96,7 +96,8 @@ class _Call:
         self._began_ns = time.time_ns()
         self._span: Span | None = None
         self._opens_session = False
-        """Whether the call has sent `OpenSession`. If that fails, the call still gets a span."""
+        """Whether the call has sent `OpenSession`. The call gets a span even if opening the session
+        fails."""
         self._header = ""
         self._frame: Any = None
         self._size = 0
@@ -297,7 +298,10 @@ def summarize(sql: str) -> StatementSummary:
 
 @lru_cache(maxsize=2048)
 def _cached_summary(text: str) -> StatementSummary:
-    """Summarize a statement that is already truncated, which limits the size of the cache."""
+    """Summarize `text` and cache the summary.
+
+    `text` must already be truncated, to limit the cache's memory use.
+    """
     masked = _TOKEN.sub(_without_values, text).strip()
     names = (match[1] for match in _TARGET.finditer(masked))
     targets = tuple(dict.fromkeys(names))[:MAX_TARGETS]

@@ -1,6 +1,6 @@
 """The client side of a transaction, and the policy for retrying whole transactions.
 
-A transaction is bound to one stream to the leader, and is rolled back if that stream closes. The
+A transaction is bound to one stream to the leader, and is rolled back if the stream closes. The
 driver retries only the first statement and COMMIT. The first statement is safe to retry because the
 application hasn't seen any result yet. COMMIT is safe because it has a sequence number, like any
 other write. If any other response is lost, the transaction is `lost` and can only be rolled back.
@@ -67,7 +67,8 @@ SERIALIZABLE: Final = {
     "SERIALIZABLE IMMEDIATE": Begin.IMMEDIATE,
     "CONCURRENT": Begin.CONCURRENT,
 }
-"""Maps each isolation level at which a read begins a transaction to the kind of transaction."""
+"""The kind of transaction that each serializable isolation level begins. At these levels, a read
+also begins a transaction."""
 
 ROLLBACK_S: Final = 5.0
 """Seconds that a rollback waits for the node's response. The rollback succeeds even if no
@@ -82,7 +83,7 @@ _BEGIN_IMMEDIATE: Final = pack("BEGIN IMMEDIATE", None)
 
 @dataclass(slots=True, eq=False)
 class RemoteTransaction:
-    """A connection's transaction. The leader opens it when it receives the first statement."""
+    """A connection's transaction, which the leader opens on receiving the first statement."""
 
     state: ClusterState
     begin: Begin
@@ -95,12 +96,14 @@ class RemoteTransaction:
     reads_only: bool = True
     """Whether the transaction has neither written nor acquired the write lock."""
     lost: Error | None = None
-    """The error that made the transaction unusable. If it is set, only a rollback is allowed."""
+    """The error that made the transaction unusable, or None. After such an error, only a rollback
+    is allowed."""
     savepoints: list[str] = field(default_factory=list)
     is_block: bool = False
     """Whether a `with connection.transaction()` block began the transaction."""
     is_savepoint: bool = False
-    """Whether a SAVEPOINT began the transaction, so that releasing that savepoint commits it."""
+    """Whether a SAVEPOINT began the transaction. If so, releasing the savepoint commits the
+    transaction."""
     span: Any = None
     """The transaction's tracing span, and the span that was current in the application when the
     transaction began. See the `tracing` module."""
@@ -123,7 +126,7 @@ class RemoteTransaction:
     def execute(
         self, run: Run, deadline: float, *, reads: bool, pipelined: Sequence[Wait] = ()
     ) -> Steps[StatementResult]:
-        """Run a statement, opening the transaction if it is the first one."""
+        """Run a statement. The first statement also opens the transaction on the leader."""
         self._check_usable()
         if self.reads_only and (not reads or self.begin is Begin.IMMEDIATE):
             # COMMIT needs a session, which can't be opened once the write lock is held.
@@ -142,8 +145,8 @@ class RemoteTransaction:
     ) -> Steps[list[StatementResult]]:
         """Send several statements together. The node runs them in order.
 
-        If one fails, its error is raised. The transaction is then lost, because later statements
-        may have run.
+        If a statement fails, this method raises the statement's error. The transaction is then
+        lost, because later statements may have run.
         """
         first, *others = runs
         pipelined = [Wait(None, run, "", 0, deadline) for run in others]
@@ -164,7 +167,7 @@ class RemoteTransaction:
         return results
 
     def make_request(self, run: Run, deadline: float, pipelined: Sequence[Wait] = ()) -> Request:
-        """Return the request for a statement, and assign IDs to it and the pipelined statements."""
+        """Assign IDs to `run` and the `pipelined` statements, and return their request."""
         timeout_ms = budget_ms(deadline - self.state.clock())
         run.id, run.transaction, run.timeout_ms = next_id(), self.number, timeout_ms
         for wait in pipelined:
@@ -264,8 +267,10 @@ class RemoteTransaction:
             # The session has expired. Send the COMMIT without one, which rules out retries.
 
     def _send_commit(self, retries: Retries, session: Session, sequence: int) -> Steps[Result]:
-        """Send COMMIT on the transaction's stream. If its outcome is in doubt, retry on the current
-        leader."""
+        """Send COMMIT on the transaction's stream.
+
+        If the outcome is unknown, retry the COMMIT on the current leader.
+        """
         state, node, serial = self.state, self.node, self.serial
         number = session.number if sequence else 0
         while True:
@@ -306,7 +311,7 @@ class RemoteTransaction:
     def rollback(self) -> Steps[None]:
         """Roll back, and wait until the node has released the write lock.
 
-        This can't fail, because the node also rolls back when the stream closes.
+        A rollback can't fail. If the request is lost, the node rolls back when the stream closes.
         """
         if not self.open:
             return
@@ -356,8 +361,8 @@ def _rolled_back(reason: str) -> TransactionLost:
 
 
 MAX_RETRIES: Final = 10
-"""Default number of retries of a transaction. From its second attempt on, a transaction takes the
-write lock first, so it can't conflict with another one."""
+"""Default number of retries of a transaction. A retry acquires the write lock before its first
+statement, so the retry can't conflict with other transactions."""
 
 _MAX_BACKOFF_S: Final = 1.0
 

@@ -1,13 +1,14 @@
 """The blocking transport, in which the application's threads do all I/O.
 
 The driver starts no threads. A thread sends its request and then polls the socket for the response.
-If several threads are waiting, one of them (the reader) reads for all, and the others sleep. When
-the reader has its own response, it wakes another thread to take over.
+If several threads are waiting, one thread (the *reader*) receives the responses for all threads
+while the other threads sleep. When the reader's own response arrives, the reader wakes another
+thread to take over.
 
 Sending and receiving are short, non-blocking steps under a lock. KeyboardInterrupt almost always
-arrives while a thread is waiting, which leaves the stream intact. If it interrupts one of those
-steps, part of a message may be lost, so the stream is closed. The other requests are then retried
-with their original sequence numbers.
+arrives while a thread is waiting, which leaves the stream intact. If KeyboardInterrupt arrives
+during sending or receiving, part of a message may be lost, so the stream is closed. The other
+requests are then retried with their original sequence numbers.
 """
 
 from __future__ import annotations
@@ -53,8 +54,8 @@ MAX_BATCH: Final = 32
 """Number of queued requests that triggers a send, so that the node can start working on them."""
 
 MAX_IDLE_YIELDS: Final = 2
-"""Maximum number of times in a row that a thread yields to other threads without any of them
-adding a request to the batch. After that, the batch is sent."""
+"""Maximum number of consecutive times that a thread yields to other threads while no new request is
+added to the batch. At this limit, the thread sends the batch."""
 
 
 class ThreadTicket:
@@ -97,11 +98,13 @@ class Stream(BaseStream):
         """Bytes that did not fit into the socket's buffer."""
         self._lock = threading.RLock()
         self._exchanging = 0
-        """The ID of the thread that is inside `exchange`, or 0. The lock is reentrant, so this
-        field is needed to detect a finalizer or a signal handler that calls `exchange` again."""
+        """The ID of the thread that is inside `exchange`, or 0. This field detects a recursive call
+        to `exchange` from a finalizer or a signal handler, which the reentrant lock would not
+        prevent."""
         self._reader: ThreadTicket | None = None
-        """The ticket of the thread that is polling the socket. No other thread may read, because
-        the kernel would not wake the reader for a response that another thread has consumed."""
+        """The ticket of the reader, which is the thread that is polling the socket. No other thread
+        may read from the socket. If another thread consumed the reader's response, the kernel would
+        never wake the reader."""
         self._sleepers: dict[ThreadTicket, None] = {}
         self._unresponsive_s = 0.0
         """Seconds for which readers have polled the socket without receiving anything."""
@@ -229,13 +232,13 @@ class Stream(BaseStream):
                 return
 
     def _collect_batch(self) -> bool:
-        """Wait briefly for other threads to queue their requests, so that one message sends them
-        all.
+        """Wait briefly for other threads to queue requests, to batch them into one message.
 
         Threads whose responses arrived together wake one at a time, and each would otherwise send a
-        separate message. This method yields to threads that are ready to run, but never blocks. It
-        returns False if another thread is already collecting a batch, which will include this
-        thread's request.
+        separate message. This method yields to threads that are ready to run, but never blocks.
+
+        Returns False if another thread is already collecting a batch. The other thread's batch will
+        include this thread's request.
         """
         self._expected -= 1
         if self._is_collecting:
@@ -401,8 +404,8 @@ class _Opening:
     def __init__(self) -> None:
         self.done = threading.Event()
         self.outcome: Stream | Lost | None = None
-        """The opened stream, or the reason for the failure. The value stays None if the thread
-        that was opening the stream reached its own deadline. Another thread may then try."""
+        """The opened stream, or the reason for the failure. The value stays None if the opening
+        thread's deadline expired. Another thread may then try to open the stream."""
         self.thread = get_ident()
 
 
@@ -438,7 +441,10 @@ class Cluster(BaseCluster):
         call()
 
     def close_in_child(self) -> None:
-        """Close a forked child's copies of the sockets, and replace a lock that may be held."""
+        """Close a forked child's copies of the sockets, and replace the lock.
+
+        A thread of the parent process may have held the lock during the fork.
+        """
         self.is_inherited, self._lock = True, threading.RLock()
         while self.streams:
             self.streams.popitem()[1].close_in_child()
@@ -455,7 +461,10 @@ class Cluster(BaseCluster):
         raise unreachable_error(self.address, reasons)
 
     def open(self, node: str, deadline: float) -> Stream | Lost:
-        """Return the stream to a node. Open it, or wait if another thread is already doing so."""
+        """Return the stream to `node`, opening the stream if necessary.
+
+        If another thread is already opening the stream, wait for that thread.
+        """
         while (remaining := deadline - time.monotonic()) > 0:
             stream = self.streams.get(node)
             if stream is not None:
@@ -535,7 +544,10 @@ class Cluster(BaseCluster):
         return stream.request(step.frame, step.deadline, step.ticket)
 
     def pause(self, step: Pause) -> None:
-        """Perform a `Pause` step. Keep reading, so that a report of a new leader ends it early."""
+        """Perform a `Pause` step.
+
+        The streams are polled during the pause, which ends early if a node reports a new leader.
+        """
         until, before = time.monotonic() + step.seconds, self._leader_reports
         while self._leader_reports == before and (remaining := until - time.monotonic()) > 0:
             streams = [stream for stream in list(self.streams.values()) if not stream.has_reader]
@@ -552,7 +564,7 @@ _clusters: dict[Any, Cluster] = {}
 """The cluster that new connections use, by `ConnInfo.key`."""
 
 _all_clusters: Final[WeakSet[Cluster]] = WeakSet()
-"""All live clusters, including replaced ones that older connections still use."""
+"""All live `Cluster` objects, including replaced clusters that older connections still use."""
 
 
 def shared_cluster(address: ConnInfo) -> Cluster:
@@ -565,7 +577,10 @@ def shared_cluster(address: ConnInfo) -> Cluster:
 
 
 def connected(address: ConnInfo) -> Cluster:
-    """Return the cluster at this address with an open stream, and register a new connection."""
+    """Return the shared cluster for `address`, and register a new connection with the cluster.
+
+    The returned cluster has at least one open stream.
+    """
     while True:
         cluster = shared_cluster(address)
         cluster.use()
@@ -580,7 +595,7 @@ def connected(address: ConnInfo) -> Cluster:
 
 
 def _after_fork_in_child() -> None:
-    """Drop the streams inherited from the parent process. The child opens its own."""
+    """Drop the streams inherited from the parent process. The child opens new streams."""
     for cluster in _all_clusters:
         cluster.close_in_child()
     _clusters.clear()

@@ -30,13 +30,14 @@ MAX_READ_BATCH: Final = 32
 """Number of queued reads that triggers a send, so that the node can start working on them."""
 
 MAX_WRITE_BATCH: Final = 128
-"""Number of queued requests that triggers a send if one of them is a write. It is higher than
-`MAX_READ_BATCH`, because the leader commits writes that arrive together in one batch."""
+"""Number of queued requests that triggers a send if the queue contains a write. This limit is
+higher than `MAX_READ_BATCH`, because the leader commits writes that arrive together in one
+batch."""
 
 COARSE_S: Final = 1.0
-"""Timeout in seconds above which a request gets no timer of its own. Such requests share one
-timer that fires every `CHECK_S`. A timer per request would double the CPU cost, and the node
-enforces the deadline anyway."""
+"""The longest timeout, in seconds, for which a request gets its own timer. Requests with longer
+timeouts share one timer that fires every `CHECK_S` seconds. A timer per request would double the
+CPU cost, and the node enforces the deadline anyway."""
 
 CHECK_S: Final = 0.25
 
@@ -249,8 +250,10 @@ class AsyncCluster(BaseCluster):
             self._closer = None
 
     def release(self) -> None:
-        """Unregister a connection. The streams are closed `LINGER_S` after the last connection
-        is."""
+        """Unregister a connection.
+
+        If this was the last connection, the streams are closed after `LINGER_S` seconds.
+        """
         super().release()
         if not self._users and not self.loop.is_closed():
             self._closer = self.loop.call_later(LINGER_S, self._close_soon)
@@ -271,7 +274,7 @@ class AsyncCluster(BaseCluster):
             await stream.close()
 
     async def poll(self) -> None:
-        """Yield to the event loop, so that it notices streams that closed while it was blocked."""
+        """Yield to the event loop, to detect any streams that closed while the loop was blocked."""
         if self.loop.time() - self._polled_at > POLLED_S:
             for _ in range(3):  # The loop polls the sockets, reads, and ends the stream.
                 await asyncio.sleep(0)
@@ -417,8 +420,8 @@ class AsyncCluster(BaseCluster):
 _clusters: dict[asyncio.AbstractEventLoop, dict[Any, AsyncCluster]] = {}
 
 _sessions: dict[Any, tuple[str, Session]] = {}
-"""The cluster ID and the session that each closed event loop left behind, by `ConnInfo.key`. The
-next loop reuses the session. Otherwise an application that runs one loop per job could reach the
+"""The cluster ID and the session of each closed event loop, by `ConnInfo.key`. The next event loop
+reuses the session. Without this reuse, an application that runs one loop per job could reach the
 cluster's limit on sessions."""
 
 

@@ -1,7 +1,7 @@
 """The part of a watch that blocking and asyncio code share, without any I/O.
 
-A watch long-polls a node for the changes after a position. That position is the watch's only state,
-so the watch can resume on another node, or in another process that has stored the position.
+A watch long-polls a node for the changes after a position. The position is the watch's only state.
+A watch can therefore resume on another node, or in another process that has stored the position.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ class Change(NamedTuple):
     table: str
     """The name of the table."""
     old: dict[str, Any] | None
-    """The row before the change, by column name, or None for an insert. For a schema change, it is
-    `{"sql": definition}`, or None if the table was created."""
+    """The row before the change, by column name, or None for an insert. For a schema change, the
+    value is `{"sql": definition}`, or None if the table was created."""
     new: dict[str, Any] | None
-    """The row after the change, by column name, or None for a delete. For a schema change, it is
-    `{"sql": definition}`, or None if the table was dropped."""
+    """The row after the change, by column name, or None for a delete. For a schema change, the
+    value is `{"sql": definition}`, or None if the table was dropped."""
 
 
 class Changes(list[Change]):
@@ -48,7 +48,8 @@ class Changes(list[Change]):
     def __init__(self, position: str, time: datetime | None, changes: list[Any]) -> None:
         super().__init__(Change(*change) for change in changes)
         self.position: str = position
-        """The position after this transaction. Pass it to `watch()` as `since` to resume."""
+        """The position after this transaction. To resume from here, pass the position to `watch()`
+        as `since`."""
         self.time: datetime | None = time
         """The time of the transaction by the cluster's clock, or None if the list is empty."""
 

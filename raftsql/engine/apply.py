@@ -11,7 +11,8 @@ in one of two ways:
 A large write arrives as several entries, and takes effect at the last one (`chunks`).
 
 All other commands, such as those for sessions and users, are logged first and then applied in a
-transaction of their own. That includes VACUUM, which cannot run inside a transaction.
+transaction of their own. VACUUM is also logged first, but runs outside any transaction, as SQLite
+requires.
 
 An error that may be specific to this node stops the state machine.
 """
@@ -84,7 +85,7 @@ NOT_APPLIED: Final = encode(
 
 
 class StateMachine(Writer):
-    """A database and the position up to which the log has been applied to it."""
+    """A database, together with the position of the last applied log entry."""
 
     def __init__(self, path: Path, vfs: str) -> None:
         super().__init__(path, vfs)
@@ -115,7 +116,8 @@ class StateMachine(Writer):
     def received(self) -> Position:
         """The position of the last entry that `apply` has processed.
 
-        This is ahead of `applied` while the chunks of a large write wait for its final entry.
+        This position is ahead of `applied` while a large write's chunks are staged and the write's
+        final entry has not been applied yet.
         """
         return self.applied if self._staged is None else self._staged.last
 
@@ -141,14 +143,19 @@ class StateMachine(Writer):
         self.interrupter.poll(self.connection)
 
     def interrupt(self) -> None:
-        """Make the work in the writer thread raise `Interrupted`. Call this during shutdown."""
+        """Interrupt the writer thread, whose current work raises `Interrupted`.
+
+        Used during shutdown.
+        """
         self.interrupter.is_shutting_down = True
 
     def begin_transaction(
         self, settings: Settings, counters: Counters = ZERO_COUNTERS
     ) -> OpenTransaction:
-        """Begin an interactive transaction, which sees the writes that are executed but not yet
-        committed."""
+        """Begin an interactive transaction.
+
+        The transaction sees the writes that the leader has executed but not yet committed.
+        """
         return OpenTransaction(self.pipeline, settings, counters)
 
     def apply(
@@ -157,8 +164,9 @@ class StateMachine(Writer):
         """Apply committed entries in order, and return the packed result of each command.
 
         The result is None for other kinds of entries, and for entries that were applied before.
-        Applying stops at a RESTORE, so fewer results than entries mean that a RESTORE is next.
-        `verify` is called when the database is at a VERIFY entry.
+        This method stops before a RESTORE entry, and then returns fewer results than there are
+        entries. `verify` is called at each VERIFY entry, after all earlier entries have been
+        applied.
 
         Raises:
             Diverged: The next entry has a different result on this node than on the leader.
@@ -197,7 +205,7 @@ class StateMachine(Writer):
     def skip(self, entry: Entry) -> None:
         """Advance past a RESTORE entry without restoring anything.
 
-        Call this if `restore.recorded_result` has returned a result for the entry.
+        Call this method if `restore.recorded_result` has returned a result for the entry.
         """
         self._check_next(entry)
         with self.guard:
@@ -236,7 +244,7 @@ class StateMachine(Writer):
             return result
 
     def _discard_chunks(self) -> None:
-        """Discard any staged chunks, because the final entry of their write will never arrive."""
+        """Discard the staged chunks, if any, of a large write that will never be completed."""
         staged, self._staged = self._staged, None
         if staged is not None:
             staged.close()
@@ -303,9 +311,10 @@ class StateMachine(Writer):
         return result
 
     def _vacuum(self, entry: Entry, header: Header) -> bytes:
-        """Run VACUUM, which commits before the position is stored.
+        """Run VACUUM, and then store the log position in a separate transaction.
 
-        If the node crashes between the two commits, it runs VACUUM again, which is harmless.
+        If the node crashes between the two commits, VACUUM runs again after the restart, which is
+        harmless.
         """
         sql, parameters = decode_pair(memoryview(entry.payload)[HEADER_BYTES:])
         statements, authorizer = self.statements, self.authorizer
@@ -326,7 +335,7 @@ class StateMachine(Writer):
         return result
 
     def _change_state(self, entry: Entry, header: Header) -> bytes:
-        """Apply a command about sessions, users, watches or the clock."""
+        """Apply a command that changes sessions, users, the change feed or the clock."""
         sessions, body = self.sessions, memoryview(entry.payload)[HEADER_BYTES:]
         match CommandKind(header.kind):
             case CommandKind.OPEN_SESSION:

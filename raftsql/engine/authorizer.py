@@ -1,13 +1,14 @@
 """SQLite's authorizer callback, which enforces the allowlist as a backstop for the validator.
 
 The validator (`sql/validator.py`) sees only the text of a statement, and only if sqlglot can parse
-it. SQLite calls the authorizer while it compiles any statement, with its views and triggers
-expanded. So a view or trigger that passed validation unparsed is rejected when a write uses it.
+the text. SQLite calls the authorizer while compiling any statement, after expanding views and
+triggers. If the validator couldn't parse a view or trigger, the authorizer still checks the
+definition whenever a write uses it.
 
 SQLite does not call the authorizer everywhere:
 
 - For column defaults, and for checks that already exist, the writer connection replaces the
-  rejected functions with ones that raise an error (`engine/connection.py`).
+  rejected functions with stubs that raise an error (`engine/connection.py`).
 - Vector distances are kept out of the schema altogether (`engine/vectors.py`).
 - For NATURAL and USING joins, `sql/references.py` finds the tables.
 """
@@ -46,8 +47,9 @@ INTERNAL_PREFIX: Final = allowlist.INTERNAL_PREFIX.lower()
 """The name prefix of the system tables. SQLite does not allow dropping or altering such tables."""
 
 SAMPLES: Final = "sqlite_stat4"
-"""The table in which some builds of SQLite store samples from ANALYZE. It must stay empty: with
-samples, SQLite evaluates constant function calls at compile time, possibly in the event loop."""
+"""The table in which some builds of SQLite store samples from ANALYZE. The table must stay empty.
+If samples exist, SQLite evaluates constant function calls at compile time, which could block the
+event loop."""
 
 MAX_ACTIONS: Final = 20_000
 """Maximum number of column references and function calls in a statement, with its views expanded.
@@ -93,18 +95,19 @@ _MAY_JOIN_ROOTPAGE: Final = re.compile("natural|rootpage", re.IGNORECASE)
 
 
 class Authorizer:
-    """The writer connection's authorizer. It also records what the last statement accesses."""
+    """The writer connection's authorizer, which also records what the last statement accessed."""
 
     def __init__(self, connection: apsw.Connection) -> None:
         listed = connection.execute("PRAGMA function_list")
         self._functions = {ascii_upper(name) for name, *_ in listed}
         """The uppercase names of the functions that exist on the connection."""
         self.internal = True
-        """Set while raftsql's own statements run."""
+        """Whether raftsql is running an internal statement instead of a client's statement."""
         self.vacuuming = False
-        """Set while VACUUM runs, which attaches a database and copies every table."""
+        """Whether VACUUM is running. VACUUM needs to attach a database and copy every table."""
         self.savepoints = False
-        """Set in an interactive transaction, where the client may use savepoints."""
+        """Whether the client may use savepoints, which is the case in an interactive
+        transaction."""
         self.schema = Schema()
         self.readers_are_stale = False
         """Whether the schema or the statistics may have changed since readers last loaded them."""
@@ -114,22 +117,23 @@ class Authorizer:
         """Reset the observations for a new statement."""
         named = joined_tables(sql) | classify.internal_tables(sql)
         self._unreported = self.schema.joins | {"": set(map(fold_name, named))}
-        """Tables that SQLite may not report, keyed by the view or trigger that reads them."""
+        """The tables that SQLite may read without calling the authorizer, keyed by the view or
+        trigger that reads the tables. The key "" stands for the statement itself."""
         self.uses: set[Use] = set()
         """The permissions that the statement needs."""
         self._text = sql
         self._cursor_columns: set[str] = set()
         """The uppercase names of the full-text tables whose hidden column may be read."""
         self._reads_lookalike_column = False
-        """Whether the statement reads a column that has the same name as a virtual table other than
-        the column's own table."""
+        """Whether the statement reads a column that is named like a virtual table but belongs to a
+        different table."""
         self._calls_full_text = False
         """Whether the statement calls a full-text auxiliary function, such as bm25()."""
         self._definitions_used: set[str] = set()
         """The views and triggers that the statement uses."""
         self.compiling = True
-        """Whether SQLite is still compiling the client's statement. Authorizer calls after that are
-        for the internal statements of virtual tables."""
+        """Whether SQLite is still compiling the client's statement. Any later authorizer calls come
+        from the internal statements of virtual tables."""
         self._actions = 0
         self.rejection: str | None = None
         self.changes_schema = False

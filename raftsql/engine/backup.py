@@ -1,8 +1,8 @@
 """Creates backups for users: a plain SQLite file without the system tables, or an SQL dump.
 
-The system tables are removed from a copy of the database. SQLite does not allow dropping tables
-with their names, so they are renamed first. Their pages are overwritten with zeros, because they
-contain stored results and secrets.
+The system tables are removed from a copy of the database. SQLite does not allow dropping a table
+whose name starts with `sqlite_`, so the system tables are renamed first. The freed pages are
+overwritten with zeros, because the pages contain stored results and secrets.
 
 An SQL dump preserves every value exactly, and can be loaded into plain SQLite.
 """
@@ -24,7 +24,8 @@ from raftsql_common.exact_rows import exact_rows
 from raftsql_common.tokens import WORD, literal, quoted, terminated, tokenize
 
 CHUNK_BYTES: Final = 512 * 1024
-"""The size of a chunk of a backup in transit. gRPC has its highest throughput at this size."""
+"""The size in bytes of the chunks in which a backup is transferred. gRPC has its highest throughput
+at this size."""
 
 
 def checksum_of(path: Path) -> Checksum:
@@ -59,7 +60,7 @@ def remove_internals(path: Path) -> None:
 
 
 def _free_prefix(connection: apsw.Connection) -> str:
-    """Return a prefix that no existing name has, so that no user table is affected."""
+    """Return a prefix that no name in the schema starts with, for renaming the system tables."""
     names = [str(name).lower() for (name,) in connection.execute("SELECT name FROM sqlite_schema")]
     prefix = INTERNAL_PREFIX.removeprefix("sqlite_")
     while any(name.startswith(prefix) for name in names):
@@ -77,7 +78,7 @@ def _open_writable(path: Path) -> apsw.Connection:
 
 
 def dump(connection: apsw.Connection) -> Iterator[str]:
-    """Yield the SQL statements that recreate the database. Each one ends with a semicolon."""
+    """Yield the SQL statements that recreate the database, each ending with a semicolon."""
     assert connection.in_transaction, "a dump needs a read transaction"
     objects: list[Any] = connection.execute(
         "SELECT type, name, rootpage, sql FROM sqlite_schema"

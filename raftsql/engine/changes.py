@@ -2,10 +2,11 @@
 
 While a client is watching, SQLite's preupdate hook reports each changed row. The changes of a log
 entry are stored in the transaction that applies the entry. Recording also starts and stops at a log
-entry. Every node therefore has the same changes at the same index, and a restart loses none.
+entry. Every node therefore has the same changes at the same index, and the changes survive a
+restart.
 
-The hook does not report rollbacks of statements, savepoints or transactions, but SQLite reports
-them to virtual tables. The recorder is therefore also an empty virtual table.
+The hook does not report rollbacks of statements, savepoints or transactions. SQLite does report
+rollbacks to virtual tables, so the recorder also registers itself as an empty virtual table.
 """
 
 from __future__ import annotations
@@ -26,15 +27,15 @@ from raftsql.sql.commands import ErrorCode, Failed, encode
 from raftsql_common.tokens import quoted
 
 RETENTION_MS: Final = 3_600_000
-"""Time for which changes are retained. Recording also continues for this long after the last client
-has stopped watching."""
+"""Time in milliseconds for which changes are retained. After the last client has stopped watching,
+recording continues for the same time."""
 
 MAX_RETAINED_BYTES: Final = 64 << 20
 """Maximum total size of the retained changes. The oldest changes are dropped first."""
 
 MAX_ENTRY_BYTES: Final = 4 << 20
-"""Maximum size of the recorded changes of one entry. After a larger entry, clients must read the
-affected tables again."""
+"""Maximum size of the recorded changes of one log entry. If an entry exceeds this size, its changes
+are lost, and clients must read the affected tables again."""
 
 TOO_MANY_CHANGES: Final = f"the transaction changed more than {MAX_ENTRY_BYTES >> 20} MiB of rows"
 
@@ -52,7 +53,8 @@ INVALID_TEXT: Final = "a changed row contains text that is not valid UTF-8"
 UNDO_TABLE: Final = "sqlite_raftsql_undo"
 
 JOIN: Final = f"INSERT INTO {UNDO_TABLE} SELECT 1 WHERE 0"
-"""A no-op that makes SQLite report rollbacks in the open transaction to the recorder."""
+"""An INSERT of zero rows into the recorder's virtual table. After this statement, SQLite notifies
+the recorder of rollbacks in the open transaction."""
 
 _TABLES_SQL: Final = (
     "SELECT t.name, t.sql, c.name, c.hidden FROM main.sqlite_schema t, pragma_table_xinfo(t.name) c"
@@ -66,8 +68,8 @@ _COLUMNS_SQL: Final = (
 )
 
 _INSERT: Final = "INSERT INTO sqlite_raftsql_history VALUES (?, ?, ?)"
-"""The SQL that stores the changes of one entry. The first row of the table has the oldest index
-from which a client can resume."""
+"""The SQL that stores the changes of one log entry in the history table. The table's first row has
+the oldest log index from which a client can resume."""
 
 _DELETE: Final = "DELETE FROM sqlite_raftsql_history"
 
@@ -79,14 +81,15 @@ class Watched(msgspec.Struct, array_like=True, frozen=True):
     """The replicated state of the change feed."""
 
     history: str = ""
-    """The ID of the log history that positions refer to. A restore or recovery changes it."""
+    """The ID of the current log history, which is part of every position. A restore or recovery
+    starts a new history with a new ID."""
     until_ms: int = 0
     """The time at which recording ends, on the log's clock, or 0 if recording is off."""
     ended: str = ""
     """The ID of the history before the last restore or recovery."""
 
     def position(self, index: int) -> str:
-        """Return the position after an entry, in the form that clients store."""
+        """Return the position string with which a client resumes after the log entry at `index`."""
         return f"{self.history}-{index}"
 
 
@@ -156,7 +159,7 @@ class ChangePage(NamedTuple):
     """The changes after a position."""
 
     upto: int
-    """The last entry that was scanned."""
+    """The log index of the last entry that was scanned."""
     commits: list[tuple[int, int, list[Any]]]
     """The index, timestamp and changes of each entry that has matching changes."""
 
@@ -175,8 +178,8 @@ def changes_lost(reason: str) -> Failed:
 
 
 def permission_error(access: Access, user: int, since: int, wanted: ChangeFilter) -> Failed | None:
-    """Return an error unless the user has had permission to read the watched tables ever since the
-    log index `since`.
+    """Return an error if `user` has lacked read permission on a watched table at any point since
+    the log index `since`.
 
     Without this check, a watch could expose changes from before a grant, or silently skip changes
     after a revocation.
@@ -254,7 +257,7 @@ def _is_visible(table: str, tables: frozenset[str], permissions: Permissions | N
 
 
 def _project(change: Any, columns: tuple[str, ...]) -> Any:
-    """Restrict a change to these columns. Return None if none of them changed."""
+    """Restrict `change` to `columns`. Return None if no column in `columns` has changed."""
     kind, table, *packed = change
     if kind == "schema":
         return change
@@ -303,8 +306,9 @@ class Table(NamedTuple):
 
 class _Recorded(NamedTuple):
     entry: list[int]
-    """The log index, wrapped in a list that all records of the entry share. This lets `set_index`
-    update them together, because an interactive transaction gets its index only at COMMIT."""
+    """The log index, wrapped in a list that all records of the entry share. An interactive
+    transaction gets its index only at COMMIT, and the shared list lets `set_index` update all its
+    records in one step."""
     clock_ms: int
     table: str
     is_lost: bool

@@ -1,12 +1,13 @@
 """Computes a checksum of the schema and all rows, to compare the contents of two databases.
 
-The checksum is logical. It ignores page layout, free pages, index contents and the system tables,
-so a vacuumed copy, a backup and a rebuilt node all have the same checksum. It covers the type of
-each value, and the raw bytes of invalid UTF-8. It omits the segments of full-text indexes, because
-their layout depends on how entries were batched. With `cluster=True`, it also covers sessions and
-the other replicated state.
+The checksum is logical. The computation ignores page layout, free pages, index contents and the
+system tables, so a vacuumed copy, a backup and a rebuilt node all have the same checksum. The
+checksum covers the type of each value, and the raw bytes of invalid UTF-8. The segments of
+full-text indexes are omitted, because their layout depends on how entries were batched. With
+`cluster=True`, the checksum also covers sessions and the other replicated state.
 
-The work is done in small steps within one read transaction. The caller can stop it between steps.
+The work is done in small steps within one read transaction. The caller can stop the computation
+between steps.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ class Checksum(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Difference(msgspec.Struct, array_like=True, frozen=True):
-    """The difference between two checksums: whether the schemas differ, and which tables do."""
+    """The parts in which two checksums differ: the schema, individual tables, or both."""
 
     schema: bool
     tables: list[str]

@@ -1,19 +1,20 @@
 """Keeps the statements of a large write out of memory, on the leader and on every replica.
 
 A write with more than `CHUNK_BYTES` of statements is not logged as one entry, because sending and
-storing that entry would delay heartbeats. It is logged as a series of entries:
+storing that entry would delay heartbeats. Instead, the write is logged as a series of entries:
 
     CHUNK  CHUNK  ...  CHUNK  CHUNKED_WRITE
 
-The leader collects the statements in a spool (`StatementLog`). The chunks are slices of that spool,
-so they can split a single value. A replica appends them to a spool of its own (`StagedChunks`), and
-replays the statements in one SQLite transaction when it reaches the CHUNKED_WRITE. Membership
-entries may occur between the chunks. Any other entry, such as the first entry of a new leader,
-discards them.
+The leader collects the statements in a spool (`StatementLog`). The chunks are slices of the spool,
+so a chunk boundary may fall inside a value. A replica appends the chunks to its own spool
+(`StagedChunks`). At the CHUNKED_WRITE entry, the replica replays the statements in one SQLite
+transaction. Membership entries may occur between the chunks. Any other entry, such as the first
+entry of a new leader, discards the staged chunks.
 
 Staged chunks are not durable, and staging does not advance the position that is stored in the
-database. That position is therefore never inside an unfinished series. Restarts, log compaction,
-snapshots and the archive all start from it, so they get every chunk from the log again.
+database. The stored position is therefore never inside an unfinished series. Restarts, log
+compaction, snapshots and the archive all start from the stored position, so every chunk of the
+series is read from the log again.
 
 `replica/chunks.py` proposes the chunks. See docs/decisions/0011-large-writes.md.
 """
@@ -49,17 +50,19 @@ CHUNK_BYTES: Final = 1 << 20
 """Maximum size of the statements in one log entry."""
 
 COPIES_ON_DISK: Final = 3
-"""The free disk space that a large write needs, as a multiple of the size of its statements. They
-are copied to the journal, to the staged chunks and to the database file."""
+"""The free disk space that a large write needs, as a multiple of the size of its statements. The
+statements are copied to the journal, to the staged chunks and to the database file."""
 
 MAX_SUMMARY_TEXTS: Final = 100
 MAX_SUMMARY_CHARACTERS: Final = 2_000
-"""Maximum number and length of the distinct SQL texts in `ChunkedWrite.summary`."""
+"""Maximum number of characters per statement in `ChunkedWrite.summary`. `MAX_SUMMARY_TEXTS` limits
+the number of distinct statements."""
 
 _DISK_HINT: Final = "Free disk space, or split the work into several transactions"
 
 _RECORD: Final = struct.Struct("<BqQI?")
-"""The fields of a `LoggedStatement` in a spool. Its body follows them."""
+"""The fixed-size fields of a `LoggedStatement` in a spool. The statement's body follows these
+fields."""
 
 
 def needs_chunks(body: bytes) -> bool:
@@ -89,7 +92,10 @@ class StatementLog:
         return iter(self.inline) if self.spool is None else _statements_in(self.spool)
 
     def append(self, statement: LoggedStatement) -> Failed | None:
-        """Add a statement, or return the error with which the whole write has to fail."""
+        """Add a statement.
+
+        If the statement can't be added, return an error that must fail the write.
+        """
         before = self.size
         self.size += _RECORD.size + len(statement.body)
         self._count += 1
@@ -159,14 +165,17 @@ class StagedChunks:
         self.last = Position(0, 0)
         """The position of the last staged entry."""
         self.membership: bytes | None = None
-        """The latest membership entry among the chunks. It is stored when the chunks are applied or
-        discarded."""
+        """The latest membership entry among the chunks. The membership is stored when the chunks
+        are applied or discarded."""
 
     def __iter__(self) -> Iterator[LoggedStatement]:
         return _statements_in(self._spool)
 
     def add(self, entry: Entry) -> None:
-        """Stage a chunk or a membership. Raises StateMachineStopped if the disk fails."""
+        """Stage a CHUNK entry or a membership entry.
+
+        Raises StateMachineStopped if the disk fails.
+        """
         self.last = Position(entry.index, entry.term)
         if entry.kind == MEMBERSHIP:
             self.membership = entry.payload

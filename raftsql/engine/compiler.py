@@ -1,9 +1,9 @@
 """Compiles and checks clients' statements on the writer connection, and caches their properties.
 
 SQLite calls the authorizer only while it compiles a statement. The first use of a statement
-therefore bypasses SQLite's statement cache, and the authorizer's observations become a
-`CompiledStatement`. Later uses rely on that record. The cache is cleared whenever a record could
-become stale: after a change of the schema, the permissions or the connection's settings.
+therefore bypasses SQLite's statement cache, and the authorizer's observations are cached as a
+`CompiledStatement`. Later uses rely on the cached `CompiledStatement`. This cache is cleared after
+a change of the schema, the permissions or the connection's settings.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _SEVERAL_STATEMENTS: Final = Failed(
 
 @dataclass(frozen=True)
 class Tables:
-    """The tables of a statement, including those of its triggers and foreign keys."""
+    """The tables that a statement accesses, directly or through triggers and foreign keys."""
 
     used: frozenset[str]
     written: frozenset[str]
@@ -60,8 +60,8 @@ class CompiledStatement:
     reads: bool = True
     """Whether the statement is read-only."""
     explains: bool = False
-    """Whether the statement is an EXPLAIN. These are never cached, because SQLite reads freed
-    memory if it runs a prepared EXPLAIN after a schema change."""
+    """Whether the statement is an EXPLAIN. EXPLAIN statements are never cached, because SQLite
+    reads freed memory if it runs a prepared EXPLAIN after a schema change."""
     uses_counters: bool = False
     """Whether the statement calls changes(), total_changes() or last_insert_rowid()."""
     has_nested_counters: bool = False
@@ -71,25 +71,26 @@ class CompiledStatement:
     exposes_cursor: bool = False
     """Whether the statement uses a full-text cursor ID, which differs between nodes."""
     inexact_function: str | None = None
-    """A function that the statement calls or stores in the schema, and whose result can differ
-    between processors."""
+    """The name of an inexact function that the statement calls or stores in the schema, or None.
+    The result of an inexact function can differ between processors."""
     target: str | None = None
     """The table that the statement inserts into."""
     uses: frozenset[Use] = frozenset()
     """The permissions that the statement needs."""
     tables: Tables | None = None
-    """None if the statement may depend on more than the tables that the authorizer reports."""
+    """The tables that the statement accesses, or None if the statement may depend on more than the
+    tables that the authorizer reports."""
     allowed_users: set[int] = field(default_factory=set)
     """The IDs of the users who have already passed the permission check for this statement."""
     is_plain: bool = False
     """Whether the statement only changes rows, without RETURNING, counters or schema changes."""
     is_examined: bool = False
-    """Whether `Compiler.examine` has set the fields below."""
+    """Whether `Compiler.examine` has set `is_cheap` and `is_quick`."""
     is_cheap: bool = False
     """Whether the statement may run in the event loop. See `raftsql.engine.cost`."""
     is_quick: bool = False
-    """Whether the statement can take the fast path, `Statements._run_quick`. It must be plain (see
-    above), fire no trigger, and need no update hook to check its rowids."""
+    """Whether the statement can take the fast path, `Statements._run_quick`. Such a statement has
+    `is_plain` set, fires no trigger, and needs no update hook to check its rowids."""
 
 
 class Compiler:
@@ -139,10 +140,11 @@ class Compiler:
     # The cache.
 
     def lookup(self, sql: str) -> CompiledStatement | None:
-        """Return a cached statement, or None if it is not cached or the user may not run it.
+        """Return the cached statement for `sql`, or None if uncached or not permitted.
 
-        After None, the caller compiles the statement. It then gets the same error as a node without
-        the cached statement, which may be an error about the parameters instead of the permissions.
+        If the result is None, the caller compiles the statement. A user who lacks permission then
+        gets the same error on every node, whether or not the node had cached the statement. That
+        error may concern the parameters instead of the permissions.
         """
         statement = self.cache.get(sql)
         if statement is None or self.user in statement.allowed_users:
@@ -215,8 +217,8 @@ class Compiler:
     def _restrict_quoted_strings(self, sql: str) -> None:
         """Disallow double-quoted string literals if `sql` defines an index or a generated column.
 
-        If a column named like the string were added later, SQLite would read the string as that
-        column. The expression would change, which would corrupt the index.
+        If a column with the same name as the string were added later, SQLite would interpret the
+        string as a reference to the new column. The changed expression would corrupt the index.
         """
         if leading_word(sql) not in ("CREATE", "ALTER") or not defines_indexable_expression(sql):
             return
@@ -236,7 +238,10 @@ class Compiler:
         self._authorizer.start()
 
     def _inspect(self, cursor: apsw.Cursor, sql: str, text: str) -> CompiledStatement:
-        """Check the statement `text` at the start of `sql`, which SQLite has just compiled."""
+        """Check the statement that SQLite has just compiled.
+
+        `text` is the first statement in `sql`.
+        """
         if not is_blank(sql, len(text)):
             raise StatementFailure(_SEVERAL_STATEMENTS, ran=False)
         statement = CompiledStatement() if is_blank(text) else self._observe(cursor, text)
@@ -282,7 +287,8 @@ class Compiler:
     def examine(self, sql: str, parameters: Parameters, statement: CompiledStatement) -> None:
         """Inspect a statement's bytecode to set `is_cheap` and `is_quick`.
 
-        This compiles the statement again, so it is worthwhile only from the second use on.
+        Getting the bytecode requires compiling the statement again, which pays off only for a
+        statement that is used more than once.
         """
         statement.is_examined = True
         if statement.has_nested_counters:
@@ -307,7 +313,11 @@ class Compiler:
 
 
 def _stored_inexact_function(word: str, sql: str) -> str | None:
-    """Find an inexact function in a definition, most parts of which the authorizer doesn't see."""
+    """Return the name of an inexact function in a CREATE or ALTER statement, or None.
+
+    The tokens are searched because SQLite doesn't call the authorizer for most parts of a
+    definition. `word` is the first keyword of `sql`.
+    """
     tokens = tokenize(sql) if word in ("CREATE", "ALTER") else []
     index = find_inexact_function(tokens)
     return None if index is None else tokens[index].key

@@ -1,12 +1,13 @@
 """Opens SQLite connections with the same configuration on every node.
 
-The result of a statement depends on more than the SQL and the data. It also depends on the clock,
-random numbers, limits, PRAGMAs and the build of SQLite. This module fixes those inputs. The clock
-and the random seed come from the log entry, and the limits and PRAGMAs are constants. Nodes compare
-their builds with `fingerprint.py`.
+The result of a statement depends on more than the SQL and the data. The result also depends on the
+clock, random numbers, limits, PRAGMAs and the build of SQLite. This module makes those inputs the
+same on every node. The clock and the random seed come from the log entry, and the limits and
+PRAGMAs are constants. Nodes compare their builds with `fingerprint.py`.
 
 The clock is implemented by a VFS that overrides one method. CURRENT_TIMESTAMP, column defaults and
-triggers therefore use it without any rewriting of SQL. Each writer connection has its own VFS.
+triggers therefore use the log entry's clock without any rewriting of SQL. Each writer connection
+has its own VFS.
 """
 
 from __future__ import annotations
@@ -27,7 +28,8 @@ from raftsql.sql.allowlist import (
 )
 
 FORMAT_VERSION: Final = 5
-"""The format version. Increment it when the system tables or the effects of an entry change."""
+"""The version of the database format. Increment the version when the system tables or the effects
+of a log entry change."""
 
 UNIX_EPOCH_JULIAN_MS: Final = 210_866_760_000_000
 """The Unix epoch in SQLite's time scale: milliseconds since noon on November 24, 4714 BC."""
@@ -85,15 +87,15 @@ DB_CONFIG: Final[dict[int, int]] = {
 CHECKSUM_VFS: Final = "cksmvfs"
 
 CHECKSUM_BYTES: Final = 8
-"""The size of the checksum at the end of every page. SQLite verifies it on each read, so corruption
-on disk stops the node instead of producing wrong results."""
+"""The size in bytes of the checksum at the end of every page. SQLite verifies the checksum on each
+read, so corruption on disk stops the node instead of producing wrong results."""
 
 
 def _load_checksums() -> None:
     """Load SQLite's checksum VFS, which is bundled with APSW.
 
-    Loading the extension permanently makes it the default VFS of the process. This therefore runs
-    at import time, before any database file is opened.
+    Loading the extension makes the checksum VFS the permanent default of the process. This function
+    therefore runs at import time, before any database file is opened.
     """
     if CHECKSUM_VFS in apsw.vfs_names():
         return
@@ -150,7 +152,7 @@ class PinnedEnvironment(FunctionHost):
     def report_to(
         self, connection: apsw.Connection, progress: Callable[[], bool], interval: int
     ) -> None:
-        """Install a progress handler, which the added functions call too."""
+        """Install `progress` as the progress handler of SQLite and of raftsql's SQL functions."""
         connection.set_progress_handler(progress, interval)
         self._progress = progress
 
@@ -182,7 +184,8 @@ class PinnedEnvironment(FunctionHost):
 def _reject_call(*_: apsw.SQLiteValue) -> apsw.SQLiteValue:
     """Raise an error in place of a function whose result differs between nodes.
 
-    The authorizer rejects such functions too, but SQLite does not call it for column defaults.
+    The authorizer rejects such functions too, but SQLite does not call the authorizer for column
+    defaults.
 
     The replacement is not marked innocuous, so SQLite rejects it anywhere in the schema.
     """

@@ -1,10 +1,11 @@
 """Decides from a statement's bytecode whether it is cheap enough for the event loop.
 
-Handing a job to the writer thread costs more than a small INSERT. But the event loop sends Raft's
-heartbeats, and a write cannot be moved to the thread once it has started. So a statement runs in
-the event loop only if its bytecode is short and has no loop over a table, no trigger, no virtual
-table, and no function that could be slow or return a large value. Such a statement touches a fixed
-number of rows, however large the database is.
+Handing a job to the writer thread costs more than a small INSERT, so cheap statements run in the
+event loop. However, the event loop also sends Raft's heartbeats, and a write cannot be moved to the
+thread once it has started. A statement therefore runs in the event loop only if its bytecode is
+short and has no loop over a table, no trigger, no virtual table, and no function that could be slow
+or return a large value. Such a statement touches a fixed number of rows, however large the database
+is.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ MAX_CHEAP_STATEMENTS: Final = 256
 """Maximum number of cheap statements that run in the event loop as one job."""
 
 MAX_CHEAP_BYTES: Final = 64 << 10
-"""Maximum total size of their SQL and parameters."""
+"""Maximum total size in bytes of the SQL and parameters of one job in the event loop."""
 
 # fmt: off
 _CHEAP_OPCODES: Final = frozenset({
@@ -75,8 +76,9 @@ def is_cheap(program: Sequence[Any]) -> bool:
 def _counts_orphans(program: Sequence[Any], next_address: int) -> bool:
     """Return whether a loop only counts the index entries that refer to a new parent key.
 
-    An INSERT has such a loop for each deferred foreign key that refers to its table. SQLite skips
-    the loop unless a violation is pending, and the loop visits only rows that had no parent.
+    The bytecode of an INSERT has such a loop for each deferred foreign key that refers to the
+    target table. SQLite skips the loop unless a violation is pending, and the loop visits only rows
+    that had no parent.
     """
     start = program[next_address][3]
     body = program[start:next_address]

@@ -1,8 +1,9 @@
 """Gives each client its own last_insert_rowid(), changes() and total_changes().
 
 SQLite keeps these counters per connection, but all clients share the writer connection. A client
-therefore sends its counters with each write that may read them, and they are logged with the write.
-The engine loads them before the write, and the result tells the client their new values.
+therefore sends its counters with each write that may read a counter, and the counters are logged
+with the write. The engine loads the counters before the write, and returns the new values in the
+result.
 """
 
 from __future__ import annotations
@@ -41,8 +42,9 @@ class ClientCounters:
         self._total_offset = 0
         """The amount to add to SQLite's total_changes() to get the client's value."""
         self._saw_virtual_tables = False
-        """Whether a virtual table existed at the start of any statement since `load`. The total
-        includes the internal changes of virtual tables even after they are dropped."""
+        """Whether a virtual table existed at the start of any statement since `load`.
+        total_changes() includes the internal changes of virtual tables even after they are
+        dropped."""
         self._running: CompiledStatement | None = None
         for name, function in ("changes", self._changes), ("total_changes", self._total_changes):
             connection.create_scalar_function(name, function, 0, flags=apsw.SQLITE_INNOCUOUS)
@@ -68,7 +70,7 @@ class ClientCounters:
             self._set_native_changes()
 
     def finish_statement(self, *, ran: bool = True) -> None:
-        """Update changes() after a statement. A statement that ran and failed counts too."""
+        """Update changes() after a statement, including a statement that ran and then failed."""
         if ran and self._running is not None and self._running.changes_rows:
             self.changes = self._connection.changes()
         self._running = None
@@ -77,7 +79,7 @@ class ClientCounters:
         """Return the value for `Done.counted`, which lets the client update its own counters.
 
         `total` is the client's total_changes() before the statements ran, and `changes` is the
-        number of rows that they changed directly.
+        number of rows that the statements changed directly.
 
         The internal changes of virtual tables differ between nodes. If there were any virtual
         tables, only the rows of the statements themselves count.
@@ -100,10 +102,13 @@ class ClientCounters:
     def _set_native_changes(self) -> None:
         """Copy the client's changes() into SQLite, for a statement whose triggers may call it.
 
-        Each statement inside a trigger updates that counter, and SQLite restores it when the
-        trigger ends. Neither event is visible to us, so only SQLite can track the value there.
-        SQLite has no API to set it, other than changing that many rows. The statement's timeout
-        applies, because the client chooses the number.
+        Each statement inside a trigger updates changes(), and SQLite restores the value when the
+        trigger ends. raftsql can't observe either event, so SQLite's own counter has to hold the
+        client's value.
+
+        SQLite has no API to set the counter. This method therefore runs a statement that changes
+        the required number of rows. The statement timeout applies, because the client controls that
+        number.
         """
         connection, authorizer = self._connection, self._authorizer
         internal, authorizer.internal = authorizer.internal, True

@@ -1,9 +1,10 @@
 """Keeps DROP TABLE from silently deleting or changing rows in other tables.
 
-While foreign keys are on, SQLite deletes all rows of a table before dropping it, and that runs the
-ON DELETE actions of its child tables. Migration tools change a table by copying and dropping it,
-and assume that foreign keys are off, as they are by default in SQLite. In raftsql they are on by
-default, so such a DROP TABLE is rejected unless the client turned them on itself.
+While foreign keys are on, SQLite deletes all rows of a table before dropping the table. The
+deletion runs the ON DELETE actions of the child tables. Migration tools change a table by copying
+and dropping it, and assume that foreign keys are off, as they are by default in SQLite. In raftsql,
+foreign keys are on by default. A DROP TABLE that would cascade is therefore rejected, unless the
+client has explicitly turned foreign keys on.
 
 The decision depends only on the schema, the rows, the statement and the settings in its log entry,
 so all replicas agree.
@@ -34,8 +35,9 @@ _CHILD_TABLES_SQL: Final = (
 def cascade_error(query: Query, table: str) -> Failed | None:
     """Return an error if dropping `table` would delete or change rows in another table.
 
-    A child row counts if its key contains no NULL. The parent row isn't looked up, because a join
-    applies different type conversions than a foreign key action does, and could miss a row.
+    A child row is considered affected if its foreign key contains no NULL. The parent row isn't
+    looked up, because a join applies different type conversions than a foreign key action does, and
+    could miss a row.
     """
     for (child,) in query(_CHILD_TABLES_SQL):
         if fold_name(child) == fold_name(table):
@@ -57,8 +59,10 @@ def cascade_error(query: Query, table: str) -> Failed | None:
 
 
 def _changing_keys(query: Query, child: str, parent: str) -> list[tuple[str, list[str]]]:
-    """Return the foreign keys of `child` that delete or change its rows when a row of `parent` is
-    deleted. Each is given by its ON DELETE action and its columns."""
+    """Return the foreign keys from `child` to `parent` whose ON DELETE action changes `child`.
+
+    Each foreign key is returned as its ON DELETE action and its columns.
+    """
     keys: dict[int, tuple[str, list[str]]] = {}
     for key, _, table, column, _, _, action, _ in query(
         f"PRAGMA foreign_key_list({quoted(child)})"
@@ -76,8 +80,9 @@ def enforces_foreign_keys(connection: apsw.Connection) -> bool:
 def drop_settings(connection: apsw.Connection, sql: str, *, may_cascade: bool) -> Iterator[None]:
     """Configure the connection for one DROP statement, even inside a transaction.
 
-    Triggers are off unless the drop may cascade. The implicit DELETE fires no triggers itself, but
-    the action of a self-referencing foreign key does, and a trigger can change any table.
+    Triggers are disabled unless `may_cascade` is true. The implicit DELETE of a DROP TABLE fires no
+    triggers directly. However, the ON DELETE action of a self-referencing foreign key can fire a
+    trigger, and a trigger can change any table.
     """
     enforced = enforces_foreign_keys(connection)
     connection.config(

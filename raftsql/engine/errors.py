@@ -1,8 +1,8 @@
 """Separates errors that are a statement's result from failures of this node.
 
-An error that follows from the data and the statement is the same on every node, so it is the
-statement's result. If the leader runs out of disk space or memory while it executes a write, that
-error is also a result, because the write is rolled back and never replayed.
+An error that depends only on the data and the statement is the same on every node, so the error is
+the statement's result. Running out of disk space or memory is also a result if it happens while the
+leader executes a write, because the write is rolled back and never replayed.
 
 Any other error, such as a failed read or a corrupt page, stops the state machine. Continuing could
 make this node differ from the others.
@@ -34,7 +34,8 @@ def with_code(error: apsw.Error, code: int) -> apsw.Error:
 class StateMachineStopped(Exception):
     """The state machine has failed on this node, and the current batch was not committed.
 
-    Once the cause is fixed, it is safe to reopen the database. The log supplies the lost entries.
+    Once the cause is fixed, it is safe to reopen the database. The uncommitted entries are then
+    applied again from the log.
     """
 
 
@@ -86,13 +87,13 @@ _ENVIRONMENT_CODES: Final = frozenset(
     }
 )
 """Primary result codes that are caused by the disk, memory or another process, and not by the data.
-A page checksum mismatch is among them, as SQLITE_IOERR_DATA."""
+These codes include page checksum mismatches, which SQLite reports as SQLITE_IOERR_DATA."""
 
 
 def is_repairable(error: BaseException) -> bool:
     """Return whether another node's snapshot can fix an error.
 
-    That is the case if the disk is healthy, but the data has diverged or makes SQLite fail.
+    A snapshot helps if the disk is healthy, but the data has diverged or makes SQLite fail.
     """
     if isinstance(error, Diverged):
         return True
@@ -158,8 +159,8 @@ SQL_ERRORS: Final = (apsw.Error, *BINDING_ERRORS)
 FOREIGN_KEY_FAILED: Final = Failed(
     ErrorCode.SQL, apsw.SQLITE_CONSTRAINT_FOREIGNKEY, "FOREIGN KEY constraint failed"
 )
-"""The error for a violation of a deferred foreign key. raftsql checks for it after each write
-instead of at COMMIT, because several writes share one COMMIT."""
+"""The error for a violation of a deferred foreign key. raftsql checks for violations after each
+write instead of at COMMIT, because several writes share one COMMIT."""
 
 DROP_TABLE_HINT: Final = (
     ": rows in other tables refer to this table. Delete them first, or run PRAGMA foreign_keys ="
@@ -177,7 +178,10 @@ def disk_full(problem: str, hint: str) -> Failed:
 
 
 def invalid_text(error: UnicodeDecodeError) -> Failed:
-    """Return the error for TEXT that cannot be fetched, or passed to an added function."""
+    """Return the error for a TEXT value that is not valid UTF-8.
+
+    Such a value cannot be fetched, or passed to a function that raftsql adds to SQLite.
+    """
     context = error.object[max(0, error.start - 20) : error.start + 20]
     return Failed(
         ErrorCode.SQL,
@@ -190,7 +194,7 @@ def result_for_error(error: Exception, sql: str, *, rejection: str | None) -> Fa
     """Return the result for a statement's error, or raise StateMachineStopped if this node has
     failed.
 
-    `rejection` is the reason for which the authorizer rejected the statement, if it did.
+    If the authorizer rejected the statement, `rejection` is the authorizer's reason.
     """
     if rejection is not None:
         return Failed(ErrorCode.NONDETERMINISTIC, apsw.SQLITE_AUTH, rejection)
@@ -217,7 +221,7 @@ def result_for_error(error: Exception, sql: str, *, rejection: str | None) -> Fa
 
 
 def position_of(error: apsw.Error, sql: str) -> int:
-    """Return the position of an error in characters. SQLite reports it in bytes."""
+    """Return the character offset of `error` in `sql`. SQLite reports the offset in bytes."""
     offset: int = getattr(error, "error_offset", -1)
     if offset < 0 or sql.isascii():
         return offset

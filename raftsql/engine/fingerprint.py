@@ -1,11 +1,11 @@
-"""Computes the fingerprint that nodes compare before one joins a cluster.
+"""Computes the fingerprint that a node must match in order to join a cluster.
 
 The fingerprint covers SQLite's version and build options, raftsql's limits, and floating-point
 results. Functions such as `sin`, `exp` and `pow` differ in the last bit between C libraries, and a
 log entry cannot pin their results. A node with a different fingerprint therefore cannot join.
 
-The floating-point check is a sample, not a proof. It uses arguments for which implementations are
-known to differ.
+The floating-point check is a sample, not a proof. The sample uses arguments for which
+implementations are known to differ.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from raftsql.engine.connection import CHECKSUM_BYTES, DB_CONFIG, FORMAT_VERSION,
 
 @cache
 def fingerprint() -> str:
-    """Return a fingerprint of everything other than the log and the data that affects results."""
+    """Return a fingerprint of the build properties and limits that can affect results."""
     return f"raftsql {FORMAT_VERSION}, SQLite {apsw.sqlite_lib_version()} {_build_digest()}"
 
 

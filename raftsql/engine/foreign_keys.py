@@ -1,7 +1,7 @@
 """Applies a client's foreign key settings on the shared writer connection.
 
-Writes from several clients share one SQLite transaction, so a deferred violation cannot wait for
-COMMIT: it is checked after each write. `drop_table.py` explains the rules for DROP TABLE.
+Writes from several clients share one SQLite transaction, so deferred foreign keys are checked after
+each write instead of at COMMIT. `drop_table.py` explains the rules for DROP TABLE.
 """
 
 from __future__ import annotations
@@ -45,10 +45,10 @@ class ForeignKeys:
     def deferred_error(self, *, schema_may_defer: bool) -> Failed | None:
         """Return the error that COMMIT would raise now because of deferred foreign keys.
 
-        SQLite counts the open violations. If a statement inserts the missing parent of rows that
-        were already orphans, the count becomes negative. COMMIT would then fail, or miss a later
-        violation. If there is no violation, this method therefore resets the count by turning
-        deferral off.
+        SQLite keeps a count of the unresolved violations. If a statement inserts the missing parent
+        of rows that were already orphans, the count becomes negative. COMMIT would then fail, or
+        miss a later violation. If there is no violation, this method therefore resets the count by
+        turning deferral off.
         """
         violations, _ = self._connection.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)
         if violations:

@@ -1,11 +1,12 @@
 """The SQL functions that raftsql adds to SQLite, most of them for Django.
 
-Each function is a method of `Functions` with its SQL name, and is declared in
-`raftsql.sql.allowlist`. Results must be the same on every node, so nothing here may depend on the
-platform or the Python version.
+Each function is a method of `Functions` that has the same name as the SQL function. The functions
+are declared in `raftsql.sql.allowlist`. Results must be the same on every node, so nothing here may
+depend on the platform or the Python version.
 
 An invalid date yields NULL, and a number is converted where text is expected. Only the date
-functions are called with NULL arguments. The other scalar functions return NULL for them.
+functions are called with NULL arguments. The other scalar functions return NULL if any argument is
+NULL.
 """
 
 from __future__ import annotations
@@ -71,7 +72,8 @@ def integer_of(value: object) -> int:
 
 
 _INTEGER: Final = re.compile(r"[ \t\n\v\f\r]*+([-+]?)0*+([0-9]{0,20})")
-"""The integer prefix of a string. Twenty digits already overflow, so the rest is ignored."""
+"""A pattern for the integer prefix of a string. Digits after the first twenty are ignored, because
+twenty digits already overflow."""
 
 
 def _size(text: str) -> int:
@@ -98,8 +100,8 @@ def _aggregate(create: Callable[[], Variance | Fold]) -> Callable[[Functions], V
 class FunctionHost:
     """Registers the functions that raftsql adds to SQLite, and owns their random number generator.
 
-    A function call is a single instruction for SQLite, however long it takes. Each call therefore
-    checks the connection's progress handler first.
+    SQLite counts a function call as a single instruction, however long the call takes. Each
+    function therefore calls the connection's progress handler before doing any work.
     """
 
     def __init__(self, progress: Callable[[], bool] = lambda: False) -> None:
@@ -109,13 +111,13 @@ class FunctionHost:
         self._functions = Functions(self)
 
     def draw(self) -> SeededRandom:
-        """Return the random number generator. Most statements never create one."""
+        """Return the random number generator, which is created on first use."""
         if self._random is None:
             self._random = SeededRandom(self._seed)
         return self._random
 
     def install(self, connection: apsw.Connection) -> None:
-        """Register the functions on a connection. Defaults, triggers and views may use them too."""
+        """Register the functions on `connection`. Defaults, triggers and views may call them."""
         vectors.load_extension(connection)
         for name, count in ADDED_FUNCTIONS.items():
             flags = apsw.SQLITE_INNOCUOUS
@@ -143,7 +145,7 @@ class FunctionHost:
 
 
 def add_functions(connection: apsw.Connection) -> apsw.Connection:
-    """Register raftsql's functions on a connection, because the schema may refer to them."""
+    """Register raftsql's functions on `connection`, which needs them if the schema calls any."""
     FunctionHost().install(connection)
     return connection
 
@@ -172,7 +174,10 @@ class Functions:
         return self._distances.compute("vec_distance_l2", left, right)
 
     def libsql_vector_idx(self, *arguments: Value) -> None:
-        """Stand in for libSQL's vector index. It validates the vector, and accelerates nothing."""
+        """Emulate libSQL's vector index function by validating the vector.
+
+        Searches don't get faster.
+        """
         if arguments:
             vectors.to_blob(arguments[0])
 
@@ -207,7 +212,7 @@ class Functions:
         return text * count
 
     def _check_size(self, size: int) -> None:
-        """Reject a result of this many bytes if it is too large."""
+        """Raise an error if a result of `size` bytes would be too large."""
         if size > MAX_LENGTH:
             raise with_code(apsw.TooBigError("string or blob too big"), apsw.SQLITE_TOOBIG)
 
@@ -448,7 +453,10 @@ def _clock(when: date) -> time:
 
 
 def _date_or_duration(value: Value) -> date | timedelta | None:
-    """Parse an operand. A date without a time stays a date, so only whole days can change it."""
+    """Parse an operand as a date, a timestamp or a duration.
+
+    A date without a time is returned as a date, so arithmetic on the result uses whole days.
+    """
     if isinstance(value, int):
         try:
             return timedelta(microseconds=value)
@@ -488,7 +496,10 @@ def _zone_names() -> frozenset[str]:
 
 @cache
 def _zone(name: str) -> ZoneInfo:
-    """Load a time zone from the tzdata package, which the fingerprint covers, not from the OS."""
+    """Load a time zone from the tzdata package instead of from the operating system.
+
+    The fingerprint includes the version of tzdata, so all nodes use the same time zone rules.
+    """
     if name not in _zone_names():
         raise _error(f"unknown time zone: {name[:100]!r}")
     with resources.files("tzdata").joinpath("zoneinfo", *name.split("/")).open("rb") as file:

@@ -1,9 +1,9 @@
 """The connection on which the event loop runs provably cheap queries.
 
 `raftsql.sql.cost` explains what makes a query cheap, and checks its text. This connection enforces
-the rest: an allowlist of functions and tables, a small limit on the size of values, and a budget of
-steps, pages and time. A query that breaks one of these rules is abandoned. It had no effect, so
-the caller can run it again in a worker process.
+the remaining rules, which are an allowlist of functions and tables, a small limit on the size of
+values, and a budget of steps, pages and time. A query that breaks one of these rules is abandoned.
+Queries have no side effects, so the caller can run an abandoned query again in a worker process.
 """
 
 from __future__ import annotations
@@ -35,14 +35,16 @@ MAX_VALUE_BYTES: Final = 32 << 10
 """Maximum size of a parameter, a column or an intermediate value."""
 
 MAX_STEPS: Final = 20_000
-"""Maximum number of steps of SQLite's virtual machine. They usually take less than 1 ms."""
+"""Maximum number of SQLite virtual machine steps per query. This many steps usually take less than
+1 ms."""
 
 MAX_PAGES: Final = 256
-"""Maximum number of pages that are read from files. A single step can read very many, for example
-to count a table's rows, or to reach the column behind a large value."""
+"""Maximum number of pages that a query may read from files. A step limit is not enough, because a
+single step can read many pages. Examples are counting a table's rows, and reading a column that is
+stored after a large value."""
 
 MAX_SECONDS: Final = 0.01
-"""Maximum running time, which matters if the disk is slow."""
+"""Maximum running time of a query in seconds. A query can reach this limit if the disk is slow."""
 
 CHECK_STEPS: Final = 100
 """Number of steps between two calls of the progress handler."""
@@ -63,7 +65,7 @@ class _Budget:
         self._deadline = self._clock() + MAX_SECONDS
 
     def lift(self) -> None:
-        """Remove the limits, for raftsql's own statements."""
+        """Remove the limits, so that raftsql's internal statements can run without a budget."""
         self._steps = self._pages = self._deadline = inf
 
     def spend_steps(self) -> bool:
@@ -78,7 +80,7 @@ class _Budget:
 
 
 class _BudgetVFS(apsw.VFS):
-    """A VFS whose reads fail when the budget is exceeded. This works in the middle of a step."""
+    """A VFS whose reads fail once the budget is exceeded, even in the middle of a step."""
 
     def __init__(self, base: str, budget: _Budget) -> None:
         self.name = f"raftsql-inline-{id(self):x}"
@@ -102,7 +104,7 @@ class _BudgetFile(apsw.VFSFile):
 
 
 class InlineReader(Reader):
-    """A reader that gives up on every query that is not provably cheap."""
+    """A reader that abandons any query that is not provably cheap."""
 
     def __init__(self, path: Path, clock: Callable[[], float], *, vfs: str = "") -> None:
         """Open the connection. `clock` returns monotonic time in seconds."""
@@ -117,7 +119,7 @@ class InlineReader(Reader):
         self.connection.set_progress_handler(self._budget.spend_steps, CHECK_STEPS)
 
     def begin(self) -> None:
-        """Take the read snapshot for the next queries, until `end_transaction`."""
+        """Take a read snapshot, which all queries use until `end_transaction` is called."""
         self._pin_schema()
 
     def try_read(

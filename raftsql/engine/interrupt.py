@@ -1,9 +1,9 @@
 """Interrupts a running statement on the writer connection.
 
-The leader executes each write before it is logged, so it may stop the write for any local reason:
-a timeout, a cancellation or a full disk. Nothing has to be deterministic about that, because a
-stopped write is rolled back and its statement never enters the log. Statements from the log run
-without limits, and are stopped only when the node shuts down.
+The leader executes each write before the write is logged. The leader may therefore interrupt a
+write for a local reason, such as a timeout, a cancellation or a full disk. The interruption need
+not be deterministic, because an interrupted write is rolled back and its statement never enters the
+log. Statements from the log run without limits, and are stopped only when the node shuts down.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ from raftsql.engine.errors import Interrupted
 from raftsql.sql.commands import ErrorCode, Failed
 
 Check = Callable[[], Failed | None]
-"""A callback that enforces the limits of a running statement. It returns the error with which the
-statement must fail, or None to let the statement continue."""
+"""A callback that enforces the limits of a running statement. The callback returns the error with
+which the statement must fail, or None to let the statement continue."""
 
 DiskCheck = Callable[[bool], Failed | None]
 """The part of a `Check` that watches the free disk space. The argument says whether the statement
 may use the reserve."""
 
 ABANDONED: Final = Failed(ErrorCode.SQL, apsw.SQLITE_INTERRUPT, "interrupted")
-"""The error that a `Check` returns if the client has stopped waiting. Unlike other errors, it is
-not stored in the Raft log, so a retry executes the write again."""
+"""The error that a `Check` returns if the client has stopped waiting. Unlike other errors, this
+error is not stored in the Raft log, so a retry executes the write again."""
 
 PROGRESS_STEPS: Final = 1_000
 """Number of SQLite's virtual machine instructions between two calls of the progress handler."""
@@ -43,8 +43,9 @@ class Interrupter:
 
     def __init__(self) -> None:
         self.check: Check | None = None
-        """The check of the running statement. It is None for raftsql's own statements, which must
-        not be interrupted. Any thread may call it."""
+        """The callback that enforces the running statement's limits. Any thread may call the
+        callback. The value is None during raftsql's internal statements, which must not be
+        interrupted."""
         self.error: Failed | None = None
         """The error with which the running statement was interrupted."""
         self.is_shutting_down = False
@@ -60,10 +61,11 @@ class Interrupter:
         return self.error is not None
 
     def poll(self, connection: apsw.Connection) -> None:
-        """Run the check from another thread, and interrupt SQLite if it fails.
+        """Call `check` from another thread, and interrupt SQLite if `check` returns an error.
 
-        If rows are large or slow to compute, the progress handler may not be called for gigabytes
-        or minutes. SQLite notices this interrupt after every row.
+        The progress handler is not sufficient. If rows are large or slow to compute, a statement
+        can write gigabytes or run for minutes between two calls of the handler. In contrast, SQLite
+        checks for an interrupt after every row.
         """
         with self._lock, suppress(apsw.ConnectionClosedError):
             if self():
@@ -74,7 +76,7 @@ class Interrupter:
         self.error, self.check = None, check
 
     def finish(self) -> Failed | None:
-        """Run the check for the last time, and return its error.
+        """Call `check` one last time, and return the statement's interruption error, if any.
 
         After an error the caller must roll the statement back even if it succeeded, because
         virtual tables may ignore an interrupt and return incomplete results.

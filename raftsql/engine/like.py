@@ -1,16 +1,17 @@
 """Implements PRAGMA case_sensitive_like as a setting of each client.
 
-SQLite implements this PRAGMA by replacing a connection's like() function, and that can't be undone.
-Even after the PRAGMA is turned off, like() is no longer marked as deterministic. Such a connection
-may choose other query plans, and reports a schema with LIKE in an index or a generated column as
-corrupt. It therefore never serves a client that has the default setting:
+SQLite implements this PRAGMA by replacing a connection's like() function, and the replacement can't
+be undone. Even after the PRAGMA is turned off, like() is no longer marked as deterministic. Such a
+connection may choose other query plans, and reports a schema with LIKE in an index or a generated
+column as corrupt. A connection that has run the PRAGMA therefore never serves a client that has the
+default setting:
 
 - A worker process opens a second connection for case-sensitive queries.
-- The writer runs the PRAGMA only for a statement that may evaluate LIKE. It then ends its SQLite
-  transaction before the next command, and reconnects.
+- The writer runs the PRAGMA only for a statement that may evaluate LIKE. The writer then ends its
+  SQLite transaction before the next command, and reconnects.
 
-If the schema has LIKE in an index or a generated column, case-sensitive statements are rejected.
-In SQLite they would corrupt the index, or fail when the schema is loaded.
+If the schema has LIKE in an index or a generated column, case-sensitive statements are rejected. In
+plain SQLite, such statements would corrupt the index, or fail when the schema is loaded.
 """
 
 from __future__ import annotations
@@ -45,9 +46,9 @@ class WriterLike:
     def __init__(self, query: InternalQuery) -> None:
         self._query = query
         self.is_case_sensitive = False
-        """The setting of the client whose statements are running."""
+        """The case_sensitive_like setting of the client whose statements are running."""
         self.is_replaced = False
-        """Whether the PRAGMA has run, so that the connection has to be replaced."""
+        """Whether the PRAGMA has replaced the like() function. If so, the writer must reconnect."""
 
     def prepare(self, sql: str, schema: Schema) -> None:
         """Apply the client's setting before a statement, or raise StatementFailure."""

@@ -1,16 +1,16 @@
 """Executes writes on the leader before they are logged.
 
-The leader executes each write in its open SQLite transaction, and turns it into a command that
-contains the statements with their clock, seed and result digest. Other connections see nothing of
-that until SQLite commits, which happens only after Raft has committed the commands. A write that
-fails is rolled back, and its command contains only the error. So a write that times out, fills the
-disk or crashes SQLite never reaches a follower.
+The leader executes each write in its open SQLite transaction, and then creates a command for the
+log. The command contains the statements with their clock, seed and result digest. Other connections
+don't see the write until SQLite commits, which happens only after Raft has committed the command. A
+write that fails is rolled back, and its command contains only the error. A statement that times
+out, fills the disk or crashes SQLite therefore never reaches a follower.
 
-The open SQLite transaction is a cache: it holds the effects that a replay of `Pipeline.executed`
-would have. If the log commits exactly those commands, applying them is one COMMIT. In every other
-case the transaction is rolled back (`unwind`), and the leader replays the committed entries like a
-follower. That one fallback covers a change of leadership, an entry between two executed commands,
-and errors after which SQLite has rolled back the whole transaction.
+The open SQLite transaction acts as a cache of the effects of the commands in `Pipeline.executed`.
+If the log commits exactly those commands, applying them is one COMMIT. In every other case the
+transaction is rolled back (`unwind`), and the leader replays the committed entries like a follower.
+This fallback handles a change of leadership, an entry between two executed commands, and errors
+after which SQLite has rolled back the whole transaction.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ from raftsql.sql.commands import (
 )
 
 MAX_RESULT_BYTES: Final = 16 << 20
-"""Maximum total size of the results that wait for a commit. Above it, further writes wait."""
+"""Maximum total size of the results of uncommitted writes. Above this size, new writes wait."""
 
 
 class WriteRequest(Protocol):
@@ -70,9 +70,11 @@ class Executed(Struct, eq=False):
     payload: bytes
     result: bytes
     cheap_statements: int | None
-    """The number of statements in the command, or None unless all are cheap (see `cost.py`)."""
+    """The number of statements in the command, or None if any statement is not cheap enough for the
+    event loop (see `cost.py`)."""
     chunks: StatementLog | None = None
-    """The statements of a large write. Their chunks have to be proposed before the payload."""
+    """The statements of a large write, or None. The caller must propose the chunks before the
+    command's payload."""
 
 
 class Transaction(Protocol):
@@ -174,11 +176,11 @@ class Pipeline:
     def _run(
         self, write: AutocommitWrite, counters: Counters, check: Check, *, is_cheap: bool
     ) -> tuple[Done | Failed, bool]:
-        """Run a write. Return its result, and whether its changes were kept.
+        """Run a write. Return the write's result, and whether the write's changes were kept.
 
         A savepoint protects the earlier writes in case this write has to be undone. Cheap
-        statements get no savepoint, because it would double their cost, and SQLite undoes their
-        common errors itself.
+        statements run without a savepoint, because a savepoint would double their cost. After the
+        most common errors, SQLite rolls back a single statement automatically.
         """
         writer, statements = self.writer, self.writer.statements
         result: Done | Failed
@@ -223,8 +225,8 @@ class Pipeline:
     def known_result(self, write: WriteRequest) -> bytes | None:
         """Return the result of a write that must not execute, or None for a new write.
 
-        A write must not execute if its session rejects it, or if it is a retry. This includes
-        retries of commands that are executed but not yet committed.
+        A write must not execute if its session rejects the write, or if the write is a retry. A
+        retry is detected even if the original command has been executed but not yet committed.
         """
         if not write.session:
             return None
@@ -266,7 +268,7 @@ class Pipeline:
         return self.executed[-1]
 
     def open(self) -> None:
-        """Begin SQLite's transaction unless it is open, and replay what `unwind` rolled back."""
+        """Begin a SQLite transaction if needed, and replay the work that `unwind` rolled back."""
         if self.is_open:
             return
         writer = self.writer
@@ -281,7 +283,7 @@ class Pipeline:
     # Committing and rolling back.
 
     def commit(self, entries: Sequence[Entry]) -> list[bytes]:
-        """Commit the executed commands and return their results, if `entries` begin with them.
+        """If `entries` starts with the executed commands, commit and return their results.
 
         Otherwise, roll back SQLite's transaction and return an empty list. The caller must then
         replay the entries.
@@ -322,15 +324,18 @@ class Pipeline:
             del self.executed[0]
 
     def evict(self) -> None:
-        """Roll back the open transaction if it is evictable (see `concurrent.py`)."""
+        """Roll back the open transaction if it is a concurrent transaction that may be evicted.
+
+        See `concurrent.py`.
+        """
         if self.transaction is not None and self.transaction.is_evictable:
             self.transaction.roll_back()
 
     def unwind(self) -> None:
-        """Roll back SQLite's transaction, but remember its work so that `open` can replay it.
+        """Roll back the SQLite transaction, but keep the commands for `open` to replay.
 
-        An evictable transaction is aborted instead. Its `ConcurrentTransaction` has the history,
-        and starts a new attempt when necessary.
+        An evictable transaction is aborted instead. The owning `ConcurrentTransaction` has a record
+        of the statements, and starts a new attempt when necessary.
         """
         if self.transaction is not None and self.transaction.is_evictable:
             self.transaction.abort()
@@ -354,7 +359,7 @@ class Pipeline:
 
     @property
     def is_cheap(self) -> bool:
-        """Whether the work may be committed, rolled back or replayed in the event loop."""
+        """Whether the uncommitted work may be committed, undone or replayed in the event loop."""
         if self.writer.statements.like.is_replaced:  # The writer will have to reconnect.
             return False
         count = size = 0
@@ -378,7 +383,7 @@ class Pipeline:
             return False
 
     def is_cheap_statement(self, sql: str, settings: int) -> bool:
-        """Return whether a statement was found to be cheap in a run with the same settings."""
+        """Return whether an earlier run of `sql` with the same `settings` proved to be cheap."""
         compiled = self.compiled(sql, settings)
         return compiled is not None and compiled.is_cheap
 
@@ -399,5 +404,5 @@ class Pipeline:
         return compiled if rewritten is None else cache.get(rewritten, compiled)
 
     def commits_cheaply(self, entries: Sequence[Entry]) -> bool:
-        """Return whether applying these entries is just the COMMIT of cheap statements."""
+        """Return whether applying `entries` only requires a COMMIT of cheap statements."""
         return len(entries) == len(self.executed) and self._holds(entries) and self.is_cheap

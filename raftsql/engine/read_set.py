@@ -5,7 +5,7 @@ snapshot was taken. The transaction is still serializable if none of its results
 
 For each query, the read set stores the SQL, the parameters and a digest of the result. When the
 transaction takes the write lock, the writer connection runs the queries again and compares the
-digests. It skips queries whose tables have not been written (see `tables_written`).
+digests. A query is skipped if none of its tables has been written to (see `tables_written`).
 """
 
 from __future__ import annotations
@@ -49,7 +49,8 @@ MAX_RECORDED_BYTES: Final = 4 << 20
 MAX_COMPARED_ROWS: Final = 100_000
 
 MAX_COMPARED_BYTES: Final = 16 << 20
-"""Maximum number and size of the rows that are read again to validate a read set."""
+"""Maximum total size in bytes of the rows that are read again to validate a read set.
+`MAX_COMPARED_ROWS` limits the number of rows."""
 
 
 class RecordedRead:
@@ -60,7 +61,8 @@ class RecordedRead:
         self.sql = sql
         self.parameters = parameters
         self.is_comparable = page is not None
-        """Whether the digest is usable. If not, any write to the query's tables is a conflict."""
+        """Whether the digest can be used to compare results. If not, any write to one of the
+        query's tables is a conflict."""
         self.failed = page if isinstance(page, Failed) else None
         self.length = self.size = 0
         """The number of rows fetched so far, and their size in bytes."""
@@ -109,7 +111,8 @@ class ReadSet:
         self._overflow: dict[str, RecordedRead] = {}
         """Reads beyond the limits, keyed by SQL. Only their tables are checked."""
         self.is_full = False
-        """Whether there was too much SQL to record. Validation then always reports a conflict."""
+        """Whether the transaction ran too much SQL to record. If so, validation always reports a
+        conflict."""
         self._size = self._overflow_size = 0
 
     def __iter__(self) -> Iterator[RecordedRead]:
@@ -120,7 +123,7 @@ class ReadSet:
         return len(self._comparable) + len(self._overflow)
 
     def add(self, sql: str, parameters: Parameters, page: Page | Failed) -> RecordedRead | None:
-        """Record a read. Return the record if the caller must add further pages to it."""
+        """Record a query. If the caller must record further pages, return the `RecordedRead`."""
         if isinstance(page, Failed) and page.code in _BINDING_CODES:
             return None
         self._size += size_of(sql, parameters)
@@ -154,8 +157,8 @@ def tables_written(
 
     Return None if the tables are unknown, or if the schema may have changed.
 
-    `cache` must belong to the current schema and `settings`. A change of either one clears the
-    cache, and statements that change the schema are never cached.
+    `cache` must belong to the current schema and `settings`. A change of the schema or the settings
+    clears the cache, and statements that change the schema are never cached.
     """
     texts: set[str] = set()
     for entry in entries:

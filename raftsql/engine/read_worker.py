@@ -1,10 +1,12 @@
 """A worker process, which runs the queries that are not provably cheap, and its protocol.
 
 A worker uses one read-only connection, and serves one query, cursor or transaction at a time.
-Killing it therefore affects one client only. It exchanges length-prefixed msgpack messages with
-its node over a socket pair. `Query` and `Fetch` get a `Response`; other requests get none.
+Killing a worker therefore affects only one client. A worker exchanges length-prefixed msgpack
+messages with its node over a socket pair. `Query` and `Fetch` get a `Response`. The other requests
+have no response.
 
-`WorkerSession` does the work and knows nothing of processes, so the simulator runs it directly.
+`WorkerSession` handles the requests without depending on a separate process, so the simulator can
+use the class directly.
 """
 
 from __future__ import annotations
@@ -47,7 +49,7 @@ class _Message(msgspec.Struct, array_like=True):
 
 
 class Query(_Message, tag=10):
-    """Run a query, and respond with its first page."""
+    """A request to run a query. The response contains the first page of the result."""
 
     sql: str
     parameters: Parameters
@@ -60,7 +62,7 @@ class Query(_Message, tag=10):
 
 
 class Fetch(_Message, tag=11):
-    """Respond with the next page of a result."""
+    """A request for the next page of a result."""
 
     cursor: int
     max_rows: int
@@ -71,11 +73,14 @@ class CloseCursor(_Message, tag=12):
 
 
 class Reset(_Message, tag=13):
-    """Close all cursors and release the read snapshot."""
+    """A request to close all cursors and release the read snapshot."""
 
 
 class Interrupt(_Message, tag=14):
-    """Stop the running query. No other request may be sent while a response is outstanding."""
+    """A request to stop the running query.
+
+    This is the only request that the node may send while waiting for a response.
+    """
 
 
 Request = Query | Fetch | CloseCursor | Reset | Interrupt
@@ -92,7 +97,7 @@ class Rows(_Message, tag=20):
 
 
 class Unavailable(_Message, tag=21):
-    """The query was interrupted or could not start. It may be retried."""
+    """The query was interrupted or could not start. The node may retry the query."""
 
     message: str
 
@@ -110,11 +115,11 @@ class Response(_Message):
     is_usable: bool
     """False if the worker has lost its read snapshot or run out of memory."""
     memory_bytes: int
-    """The memory that SQLite keeps until the next request."""
+    """The number of bytes of memory that SQLite holds in the worker until the next request."""
 
 
 HEADER: Final = struct.Struct(">I")
-"""The length of the message that follows."""
+"""The header of a message, which contains the message's length in bytes."""
 
 decode_request: Final = msgspec.msgpack.Decoder(Request).decode
 
@@ -220,7 +225,10 @@ class WorkerSession:
                 cursor.close()
 
     def _outcome(self, page: Page | Failed, number: int) -> Rows | Failed:
-        """Convert a page, and keep its cursor under the given number."""
+        """Convert `page` to a response.
+
+        If more rows remain, store the cursor under the ID `number`.
+        """
         if isinstance(page, Failed):
             return page
         if len(page.rows) > MAX_LENGTH:
@@ -233,7 +241,7 @@ class WorkerSession:
         return Rows(page.columns, page.rows, page.length, number)
 
     def _outcome_of(self, error: FatalReadError) -> Failed | Unavailable | Corrupted:
-        """Convert a read failure to an outcome. Only a bad database file stops the node.
+        """Convert a read error to a response. Only an error in the database file stops the node.
 
         A query can cause other I/O errors, for example by filling the temporary directory.
         """
@@ -258,7 +266,7 @@ def is_out_of_memory(outcome: object) -> bool:
 
 
 def serve(node: socket.socket, path: Path, max_memory_bytes: int, reserve_bytes: int) -> None:
-    """Handle the node's requests until it closes the socket."""
+    """Handle the node's requests until the node closes the socket."""
     _limit_memory(max_memory_bytes)
     incoming = select.poll()
     incoming.register(node, select.POLLIN)

@@ -46,11 +46,12 @@ PROGRESS_STEPS: Final = 50_000
 MAX_PAGE_ROWS: Final = 10_000
 
 MAX_PAGE_BYTES: Final = 256 * 1024
-"""The default page size: large enough to amortize the overhead, and small enough to buffer."""
+"""The default size of a result page in bytes. This size amortizes the overhead per page, and is
+small enough to buffer."""
 
 MAX_CACHED_SQL_LENGTH: Final = 16 * 1024
 """Maximum length of a query whose columns are cached. APSW does not cache longer statements either,
-and they are rarely repeated."""
+and long statements are rarely repeated."""
 
 _ARRAY: Final = struct.Struct(">BI")
 
@@ -58,8 +59,8 @@ _ARRAY_MARKER: Final = 0xDD
 """The msgpack marker for an array with a 32-bit length, which can be filled in afterwards."""
 
 _SCHEMA_SQL: Final = "SELECT 1 FROM sqlite_schema LIMIT 0"
-"""A query that makes SQLite reload a stale schema. SQLite skips that check for an EXPLAIN, and for
-a PRAGMA that returns no rows."""
+"""A query that makes SQLite check whether the schema is stale, and reload the schema if so. SQLite
+doesn't perform this check for an EXPLAIN, or for a PRAGMA that returns no rows."""
 
 NOT_WATCHED: Final = (
     "raftsql_position() is not available because no client is watching for changes; start a watch,"
@@ -139,7 +140,8 @@ class ServerCursor(ABC):
     """The unfetched rows of a result. An open cursor keeps its read snapshot open."""
 
     began_ms: int | None = None
-    """The time at which the client got the first page. The cursor's owner sets it."""
+    """The time in milliseconds at which the client received the first page. The cursor's owner sets
+    this field."""
 
     @abstractmethod
     def close(self) -> None:
@@ -190,7 +192,7 @@ class Reader:
 
     def __init__(self, path: Path, *, vfs: str = "", case_sensitive_like: bool = False) -> None:
         self._internal = True
-        """Set while raftsql's own statements run."""
+        """Whether raftsql is running an internal statement instead of a client's query."""
         self._expired: Expired | None = None
         """The cancellation callback of the running query, or None if no query is running."""
         self._counters = NO_COUNTERS
@@ -202,7 +204,8 @@ class Reader:
         self._denial: str | None = None
         """The reason why the current query was denied permission."""
         self._text = ""
-        """The SQL of the current query, as delimited by SQLite. Empty until one is compiled."""
+        """The SQL of the current query, as delimited by SQLite. The string is empty until the query
+        is compiled."""
         self._columns_by_text: dict[str, list[Column]] = {}
         """The result columns of recent queries, keyed by SQL. See also `_may_show_schema`."""
         self._compiled = False
@@ -269,8 +272,10 @@ class Reader:
         return state.position(self.position().index)
 
     def run_internal(self, job: Callable[[apsw.Connection], T]) -> T | Failed:
-        """Run an internal job without a deadline. Return SQL errors, which a user's schema can
-        cause, as `Failed`."""
+        """Run an internal job without a deadline.
+
+        An SQL error is returned as `Failed`, because the user's schema can cause such errors.
+        """
         self._expired, self._internal = None, True
         try:
             return job(self.connection)
@@ -294,7 +299,8 @@ class Reader:
     ) -> Page | Failed:
         """Run a query and return its first page. If `permissions` is None, all tables are readable.
 
-        This may begin a transaction, so call `end_transaction` when the result has been read.
+        This method may begin a transaction, so call `end_transaction` when the result has been
+        read.
         """
         self._counters, self._expired = counters, limits.expired
         try:
@@ -313,7 +319,7 @@ class Reader:
             self._expired = None
 
     def _pin_schema(self) -> None:
-        """Take a read snapshot unless there is one, and bring `_schema` up to date with it."""
+        """Take a read snapshot if none is open, and update `_schema` to match the snapshot."""
         if not self.connection.in_transaction:
             self.control("BEGIN")
         version = self.control("PRAGMA schema_version")
@@ -357,7 +363,10 @@ class Reader:
     def _execute(
         self, sql: str, parameters: Parameters, limits: Limits, *, schema_is_fixed: bool = False
     ) -> Page | Failed | None:
-        """Run a query. Return None if its columns may be stale, so that it has to run again."""
+        """Run a query.
+
+        If the result columns may be stale, return None to make the caller run it again.
+        """
         self._text = ""
         self._compiled = self._described = False
         cursor: apsw.Cursor | None = None
@@ -390,8 +399,9 @@ class Reader:
     def _recompiled_columns(self, cursor: apsw.Cursor) -> list[Column] | None:
         """Return the columns of a query that SQLite recompiled during its first step.
 
-        SQLite recompiles a cached statement after a schema change. This method also runs if a
-        virtual table has compiled a statement of its own, because the two cases look the same.
+        SQLite recompiles a cached statement after a schema change. This method is also called if a
+        virtual table has compiled an internal statement, because the authorizer can't distinguish
+        that case from a recompilation.
 
         Return None if the columns are unavailable, because APSW has cached the old description or
         the query has already finished. The query then has to run again.
@@ -512,7 +522,10 @@ _QUERY_ERROR_CODES: Final = DETERMINISTIC_CODES.union(
 
 
 def query_failure(error: BaseException, sql: str) -> Failed:
-    """Return the result for a query's error. Raise an exception if the query is not the cause."""
+    """Return the `Failed` result for `error`.
+
+    If the query didn't cause the error, raise instead.
+    """
     if isinstance(error, UnicodeDecodeError):
         return invalid_text(error)
     if isinstance(error, KeyError):

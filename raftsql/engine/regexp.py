@@ -1,8 +1,9 @@
 """The REGEXP operator, implemented with RE2.
 
-RE2 never backtracks, so a search takes at most the length of the text times the size of the
-compiled pattern. A search cannot be interrupted, so that product is limited. Unlike a timeout, this
-limit has the same outcome on every replica. RE2 releases the GIL while it searches.
+RE2 never backtracks, so the cost of a search is at most the length of the text times the size of
+the compiled pattern. A search cannot be interrupted, so searches whose cost could exceed a limit
+are rejected. Unlike a timeout, this limit has the same outcome on every replica. RE2 releases the
+GIL while it searches.
 
 Python's `re` is unsuitable because it can backtrack for exponential time. The `regex` package has a
 timeout, but that timeout doesn't cover compiling the pattern.
@@ -19,8 +20,8 @@ MAX_PATTERN_LENGTH: Final = 10_000
 """Maximum number of characters in a pattern."""
 
 MAX_PATTERN_MEMORY: Final = 1 << 20
-"""Maximum size of a compiled pattern in bytes. Compiling holds the GIL. Within these two limits,
-the slowest pattern found takes 0.25 s."""
+"""Maximum size of a compiled pattern in bytes. Compiling holds the GIL. Within this limit and
+`MAX_PATTERN_LENGTH`, the slowest known pattern takes 0.25 s to compile."""
 
 MAX_SEARCH_COST: Final = 200_000_000
 """Maximum cost of a search: the size of the text in bytes times the number of instructions in the

@@ -1,9 +1,9 @@
 """Runs logged statements, and compares their results with the leader's.
 
 The leader has already executed every statement in the log, so a replay needs no limits and never
-has to undo anything. It restores the statement's clock and seed, runs it through the same function
-as the leader did (`run`), and compares a digest of the result. A different result means that the
-data of this node or of the leader is corrupt.
+has to undo anything. A replay restores the statement's clock and seed, and executes the statement
+with the same function as the leader (`run`). The digest of the result is then compared with the
+leader's digest. A different result means that the data of this node or of the leader is corrupt.
 """
 
 from __future__ import annotations
@@ -78,10 +78,11 @@ def run_in_transaction(statements: Statements, work: Work, body: bytes | Raw) ->
 
 
 def result_digest(result: Done | Failed, packed: bytes | None = None) -> int:
-    """Return the digest of a result, whose encoding is `packed` if the caller has it.
+    """Return the digest of `result`. If the result is already encoded, pass the bytes as `packed`.
 
-    The message of an error is left out. It may differ between versions of raftsql, APSW and Python,
-    which replay each other's entries during an upgrade or from an archive.
+    Error messages are excluded from the digest, because they may differ between versions of
+    raftsql, APSW and Python. An entry may be replayed by a different version during an upgrade, or
+    in a restore from an archive.
     """
     if isinstance(result, Failed):
         return digest_of(encode((result.error_code, result.code, result.row)))
@@ -157,8 +158,8 @@ def replay_statements(
 ) -> bytes:
     """Replay statements, and compare their results with the leader's.
 
-    For an autocommit write, pass its `counters` to get its packed result. For an interactive
-    transaction, pass None. The return value is then empty.
+    For an autocommit write, pass the client's `counters`, and the packed result is returned. For an
+    interactive transaction, pass None. The return value is then empty.
     """
     statements, packed = writer.statements, b""
     result: Done | Failed

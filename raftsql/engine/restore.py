@@ -1,10 +1,10 @@
 """Validates an uploaded database file, and replaces the cluster's database with it.
 
-The file is untrusted. It may have corrupted pages, a hand-edited schema, forbidden functions in
-triggers, or a CHECK constraint that never terminates. A restore therefore has three steps:
+The file is untrusted. An upload may have corrupted pages, a hand-edited schema, forbidden functions
+in triggers, or a CHECK constraint that never terminates. A restore therefore has three steps:
 
-1. `inspect` opens the file read-only, with triggers and views disabled. It validates each schema
-   object like a client's statement, and checks every page.
+1. `inspect` opens the file read-only, with triggers and views disabled. The inspection validates
+   each schema object like a client's statement, and checks every page.
 2. `prepare` copies the system tables of the running cluster into the file.
 3. `install` atomically replaces the live database with the file.
 """
@@ -61,14 +61,15 @@ INSPECTION_CACHE_KIB: Final = 16_000
 SQLite's default of 2 MB, the check rereads most pages and takes a third longer."""
 
 COPY_PROGRESS_STEPS: Final = 5_000
-"""The number of VM steps between deadline checks in a copy. A row of any size takes four steps."""
+"""The number of SQLite VM steps between deadline checks while a file is copied. Copying a row of
+any size takes four steps."""
 
 HARMLESS_INTEGRITY_ERRORS: Final = (
     "malformed inverted index",
     "unable to validate the inverted index",
 )
-"""Prefixes of integrity errors that do not indicate corruption. FTS4 compares its index with an
-external content table, which users may change or drop."""
+"""Prefixes of integrity errors that do not indicate corruption. FTS4 reports these errors if its
+index doesn't match an external content table, which users are free to change or drop."""
 
 _SQLITE_TABLES: Final = {
     "sqlite_sequence": "CREATE TABLE sqlite_sequence(name,seq)",
@@ -99,7 +100,7 @@ def inspect(
     expired: Callable[[], bool] | None = None,
     on_schema_valid: Callable[[], None] | None = None,
 ) -> list[RestoreProblem]:
-    """Return the problems that prevent restoring a file. No connection may be writing to it.
+    """Return the problems that prevent restoring a file. The file must not be open for writing.
 
     `on_schema_valid` is called after the schema has passed validation, before the pages are
     checked.
@@ -191,8 +192,8 @@ def _authorize_inspection(
 ) -> int:
     """Allow the actions that the integrity check needs.
 
-    That includes the writes that virtual tables prepare. They are harmless on this read-only
-    connection.
+    The allowed actions include the write statements that virtual tables prepare. Such statements
+    are harmless, because the connection is read-only.
     """
     if action == apsw.SQLITE_FUNCTION:
         # A column default may name an unknown function, which nothing can call.
@@ -254,8 +255,8 @@ def _problem_of(kind: Any, name: Any, table: Any, sql: Any, mode: Mode) -> str |
 def _quoting_problems(connection: apsw.Connection) -> Iterator[RestoreProblem]:
     """Find double-quoted string literals in indexes and generated columns.
 
-    If a column named like the string were added later, the expression would change and corrupt the
-    index. Clients' statements are subject to the same rule.
+    If a column with the same name as the string were added later, the expression would change and
+    corrupt the index. Clients' statements are subject to the same rule.
     """
     definitions: list[Any] = connection.execute(
         "SELECT type, name, sql FROM sqlite_schema WHERE type IN ('table', 'index')"
@@ -274,7 +275,10 @@ def _quoting_problems(connection: apsw.Connection) -> Iterator[RestoreProblem]:
 
 
 def _misquoted(empty: apsw.Connection, kind: str, name: str, sql: str) -> str | None:
-    """Recreate a table or index. Return SQLite's error if it has a double-quoted string literal."""
+    """Return SQLite's error if the definition `sql` has a double-quoted string literal, or None.
+
+    The check recreates the table or index in the scratch database `empty`.
+    """
     computed = ", ".join(generated_expressions(sql)) if kind == "table" else ""
     try:
         empty.config(apsw.SQLITE_DBCONFIG_DQS_DDL, int(kind == "table"))
@@ -339,8 +343,8 @@ def prepare(path: Path, live: Path, entry: Entry, *, vfs: str = "") -> bytes:
     `live`, and `recorded_result` must have returned None. Afterwards, `path` is closed and ready
     for `install`.
 
-    This function is idempotent, so it can run again after a crash. Its cost does not depend on the
-    size of the file.
+    This function is idempotent, so it can run again after a crash. The running time does not depend
+    on the size of the file.
     """
     try:
         snapshot.detach_wal(path)
@@ -358,7 +362,10 @@ def prepare(path: Path, live: Path, entry: Entry, *, vfs: str = "") -> bytes:
 
 
 def begin(path: Path, position: Position, membership: bytes) -> None:
-    """Add the system tables of a new cluster to a backup. The log starts after `position`."""
+    """Add the system tables of a new cluster to a backup file.
+
+    The cluster's log starts after `position`.
+    """
     connection = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE)
     try:
         system_tables.create(connection)
@@ -390,9 +397,9 @@ def copy_with_checksums(
         def write_first_page(action: int, operation: str | None, *_: str | None) -> int:
             """Write page 1 of the target when VACUUM begins its transaction.
 
-            The VFS enables checksums when it sees page 1. SQLite writes that page last, so the
-            other pages would have no checksums. Writing it any earlier would fail, because VACUUM
-            INTO requires an empty target.
+            The VFS enables checksums when it sees page 1. SQLite normally writes page 1 last, which
+            would leave the other pages without checksums. Writing page 1 before the transaction
+            begins would fail, because VACUUM INTO requires an empty target.
             """
             if action == apsw.SQLITE_TRANSACTION and operation == "BEGIN":
                 target.write_bytes(page)
@@ -465,14 +472,16 @@ def _copy_rows(name: str, source: apsw.Connection, target: apsw.Connection) -> N
 # the old file and its WAL aside before it renames the new file to `...-ready`.
 
 MAX_REPLACED_FILES: Final = 2
-"""Maximum number of replaced databases that are kept for inspection. The oldest is deleted."""
+"""Maximum number of replaced database files that are kept for inspection. Beyond this limit, the
+oldest file is deleted."""
 
 _READY: Final = "-ready"
 
 _REPAIRED: Final = "-repaired"
 
 WAL_LINK: Final = "-wal-link"
-"""Suffix of a hard link to the WAL, which preserves it if another process deletes the WAL."""
+"""The file name suffix of a hard link to the WAL. The link preserves the WAL's contents if another
+process deletes the WAL."""
 
 _JOURNAL_SUFFIXES: Final = ("-wal", WAL_LINK, "-shm", "-journal")
 
@@ -500,7 +509,10 @@ def install(incoming: Path, live: Path, disk: Disk, *, keep_old: bool = False) -
 
 
 def finish_install(live: Path, disk: Disk) -> bool:
-    """Complete a pending installation, for example after a crash. Return whether there was one."""
+    """Complete a pending installation, for example after a crash.
+
+    Return False if no installation was pending.
+    """
     ready, repaired = sibling_path(live, _READY), sibling_path(live, _REPAIRED)
     if repaired.exists():
         _move_aside(live, disk)
@@ -516,7 +528,7 @@ def finish_install(live: Path, disk: Disk) -> bool:
 
 
 def _move_aside(live: Path, disk: Disk) -> None:
-    """Rename a database and its WAL to the next `replaced-N.db`, and delete the oldest of those.
+    """Rename a database and its WAL to the next `replaced-N.db`, and prune old replaced files.
 
     The database file moves last, so that an attempt after a crash chooses the same number.
     """

@@ -1,10 +1,12 @@
 """Keeps writes from using the largest rowid.
 
 Once a table contains the rowid 2^63 - 1, SQLite chooses further rowids with a random number
-generator that a log entry cannot seed. A write that uses this rowid is therefore rolled back.
+generator that a log entry cannot seed. A write that uses the largest rowid is therefore rolled
+back.
 
-SQLite's update hook reports every written rowid, but it costs 0.5 µs per row. The hook is off for
-statements whose bytecode shows that checking last_insert_rowid() afterwards is enough.
+SQLite's update hook reports every written rowid, but it costs 0.5 µs per row. If a statement's
+bytecode shows that last_insert_rowid() reports every rowid that the statement writes, the hook is
+disabled. last_insert_rowid() is then checked after the statement.
 """
 
 from __future__ import annotations
@@ -32,8 +34,9 @@ _LOOP_OPCODES: Final = frozenset({"Next", "Prev", "Yield", "VNext", "SorterNext"
 
 
 def hides_rowids(program: list[Any], *, sets_rowid: bool) -> bool:
-    """Return whether a statement could write the largest rowid without last_insert_rowid() showing
-    it. Such a statement needs the update hook.
+    """Return whether a statement needs the update hook to detect a write of the largest rowid.
+
+    The hook is needed if the statement can write a rowid that last_insert_rowid() doesn't report.
 
     `program` is the result of EXPLAIN. `sets_rowid` means that last_insert_rowid() will return the
     rowid of the row that the statement writes.

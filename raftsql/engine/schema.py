@@ -1,7 +1,7 @@
 """Derives the properties of tables, views and triggers from sqlite_schema.
 
-This module avoids `pragma_table_list`, which compiles every view to count its columns. That can
-take minutes for deeply nested views.
+This module avoids `pragma_table_list`, which compiles every view to count its columns. Compiling
+can take minutes for deeply nested views.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ _SHADOW_SUFFIXES: Final = (
     ("_segdir", "_segments", "_content", "_docsize", "_stat"),
     ("_node", "_parent", "_rowid"),
 )
-"""Name suffixes of the shadow tables of FTS5, FTS3/FTS4 and R-trees. A virtual table's shadow
-tables are recognized by the first two suffixes in their group."""
+"""Name suffixes of the shadow tables of FTS5, FTS3/FTS4 and R-trees. A virtual table is assumed to
+have shadow tables if tables with the first two suffixes of a group exist."""
 
 _SEGMENT_SUFFIXES: Final = ("_data", "_idx", "_segments", "_segdir", "_stat")
 
@@ -54,7 +54,7 @@ _FULL_TEXT: Final = re.compile(r"\busing\b.*fts[345]", re.IGNORECASE | re.DOTALL
 _COUNTER_NAME: Final = re.compile("|".join(COUNTER_FUNCTIONS), re.IGNORECASE)
 
 _NO_ARGUMENTS: Final = [["(", following] for following in (")", "*", "ALL", "DISTINCT", "ORDER")]
-"""The ways in which a call without arguments can start."""
+"""The token sequences that can follow the name of a function that is called without arguments."""
 
 FAIL: Final = re.compile(r"\bFAIL\b", re.IGNORECASE)
 
@@ -82,8 +82,8 @@ class Schema:
         self.segments = {name for name in self._shadows if name.endswith(_SEGMENT_SUFFIXES)}
         """The shadow tables that store the internal state of full-text indexes.
 
-        Their rows may differ between nodes, although search results do not. For example, FTS4
-        merges segments at each commit, and FTS5 counts changes to its settings.
+        The rows of these tables may differ between nodes, although search results are the same. For
+        example, FTS4 merges segments at each commit, and FTS5 counts changes to its settings.
         """
         self.definitions = {
             fold_name(name): sql
@@ -110,7 +110,10 @@ class Schema:
 
     @property
     def hidden_pragma(self) -> str | None:
-        """A PRAGMA function that a table or view hides. The engine's own queries need them."""
+        """The name of a PRAGMA function that a user's table or view shadows, or None.
+
+        The engine's internal queries depend on these table-valued functions.
+        """
         return min(_PRAGMA_FUNCTIONS.intersection(map(fold_name, self.kinds)), default=None)
 
     def _of_kind(self, wanted: str) -> set[str]:
@@ -135,8 +138,10 @@ class Schema:
 
     @cached_property
     def computed(self) -> set[str]:
-        """The views, virtual tables and tables with generated columns. Their values are computed
-        when they are read."""
+        """The tables whose values are computed on each read.
+
+        These are views, virtual tables and tables with generated columns.
+        """
         generated = {
             fold_name(name)
             for _, name, _, sql in self._objects
@@ -181,8 +186,8 @@ class Schema:
     def first_uses(self) -> list[str]:
         """One query per virtual table that initializes the table without reading any rows.
 
-        A virtual table prepares internal statements when it is first used. Running these queries in
-        advance keeps the authorizer from attributing those statements to a client.
+        A virtual table prepares internal statements on first use. Running these queries in advance
+        keeps the authorizer from attributing those statements to a client.
         """
         virtual = (name for name, kind in self.kinds.items() if kind == "virtual")
         return [f"SELECT 1 FROM {quoted(name)} LIMIT 0" for name in virtual]
@@ -192,9 +197,10 @@ class Schema:
         """The first object that depends on an internal table, and the name of that table.
 
         Internal tables are shadow tables and those whose names start with sqlite_. SQLite writes to
-        them without the usual checks, so an index, foreign key or trigger on one can crash the
-        process or look like corruption. A full-text table whose external content refers back to
-        itself has the same effect, and is reported too.
+        internal tables without the usual checks. An index, foreign key or trigger on an internal
+        table can therefore crash the process or cause false reports of corruption. A full-text
+        table whose external content refers back to the same full-text table causes the same
+        problems, and is also reported.
         """
         # Most definitions contain none of these substrings, and need not be tokenized.
         hints = {"sqlite_"}.union(*_SHADOW_SUFFIXES if self._shadows else ())
@@ -214,8 +220,11 @@ class Schema:
         return None
 
     def _read_through(self, first: str) -> set[str]:
-        """Return `first` and all tables that it reads, directly or indirectly, as a view or as a
-        full-text table with external content."""
+        """Return the table `first` and all tables that `first` reads, directly or indirectly.
+
+        A view reads the tables in its query, and a full-text table reads its external content
+        table.
+        """
         names, result = {first}, set[str]()
         while names:
             result |= names
@@ -285,7 +294,10 @@ PLAIN, GENERATED_STORED = 0, 3
 
 
 def stored_columns(connection: apsw.Connection, table: str, kinds: Collection[int]) -> list[str]:
-    """Return the columns of the given kinds, preceded by the rowid unless a column aliases it."""
+    """Return the columns of `table` that have one of the given `kinds`.
+
+    If the table has a rowid that no column aliases, the rowid comes first.
+    """
     result = connection.execute("SELECT name, hidden FROM pragma_table_xinfo(?)", (table,))
     columns = [quoted(str(name)) for name, hidden in result.fetchall() if hidden in kinds]
     rowid = _hidden_rowid(connection, table)
@@ -312,7 +324,7 @@ def rowid_name(connection: apsw.Connection, table: str) -> str | None:
 
 
 def _hidden_rowid(connection: apsw.Connection, table: str) -> str | None:
-    """Return a name for the table's rowid, or None if it has none or a column aliases it."""
+    """Return a name for the table's rowid, or None if the rowid is absent or aliased."""
     has_rowids = connection.execute(HAS_ROWID_SQL, (table,)).fetchall() == [(1,)]
     if not has_rowids or _has_rowid_alias(connection, table):
         return None

@@ -1,9 +1,9 @@
 """Keeps the state that SQLite holds in memory the same on every node.
 
-SQLite caches the schema and its statistics, and virtual tables buffer rows and settings. That state
-can differ between nodes, because they restart and end their transactions at different times. To
-keep it from affecting results, virtual tables are flushed after every write, and the schema is
-reloaded after every transaction that changed it.
+SQLite caches the schema and its statistics, and virtual tables buffer rows and settings. This
+in-memory state can differ between nodes, because nodes restart and end their transactions at
+different times. To keep the differences from affecting results, virtual tables are flushed after
+every write, and the schema is reloaded after every transaction that changed the schema.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class SchemaState:
             self.flush()
 
     def follow_statement(self) -> None:
-        """Reload the schema if the last statement may have changed it.
+        """Reload the schema if the last statement may have changed the schema.
 
         ROLLBACK TO can change the schema, and so can an FTS3 table that creates a shadow table.
 
@@ -98,9 +98,9 @@ class SchemaState:
     def end_transaction(self) -> None:
         """Reload a changed schema after COMMIT or ROLLBACK, as a restarted node would.
 
-        Until then, SQLite keeps old statistics and the order in which tables were created, which
-        affect ANALYZE and query plans. Reloading inside the transaction would separate full-text
-        tables from their buffered rows.
+        Until the reload, SQLite keeps the old statistics and remembers the order in which tables
+        were created. Both affect ANALYZE and query plans. Reloading inside the transaction would
+        separate full-text tables from their buffered rows.
         """
         self.needs_flush = self.wrote_virtual = self.has_savepoints = False
         if not self.needs_reload:

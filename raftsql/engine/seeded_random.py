@@ -31,12 +31,17 @@ class SeededRandom:
         return state ^ (state >> 31)
 
     def random(self) -> int:
-        """Return a signed 64-bit integer other than the minimum, for which abs() would fail."""
+        """Return a random signed 64-bit integer.
+
+        The result is never -2^63, for which abs() would fail.
+        """
         value = self.word()
         return value if value < 1 << 63 else -(value & ((1 << 63) - 1))
 
     def blob(self, size_bytes: int) -> bytes:
-        """Return at least one random byte. The caller must limit the size.
+        """Return `size_bytes` random bytes, or one byte if the size is below 1.
+
+        The caller must limit the size.
 
         A large blob is the SHAKE-128 output for two random words, because a Python loop would stall
         every node for seconds.

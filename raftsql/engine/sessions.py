@@ -8,8 +8,8 @@ write at or below that number is rejected. All of this state is derived from the
 The results of one batch are stored in a single row, so a batch costs one insert and one delete. A
 session's `acknowledged` value and last activity are recovered from its newest record.
 
-The limits on sessions and on result memory are shared between users. A user may use only as much as
-still remains free, so one user can take at most half.
+All users share the limits on sessions and on result memory. A user's quota equals the amount that
+remains free, so a single user can use at most half of each limit.
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ from raftsql.engine import system_tables
 from raftsql.sql.commands import ErrorCode, Failed, OpenSession, SessionOpened, encode
 
 MAX_SESSIONS: Final = 10_000
-"""Maximum number of open sessions. Each session can keep a batch's row from being deleted."""
+"""Maximum number of open sessions. The limit also bounds storage, because each session can prevent
+the deletion of a row of stored results."""
 
 MAX_RETAINED_BYTES: Final = 64 << 20
 """Maximum total size of the results stored for retries. Every node holds them in memory."""
@@ -52,11 +53,12 @@ MAX_STORED_RESULT_BYTES: Final = 64 * 1024
 `DISCARDED_RESULT`."""
 
 MAX_UNSAVED_BYTES: Final = 16 << 20
-"""Maximum total size of the results of one batch, which are stored as a single SQLite value."""
+"""Maximum total size of the results of one batch. All results of a batch are stored in a single
+SQLite value."""
 
 MIN_GARBAGE_BYTES: Final = 4 << 20
-"""The amount of space that acknowledged results may waste in the stored rows before the rows are
-rewritten without them."""
+"""Minimum number of bytes that acknowledged results must occupy in the stored rows before the rows
+are compacted."""
 
 ALL_ACKNOWLEDGED: Final = 1 << 64
 """A value above every sequence number."""
@@ -113,7 +115,7 @@ _USER_PREFIX: Final = b"\x00user"
 
 
 def user_nonce(nonce: bytes, user: int) -> bytes:
-    """Prefix a nonce with a user ID, so that it can match only that user's sessions."""
+    """Prefix `nonce` with the ID `user`, so that a client can't reopen another user's session."""
     return _USER_PREFIX + user.to_bytes(2) + nonce if user else nonce
 
 
@@ -129,8 +131,8 @@ class Usage(msgspec.Struct, eq=False):
     sessions: int = 0
     kept_bytes: int = 0
     unused: set[int] = set()
-    """The user's sessions that have never written. Any other session has at least one stored
-    result, because a write cannot acknowledge itself."""
+    """The user's sessions that have never written. A session that has written always has at least
+    one stored result, because a write cannot acknowledge itself."""
 
 
 class Session(msgspec.Struct, eq=False):
@@ -145,9 +147,10 @@ class Session(msgspec.Struct, eq=False):
     """The ID of the session's user, or 0 if the cluster had no users."""
     acknowledged: int = 0
     dropped_upto: int = 0
-    """The value of `acknowledged` at the last save. Results up to it have been discarded."""
+    """The value of `acknowledged` at the last save. The results up to this sequence number have
+    been discarded."""
     results: dict[int, Record] = {}
-    """The stored results, keyed by sequence number. Acknowledged ones remain until the next
+    """The stored results, keyed by sequence number. Acknowledged results remain until the next
     save."""
     kept_bytes: int = 0
     """The memory used by the unacknowledged results, in bytes."""
@@ -179,12 +182,13 @@ class Sessions:
         self._unused_rows: list[int] = []
         self._newest = -1
         self.age_ms = 0
-        """The clock for session expiry, in milliseconds. Leaders advance it through the log by the
-        time that has passed on their monotonic clocks, so a wall clock jump expires no session."""
+        """The clock for session expiry, in milliseconds. Leaders advance this clock through log
+        entries, by the time that has elapsed on their monotonic clocks. A jump of the wall clock
+        therefore doesn't expire any session."""
         self._load()
 
     def move(self, connection: apsw.Connection) -> None:
-        """Switch to another connection to the same file."""
+        """Use `connection`, a new connection to the same database file, from now on."""
         assert not self.unsaved, "the old connection has unsaved records"
         self._connection = connection
         self._cursor = connection.cursor()
@@ -281,8 +285,8 @@ class Sessions:
     ) -> None:
         """Store the result of a write that was just applied.
 
-        Permission errors are not stored. A retry is either denied again or applied for the first
-        time.
+        Permission errors are not stored. A retry of a denied write is checked again, and is applied
+        if the user has since been granted permission.
         """
         if result.startswith(_PERMISSION_DENIED):
             return
@@ -395,7 +399,7 @@ class Sessions:
                     self._unused_rows.append(key)
 
     def _rewrite(self, index: int, term: int, clock_ms: int) -> None:
-        """Move the unacknowledged records into one row, so that the others can be deleted."""
+        """Move all unacknowledged records into one row, so that the other rows can be deleted."""
         kept = sorted(r for client in self.clients.values() for r in client.results.values())
         results_bytes = sum(len(record[5]) for record in kept)
         self._max_stored_bytes = 4 * (len(kept) * RECORD_BYTES + results_bytes) + MIN_GARBAGE_BYTES
@@ -436,9 +440,10 @@ class Sessions:
         return usage is None or usage.sessions < MAX_SESSIONS - len(self.clients)
 
     def _evict(self, owner: int) -> None:
-        """Close the user's oldest unused session. If there is none, close all expired sessions.
+        """Close the oldest unused session of the user `owner`, or else close all expired sessions.
 
-        The client of an unused session loses nothing: it can open another one.
+        An unused session has never written. Closing such a session is harmless, because the client
+        can open a new session.
         """
         usage = self._usage_by_user.get(owner)
         if usage is not None and usage.unused:

@@ -1,8 +1,8 @@
 """Copies the database to a single consistent file while writes continue.
 
 SQLite's backup API copies the pages within one read transaction, so the copy reflects the state at
-its start. The copy has no WAL. It includes the system tables, and therefore the log position, the
-membership and the sessions.
+the start of the transaction. The copy has no WAL. The copy includes the system tables, and
+therefore the log position, the membership and the sessions.
 """
 
 from __future__ import annotations
@@ -101,8 +101,9 @@ def copy(
 def _enable_checksums(source: apsw.Connection, destination: apsw.Connection) -> None:
     """Enable page checksums before the first page is written.
 
-    The VFS enables them when it sees page 1, which a copy may write last. A source without reserved
-    bytes gets none, because they would overwrite its rows.
+    The VFS enables checksums when page 1 is written, but a copy may write page 1 last. If the
+    source's pages have no reserved bytes, checksums stay disabled, because they would overwrite row
+    data.
     """
     if source.reserve_bytes("main") == CHECKSUM_BYTES:
         destination.pragma("page_size", source.pragma("page_size"))
@@ -175,7 +176,8 @@ def new_digest() -> _Hash:
 # than its page count only if the missing pages are in the WAL.
 
 _WAL_HEADER: Final = struct.Struct(">16x8s8x")
-"""The WAL header. Only the salts are unpacked, which every valid frame repeats."""
+"""The layout of the WAL header. Only the salts are unpacked. Every valid frame contains the same
+salts."""
 
 _FRAME_HEADER: Final = struct.Struct(">I4x8s8x")
 """A WAL frame header. Only the page number and the salts are unpacked."""
@@ -184,7 +186,8 @@ _FRAME_HEADER: Final = struct.Struct(">I4x8s8x")
 def check_last_page(path: Path) -> None:
     """Raise DatabaseCorrupted if the file ends in the middle of a page.
 
-    A crash can leave a partial page, but only together with a WAL or journal that completes it.
+    A crash can leave a partial page, but in that case a WAL or rollback journal exists from which
+    SQLite recovers the page.
     """
     journals = [path.with_name(path.name + suffix) for suffix in ("-wal", "-journal")]
     if not path.exists() or any(
@@ -240,8 +243,9 @@ class Disk:
     def sync_file(self, path: Path) -> None:
         """Sync a file.
 
-        Never call this on an open database file. Closing a second descriptor would release SQLite's
-        POSIX locks on the file. It is safe for a WAL, which has no locks.
+        Never call this method on an open database file. Closing a second descriptor would release
+        SQLite's POSIX locks on the file. Syncing a WAL is safe, because SQLite holds no locks on
+        the WAL file.
         """
         with path.open("r+b") as file:
             os.fdatasync(file.fileno())

@@ -1,7 +1,8 @@
 """Runs clients' statements on the writer connection, on the leader and in a replay.
 
-All clients share that connection, and every node must compute the same result for a statement.
-`Statements` runs the statement and builds its result. It coordinates five parts:
+All clients share the writer connection, and every node must compute the same result for a
+statement. `Statements` runs the statement and builds its result. The class coordinates five
+components:
 
 - `Compiler` checks a new statement and its user's permissions, and caches it.
 - `ClientCounters` gives each client its own changes() and last_insert_rowid().
@@ -9,8 +10,8 @@ All clients share that connection, and every node must compute the same result f
 - `ForeignKeys` applies the client's foreign key settings.
 - `RowidGuard` prevents random rowids.
 
-A statement that fails raises one of `COMMAND_ERRORS`, and `failure` turns that into its result. The
-caller owns the SQLite transaction and rolls back.
+A statement that fails raises one of `COMMAND_ERRORS`, and `failure` converts the exception to the
+statement's result. The caller owns the SQLite transaction and rolls back.
 """
 
 from __future__ import annotations
@@ -124,7 +125,8 @@ class Statements:
         """Two facts about the last statement of an interactive transaction. `was_read` is set if it
         was a query, and `had_effect` is set if the other nodes have to replay it."""
         self.was_inexact = False
-        """Whether that statement was a query whose outcome can differ between processors."""
+        """Whether the last statement of an interactive transaction was a query whose result can
+        differ between processors."""
         self._failed_row = -1
         """The zero-based index of the parameter row that failed in a transaction, or -1."""
 
@@ -156,7 +158,7 @@ class Statements:
         return self._autocommit_result(self._run(sql, parameters, result), result, counters)
 
     def many(self, sql: str, rows: list[Any], counters: Counters) -> Done:
-        """Run a statement for each row of parameters. The result covers all of them."""
+        """Run a statement once for each row of parameters, and return the combined result."""
         if not rows:
             return Done(0, 0)
         self.like.prepare(sql, self.schema)
@@ -206,7 +208,10 @@ class Statements:
         return self._done(statement, result, total)
 
     def many_in_transaction(self, sql: str, rows: list[Any]) -> Done:
-        """Run a statement for each row of parameters. If a row fails, the earlier rows remain."""
+        """Run a statement for each row of parameters.
+
+        If a row fails, the changes made for earlier rows are kept.
+        """
         self.was_read, self.was_inexact, self.had_effect = False, False, bool(rows)
         if not rows:
             return Done(0, self.connection.last_insert_rowid())
@@ -269,7 +274,10 @@ class Statements:
         self.counters.start_statement(statement)
 
     def _start_inexact(self, function: str, statement: CompiledStatement) -> None:
-        """Reject the statement unless it can be left out of the log. A script is logged whole."""
+        """Reject a statement that calls an inexact function, unless the statement won't be logged.
+
+        A statement in a script is always rejected, because a script is logged as a whole.
+        """
         is_interactive = self._authorizer.savepoints
         if not (statement.reads and is_interactive):
             message = (
@@ -285,7 +293,8 @@ class Statements:
     ) -> Done:
         """Run a simple, cached autocommit write on a fast path.
 
-        The result must equal that of `_run`, which nodes use if they have not cached the statement.
+        The result must be identical to the result of `_run`, because a node that has not cached the
+        statement uses `_run`.
         """
         connection = self.connection
         self._rowids.start(use_hook=False)
@@ -299,7 +308,7 @@ class Statements:
     def _run_many(
         self, sql: str, rows: Iterator[Any], result: _Result, *, keep_rows: bool
     ) -> CompiledStatement:
-        """Run a statement for each row of parameters, of which there is at least one."""
+        """Run a statement for each row of parameters in `rows`, which must not be empty."""
         for parameters in rows:
             statement = self._run(sql, parameters, result)
             if not keep_rows:
@@ -353,7 +362,9 @@ class Statements:
         return self.foreign_keys.deferred_error(schema_may_defer=may_defer)
 
     def flush_error(self) -> Failed | None:
-        """Flush the virtual tables, and return the error if one of them cannot write its rows.
+        """Flush the virtual tables.
+
+        Return an error if a virtual table cannot write its buffered rows.
 
         Such a write must not enter the log, because replaying it would stop every node.
         """
@@ -387,8 +398,10 @@ class Statements:
         return self._rowids.is_exceeded or (isinstance(error, StatementFailure) and error.ran)
 
     def may_keep_rows(self, error: Exception, sql: str) -> bool:
-        """Return whether a failed statement may have kept its earlier rows on purpose, as OR FAIL,
-        ON CONFLICT FAIL and RAISE(FAIL) do."""
+        """Return whether SQLite may have deliberately kept a failed statement's changes.
+
+        OR FAIL, ON CONFLICT FAIL and RAISE(FAIL) keep the changes that precede the error.
+        """
         if not self._has_conflict_resolution(error):
             return False
         return self.schema.uses_fail or FAIL.search(sql) is not None
@@ -396,7 +409,8 @@ class Statements:
     def was_undone(self, error: Exception) -> bool:
         """Return whether SQLite has rolled back exactly the failed statement, assuming no OR FAIL.
 
-        That is guaranteed only for constraint violations. Other errors may leave some rows behind.
+        SQLite guarantees such a rollback only for constraint violations. After other errors, some
+        of the statement's changes may remain.
         """
         return (
             self._has_conflict_resolution(error)

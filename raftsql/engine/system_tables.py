@@ -1,9 +1,9 @@
 """raftsql's system tables, which are updated in the same transactions as the user's data.
 
-Their names start with `sqlite_raftsql_`, so SQLite does not allow dropping, altering or indexing
-them. Their type in sqlite_schema is uppercase `TABLE`. SQLite treats that like `table`, but tools
-that list tables with `WHERE type = 'table'` do not see them. Creating the tables and setting their
-type briefly requires a writable schema.
+The table names start with `sqlite_raftsql_`, so SQLite does not allow dropping, altering or
+indexing the tables. In sqlite_schema, the tables have the type `TABLE` in uppercase. SQLite ignores
+the case of the type, but tools that list tables with `WHERE type = 'table'` skip the system tables.
+Creating the tables and setting their type briefly requires a writable schema.
 """
 
 from __future__ import annotations
@@ -107,7 +107,10 @@ def _define(connection: apsw.Connection, tables: str) -> None:
 
 @contextmanager
 def listed(connection: apsw.Connection) -> Iterator[None]:
-    """Temporarily give the system tables the type `table`, because VACUUM copies only that type."""
+    """Temporarily set the type of the system tables to lowercase `table`.
+
+    VACUUM doesn't copy tables of the type `TABLE`.
+    """
     _define(connection, _SET_TYPE.format("table"))
     try:
         yield
@@ -148,7 +151,8 @@ def set_fact(connection: apsw.Connection, name: str, value: bytes) -> None:
 class OutvotedLeader(msgspec.Struct, array_like=True, frozen=True):
     """A leader whose data a majority of voters found to be corrupt (see `replica/repair.py`).
 
-    The results that this leader logged are wrong, so replay does not compare them.
+    The results that this leader logged are wrong, so replicas don't compare their own results with
+    the logged results.
     """
 
     term: int = 0

@@ -1,8 +1,8 @@
 """Keeps the temporary files of queries from filling the database's disk.
 
-SQLite writes large sorts and subqueries to temporary files. Any user can make those as large as the
-disk, and a node whose disk is full has to stop. A progress handler can't prevent that, because a
-few steps can write gigabytes. So a VFS checks the free space while it writes.
+SQLite writes large sorts and subqueries to temporary files. Any user's query can fill the disk with
+such files, and a node whose disk is full has to stop. A progress handler can't enforce a limit,
+because a few steps can write gigabytes. Instead, a VFS checks the free disk space during writes.
 """
 
 from __future__ import annotations
@@ -29,7 +29,10 @@ def shares_disk(database: Path) -> bool:
 
 
 class ReserveVFS(apsw.VFS):
-    """A VFS for read-only connections, whose writes fail instead of using the disk's reserve."""
+    """A VFS for read-only connections that keeps temporary files out of the reserved disk space.
+
+    A write fails if it would use the reserve.
+    """
 
     def __init__(self, directory: Path, reserve_bytes: int) -> None:
         self.name = f"raftsql-reserve-{id(self):x}"

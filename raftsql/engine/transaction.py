@@ -4,8 +4,8 @@ A transaction takes the same path as an autocommit write (see `pipeline`), but o
 requests. Each statement executes when it arrives, and the client sees its result immediately.
 COMMIT turns the statements that had an effect into one command.
 
-A concurrent transaction runs in *evictable* instances of this class, which other writers may roll
-back between two statements (see `concurrent`).
+A concurrent transaction uses *evictable* instances of `OpenTransaction`. Another writer may roll
+back an evictable transaction between two statements (see `concurrent`).
 """
 
 from __future__ import annotations
@@ -51,7 +51,8 @@ ABORTED: Final = Failed(
 )
 
 DONE: Final = encode(Done(-1, 0))
-"""The result of COMMIT, and of any command that counts no rows, as in Python's sqlite3."""
+"""The encoded result of COMMIT, and of any other command without a row count. The row count is -1,
+as in Python's sqlite3."""
 
 MAX_QUOTED_CHARACTERS: Final = 200
 """Maximum number of characters of a statement to quote in an error message."""
@@ -93,14 +94,15 @@ class OpenTransaction:
         self._all_cheap = True
         self._clock_ms = writer.clock_ms
         self.aborted = False
-        """Whether an error has rolled the transaction back, so that only `roll_back` is valid."""
+        """Whether an error has rolled back the transaction. If so, `roll_back` is the only valid
+        operation."""
         self._command: Executed | None = None
         """The transaction's command, once `commit` has succeeded."""
         self.is_evictable = is_evictable
         """Whether the transaction is rolled back as soon as other work needs the database."""
         self._has_savepoint = False
-        """Whether the transaction began with a savepoint. Evicting the transaction can then roll
-        back to the savepoint, so that the earlier commands need not be replayed."""
+        """Whether the transaction began with a savepoint. If so, eviction rolls back to the
+        savepoint, and the earlier commands don't have to be replayed."""
         with writer.guard:
             if is_evictable:
                 pipeline.open()
@@ -184,7 +186,10 @@ class OpenTransaction:
         return None
 
     def change_settings(self, settings: Settings) -> Failed | None:
-        """Use other `STATEMENT_SETTINGS` from now on. An error aborts the transaction."""
+        """Apply new `STATEMENT_SETTINGS` to the remaining statements.
+
+        An error aborts the transaction.
+        """
         if self.aborted:
             return ABORTED
         if settings == self._current_settings:
@@ -221,8 +226,10 @@ class OpenTransaction:
             return failed, must_abort
 
     def _log(self, statement: Statement | Batch, seed: int, result: Done | Failed) -> Failed | None:
-        """Keep a statement for the followers, unless it had no effect. Return the error if the
-        transaction has become too large."""
+        """Record a statement for the followers to replay, unless the statement had no effect.
+
+        Return an error if the transaction has become too large.
+        """
         statements, failed = self._writer.statements, isinstance(result, Failed)
         if statements.was_inexact or not (failed or statements.had_effect):
             return None
@@ -247,8 +254,8 @@ class OpenTransaction:
     ) -> RecordedRead | None:
         """Return the first read whose result these entries may have changed, or None.
 
-        `entries` is None if there are too many to examine. A read counts as changed if `check`
-        interrupts its query.
+        `entries` is None if there are too many log entries to examine. A read counts as changed if
+        `check` interrupts its query.
         """
         writer = self._writer
         with writer.guard:
@@ -264,7 +271,9 @@ class OpenTransaction:
             return changed
 
     def commit(self, request: WriteRequest, *, clock_ms: int) -> Executed | Failed:
-        """Return the transaction's command, which the caller must propose, or COMMIT's error.
+        """Return the command that commits the transaction, or an error if the COMMIT fails.
+
+        The caller must propose the command.
 
         As in SQLite, the transaction stays open after a violation of a deferred foreign key.
         """
@@ -294,7 +303,10 @@ class OpenTransaction:
             return self._command
 
     def roll_back(self) -> None:
-        """Roll the transaction back. If its command was proposed, the log may still commit it."""
+        """Roll back the transaction locally.
+
+        If the transaction's command was already proposed, Raft may still commit the command.
+        """
         pipeline = self._pipeline
         self.logged.close()
         if pipeline.transaction is self:

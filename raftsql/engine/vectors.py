@@ -1,15 +1,16 @@
 """Vector search: sqlite-vec's scalar functions, and libSQL's names for them.
 
 A vector is a BLOB of little-endian float32 values in an ordinary column, so replication, backups
-and change feeds need nothing new. A search is an exact scan. sqlite-vec's `vec0` tables are not
-available, because a failed INSERT can leave a row in them.
+and change feeds need no special handling. A search is an exact scan. sqlite-vec's `vec0` tables are
+not available, because a failed INSERT can leave a row in them.
 
-Distances differ in the last bits between processors, so no replica may ever have to reproduce one.
-Three rules ensure that for all of `allowlist.INEXACT_FUNCTIONS`:
+Distances differ in the last bits between processors, so no replica may ever have to reproduce a
+distance. Three rules guarantee this for all of `allowlist.INEXACT_FUNCTIONS`:
 
 1. No definition may name such a function (`sql/classify.py`, `engine/compiler.py`). A statement
-   therefore can't reach one through a view, trigger, index, generated column, default or check.
-2. On the writer connection, only a query in an interactive transaction may call one
+   therefore can't call such a function through a view, trigger, index, generated column, default or
+   check.
+2. On the writer connection, only a query in an interactive transaction may call such a function
    (`engine/statements.py`).
 3. Such a query is never logged, even if it fails (`engine/transaction.py`).
 
@@ -106,13 +107,13 @@ def to_text(vector: apsw.SQLiteValue) -> str:
 
 
 def _format(value: float) -> str:
-    """Format a float32 with six digits, like libSQL, or with nine if six would change it."""
+    """Format a float32 with six digits like libSQL, or with nine if six would lose precision."""
     short = f"{value:.6g}"
     return short if _FLOAT32.pack(float(short)) == _FLOAT32.pack(value) else f"{value:.9g}"
 
 
 class Distances:
-    """Calls sqlite-vec's distance functions on behalf of libSQL's.
+    """Implements libSQL's distance functions by calling the equivalent sqlite-vec functions.
 
     SQLite can't give a function a second name, so the calls go through a private connection.
     """
@@ -126,7 +127,10 @@ class Distances:
     def compute(
         self, function: str, left: apsw.SQLiteValue, right: apsw.SQLiteValue
     ) -> float | None:
-        """Return a distance, or None if it is undefined, as the cosine of a zero vector is."""
+        """Return the distance between two vectors, or None if the distance is undefined.
+
+        For example, the cosine distance to a zero vector is undefined.
+        """
         vectors = [_parse(value) if isinstance(value, str) else value for value in (left, right)]
         distance: float | None = self._cursor.execute(f"SELECT {function}(?, ?)", vectors).get
         if distance is None or math.isinf(distance):

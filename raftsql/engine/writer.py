@@ -41,7 +41,7 @@ WAL_HEADER_BYTES: Final = 24
 
 
 def setting_pragmas(changed: int, settings: int) -> list[str]:
-    """Return the PRAGMAs that give the `changed` statement settings their values in `settings`."""
+    """Return the PRAGMAs that apply `settings`, for the bits that are set in `changed`."""
     return [
         f"PRAGMA {str(setting.name).lower()} = {'ON' if settings & setting else 'OFF'}"
         for setting in STATEMENT_SETTINGS
@@ -85,8 +85,8 @@ class Writer:
         self.wal_bytes = 0
         """The size of the WAL in bytes, as of the last commit."""
         self.wait_for_lock: Callable[[int], bool] = lambda tries: False
-        """The busy handler. It receives the number of failed attempts while another process has
-        locked the database, and returns whether to try again."""
+        """The busy handler. SQLite calls the handler while another process has locked the database.
+        The handler receives the number of failed attempts, and returns whether to try again."""
         self._connect()
         self.applied, self.clock_ms = system_tables.position(self.connection)
         self.membership = system_tables.get_fact(self.connection, system_tables.MEMBERSHIP) or b""
@@ -125,10 +125,11 @@ class Writer:
         return apsw.SQLITE_OK
 
     def reconnect(self) -> None:
-        """Replace the connection with a new one.
+        """Close and reopen the writer connection.
 
-        The old connection is closed after the new one is open. If the database had no connection in
-        between, the next reader would have to recover the WAL, and could find the database locked.
+        The new connection is opened before the old connection is closed. If the database had no
+        connection in between, the next reader would have to recover the WAL, and could find the
+        database locked.
         """
         assert not self.connection.in_transaction, "an open transaction would be lost"
         old = self.connection
@@ -167,8 +168,9 @@ class Writer:
     def use_settings(self, settings: int) -> None:
         """Switch to the settings and the user of a command.
 
-        Unlike PRAGMA foreign_keys, this works inside a transaction. That is safe because no command
-        leaves an unresolved violation, and a client's transaction can't change that setting.
+        Unlike PRAGMA foreign_keys, this method can turn foreign keys on or off inside a
+        transaction. Switching is safe because no command leaves an unresolved violation, and
+        foreign keys can't be switched within a client's transaction.
         """
         statements, config = self.statements, self.connection.config
         changed = PRAGMA_SETTINGS if self.settings == UNSET else settings ^ self.settings
@@ -187,7 +189,7 @@ class Writer:
 
     @property
     def must_commit(self) -> bool:
-        """Whether SQLite's transaction has to end before it takes another command."""
+        """Whether the SQLite transaction must end before the next command can be executed."""
         statements, recorder = self.statements, self.recorder
         return (
             statements.state.needs_reload  # See `SchemaState.end_transaction`.
@@ -198,7 +200,7 @@ class Writer:
         )
 
     def advance_clock(self, clock_ms: int) -> None:
-        """Advance the log's clock, which never goes back."""
+        """Advance the log's clock to `clock_ms`. An earlier time is ignored."""
         self.clock_ms = max(self.clock_ms, clock_ms)
 
     def set_membership(self, membership: bytes) -> None:
@@ -209,7 +211,7 @@ class Writer:
         )
 
     def record_outvoted(self, leader: OutvotedLeader) -> None:
-        """Store, in a transaction of its own, that a majority has found a leader's data corrupt."""
+        """Record that a majority has found the data of `leader` corrupt, and commit the record."""
         with self.guard:
             self.statements.execute_internal(
                 system_tables.SET_FACT, [system_tables.OUTVOTED, encode(leader)]
@@ -219,8 +221,8 @@ class Writer:
     def change_access(self, change: Change, by: int, index: int) -> None:
         """Change users or grants in the open transaction. Removing a user closes its sessions.
 
-        The old values are overwritten with zeros, because backups include free pages and the
-        secrets in them may still be valid.
+        The old values are overwritten with zeros, because backups include free pages and the old
+        secrets may still be valid.
 
         Raises:
             InvalidAccessChange: The change is not allowed.
@@ -235,7 +237,7 @@ class Writer:
         self.statements.compiler.set_access(self.access)
 
     def end_history(self, index: int, seed: int) -> None:
-        """Invalidate the change feed positions before `index`, whose entries may have been lost."""
+        """Invalidate change feed positions before `index`, because entries may have been lost."""
         begin_history(self.connection, index, self.clock_ms, seed)
         self.watched, self.recorder = watched(self.connection), None
 

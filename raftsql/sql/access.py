@@ -1,11 +1,12 @@
 """Users, roles and grants.
 
-This is replicated state. It changes only through commands in the log (see `apply_change`), so every
-node checks a command against the permissions that its user had at that index.
+Users and grants are replicated state, which changes only through commands in the log (see
+`apply_change`). Every node therefore checks a command against the permissions that the user had at
+the command's log index.
 
 A role applies to all tables, and includes the roles below it. A grant applies to one table.
-Changing the schema requires the `write` role. Views and triggers confer no permissions: the user
-needs permission for every table that they access.
+Changing the schema requires the `write` role. Views and triggers confer no permissions. The user
+needs permission for every table that a view or trigger accesses.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ Use = tuple[int, str]
 """An operation and the lowercase name of its table."""
 
 MAX_USER_NUMBER: Final = 4095
-"""The highest user ID. It must fit in a command's header."""
+"""The highest user ID. User IDs are limited because they must fit in a command's header."""
 
 MAX_NAME_LENGTH: Final = 64
 """Maximum number of characters in a user name."""
@@ -77,8 +78,8 @@ class User(msgspec.Struct, array_like=True, frozen=True):
     tables: dict[str, Role] = {}
     """The user's grants, keyed by lowercase table name."""
     readable_since: dict[str, int] = {}
-    """For each table with a grant, the log index since which the user has been able to read it
-    without interruption. The key ALL_TABLES has that index for the user's role."""
+    """The log index since which the user has continuously had read permission, for each table with
+    a grant. The key ALL_TABLES holds the equivalent index for the user's role."""
     readable_changed_at: int = 0
     """The log index at which the set of tables that the user can read last changed."""
 
@@ -122,7 +123,7 @@ class Permissions(NamedTuple):
     tables: dict[str, Role]
 
     def denial_reason(self, uses: Iterable[Use], known: Mapping[str, str]) -> str | None:
-        """Return why a statement with these uses is denied, or None if it is allowed.
+        """Return the reason to deny a statement that needs the permissions in `uses`, or None.
 
         `known` maps each table and view to the table whose grants apply (`Schema.grant_tables`).
         Any other name is a common table expression or a table-valued function.
@@ -161,7 +162,10 @@ class AddUser(msgspec.Struct, array_like=True, frozen=True, tag=1):
 
 
 class SetSecret(msgspec.Struct, array_like=True, frozen=True, tag=2):
-    """Set a new password, which invalidates the tokens and connections that used the old one."""
+    """A request to set a new password.
+
+    Tokens and connections that used the old password become invalid.
+    """
 
     name: str
     secret: bytes
@@ -233,7 +237,7 @@ def apply_change(access: Access, change: Change, *, by: int, index: int) -> Acce
 
 
 def _track_readable(before: User, after: User, index: int) -> User:
-    """Record since when each table is readable, after a user's permissions changed at `index`."""
+    """Update the user's `readable_since` after a change of permissions at the log index `index`."""
     names = [*after.tables, *([ALL_TABLES] if after.role >= Role.READ else [])]
     since = {name: before.can_read_since(name) or index for name in names}
     reads_same_tables = since.keys() == before.readable_since.keys() or (

@@ -63,7 +63,8 @@ MAX_CACHED_STATEMENT_LENGTH: Final = 64 * 1024
 """Maximum length of a cached statement. Longer statements are rarely sent twice."""
 
 MAX_STATEMENT_CHARACTERS: Final = 4 << 20
-"""Maximum length of a statement. Validating one of this length takes about a second."""
+"""Maximum length of a statement in characters. Validating a statement of this length takes about a
+second."""
 
 
 def statement_info(text: str, mode: Mode = Mode.PINNED) -> StatementInfo:
@@ -128,11 +129,12 @@ MAX_LENGTH: Final = 64 * 1024 * 1024
 
 MAX_VALUES: Final = 1 << 20
 """Maximum number of msgpack values in a request body, including rows and parameter names. The
-driver splits `executemany` into chunks of at most this many bytes, so they stay within the
-limit."""
+driver's `executemany` chunks stay within this limit, because a chunk has at most `MAX_VALUES` bytes
+and each value takes at least one byte."""
 
 MAX_CONTAINERS: Final = 2 * MAX_STATEMENTS + 1
-"""Maximum number of arrays and maps in a request body: enough for a script of `MAX_STATEMENTS`."""
+"""Maximum number of arrays and maps in a request body. The limit allows a script with
+`MAX_STATEMENTS` statements."""
 
 _VALUE_TYPES: Final = frozenset({int, str, bytes, float, bool, type(None)})
 
@@ -196,13 +198,15 @@ _FIXED_SIZES: Final = {
     **{first + n: 1 + (1 << n) for first in (0xCC, 0xD0) for n in range(4)},  # uint, int
     **{0xD4 + n: 2 + (1 << n) for n in range(5)},  # fixext
 }
-"""The size in bytes of the whole value."""
+"""The total size in bytes of each fixed-size msgpack value, keyed by the value's first byte."""
 
 _SIZED_HEADERS: Final = {
     **{first + n: (1 << n, 0) for first in (0xC4, 0xD9) for n in range(3)},  # bin, str
     **{0xC7 + n: (1 << n, 1) for n in range(3)},  # ext
 }
-"""The width of the length field, and the number of bytes between that field and the data."""
+"""The header layout of msgpack strings, bytes and extension values, keyed by the first byte. Each
+layout is the width of the length field, and the number of bytes between the length field and the
+data."""
 
 _CONTAINER_HEADERS: Final = {
     **dict.fromkeys(range(0x80, 0x90), (0, 2)),  # fixmap
@@ -212,15 +216,17 @@ _CONTAINER_HEADERS: Final = {
     0xDE: (2, 2),  # map 16
     0xDF: (4, 2),  # map 32
 }
-"""The width of the length field (0 if it is in the first byte), and the values per entry."""
+"""The header layout of msgpack arrays and maps, keyed by the first byte. Each layout is the width
+of the length field and the number of values per entry. The width is 0 if the first byte contains
+the length."""
 
 
 def _check_value_count(body: bytes) -> None:
     """Raise InvalidValue if decoding a body would create too many objects.
 
-    A decoder holds the GIL, and can turn each byte into an object. A schema can't prevent that,
-    because msgspec has no type that accepts both text and bytes but no arrays. This function reads
-    only the headers of values, and leaves syntax errors to the decoder.
+    A decoder holds the GIL, and can turn each byte into an object. A msgspec type can't limit the
+    number of objects, because msgspec has no type that accepts both text and bytes but no arrays.
+    This function reads only the headers of values, and leaves syntax errors to the decoder.
     """
     position = seen = containers = 0
     declared, end = 1, len(body)
@@ -258,8 +264,8 @@ def _validating_decoder(
 ) -> Callable[[bytes], T]:
     """Return a function that decodes and validates a body.
 
-    The function first tries the constrained type `plain`. If that fails, it decodes with `exact`
-    and checks each parameter from `rows_of`.
+    The function first tries the constrained type `plain`. If decoding fails, the function decodes
+    the body with the type `exact`, and checks each parameter in the rows that `rows_of` returns.
     """
     decode: Callable[[bytes], T] = msgspec.msgpack.Decoder(plain).decode
 

@@ -1,4 +1,4 @@
-"""The functions, virtual tables and PRAGMAs that statements may use. Unlisted ones are rejected.
+"""The allowlists of functions, virtual tables and PRAGMAs. Anything unlisted is rejected.
 
 The validator (`sql/validator.py`) and SQLite's authorizer (`engine/authorizer.py`) both enforce
 these lists. Tests fail if the SQLite in use has a function or module that is missing here, so each
@@ -42,8 +42,8 @@ UNSTABLE_FUNCTIONS: Final = words(
     django_datetime_trunc django_time_trunc rand uuidv4
     """
 )
-"""Added functions that are not allowed in indexes or generated columns. Their results are random,
-or can change when a release updates the time zone data."""
+"""Added functions that are not allowed in indexes or generated columns. The results of these
+functions are random, or can change when a release updates the time zone data."""
 
 RANDOM_FUNCTIONS: Final = frozenset({"RAND", "RANDOM", "RANDOMBLOB", "UUIDV4"})
 
@@ -54,7 +54,7 @@ INEXACT_FUNCTIONS: Final = words(
     """
 )
 """Vector distances and arithmetic, whose results can differ between processors. Only queries may
-call them, including those in a write transaction. See `raftsql.engine.vectors`."""
+call these functions. The query may be part of a write transaction. See `raftsql.engine.vectors`."""
 
 DETERMINISTIC_FUNCTIONS: Final = (
     words(
@@ -98,8 +98,8 @@ CLOCK_FUNCTIONS: Final = {
     "STRFTIME": 1,
     "TIMEDIFF": 0,
 }
-"""Functions that can read the clock, and the index of their time argument. They read the clock if
-that argument is missing or is 'now'."""
+"""The functions that can read the clock, mapped to the index of their time argument. A function
+reads the clock if its time argument is missing or is 'now'."""
 
 PINNED_FUNCTIONS: Final = CLOCK_WORDS | frozenset(CLOCK_FUNCTIONS) | RANDOM_FUNCTIONS
 """Functions whose results come from the clock and the seed in the log entry."""
@@ -177,7 +177,8 @@ REPLICATED_MODULES: Final = words(
     fts3 fts3tokenize fts4 fts4aux fts5 fts5vocab geopoly rtree rtree_i32
     """
 )
-"""The modules allowed in CREATE VIRTUAL TABLE. They store their data in ordinary tables."""
+"""The modules that are allowed in CREATE VIRTUAL TABLE. These modules store their data in ordinary
+tables."""
 
 _PAGES: Final = Explanation(
     "it shows the page layout of the database file, which differs between nodes",
@@ -228,7 +229,7 @@ SCHEMA_PRAGMAS: Final = words(
     """
 )
 """PRAGMAs that read the schema or the data, with the same result on every node. A write may use
-them as table-valued functions, such as pragma_table_info()."""
+these PRAGMAs as table-valued functions, such as pragma_table_info()."""
 
 LOCAL_PRAGMAS: Final = words(
     """
@@ -236,14 +237,15 @@ LOCAL_PRAGMAS: Final = words(
     pragma_list quick_check
     """
 )
-"""PRAGMAs that describe the local node. They may take an argument, and are not allowed in
+"""PRAGMAs that describe the local node. These PRAGMAs may take an argument, and are not allowed in
 writes."""
 
 SETTING_PRAGMAS: Final = {str(setting.name): setting for setting in PRAGMA_SETTINGS}
 """PRAGMAs that control a setting of the client's connection."""
 
 WRITE_PRAGMAS: Final = frozenset({"APPLICATION_ID", "USER_VERSION"})
-"""PRAGMAs that change the database when they are given a value. They are replicated as writes."""
+"""PRAGMAs that change the database if they are given a value. Such a PRAGMA is replicated as a
+write."""
 
 _NODE: Final = "the node manages this setting for all clients"
 
@@ -279,9 +281,9 @@ IGNORED_PRAGMAS: Final = {
 }
 """PRAGMAs that are accepted but do nothing.
 
-Applications commonly run these before closing a connection, and SQLite doesn't promise that they
-have any effect. The table-valued function `pragma_optimize` is rejected, because SQLite would
-really run it.
+Applications commonly run these PRAGMAs before closing a connection. Ignoring them is safe, because
+SQLite doesn't guarantee any effect. The table-valued function `pragma_optimize` is rejected,
+because SQLite would execute the function instead of ignoring it.
 """
 
 READ_ONLY_PRAGMAS: Final = {
@@ -428,11 +430,12 @@ NO_OP_PRAGMAS: Final = {
     "WAL_AUTOCHECKPOINT": NoOpPragma("", 0),
 }
 """PRAGMAs that applications commonly set after connecting. The listed values are accepted and
-ignored, because they match the node's behavior or only tune performance. Others are rejected."""
+ignored, because they match the node's behavior or only tune performance. Any other value is
+rejected."""
 
 
 def no_op_pragma(name: str, value: str) -> NoOpPragma | None:
-    """Return the PRAGMA's entry in `NO_OP_PRAGMAS` if it accepts this value, or None."""
+    """Return the `NO_OP_PRAGMAS` entry for `name`, or None if `value` isn't accepted."""
     pragma = NO_OP_PRAGMAS.get(name)
     if pragma is None:
         return None

@@ -1,7 +1,7 @@
 """Classifies a statement by its leading keywords, and defines the results of validation.
 
-The kind decides where a statement runs: on a reader, through the log, or in the session. SQLite's
-own "read-only" flag cannot decide that, because it is also set for BEGIN, ATTACH and
+The kind determines whether a statement runs on a reader, through the log, or in the session.
+SQLite's own "read-only" flag is not sufficient, because the flag is also set for BEGIN, ATTACH and
 `PRAGMA foreign_keys = ON`. Statements that a cluster cannot support at all, such as ATTACH, are
 rejected here. `sql/validator.py` then checks the functions and tables inside a statement.
 """
@@ -58,9 +58,10 @@ class Mode(Enum):
     """How a cluster treats writes that depend on the clock, random numbers or row order."""
 
     PINNED = "pinned"
-    """Such writes are allowed. Each log entry contains the time and a seed, so replicas agree."""
+    """Nondeterministic writes are allowed. Each log entry contains the time and a random seed, so
+    all replicas compute the same values."""
     STRICT = "strict"
-    """Such writes are rejected, including those with a LIMIT but no ORDER BY."""
+    """Nondeterministic writes are rejected, including writes that have a LIMIT but no ORDER BY."""
 
 
 class Call(NamedTuple):
@@ -134,17 +135,18 @@ class StatementKind(Enum):
     """The kind of a statement, which decides where it runs."""
 
     READ = "read"
-    """SELECT, VALUES, EXPLAIN or a read-only PRAGMA. A reader runs it."""
+    """SELECT, VALUES, EXPLAIN or a read-only PRAGMA. The statement runs on a reader."""
     WRITE = "write"
-    """INSERT, REPLACE, UPDATE, DELETE or a PRAGMA such as user_version = N. It is replicated."""
+    """INSERT, REPLACE, UPDATE, DELETE or a PRAGMA such as user_version = N. The statement is
+    replicated."""
     DDL = "ddl"
-    """CREATE, ALTER or DROP. It is replicated."""
+    """CREATE, ALTER or DROP. The statement is replicated."""
     TRANSACTION = "transaction"
     """BEGIN, COMMIT, ROLLBACK, SAVEPOINT or RELEASE."""
     SETTING = "setting"
     """A PRAGMA that reads or changes a setting of the connection, or that has no effect."""
     MAINTENANCE = "maintenance"
-    """VACUUM, ANALYZE or REINDEX. It is replicated."""
+    """VACUUM, ANALYZE or REINDEX. The statement is replicated."""
     REJECTED = "rejected"
     EMPTY = "empty"
     """Only whitespace and comments."""
@@ -253,7 +255,8 @@ _TEMPORARY: Final = Explanation(
 def find_inexact_function(tokens: list[Token]) -> int | None:
     """Return the index of the first token that names one of the `INEXACT_FUNCTIONS`.
 
-    Even a string counts, because an FTS4 table calls the function in its `compress` option.
+    String literals are also checked, because an FTS4 table calls the function that its `compress`
+    option names.
     """
     names = (ascii_upper(token.key) for token in tokens)
     return next((index for index, name in enumerate(names) if name in INEXACT_FUNCTIONS), None)
@@ -292,7 +295,10 @@ def _check_module(tokens: list[Token]) -> None:
 
 
 def alter_action_index(tokens: list[Token]) -> int:
-    """Return the index of the action in an ALTER TABLE, which follows `t` or `main.t`."""
+    """Return the token index of the action in an ALTER TABLE.
+
+    The action follows the table name, which may be qualified by a schema.
+    """
     return 5 if len(tokens) > 5 and tokens[3].key == "." else 3
 
 
@@ -304,7 +310,11 @@ _LIBSQL_ALTER_COLUMN: Final = Explanation(
 
 
 def _check_alteration(tokens: list[Token]) -> None:
-    """Check an ALTER TABLE. A new column TRUE would change the meaning of TRUE in an index."""
+    """Validate an ALTER TABLE statement.
+
+    A column can't be named TRUE, because the new column would change the meaning of TRUE in
+    existing indexes.
+    """
     index = alter_action_index(tokens)
     verb = word(tokens, index)
     index += 1 + (word(tokens, index + 1) == "COLUMN")
@@ -481,7 +491,8 @@ def _check_internal_names(tokens: list[Token]) -> None:
     """Reject the name of a system table in any position, even in a string.
 
     System tables contain secrets, so this check does not depend on parsing. A query may use such a
-    name without a schema, because readers hide each system table behind an empty temporary one.
+    name without a schema, because readers hide each system table behind an empty temporary table of
+    the same name.
     """
     is_query = classify(tokens).kind is StatementKind.READ
     for index in _internal_names(tokens):

@@ -58,8 +58,9 @@ class CommandKind(IntEnum):
     RESTORE = 6
     """Replaces the database with a file that every node has. The body is a `Restore`."""
     QUERY_OUTCOME = 7
-    """Returns the result of the write with the header's session and sequence number. If that write
-    was not applied, its result permanently becomes NOT_APPLIED. There is no body."""
+    """Returns the result of the write that the header's session and sequence number identify. If
+    the write has not been applied, NOT_APPLIED is stored as its final result. The command has no
+    body."""
     ACCESS = 8
     """Changes users or grants. The body is a `raftsql.sql.access.Change`."""
     CLOSE_SESSION = 9
@@ -69,8 +70,8 @@ class CommandKind(IntEnum):
     WATCH = 11
     """Starts or extends the recording of changes for the change feed. There is no body."""
     RECOVERED = 12
-    """Marks a recovery from lost quorum, which may have lost committed entries. There is no
-    body."""
+    """Marks a recovery from lost quorum. Committed entries may have been lost in the recovery. The
+    command has no body."""
     CHUNK = 13
     """A slice of the statements of a large write. See `raftsql.engine.chunks`."""
     CHUNKED_WRITE = 14
@@ -80,7 +81,8 @@ class CommandKind(IntEnum):
 
 
 THROTTLED: Final = b"gently"
-"""The body of a background VERIFY, for which nodes pause between steps to limit the load."""
+"""The body of a VERIFY command for a background check. During a background check, nodes pause
+between steps to limit the load."""
 
 _VISIBLE: Final = frozenset(
     {CommandKind.WRITE, CommandKind.CHUNKED_WRITE, CommandKind.VACUUM, CommandKind.RESTORE}
@@ -114,16 +116,18 @@ class LoggedStatement(msgspec.Struct, array_like=True, frozen=True):
     digest: int
     """The digest of the result on the leader. A replica with a different result has diverged."""
     failed: bool = False
-    """A failed statement is logged if it may have had an effect, as INSERT OR FAIL can."""
+    """Whether the statement failed on the leader. A failed statement is logged if it may have
+    changed data, which is possible with INSERT OR FAIL."""
     settings: int | None = None
-    """If set, this is not executed, but changes the settings for the rest of a transaction. The
-    body then contains the equivalent PRAGMAs, for operators."""
+    """The new settings for the rest of the transaction, or None for an ordinary statement. If this
+    field is set, `body` is not executed. The body then contains the equivalent PRAGMAs, for display
+    to operators."""
 
 
 class Counters(msgspec.Struct, array_like=True, frozen=True):
     """The values of SQLite's counter functions for a client's connection, before a command.
 
-    A command contains them only if it may call those functions.
+    A command includes the counters only if its statements may call a counter function.
     """
 
     last_insert_rowid: int = 0
@@ -138,14 +142,14 @@ class WriteBody(msgspec.Struct, array_like=True, frozen=True):
     """The body of a WRITE command. Its statements take effect atomically."""
 
     statements: list[LoggedStatement]
-    """The statements to replay. An autocommit write has one, a transaction has any number, and a
-    write that was rolled back has none."""
+    """The statements to replay. An autocommit write has one statement, and a transaction has any
+    number of statements. The list is empty for a write that was rolled back."""
     counters: Counters | None = None
     interactive: bool = False
     """Whether the statements are those of an interactive transaction."""
     result: bytes = b""
-    """The encoded result for the client. This is empty if the command is an autocommit write that
-    is replayed, because every node then computes the result itself."""
+    """The encoded result for the client. The field is empty for an autocommit write that nodes
+    replay, because each node computes the result during the replay."""
 
 
 class ChunkedWrite(msgspec.Struct, array_like=True, frozen=True):
@@ -154,9 +158,10 @@ class ChunkedWrite(msgspec.Struct, array_like=True, frozen=True):
     write: WriteBody
     """The write without its statements."""
     size_bytes: int
-    """The total size of its chunks."""
+    """The total size of the write's chunks in bytes."""
     summary: list[tuple[str, int]]
-    """The SQL of its statements and how often each one ran, for operators. It may be truncated."""
+    """The SQL of each statement and its number of executions, for display to operators. The list
+    may be truncated."""
 
 
 class Batch(msgspec.Struct, frozen=True):
@@ -230,12 +235,12 @@ def encode_command(
 
 
 def digest_of(result: bytes) -> int:
-    """Return the digest of a packed result. It detects corruption, not tampering."""
+    """Return the digest of a packed result. The digest detects corruption, but not tampering."""
     return zlib.crc32(result)
 
 
 class _Text(msgspec.Struct, array_like=True):
-    """The SQL of a `Statement`. Its parameters may be large, and are not decoded."""
+    """The SQL of a `Statement`. Decoding skips the parameters, which may be large."""
 
     sql: str
 
@@ -255,7 +260,7 @@ _decode_counted = msgspec.msgpack.Decoder(_Counted).decode
 
 
 def texts_in(work: Work, body: bytes | memoryview | msgspec.Raw) -> list[tuple[str, int]]:
-    """Return the SQL of a request's statements, and how often each one runs."""
+    """Return the SQL of each statement in a request, with its number of executions."""
     if work is Work.EXECUTE:
         return [(_decode_text(body).sql, 1)]
     if work is Work.MANY:
@@ -265,8 +270,10 @@ def texts_in(work: Work, body: bytes | memoryview | msgspec.Raw) -> list[tuple[s
 
 
 def texts_of(kind: int, body: bytes | memoryview) -> list[tuple[str, int]]:
-    """Return the SQL of a command's statements, and how often each one ran. The result for a
-    CHUNKED_WRITE may be incomplete."""
+    """Return the SQL of each statement in a command, with its number of executions.
+
+    The result for a CHUNKED_WRITE may be incomplete.
+    """
     if kind == CommandKind.VACUUM:
         return texts_in(Work.EXECUTE, body)
     if kind == CommandKind.CHUNKED_WRITE:

@@ -6,8 +6,9 @@ must be cheap too:
 
 - Preparing is cheap if the text is short and nothing in it expands. Views, common table
   expressions, subqueries and generated columns are substituted into each other, so a few hundred
-  characters can expand to billions of terms. A cheap query is one SELECT of ordinary tables. It
-  doesn't refer to its column aliases, because SQLite copies the expression for each reference.
+  characters can expand to billions of terms. A cheap query is one SELECT of ordinary tables. The
+  query must not refer to its column aliases, because SQLite copies the expression for each
+  reference.
 - A step is cheap if values are small, every function takes linear time, and few pages are read. A
   cheap query uses no virtual table, and calls only `CHEAP_FUNCTIONS`.
 
@@ -25,21 +26,25 @@ from raftsql_common.tokens import OPERATOR, WORD, Token, ascii_upper, tokenize, 
 MAX_CHEAP_CHARACTERS: Final = 8_192
 
 MAX_CHEAP_TOKENS: Final = 1_000
-"""Maximum number of tokens."""
+"""Maximum number of tokens in a cheap query."""
 
 MAX_CHEAP_COPIES: Final = 8
-"""Maximum number of BETWEEN and CASE expressions, each of which copies its operand. The same limit
-applies to the terms of GROUP BY and ORDER BY, each of which can copy a result column by number."""
+"""Maximum number of BETWEEN and CASE expressions in a cheap query. SQLite copies the operand of
+each such expression. The same limit applies to GROUP BY and ORDER BY terms, because a term that
+refers to a result column by number copies the column's expression."""
 
 MAX_CHEAP_OR_TOKENS: Final = 200
-"""Maximum number of tokens after the result columns, in a query that uses OR there. SQLite's
-planner adds a term for each pair of terms on the two sides of an OR, which takes quadratic time."""
+"""Maximum number of tokens after the result columns of a cheap query, if those tokens include OR.
+SQLite's planner adds a term for each pair of terms on the two sides of an OR, which takes quadratic
+time."""
 
 MAX_CHEAP_TABLES: Final = 8
-"""Maximum number of joined tables. SQLite looks for each column name in all of them."""
+"""Maximum number of joined tables in a cheap query. SQLite searches all joined tables for each
+column name."""
 
 MAX_CHEAP_STARS: Final = 4
-"""Maximum number of `*` tokens, each of which may expand to all columns of all tables."""
+"""Maximum number of `*` tokens in a cheap query. Each `*` may expand to all columns of all
+tables."""
 
 CHEAP_FUNCTIONS: Final = words(
     """

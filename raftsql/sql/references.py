@@ -2,13 +2,14 @@
 
 The authorizer has two blind spots that matter for permissions and determinism:
 
-- It is not called for the columns that a NATURAL or USING join compares, so it can miss a table
-  entirely.
-- It reports that the hidden column of a full-text table is read, but not how the value is used.
+- The authorizer is not called for the columns that a NATURAL or USING join compares, so a joined
+  table can go unreported.
+- The authorizer reports that the hidden column of a full-text table is read, but not how the value
+  is used.
 
 These checks supplement the authorizer, so they must work for every statement, including those that
-sqlglot cannot parse. They therefore use tokens instead of a syntax tree. That is reliable because
-SQLite's grammar allows a table name in only a few places.
+sqlglot cannot parse. The checks therefore use tokens instead of a syntax tree. Tokens are
+sufficient because SQLite's grammar allows a table name in only a few places.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from raftsql_common.tokens import (
 _ENDS_FROM_CLAUSE: Final = words(
     "; WHERE GROUP HAVING ORDER LIMIT UNION INTERSECT EXCEPT SELECT SET RETURNING VALUES"
 )
-"""The keywords that end a FROM clause. They are reserved, so they are never names."""
+"""The keywords that end a FROM clause. These keywords are reserved, so they are never names."""
 
 _END: Final = Token(SEMICOLON, ";", 0, 0)
 
@@ -77,10 +78,10 @@ def tables_read(text: str) -> set[str]:
 
 
 def joined_tables(text: str) -> set[str]:
-    """Return `tables_read` if the statement may contain a NATURAL or USING join.
+    """Return the result of `tables_read` if the statement may contain a NATURAL or USING join.
 
-    A FULL JOIN returns the compared columns, so a user could otherwise read a table without
-    permission.
+    A FULL JOIN returns the compared columns, so without this check a user could read a table
+    without permission.
     """
     lowercase = text.lower()
     return tables_read(text) if "using" in lowercase or "natural" in lowercase else set()
@@ -93,11 +94,11 @@ FULL_TEXT_FUNCTIONS: Final = words("bm25 highlight snippet fts5_get_locale match
 def exposes_cursor(text: str, full_text_tables: Collection[str]) -> bool:
     """Return whether a statement may use the cursor ID of a full-text table as a value.
 
-    A full-text table has a hidden column with the table's name. Its value is a cursor ID that
-    counts the searches of this process, so it differs between nodes. The column may appear only
-    before MATCH, as the first argument of a full-text function, and in an INSERT's column list. A
-    full-text function may not take any other first argument. `full_text_tables` contains the
-    uppercase names of the tables whose hidden column is read.
+    A full-text table has a hidden column with the table's name. The column's value is a cursor ID.
+    Each process numbers its searches independently, so cursor IDs differ between nodes. The column
+    may appear only before MATCH, as the first argument of a full-text function, and in an INSERT's
+    column list. A full-text function may not take any other first argument. `full_text_tables`
+    contains the uppercase names of the tables whose hidden column is read.
     """
     tokens = tokenize(text)
     ends = matching_parentheses(tokens)
@@ -138,7 +139,7 @@ def _insert_target(tokens: list[Token], ends: dict[int, int], index: int) -> ran
 
 
 def _sole_name(tokens: list[Token], index: int) -> int | None:
-    """Return the index of the name if the argument is just a (possibly qualified) name."""
+    """Return the name's token index if the argument at `index` is only a (qualified) name."""
     while index + 2 < len(tokens) and _is_dot(tokens[index + 1]):
         index += 2
     is_whole_argument = index + 1 < len(tokens) and tokens[index + 1].key in (",", ")")

@@ -1,17 +1,17 @@
 """Parses a statement with sqlglot, and extracts its function calls, tables and LIMIT clauses.
 
-sqlglot does not get the client's text. It gets the statement's *shape*: the tokens that SQLite
-would see, with each name and literal replaced by its token index.
+sqlglot parses the statement's *shape* instead of the client's text. The shape consists of the
+tokens that SQLite would see, with each name and literal replaced by its token index.
 
     INSERT INTO users (name) VALUES (lower('Ann'))
     INSERT INTO n2 ( n4 ) VALUES ( n8 ( '10' ) )
 
-This has several advantages:
+Parsing the shape has several advantages:
 
 - Every node of the tree identifies its token, which gives errors their position.
 - sqlglot's tokenizer, which differs from SQLite's, never sees comments, quotes or Unicode.
-- sqlglot cannot mistake a name for a function or type of another dialect. It backtracks on those,
-  which takes exponential time for `int(int(int(...)))`.
+- sqlglot cannot mistake a name for a function or type of another dialect. sqlglot backtracks on
+  such names, which takes exponential time for `int(int(int(...)))`.
 - Statements that differ only in names and values have the same shape, so they are parsed once.
 
 The tree is never turned back into SQL. See docs/decisions/0007-sql-validation.md.
@@ -53,8 +53,9 @@ MAX_DEPTH: Final = 30
 """Maximum nesting of parentheses. The parser takes about 25 stack frames for each level."""
 
 MAX_NODES_PER_TOKEN: Final = 3
-"""Maximum number of syntax tree nodes that sqlglot may create per token. This limits backtracking,
-because discarded nodes count too. Without a limit, a chain of joins takes exponential time."""
+"""Maximum number of syntax tree nodes that sqlglot may create per token. Discarded nodes are
+counted too, so the limit also restricts backtracking. Without a limit, a chain of joins takes
+exponential time."""
 
 MAX_CACHED_SHAPES: Final = 1_024
 
@@ -66,8 +67,8 @@ class FunctionCall(NamedTuple):
 
     name: int
     arguments: tuple[int | None, ...]
-    """One item for each argument. The item is the argument's token index if the argument is a
-    single literal or parameter. It is None for any other expression."""
+    """The token index of each argument that is a single literal or parameter, and None for each
+    argument that is any other expression."""
     is_ordered: bool
     """Whether the call's arguments or OVER clause contain ORDER BY."""
     window: int | None
@@ -101,7 +102,7 @@ class Outline(NamedTuple):
 
 
 def outline_of(tokens: list[Token]) -> Outline | None:
-    """Parse one statement. Return None if sqlglot cannot parse it, or if it is too long."""
+    """Parse one statement. Return None if the statement is too long or sqlglot cannot parse it."""
     parts = [list(part) for part in _parts(tokens)]
     if sum(map(len, parts)) > MAX_TOKENS:
         return None
@@ -120,8 +121,9 @@ def load() -> None:
 def _parts(tokens: list[Token]) -> Iterable[Iterable[int]]:
     """Return the token indexes of the statements and expressions to parse.
 
-    sqlglot supports neither SQLite's triggers nor all of its column definitions. Only the
-    statements and expressions inside them can call a function or read a table.
+    sqlglot supports neither SQLite's triggers nor all of its column definitions. This function
+    therefore extracts the nested statements and expressions, which are the only parts that can call
+    a function or read a table.
     """
     match word(tokens, 0), word(tokens, 1):
         case "CREATE" | "ALTER", "TABLE":
@@ -164,7 +166,8 @@ def _trigger_parts(tokens: list[Token]) -> list[range]:
 
 
 _KEPT_KEYWORDS: Final = KEYWORDS - CLOCK_WORDS
-"""The clock keywords become names, because sqlglot's nodes for them have no position."""
+"""The keywords that stay unchanged in a statement's shape. Clock keywords such as CURRENT_DATE are
+replaced like names, because sqlglot's nodes for these keywords have no position."""
 
 
 def _shape(tokens: list[Token], indexes: list[int]) -> str:

@@ -5,14 +5,14 @@ The validator looks up the functions and tables of a statement's syntax tree (`s
 allowlist (`sql/allowlist.py`), and returns one of three results:
 
 - `Deterministic`: the effect depends only on the data.
-- `Pinned`: the statement reads the clock or random numbers. Its log entry contains the time and a
+- `Pinned`: the statement reads the clock or random numbers. The log entry contains the time and a
   seed, so all replicas get the same values. Strict mode rejects such writes.
 - `Rejected`, with the position, the reason and an alternative.
 
-The validator does not know the schema, so it cannot see into the views and triggers that a
-statement uses, and sqlglot cannot parse every valid statement. SQLite's authorizer
-(`engine/authorizer.py`) is the backstop for both cases. It enforces the same allowlist when the
-leader compiles the statement.
+The validator does not know the schema, and therefore cannot inspect the views and triggers that a
+statement uses. In addition, sqlglot cannot parse every valid statement. SQLite's authorizer
+(`engine/authorizer.py`) is the backstop for both cases. The authorizer enforces the same allowlist
+when the leader compiles the statement.
 """
 
 from __future__ import annotations
@@ -103,7 +103,10 @@ def validate(text: str, mode: Mode) -> tuple[Classification, Deterministic | Pin
 
 
 def _is_notable(tokens: list[Token]) -> bool:
-    """Return whether a query is worth parsing. Queries are not replicated, so most are not."""
+    """Return whether a query contains a name that makes full validation necessary.
+
+    Most queries are not parsed, because queries are not replicated.
+    """
     return word(tokens, 0) != "PRAGMA" and any(
         key in _NOTABLE_FUNCTIONS or table_rejection(key, in_write=False)
         for kind, key, _, _ in tokens
@@ -160,7 +163,11 @@ def _check_names(tokens: list[Token], outline: Outline, *, in_write: bool) -> No
 
 
 def _check_page_numbers(tokens: list[Token], outline: Outline) -> None:
-    """Reject sqlite_schema.rootpage. Only the authorizer can tell whether `*` includes it."""
+    """Reject a reference to sqlite_schema.rootpage.
+
+    This check finds only explicit references. The authorizer detects a `*` that includes the
+    column.
+    """
     for index in outline.columns:
         if tokens[index].key == "ROOTPAGE" and any(
             fold_name(tokens[table].key) in CATALOG_TABLES for table in outline.tables

@@ -1,7 +1,7 @@
 """The `raftsql+aio://` dialect, for SQLAlchemy's asyncio extension.
 
-SQLAlchemy runs its blocking code in a greenlet. The adapters in this module give that code a
-blocking interface, and await the asyncio driver behind it.
+SQLAlchemy runs its blocking code in a greenlet. The adapters in this module give SQLAlchemy a
+blocking interface, and implement each call by awaiting the asyncio driver.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class AdaptedConnection(AsyncAdapt_terminate, AsyncAdapt_dbapi_connection):
         await_only(self._connection.set_isolation_level(level))
 
     def create_function(self, *args: Any, **options: Any) -> None:
-        """Forward the call, as SQLAlchemy's adapter for aiosqlite does."""
+        """Forward the call to the driver's connection, like SQLAlchemy's aiosqlite adapter."""
         await_only(self._connection.create_function(*args, **options))
 
     async def _terminate_graceful_close(self) -> None:

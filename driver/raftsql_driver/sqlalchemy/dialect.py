@@ -1,9 +1,10 @@
 """The `raftsql://` dialect for SQLAlchemy.
 
-The dialect's name is `sqlite`, because it generates SQLite's SQL and Alembic selects its behavior
-by that name. It differs from SQLAlchemy's SQLite dialect in how it connects, begins transactions,
-sets the consistency level and detects lost connections. The connections of an engine share a
-bookmark, so a `session` read on one connection sees the writes of the others.
+The dialect's name is `sqlite`, because the dialect generates SQLite's SQL, and Alembic selects its
+behavior by dialect name. This dialect differs from SQLAlchemy's SQLite dialect in how it connects,
+begins transactions, sets the consistency level and detects lost connections. The connections of an
+engine share a bookmark, so a `session` read on one connection sees the writes of the engine's other
+connections.
 """
 
 from __future__ import annotations
@@ -42,9 +43,9 @@ _ISOLATION_LEVELS: Final[dict[str, str | None]] = {
     "CONCURRENT": "CONCURRENT",
     "AUTOCOMMIT": None,
 }
-"""Maps SQLAlchemy's isolation levels to the driver's. IMMEDIATE is also serializable. It waits for
-the write lock at its first statement, so it can't fail with a conflict. CONCURRENT is serializable
-and holds no lock between statements."""
+"""Maps SQLAlchemy's isolation levels to the driver's. IMMEDIATE and CONCURRENT are both
+serializable. An IMMEDIATE transaction acquires the write lock at its first statement, so it can't
+fail with a conflict. A CONCURRENT transaction holds no lock between statements."""
 
 
 MAX_IDLE_CONNECTIONS: Final = 256
@@ -54,7 +55,8 @@ MAX_IDLE_CONNECTIONS: Final = 256
 class RaftsqlPool(pool.QueuePool):
     """A pool that has no size limit unless `pool_size` or `max_overflow` is set.
 
-    Connections share their sockets, so they are cheap, and concurrent requests are sent in batches.
+    No limit is needed by default, because connections share their sockets and are cheap. Concurrent
+    requests are sent in batches.
     """
 
     def __init__(self, creator: Any, **options: Any) -> None:
@@ -81,7 +83,8 @@ class RaftsqlCompiler(SQLiteCompiler):
         """Compile a SELECT, and move any FOR UPDATE from its subqueries to the end of the
         statement.
 
-        The position makes no difference, because the write lock covers the whole database.
+        Moving the clause doesn't change its effect, because the write lock covers the whole
+        database.
         """
         text: str = super().visit_select(select_stmt, *args, **kw)
         return f"{text} FOR UPDATE" if self._locks and not self.stack else text
@@ -93,7 +96,11 @@ def _set_consistency(cursor: Any, level: str) -> None:
 
 
 class RaftsqlExecutionContext(SQLiteExecutionContext):
-    """Passes the `consistency` option to the cursor, and adapts the statements of migrations."""
+    """Passes the `consistency` option to the cursor, and handles migration statements.
+
+    Alembic's statements increase the connection's timeouts (see `migrations`). Some DROP TABLE
+    statements are marked to run with foreign keys off (see `drop_table`).
+    """
 
     def pre_exec(self) -> None:
         if self.compiled is None:
@@ -210,15 +217,19 @@ class RaftsqlDialect(SQLiteDialect):
     def do_rollback_to_savepoint(self, connection: Any, name: str) -> None:
         """Roll back a nested transaction.
 
-        In autocommit mode, the savepoint began the transaction, so it is also released. Otherwise
-        the transaction would keep the write lock and include all later statements.
+        In autocommit mode, the savepoint began the transaction, so this method also releases the
+        savepoint. Otherwise the transaction would keep the write lock and include all later
+        statements.
         """
         super().do_rollback_to_savepoint(connection, name)
         if self.detect_autocommit_setting(connection.connection.dbapi_connection):
             self.do_release_savepoint(connection, name)
 
     def do_ping(self, dbapi_connection: Any) -> bool:
-        """Check that a node responds. A stale read involves one node and begins no transaction."""
+        """Check that a node responds.
+
+        The check is a stale read, which involves only one node and doesn't begin a transaction.
+        """
         cursor = dbapi_connection.cursor()
         try:
             _set_consistency(cursor, "stale")
@@ -234,7 +245,7 @@ class RaftsqlDialect(SQLiteDialect):
 
         The driver fails over to another node automatically. However, a transaction that the cluster
         has rolled back can't continue, even from an outer savepoint. Reporting a lost connection is
-        the only way to tell SQLAlchemy that.
+        the only way to make SQLAlchemy discard the whole transaction.
         """
         if isinstance(e, TransactionLost | TransactionTimeout | Unavailable):
             return True
@@ -245,8 +256,8 @@ class Bookmark:
     """The highest log position that any connection of an engine has seen."""
 
     _lock = RLock()
-    """A lock that all engines share. It is reentrant, because the garbage collector may return a
-    connection to the pool while the lock is held."""
+    """A lock that all engines share. The lock is reentrant, because the garbage collector may
+    return a connection to the pool while the lock is held."""
 
     def __init__(self) -> None:
         self._seen = ""
@@ -257,7 +268,10 @@ class Bookmark:
                 record.driver_connection.bookmark = self._seen
 
     def on_checkin(self, connection: Any, record: Any) -> None:
-        """Record the bookmark of a returned connection. `connection` is None if it was lost."""
+        """Record the bookmark of a connection that was returned to the pool.
+
+        `connection` is None if SQLAlchemy has invalidated the connection.
+        """
         if connection is not None:
             with Bookmark._lock:
                 self.on_checkout(connection, record, None)
@@ -273,6 +287,9 @@ os.register_at_fork(after_in_child=_after_fork_in_child)
 
 
 def _replace_closed(connection: Any, record: Any, proxy: Any) -> None:
-    """Make the pool replace a closed connection, such as one whose event loop has been closed."""
+    """Make the pool replace a closed connection.
+
+    For example, an asyncio connection is closed once its event loop has been closed.
+    """
     if record.driver_connection.closed:
         raise exc.DisconnectionError("the connection is closed")

@@ -1,7 +1,7 @@
 """Recognizes the DROP TABLE statements that must run with foreign keys off.
 
-SQLAlchemy and Alembic assume SQLite's default, under which DROP TABLE ignores foreign keys. They
-rely on it in two cases:
+SQLAlchemy and Alembic assume SQLite's default, under which DROP TABLE ignores foreign keys. Both
+libraries rely on this default, in two cases:
 
 - Alembic's batch mode copies a table, drops the original, and renames the copy.
 - `drop_all` can't drop children before their parents if the foreign keys form a cycle.
@@ -30,7 +30,7 @@ _CREATED: Final = "raftsql_created_table"
 def must_keep_child_rows(ddl: object, info: dict[str, Any]) -> bool:
     """Return whether `ddl` is a DROP TABLE that must run with foreign keys off.
 
-    Call this for every DDL statement of a connection, with that connection's `info`.
+    Call this function for every DDL statement of a connection, with that connection's `info`.
     """
     if isinstance(ddl, CreateTable):
         info[_CREATED] = ddl.element.name

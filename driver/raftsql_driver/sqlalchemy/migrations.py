@@ -1,9 +1,9 @@
 """Increases a connection's timeouts while Alembic runs migrations on it.
 
-Alembic has no hook for a dialect whose name is `sqlite`, so this module detects Alembic by its
-statements. Before Alembic runs any migration, it reads or creates its version table, which has a
-single, distinctive column. After such a statement, the connection keeps the longer timeouts until
-it returns to the pool.
+Alembic has no hook for a dialect whose name is `sqlite`, so this module detects Alembic from the
+statements that it runs. Before any migration, Alembic reads or creates its version table. That
+table is recognized by its only column, which has a distinctive name. After such a statement, the
+connection keeps the longer timeouts until it returns to the pool.
 """
 
 from __future__ import annotations

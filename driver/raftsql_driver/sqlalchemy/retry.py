@@ -1,8 +1,8 @@
 """Retries SQLAlchemy transactions after a conflict or a failover.
 
 A transaction that fails with `SerializationFailure` was rolled back, so it can safely run again
-from the start. The application passes the transaction's body as a function, so that it can be
-called again.
+from the start. The application passes the transaction's body as a function, which this module calls
+once for each attempt.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ T = TypeVar("T")
 def _level(connection: Connection, is_retry: bool) -> str:
     """Return the isolation level for an attempt.
 
-    The first attempt keeps the configured level if it is serializable. A retry takes the write lock
-    first, so that it can't conflict again.
+    The first attempt keeps the configured level if it is serializable. A retry acquires the write
+    lock before its first statement, which rules out another conflict.
     """
     if is_retry:
         return "IMMEDIATE"
@@ -68,7 +68,7 @@ def run_transaction(
     called more than once, so it must not have side effects outside the database.
 
     The first attempt uses the engine's isolation level if it is `CONCURRENT` or `IMMEDIATE`, and
-    `SERIALIZABLE` otherwise. Retries use `IMMEDIATE`, so that they can't conflict again.
+    `SERIALIZABLE` otherwise. Retries use `IMMEDIATE`, which rules out another conflict.
 
     Args:
         begin: An `Engine` or a `sessionmaker`.
