@@ -152,7 +152,7 @@ def endpoint(console: Console, route: Route) -> Callable[[Request], Awaitable[Re
 
 def _check_csrf_headers(request: Request) -> None:
     if request.headers.get(CSRF_HEADER) != "1":
-        raise HttpError(403, "csrf", f"missing header: {CSRF_HEADER}: 1")
+        raise HttpError(403, "csrf", f"the request must include the header '{CSRF_HEADER}: 1'")
     content_type = request.headers.get("content-type", "").partition(";")[0].strip().lower()
     if content_type != "application/json":
         raise HttpError(403, "csrf", "the Content-Type must be application/json")

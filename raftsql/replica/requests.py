@@ -79,7 +79,7 @@ class CommandReply(Struct):
     rejected: Callable[[ErrorCode, str], None] = lambda error_code, message: None
 
     def page(self, page: Page, index: int, age_ms: int) -> None:
-        raise AssertionError("a command has no rows")
+        raise AssertionError("internal commands must not return rows")
 
     def executing(self) -> None:
         pass
