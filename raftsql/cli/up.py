@@ -38,7 +38,10 @@ STOP_TIMEOUT_SECONDS = 15.0
 POLL_SECONDS = 0.05
 
 MAX_RESTARTS = 5
-"""Maximum number of restarts within RESTARTS_SECONDS, averaged over all nodes."""
+"""Maximum number of restarts per node within RESTARTS_SECONDS.
+
+The nodes share one budget, which is this limit times the number of nodes.
+"""
 
 RESTARTS_SECONDS = 60.0
 

@@ -19,7 +19,7 @@ from raftsql_driver.connection_async import AsyncCursor
 from raftsql_shell.formats import DisplayOptions, Row, formatted
 
 MAX_EXACT_INTEGER: Final = 1 << 53
-"""The limit up to which JavaScript numbers represent all integers exactly."""
+"""The magnitude above which JavaScript numbers cannot represent every integer exactly."""
 MAX_TEXT_LENGTH: Final = 4096
 """Maximum number of characters to send from a string."""
 MAX_BLOB_BYTES: Final = 256

@@ -225,8 +225,7 @@ class RunningQuery:
             self._waiting = None
 
     def cancel(self) -> None:
-        """Cancel the query, and interrupt its statement on the node that is executing the
-        statement."""
+        """Cancel the query, interrupting the current statement on whichever node is running it."""
         if self._waiting is not None and not self._is_canceled:
             self._waiting.reschedule(0.0)
         self._is_canceled = True
@@ -308,10 +307,9 @@ PINNED: Final = "the time and random numbers are chosen once and replicated with
 
 
 async def check(request: ConsoleRequest) -> Response:
-    """Validate each statement.
+    """Validate each statement in the request's SQL.
 
-    Return each statement's validation status, along with the ranges of SQL text that caused that
-    status.
+    For each statement, return the validation status and the text ranges responsible for the status.
     """
     sql, mode = request.body.sql, Mode(request.console.host.settings.mode)
     if len(sql) > MAX_VALIDATED_LENGTH:

@@ -117,16 +117,16 @@ class Authorizer:
         """Reset the observations for a new statement."""
         named = joined_tables(sql) | classify.internal_tables(sql)
         self._unreported = self.schema.joins | {"": set(map(fold_name, named))}
-        """The tables that SQLite may read without calling the authorizer, keyed by the view or
-        trigger that reads the tables. The key "" stands for the statement itself."""
+        """A map from each view or trigger to the tables that it may read without an authorizer
+        call. The key "" stands for the statement itself."""
         self.uses: set[Use] = set()
         """The permissions that the statement needs."""
         self._text = sql
         self._cursor_columns: set[str] = set()
         """The uppercase names of the full-text tables whose hidden column may be read."""
         self._reads_lookalike_column = False
-        """Whether the statement reads a column that is named like a virtual table but belongs to a
-        different table."""
+        """Whether the statement reads a column that has the same name as a virtual table, other
+        than the virtual table's own hidden column."""
         self._calls_full_text = False
         """Whether the statement calls a full-text auxiliary function, such as bm25()."""
         self._definitions_used: set[str] = set()

@@ -86,7 +86,7 @@ class Watched(msgspec.Struct, array_like=True, frozen=True):
     until_ms: int = 0
     """The time at which recording ends, on the log's clock, or 0 if recording is off."""
     ended: str = ""
-    """The ID of the history before the last restore or recovery."""
+    """The previous history's ID, which the last restore or recovery replaced."""
 
     def position(self, index: int) -> str:
         """Return the position string with which a client resumes after the log entry at `index`."""

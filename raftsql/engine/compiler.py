@@ -78,8 +78,8 @@ class CompiledStatement:
     uses: frozenset[Use] = frozenset()
     """The permissions that the statement needs."""
     tables: Tables | None = None
-    """The tables that the statement accesses, or None if the statement may depend on more than the
-    tables that the authorizer reports."""
+    """The tables that the statement accesses. None if the statement may have other dependencies, as
+    a PRAGMA or a call to a counter function does."""
     allowed_users: set[int] = field(default_factory=set)
     """The IDs of the users who have already passed the permission check for this statement."""
     is_plain: bool = False
@@ -140,11 +140,11 @@ class Compiler:
     # The cache.
 
     def lookup(self, sql: str) -> CompiledStatement | None:
-        """Return the cached statement for `sql`, or None if uncached or not permitted.
+        """Return the cached statement for `sql`, or None if it is not cached or not permitted.
 
-        If the result is None, the caller compiles the statement. A user who lacks permission then
-        gets the same error on every node, whether or not the node had cached the statement. That
-        error may concern the parameters instead of the permissions.
+        A permission failure is reported as a cache miss, so the caller compiles the statement.
+        Compiling can raise a parameter error before the permission error. Every node must report
+        the same error, regardless of the contents of its cache.
         """
         statement = self.cache.get(sql)
         if statement is None or self.user in statement.allowed_users:

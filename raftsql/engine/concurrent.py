@@ -77,7 +77,7 @@ DATABASE_RESTORED: Final = Failed(
 
 
 class ReplayCost(Enum):
-    """How long the replays before a request may take."""
+    """The estimated cost of replaying earlier statements before a request can run."""
 
     CHEAP = auto()
     """The replays may run in the event loop."""
@@ -162,7 +162,7 @@ class ConcurrentTransaction:
         self._last_rowid = counters.last_insert_rowid
         self._attempt: OpenTransaction | None = None
         self._partial: set[_Step] | None = None
-        """The steps that the attempt contains, or None if the attempt is complete."""
+        """The history steps that have run in a partial attempt. None for a complete attempt."""
         self.holds_lock = False
         """Whether the transaction has fallen back to keeping the write lock."""
         self.aborted = False
@@ -231,7 +231,10 @@ class ConcurrentTransaction:
         return None if self.holds_lock else self._ensure_attempt(None, check)
 
     def change_settings(self, settings: Settings, check: Check) -> Failed | None:
-        """Use other `STATEMENT_SETTINGS` from now on. A change needs the write lock."""
+        """Apply `settings` to subsequent statements.
+
+        Changing the settings makes the transaction keep the write lock until it ends.
+        """
         if self.aborted:
             return ABORTED
         if settings == self._settings and not self.holds_lock:
@@ -242,7 +245,10 @@ class ConcurrentTransaction:
         return failed
 
     def lock(self, check: Check) -> Failed | None:
-        """Keep the write lock until the transaction ends. Return the conflict if there is one."""
+        """Validate the transaction, and keep the write lock until the transaction ends.
+
+        Return an error if validation fails.
+        """
         if self.holds_lock:
             return None
         if failed := self.validate(check):
@@ -254,7 +260,10 @@ class ConcurrentTransaction:
         return None
 
     def commit(self, request: WriteRequest, *, clock_ms: int, check: Check) -> Executed | Failed:
-        """Return the transaction's command like `OpenTransaction.commit`, or a conflict."""
+        """Validate the transaction and return its log command, as `OpenTransaction.commit` does.
+
+        Return an error if validation or the COMMIT fails.
+        """
         if self.aborted:
             return ABORTED
         if failed := self.validate(check):
@@ -307,7 +316,10 @@ class ConcurrentTransaction:
         return needed[::-1]
 
     def _attempt_contains(self, steps: list[_Step] | None) -> bool:
-        """Return whether an open attempt contains `steps`. None stands for a complete attempt."""
+        """Return whether an attempt is open and has run all of `steps`.
+
+        If `steps` is None, return whether a complete attempt is open.
+        """
         if self._attempt is None or self._attempt.aborted:
             return False
         return self._partial is None or (steps is not None and self._partial.issuperset(steps))

@@ -285,5 +285,5 @@ def hide_addresses(cursor: apsw.Cursor) -> None:
 
 
 def _without_address(_: apsw.Cursor, row: tuple[Any, ...]) -> tuple[Any, ...]:
-    """Remove the address from the operand `vtab:…` of an opcode for a virtual table."""
+    """Strip the memory address from `vtab:…` operands in an EXPLAIN row."""
     return tuple("vtab" if str(value).startswith("vtab:") else value for value in row)

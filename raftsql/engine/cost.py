@@ -3,9 +3,8 @@
 Handing a job to the writer thread costs more than a small INSERT, so cheap statements run in the
 event loop. However, the event loop also sends Raft's heartbeats, and a write cannot be moved to the
 thread once it has started. A statement therefore runs in the event loop only if its bytecode is
-short and has no loop over a table, no trigger, no virtual table, and no function that could be slow
-or return a large value. Such a statement touches a fixed number of rows, however large the database
-is.
+short and uses no table scans, triggers, virtual tables, or functions that could be slow or return
+large values. Such a statement touches a fixed number of rows, however large the database is.
 """
 
 from __future__ import annotations

@@ -22,7 +22,8 @@ _KINDS: Final = {int(kind): kind for kind in CommandKind}
 HEADER_BYTES: Final = HEADER.size
 
 decode_pair = msgspec.msgpack.Decoder(tuple[str, list[Any] | dict[str, Any] | None]).decode
-"""Decodes a `Statement` as a tuple, which takes half the time."""
+"""A decoder that returns a `Statement` as an (SQL, parameters) tuple. Decoding a tuple is twice as
+fast as decoding the struct."""
 
 
 class Header(msgspec.Struct):

@@ -112,7 +112,8 @@ class InlineReader(Reader):
         self._vfs = _BudgetVFS(vfs, self._budget)
         super().__init__(path, vfs=self._vfs.name)
         self._checked_texts: dict[str, bool] = {}
-        """Whether each recent statement is cheap under the current schema."""
+        """A cache of whether each recent query is cheap, keyed by SQL. The results are valid only
+        for the current schema."""
         self._computed_tables: set[str] = set()
         self._is_expensive = False
         """Whether the authorizer has found that the running query is not cheap."""

@@ -23,8 +23,8 @@ Check = Callable[[], Failed | None]
 which the statement must fail, or None to let the statement continue."""
 
 DiskCheck = Callable[[bool], Failed | None]
-"""The part of a `Check` that watches the free disk space. The argument says whether the statement
-may use the reserve."""
+"""A callback that returns an error if a running statement must stop for lack of disk space. The
+argument is True if the statement may use the reserved disk space."""
 
 ABANDONED: Final = Failed(ErrorCode.SQL, apsw.SQLITE_INTERRUPT, "interrupted")
 """The error that a `Check` returns if the client has stopped waiting. Unlike other errors, this

@@ -112,7 +112,10 @@ class Pipeline:
 
     @property
     def next_index(self) -> int:
-        """The expected log index of the next command. A command at another index is replayed."""
+        """The expected log index of the next command.
+
+        If the command is logged at a different index, the leader has to replay the command.
+        """
         return self.writer.applied.index + len(self.executed) + 1
 
     @property
@@ -383,7 +386,8 @@ class Pipeline:
             return False
 
     def is_cheap_statement(self, sql: str, settings: int) -> bool:
-        """Return whether an earlier run of `sql` with the same `settings` proved to be cheap."""
+        """Return whether `sql` is known to be cheap from an earlier run with the same
+        `settings`."""
         compiled = self.compiled(sql, settings)
         return compiled is not None and compiled.is_cheap
 

@@ -84,7 +84,8 @@ class RecordedRead:
         self.cursor = page.more
 
     def matches(self, columns: list[Column] | None, rows: Iterator[Any]) -> bool:
-        """Return whether the query's new result is the same as the part that the client fetched."""
+        """Return whether a new result, `columns` and `rows`, matches what the client has
+        fetched."""
         digest = blake2b(encode(columns), digest_size=16)
         for _ in range(self.length):
             row = next(rows, None)
@@ -96,7 +97,7 @@ class RecordedRead:
 
 
 def _rows_in(packed: bytes) -> memoryview:
-    """Return packed rows without the msgpack header that counts them."""
+    """Strip the msgpack array header from a page of packed rows."""
     marker = packed[0]
     return memoryview(packed)[5 if marker == 0xDD else 3 if marker == 0xDC else 1 :]
 
@@ -123,7 +124,11 @@ class ReadSet:
         return len(self._comparable) + len(self._overflow)
 
     def add(self, sql: str, parameters: Parameters, page: Page | Failed) -> RecordedRead | None:
-        """Record a query. If the caller must record further pages, return the `RecordedRead`."""
+        """Record a query and the first page of its result.
+
+        Return the `RecordedRead`, to which the caller must add any further pages. Return None if
+        the result is not recorded.
+        """
         if isinstance(page, Failed) and page.code in _BINDING_CODES:
             return None
         self._size += size_of(sql, parameters)
@@ -194,7 +199,11 @@ _SAVEPOINTS: Final = frozenset({"SAVEPOINT", "RELEASE", "ROLLBACK"})
 def find_changed_read(
     statements: Statements, read_set: ReadSet, written: frozenset[str] | None
 ) -> RecordedRead | None:
-    """Return the first read whose result may have changed, given the `written` tables."""
+    """Return a read whose result may have changed, or None if all results are unchanged.
+
+    `written` lists the tables modified since the snapshot, or is None if they are unknown. Reads
+    are checked in order. If the read set is full, its last read is returned without any checks.
+    """
     if read_set.is_full:
         *_, last = read_set
         return last

@@ -150,7 +150,8 @@ class WorkerSession:
         self._interrupted = interrupted
         self._vfs = vfs
         self._readers: dict[bool, Reader] = {}
-        """The open connections, by their case_sensitive_like. See `raftsql.engine.like`."""
+        """The open connections, keyed by their case_sensitive_like setting. See
+        `raftsql.engine.like`."""
         self._reader: Reader | None = None
         """The connection of the latest query."""
         self._position: Position | None = None
@@ -198,7 +199,10 @@ class WorkerSession:
         return Response(outcome, self._position or ORIGIN, is_usable, apsw.memory_used())
 
     def _reader_for(self, request: Query | Fetch) -> Reader:
-        """Return the connection for a request. A transaction or cursor keeps its connection."""
+        """Return the connection on which to run `request`.
+
+        The connection is never switched while a transaction or a cursor is open.
+        """
         if isinstance(request, Query) and self._position is None and not self._cursors:
             mode = request.case_sensitive_like
             self._reader = None

@@ -522,9 +522,9 @@ _QUERY_ERROR_CODES: Final = DETERMINISTIC_CODES.union(
 
 
 def query_failure(error: BaseException, sql: str) -> Failed:
-    """Return the `Failed` result for `error`.
+    """Convert an error caused by the query `sql` to a `Failed` result.
 
-    If the query didn't cause the error, raise instead.
+    For any other error, such as an I/O error, raise an exception.
     """
     if isinstance(error, UnicodeDecodeError):
         return invalid_text(error)

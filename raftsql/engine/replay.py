@@ -158,8 +158,8 @@ def replay_statements(
 ) -> bytes:
     """Replay statements, and compare their results with the leader's.
 
-    For an autocommit write, pass the client's `counters`, and the packed result is returned. For an
-    interactive transaction, pass None. The return value is then empty.
+    For an autocommit write, `counters` holds the client's counters, and the return value is the
+    packed result. For an interactive transaction, `counters` is None and the return value is empty.
     """
     statements, packed = writer.statements, b""
     result: Done | Failed

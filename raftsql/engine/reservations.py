@@ -209,7 +209,7 @@ class RowidReservations:
         )
 
     def rewritten_sql(self, sql: str) -> str | None:
-        """Return the SQL that has been executed in place of `sql`, if there is any."""
+        """Return the cached rewrite of the INSERT `sql`, or None if there is none."""
         is_current = self._writer.statements.schema is self._schema
         insert = self._inserts.get(sql) if is_current else None
         return None if insert is None or insert.template is None else insert.template.sql
@@ -239,7 +239,8 @@ class RowidReservations:
         return Rewritten(Statement(template.sql, bound[0]), reservation)
 
     def _highest_used(self, insert: Insert) -> int:
-        """Return the rowid before the one that SQLite would choose next."""
+        """Return the target table's highest rowid, or its AUTOINCREMENT counter if that is
+        higher."""
         statements = self._writer.statements
         query = statements.execute_internal
         values = query(f"SELECT max({insert.rowid}) FROM {quoted(insert.table)}")

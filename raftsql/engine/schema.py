@@ -103,7 +103,7 @@ class Schema:
         """Whether a definition may call changes(), total_changes() or last_insert_rowid()."""
 
     def may_expose_other_tables(self, table: str) -> bool:
-        """Return whether a table may expose other tables without the authorizer reporting them."""
+        """Return whether reading `table` may read other tables without calling the authorizer."""
         if table in self.virtual or table.startswith("pragma_"):
             return True
         return table.startswith("sqlite_") and table not in CATALOG_TABLES
@@ -184,10 +184,10 @@ class Schema:
 
     @property
     def first_uses(self) -> list[str]:
-        """One query per virtual table that initializes the table without reading any rows.
+        """Queries that initialize each virtual table without reading any rows.
 
         A virtual table prepares internal statements on first use. Running these queries in advance
-        keeps the authorizer from attributing those statements to a client.
+        keeps the authorizer from attributing the internal statements to a client.
         """
         virtual = (name for name, kind in self.kinds.items() if kind == "virtual")
         return [f"SELECT 1 FROM {quoted(name)} LIMIT 0" for name in virtual]

@@ -33,7 +33,8 @@ MAX_RETAINED_BYTES: Final = 64 << 20
 """Maximum total size of the results stored for retries. Every node holds them in memory."""
 
 QUOTA_THRESHOLD_BYTES: Final = MAX_RETAINED_BYTES // 2
-"""The total size of stored results below which no user can have reached its quota."""
+"""The total size of stored results at which per-user quota checks start. Below this size, no user
+can have reached its quota."""
 
 MAX_SESSION_BYTES: Final = 4 << 20
 """Maximum size of one session's stored results. Beyond this limit, a write is still applied exactly
@@ -57,8 +58,8 @@ MAX_UNSAVED_BYTES: Final = 16 << 20
 SQLite value."""
 
 MIN_GARBAGE_BYTES: Final = 4 << 20
-"""Minimum number of bytes that acknowledged results must occupy in the stored rows before the rows
-are compacted."""
+"""Minimum size in bytes of the obsolete stored results that triggers a compaction. A result becomes
+obsolete when its client acknowledges it."""
 
 ALL_ACKNOWLEDGED: Final = 1 << 64
 """A value above every sequence number."""

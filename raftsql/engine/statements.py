@@ -122,8 +122,8 @@ class Statements:
         self.state = SchemaState(connection, authorizer, self.execute_internal)
         self.state.listeners.append(self.compiler.clear_cache)
         self.was_read = self.had_effect = False
-        """Two facts about the last statement of an interactive transaction. `was_read` is set if it
-        was a query, and `had_effect` is set if the other nodes have to replay it."""
+        """`was_read` is true if the last statement of an interactive transaction was a query.
+        `had_effect` is true if the other nodes have to replay the statement."""
         self.was_inexact = False
         """Whether the last statement of an interactive transaction was a query whose result can
         differ between processors."""
@@ -274,9 +274,10 @@ class Statements:
         self.counters.start_statement(statement)
 
     def _start_inexact(self, function: str, statement: CompiledStatement) -> None:
-        """Reject a statement that calls an inexact function, unless the statement won't be logged.
+        """Reject a call to an inexact function, except from a query in an interactive transaction.
 
-        A statement in a script is always rejected, because a script is logged as a whole.
+        Only those queries stay out of the log. A query in a script is rejected, because a script is
+        logged as a whole.
         """
         is_interactive = self._authorizer.savepoints
         if not (statement.reads and is_interactive):

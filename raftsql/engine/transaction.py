@@ -172,10 +172,11 @@ class OpenTransaction:
     def _flush_before(
         self, statement: Statement | Batch, *, clock_ms: int, seed: int, check: Check
     ) -> Failed | None:
-        """Flush the full-text tables with a logged savepoint, if the statement may be inexact.
+        """Flush the full-text tables before a statement that may call an inexact function.
 
-        An inexact query is one whose result may differ between processors, so it is not logged.
-        Without the savepoint, the query would flush the full-text tables on the leader only.
+        A query that calls such a function is not logged, because its result can differ between
+        processors. The query would therefore flush the tables on the leader only. A logged
+        savepoint makes every node flush the tables.
         """
         state = self._writer.statements.state
         if state.needs_flush and find_inexact_function(tokenize(statement.sql)) is not None:
@@ -252,10 +253,10 @@ class OpenTransaction:
         seed: int,
         check: Check,
     ) -> RecordedRead | None:
-        """Return the first read whose result these entries may have changed, or None.
+        """Return a read whose result may have changed since the snapshot, or None.
 
-        `entries` is None if there are too many log entries to examine. A read counts as changed if
-        `check` interrupts its query.
+        `entries` holds the log entries after the snapshot, or is None if there are too many to
+        examine. A read counts as changed if `check` interrupts its query.
         """
         writer = self._writer
         with writer.guard:

@@ -41,7 +41,7 @@ WAL_HEADER_BYTES: Final = 24
 
 
 def setting_pragmas(changed: int, settings: int) -> list[str]:
-    """Return the PRAGMAs that apply `settings`, for the bits that are set in `changed`."""
+    """Return a PRAGMA for each flag in `changed`, with the flag's value taken from `settings`."""
     return [
         f"PRAGMA {str(setting.name).lower()} = {'ON' if settings & setting else 'OFF'}"
         for setting in STATEMENT_SETTINGS

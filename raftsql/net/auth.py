@@ -46,8 +46,7 @@ PREFIX: Final = "rt1."
 TOKEN_SECONDS: Final = 900
 
 MAX_LOGIN_SECONDS: Final = 12 * 3_600
-"""Maximum time after a password login during which the user's token can be renewed without the
-password."""
+"""Maximum time for which a token can be renewed, measured from the user's password login."""
 
 MAX_AUDITED_FAILURES: Final = 200
 """Maximum number of audit records about rejected or aborted requests in ten seconds."""
@@ -116,8 +115,8 @@ class Authenticator:
         self.access: Callable[[], Access] = lambda: NO_USERS
         """Returns the current users and grants. The result is immutable."""
         self.knows_users: Callable[[], bool] = lambda: False
-        """A callback that returns whether this node knows the cluster's users. Until then, an empty
-        `access` does not prove that the cluster has no users."""
+        """A callback that returns whether this node knows the cluster's users. While the callback
+        returns False, an empty `access` does not prove that the cluster has no users."""
         self._catch_up: Callable[[], Awaitable[None]] = _no_catch_up
         self._throttle = LoginThrottle(monotonic, lambda name: name in self.access().users)
         self._thread = JobThread("password")

@@ -143,9 +143,10 @@ class Call:
         return self.connection.is_node and self._authenticator.secret.is_proof(credentials)
 
     def _is_status_of_new_node(self) -> bool:
-        """Return whether the call asks for the status of a node that can't know its users yet.
+        """Return whether this is a Status call to a new node that doesn't know the users yet.
 
-        Such a node has no data, and its status tells the operator what it is waiting for.
+        Such a call needs no login. The node has no data to protect, and the operator needs the
+        status to see what the node is waiting for.
         """
         authenticator = self._authenticator
         is_new = not authenticator.knows_users()

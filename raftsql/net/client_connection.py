@@ -43,8 +43,8 @@ LINGER_SECONDS: Final = 1.0
 """Maximum time for a client to read the node's final bytes before the connection is aborted."""
 
 DECODE_BYTES: Final = 64 << 10
-"""Size above which a message is decoded in portions of about this many bytes. Decoded frames can
-take twenty times as much memory as encoded frames."""
+"""Approximate number of bytes of a large message to decode at a time. Decoded frames can take
+twenty times as much memory as encoded frames."""
 
 PACED_READ_BYTES: Final = 256 << 10
 """Size above which a message is received with only one read per iteration of the event loop.

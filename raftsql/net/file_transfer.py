@@ -244,10 +244,11 @@ class FileTransfer:
         return "" if response.accepted else response.problem or "unknown error"
 
     async def fetch(self, restore: Restore, index: int) -> FetchedSnapshot | None:
-        """Fetch the file for the restore entry at `index` from any other node, and return None.
+        """Fetch the file for the restore entry at `index` from any other node.
 
-        If no node has the file, fetch and return a snapshot that includes the entry instead. Raises
-        FileMissing if neither the file nor a snapshot can be fetched.
+        Return None if the file was fetched. If no node has the file, fetch and return a snapshot
+        that includes the entry. Raises FileMissing if neither the file nor a snapshot can be
+        fetched.
         """
         problems = []
         for wants_file, (node, address) in product((True, False), sorted(self.addresses().items())):

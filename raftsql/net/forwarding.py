@@ -48,9 +48,8 @@ frame every `LIVENESS_CHECK_SECONDS`. After a partition, TCP alone can take minu
 fail."""
 
 _TIMEOUT_CHECKS = 5
-"""The number of periodic checks that make up `UPSTREAM_TIMEOUT_SECONDS`. Checks are counted instead
-of elapsed time so that a pause of this process, which counts as only one check, can't trigger the
-timeout."""
+"""The number of periodic checks without data after which the connection times out. Counting checks
+instead of elapsed time prevents a false timeout after this process was paused."""
 
 Numbered = (
     frames.Run | frames.Commit | frames.Rollback | frames.OpenSession | frames.Fetch | frames.Watch
@@ -85,8 +84,7 @@ class Upstream:
         self._waiting_bytes = 0
         """The size of the requests in `_waiting`."""
         self._numbers: dict[tuple[int, int], int] = {}
-        """A map from a client and the client's request number to the request number that is used on
-        the connection to the leader."""
+        """Upstream request numbers, keyed by (client, the client's request number)."""
         self._ready = asyncio.Event()
         """Set when there may be something to send."""
         self._pending: dict[int, tuple[ClientStream, int, int, int]] = {}
@@ -94,8 +92,7 @@ class Upstream:
         request number, the upstream transaction number and, for a COMMIT, the client's transaction
         number."""
         self._transactions: dict[tuple[int, int], int] = {}
-        """A map from a client and the client's transaction number to the transaction number that is
-        used on the connection to the leader."""
+        """Upstream transaction numbers, keyed by (client, the client's transaction number)."""
         self._number = 0
         self.is_alive = True
         """Whether the connection is open. The leader discards this connection's transactions and

@@ -56,10 +56,9 @@ class IdempotencyKeys:
         return cluster
 
     def take(self, user: int, nonce: bytes) -> None:
-        """Count the key with the hash `nonce` toward the user's limit, unless the key has already
-        been counted.
+        """Count an idempotency key toward the user's limit. `nonce` is the key's hash.
 
-        Raises CallRejected if the user has too many keys.
+        A repeated key is counted only once. Raises CallRejected if the user has too many keys.
         """
         now = monotonic()
         while self._taken and now - next(iter(self._taken.values())) > KEEP_MS / 1000:
@@ -88,8 +87,10 @@ class _KeyedState(ClusterState):
         self._nonce = self.session.nonce = nonce
 
     def renew(self, session: Session) -> None:
-        """Reopen the key's session after the cluster closed the session without applying a
-        write."""
+        """Replace a session that the cluster closed before the write was applied.
+
+        The new session uses the same idempotency key.
+        """
         if self.session is session:
             self.session = Session()
             self.session.nonce = self._nonce

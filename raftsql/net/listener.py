@@ -55,9 +55,9 @@ MAX_WAITING_CONNECTIONS: Final = 4_096
 limited to a quarter of the process's file descriptors."""
 
 FAILURE_PAUSE_SECONDS: Final = 0.005
-"""Pause before admitting the next connection. The listener pauses once for each connection that
-closed without authenticating. A client that keeps reconnecting can therefore use only a small part
-of the event loop."""
+"""Delay between admissions after a connection has closed without authenticating. Each such
+connection causes one delay. The delay limits the event loop time that a client can use by
+reconnecting repeatedly."""
 
 MAX_WARNINGS: Final = 5
 """Maximum number of warnings about connections in ten seconds."""
@@ -175,8 +175,8 @@ class Listener:
         dict."""
         self._waiting_count = 0
         self._failures = 0
-        """The number of failed connections for which the listener has not yet paused for
-        `FAILURE_PAUSE_SECONDS`."""
+        """The number of pending `FAILURE_PAUSE_SECONDS` delays. Each connection that closes without
+        authenticating adds one delay."""
         self._admitting: asyncio.Task[None] | None = None
         self._resume: asyncio.TimerHandle | None = None
         self._warnings = LogLimit(MAX_WARNINGS)

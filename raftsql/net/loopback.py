@@ -265,9 +265,9 @@ class LoopbackClusters(dict[Caller | None, LoopbackCluster]):
         return {caller for caller in self if has_role(caller, Role.NONE)}
 
     async def keep(self, used: Callable[[], Set[Caller | None]]) -> None:
-        """Close the clients whose callers are not in the set that `used` returns.
+        """Close the clients of callers that are no longer active.
 
-        `used` is called again after each client is closed.
+        `used` returns the active callers, and is called again after each client is closed.
         """
         while unused := self.keys() - used():
             await self.pop(unused.pop()).close()

@@ -62,7 +62,8 @@ MIN_BACKOFF_SECONDS = 0.02
 MAX_BACKOFF_SECONDS = 1.0
 
 STABLE_SECONDS = 1.0
-"""Minimum time that a stream must have been open to be reopened without backoff."""
+"""Minimum lifetime of a stable stream. If a stable stream breaks, it is reopened without
+backoff."""
 
 HANDSHAKE_SECONDS = 5.0
 """Timeout for a peer to accept a stream."""
@@ -208,9 +209,10 @@ class PeerLink:
         return b"".join(parts)
 
     def _drop_oldest(self, max_count: int) -> None:
-        """Drop the older half of the queue.
+        """Drop the oldest messages until the queue is within half of its count and size limits.
 
-        Keep vote messages, because they are rare and losing them would delay an election.
+        `max_count` is the count limit. The newest message is always kept. Vote messages are also
+        kept, up to `max_count`, because losing them would delay an election.
         """
         waiting, kept = self._waiting, deque[tuple[bytes, Message]]()
         count, size = len(waiting), self._waiting_bytes

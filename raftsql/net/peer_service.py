@@ -151,11 +151,10 @@ class PeerService:
 
     @property
     def foreign_cluster_warning(self) -> str:
-        """A warning that another cluster has recently contacted this node as one of its members, or
-        an empty string if there was no such call.
+        """A warning if another cluster has recently contacted this node as a member, or else "".
 
-        The warning applies only to a single-node cluster, which may have been bootstrapped by
-        mistake. In a larger cluster, it is the callers that have the wrong address.
+        Only a single-node cluster reports the warning, because it may have been bootstrapped by
+        mistake. If this node's cluster is larger, the other cluster has the wrong address.
         """
         is_recent = time.monotonic() - self._foreign_call_at < FOREIGN_CALL_SECONDS
         return self._warning if is_recent and len(self._events.membership().members) == 1 else ""

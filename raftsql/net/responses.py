@@ -25,8 +25,8 @@ responses exceed the limit, the client is disconnected."""
 
 
 FAILED_TAG = 1
-"""The value of the second byte of an encoded result if the result is an error. Checking this byte
-is cheaper than decoding the result."""
+"""The tag that marks an encoded result as an error. The tag is the result's second byte, so
+checking it is cheaper than decoding the result."""
 
 
 class ResponseQueue:

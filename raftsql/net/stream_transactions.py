@@ -45,7 +45,7 @@ _MODES: dict[int, Mode] = {
 }
 
 _LOCKING = Begin.IMMEDIATE, Begin.LOCK
-"""The values of `Run.begin` with which a BEGIN statement waits for the write lock."""
+"""The `Run.begin` modes that acquire the write lock at BEGIN."""
 
 _ENDS = Control.COMMIT, Control.ROLLBACK
 
@@ -253,8 +253,10 @@ class StreamTransactions:
 
 
 def _changed_settings(first: Settings, run: frames.Run) -> Settings | None:
-    """Return the settings for a statement in a transaction, or None if they equal `first`, the
-    settings with which the transaction began."""
+    """Return the settings for the statement in `run`, or None if they are unchanged.
+
+    `first` holds the settings with which the transaction began.
+    """
     changed = first ^ settings_of(run)
     if changed & Settings.CASE_SENSITIVE_LIKE:
         raise InvalidValue("case_sensitive_like cannot change inside a transaction")

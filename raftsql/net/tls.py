@@ -144,8 +144,7 @@ def _stamp_of(path: Path) -> tuple[int, int, int]:
 
 
 WARNING_DAYS: Final = 30
-"""Number of days before a certificate's expiry from which loading the certificate logs a
-warning."""
+"""Loading a certificate logs a warning if the certificate expires within this many days."""
 
 
 def valid_until(content: bytes) -> datetime | None:

@@ -25,8 +25,8 @@ _READING: Final = {RequestStage.GRANTED: "read index", RequestStage.RUNS: "wait"
 _PARTS: Final[dict[Kind, dict[RequestStage | None, str]]] = {
     Kind.WRITE: _WRITING, Kind.COMMIT: _WRITING, Kind.READ: _READING, Kind.STEP: _READING,
 }  # fmt: skip
-"""The names of the child spans for each kind of request, keyed by the stage at which the span ends.
-The key None stands for the end of the request."""
+"""The child span names for each kind of request. Each name is keyed by the stage at which the span
+ends, or by None if the span ends with the request."""
 
 
 class Tracing:

@@ -36,9 +36,8 @@ from raftsql_proto.users_pb2_grpc import UsersStub
 CHANGE_SECONDS: Final = 10.0
 
 ABORT_AFTER_SECONDS: Final = 2.0
-"""Maximum time that a change to the users waits for an open transaction before rolling the
-transaction back. The wait is limited because the transaction may belong to the user who is being
-removed."""
+"""Maximum time that an open transaction may block a change to the users. The transaction is then
+rolled back, because it may belong to the user who is being removed."""
 
 MAX_SUGGESTION_TABLES: Final = 1000
 """Maximum number of table names that are searched for a spelling suggestion."""

@@ -143,9 +143,10 @@ class Follower(NonLeader):
         return self.node.read_requests.sent_at + 3 * self.node.config.heartbeat_interval_ms
 
     def leader_died(self) -> None:
-        """Schedule a campaign for when the exited leader's lease expires.
+        """Handle the exit of the leader's process by scheduling a campaign.
 
-        Each voter adds a different delay, to avoid a split vote.
+        The campaign starts after the leader's lease has expired. Each voter adds a different delay,
+        to avoid a split vote.
         """
         node = self.node
         others = [v for v in node.membership.voters if v != node.leader]

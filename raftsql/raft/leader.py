@@ -101,13 +101,17 @@ class Leader:
         self.notice_at: int | None = None
         """The time at which idle followers are sent a new commit index."""
         self.quorum_seen_at = node.now
-        """The earliest start time of the CheckQuorum timeout, after which the leader steps down."""
+        """The time at which this node became the leader or last reset its timeouts.
+
+        The CheckQuorum timeout runs from this time or from the last quorum confirmation, whichever
+        is later.
+        """
         self.transfer: Transfer | None = None
         self.lease_ms = node.config.lease_ms - node.config.max_drift_ms
         """The duration of this leader's lease in milliseconds.
 
-        The duration never increases during a term. A peer that now reports a longer lease may have
-        sent its last response before restarting, under the shorter lease.
+        The duration never increases during a term. A peer can restart with a longer lease setting,
+        but its earlier responses guarantee only the shorter lease.
         """
         self.lease_revoked = False
         """Whether the lease is permanently invalid because TimeoutNow was sent in this term."""
@@ -424,9 +428,9 @@ class Leader:
     # Reads.
 
     def read(self, request: int, *, lease: bool) -> int | None:
-        """Queue a read and return None, or return its read index if the lease can be used.
+        """Return the read index immediately if `lease` is true and the leader's lease is valid.
 
-        The lease is used only if `lease` is true and the lease is still valid.
+        Otherwise queue the read, or reject it if the queue is full, and return None.
         """
         if lease and self.lease_valid():
             return self.node.log.committed

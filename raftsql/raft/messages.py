@@ -161,7 +161,7 @@ class TimeoutNow(Struct, frozen=True, gc=False):
 
 
 class ReadIndexRequest(Struct, frozen=True, gc=False):
-    """A follower's request for a read index, which the follower applies before serving its reads.
+    """A follower's request for the log index that it must apply before serving its reads.
 
     `round` identifies the request. If `lease` is set, the leader may rely on its lease instead of
     contacting a quorum.

@@ -45,8 +45,8 @@ class ReadSequences:
     def send(self, now: int) -> int:
         """Allocate and return the next sequence number, and record `now` as its send time.
 
-        The message may be sent later than `now`, because an early start time only shortens the
-        lease.
+        It is safe to send the message later than `now`. Recording an earlier time only makes the
+        lease expire sooner.
         """
         self.newest += 1
         self._sent.append((self.newest, now))

@@ -32,9 +32,9 @@ if TYPE_CHECKING:
     from raftsql.replica.replica import Replica
 
 MAX_BATCH_MS: Final = 50
-"""Maximum time in milliseconds for starting writes in a batch.
+"""Time budget for executing one batch, in milliseconds.
 
-The remaining writes are requeued.
+Writes that have not started when the budget runs out are requeued.
 """
 
 _CAN_SHARE: Final = frozenset(

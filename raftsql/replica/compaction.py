@@ -34,10 +34,10 @@ from raftsql.storage.journal import Journal
 log = logging.getLogger("raftsql.replica")
 
 HARD_LIMIT_FACTOR = 4
-"""Multiple of the log's size limit above which compaction no longer waits for slow readers.
+"""The journal's hard size limit, as a multiple of `LogLimits.max_bytes`.
 
-Below this size, compaction keeps the entries that are not archived yet, and the entries that a peer
-needs after installing a snapshot.
+Compaction normally keeps unarchived entries, and the entries that a peer needs after installing a
+snapshot. Above the hard limit, compaction discards those entries too.
 """
 
 

@@ -37,7 +37,7 @@ SMALL_WRITE_BYTES: Final = 1 << 20
 """Disk space in bytes that a write may always use, even if the reserve is exhausted."""
 
 LAST_RESERVE_DIVISOR: Final = 16
-"""Divisor for the part of the reserve (1/16) that is kept for the Raft log.
+"""The reserve divided by this number is the disk space that only the Raft log may use.
 
 DELETE and DROP may use the rest of the reserve.
 """

@@ -202,7 +202,7 @@ class FileStore:
         return actual
 
     def settle(self, path: Path, restore: Restore) -> None:
-        """Rename the durable file at `path` to its digest.
+        """Add the already synced file at `path` to the store, using its digest as the file name.
 
         If the store then has more than MAX_FILES files, delete the oldest files.
         """

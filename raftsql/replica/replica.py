@@ -47,9 +47,9 @@ FOLLOWER_APPLY_ENTRIES = 64
 """Number of committed entries at which a follower applies them without further delay."""
 
 LONG_REPLAY_MS = 200
-"""Time in milliseconds that a follower may spend applying a batch before forwarding reads.
+"""Time in milliseconds after which a follower considers the batch that it is applying slow.
 
-Once a batch takes longer, the follower forwards its clients' reads to the leader.
+While it applies a slow batch, the follower forwards its clients' reads to the leader.
 """
 
 
@@ -379,11 +379,11 @@ class Replica:
         self.io.role_changed(change)
 
     def _fail_changes(self, behind: int = 0) -> None:
-        """Report an unknown outcome for each membership change that this node may never apply.
+        """Report an unknown outcome for each membership change that this node might never apply.
 
-        A change may never be applied if it is uncommitted, or if a snapshot up to index `behind`
-        has replaced its entry. Any other change completes when applied, even if it removes this
-        leader.
+        The affected changes are the uncommitted ones, and those at or before `behind`, the last
+        index of an installed snapshot. Any other change completes when applied, even if it removes
+        this leader.
         """
         committed = self.node.log.committed
         for change in [c for c in self.changes if c[0] > committed or c[0] <= behind]:

@@ -163,9 +163,10 @@ class Read(Struct, eq=False):
     """For a transaction's first read, a callback that takes ownership of the new snapshot."""
     observer: RequestObserver | None = None
     early: tuple[int, Page | Failed] | None = None
-    """The (applied index, result) of running the query early, before its read index was known."""
+    """The applied index and the result of a speculative run, made before the read index arrived."""
     is_forwardable: bool = False
-    """Whether a retry of this read goes to the leader while this node is applying a long write."""
+    """Whether the read may be sent to the leader instead of waiting for a long replay on this
+    node."""
 
     def early_result(self) -> Page | Failed | None:
         """Return the result of the early run, or None if the result is missing or outdated."""
@@ -420,7 +421,7 @@ class PendingReads:
         self._in_flight = 0
         """The number of reads in outstanding read index requests."""
         self.lone: Read | None = None
-        """The candidate for `take_lone`, which selects a read to run before its index arrives."""
+        """The only read that is waiting for a read index, or None. See `take_lone`."""
         self._request = 0
         self.caught_up_at_ms: int | None = None
         """The latest time at which this node is known to have been up to date.

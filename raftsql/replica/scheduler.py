@@ -39,9 +39,10 @@ if TYPE_CHECKING:
     from raftsql.replica.replica import Replica
 
 UNCONTENDED_IDLE_MS = 60_000
-"""Idle timeout for a transaction that blocks no other writer, unless its own timeout is longer.
+"""Idle timeout for a transaction that blocks no other writer.
 
-Such a transaction still delays checkpoints or background commands.
+Such a transaction still delays checkpoints or background commands. If the connection's own idle
+timeout is longer, the longer timeout applies.
 """
 
 MAX_SNAPSHOT_AGE_MS = 3_600_000
@@ -51,10 +52,16 @@ MAX_PIPELINE_DEPTH = 32
 """Maximum number of unapplied commits in the pipeline. Further transactions wait."""
 
 DRAIN_AFTER_MS = 50
-"""Time for which an apply can be deferred before new transactions must wait for it."""
+"""Delay in applying committed entries after which the write lock is no longer granted.
+
+Transactions then wait until the entries have been applied.
+"""
 
 MAX_DEFER_MS = 200
-"""Maximum time for which an apply is deferred, even if a transaction must then be replayed."""
+"""Maximum delay in applying committed entries.
+
+After this delay, the entries are applied even if later transactions then have to be replayed.
+"""
 
 COMMIT_BATCH_SIZE = 8
 """Number of COMMITs that are saved and sent as one batch.
@@ -97,7 +104,7 @@ class Hold(Struct):
     counted_ms: int = 0
     waited_ms: int = 0
     idle_ms: int = 0
-    """The part of `waited_ms` that falls within the client's current idle period."""
+    """The time for which other writers have waited since the holder's client became idle."""
 
     def count(self, now_ms: int, *, idle_ms: int, others_wait: bool) -> None:
         """Add the time since the last call to the totals, if other writers are waiting."""
@@ -136,9 +143,9 @@ class TransactionScheduler:
         self.committing: deque[ProposedCommit] = deque()
         """The proposed commits that are not applied yet, in log order."""
         self._deferred_at: int | None = None
-        """The time since which applying a committed entry has been deferred."""
+        """The time at which the leader began to defer applying committed entries, or None."""
         self._responded_index = 0
-        """The last index whose client received a response before the entry was applied."""
+        """The highest log index for which a response was sent ahead of applying the entry."""
         self._batch_is_next = False
         """Whether queued autocommit writes go before the next transaction."""
         self._turns_left = 0
@@ -148,7 +155,7 @@ class TransactionScheduler:
         """The time at which the current `_try_open` call began, or None outside of that method."""
         self.concurrency = ConcurrencyStats()
         self._concurrent_by_user: Counter[int] = Counter()
-        """The number of concurrent transactions in `transactions`."""
+        """The number of open concurrent transactions, keyed by user ID."""
         self._closed = False
         """Whether a leadership transfer is pending, so that new transactions are rejected."""
         self.transactions: dict[ClientTransaction, None] = {}
@@ -277,9 +284,9 @@ class TransactionScheduler:
         self._batch_is_next = holder.mode is not Mode.CONCURRENT or self._turns_left == 0
 
     def _try_open(self) -> None:
-        """Grant the write lock to waiting transactions, until one of them keeps it.
+        """Grant the write lock to waiting transactions in order, until a transaction keeps it.
 
-        Every proposed entry must either be applied, or be a commit in the pipeline.
+        The lock is granted only if every unapplied log entry is a transaction's pipelined COMMIT.
         """
         if self._granting_since_ms is not None or self._open is not None:
             return  # In a nested call, the outer call's loop grants the lock.

@@ -215,7 +215,11 @@ class ClientTransaction:
     # The client's requests.
 
     def execute(self, request: TransactionRequest, read: Read | None = None) -> None:
-        """Queue a request, or run `read` instead if it is given and can use the snapshot."""
+        """Queue `request` for execution on the writer connection.
+
+        If `read` is given and the read snapshot is still usable, run `read` on the snapshot
+        instead.
+        """
         if self.has_ended:
             request.reply.rejected(*self._ended_by)
         elif self._commit is not None:
@@ -493,10 +497,10 @@ class ClientTransaction:
         return result
 
     def _validate_if_failed(self, result: Done | Failed) -> None:
-        """Validate a concurrent transaction before its client sees an error.
+        """If `result` is an error, validate a concurrent transaction before reporting the error.
 
-        An outdated result can cause an error that no serial execution would, such as a duplicate
-        key. The client must get a conflict instead, because clients retry only conflicts.
+        A stale read can cause an error, such as a duplicate key, that would not occur in a serial
+        execution. The client must get a conflict instead, because clients retry only conflicts.
         """
         open_ = self._open
         if isinstance(result, Done) or not _is_open_and_concurrent(open_):

@@ -94,7 +94,7 @@ class Watches:
         self._loop = asyncio.get_running_loop()
         self.waiting: list[Poll] = []
         self._served = 0
-        """The log index of the latest change, as of the last time that the polls were served."""
+        """The index of the newest entry with changes when `_serve` last ran."""
         self._paused_until = 0.0
         self._is_due = False
 

@@ -447,10 +447,11 @@ class WorkerPool:
     # Snapshots.
 
     def _hold(self, snapshot: ReadSnapshot) -> bool:
-        """Keep `snapshot` open between requests. Return False if the limit does not allow that.
+        """Keep `snapshot` open between requests, and return False if there is no room for it.
 
-        If too many snapshots are open, close the oldest snapshot of the user who has the most
-        snapshots. Idle snapshots are closed first.
+        At the `MAX_HELD` limit, make room by closing a snapshot of the user who has the most. The
+        oldest idle snapshot is preferred. Nothing is closed unless that user has at least two more
+        snapshots than the requesting user.
         """
         if len(self._held) >= MAX_HELD:
             held = Counter(held_snapshot.user for held_snapshot in self._held)

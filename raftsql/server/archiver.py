@@ -74,10 +74,10 @@ BASE_SECONDS: Final = 86_400.0
 """Maximum time between base backups, if there were any writes."""
 
 BASE_BYTES: Final = 64 << 20
-"""Minimum total size in bytes of the new segments that trigger an early base backup.
+"""Number of bytes of segments since the last base backup that triggers an early base backup.
 
-The segments must also exceed a quarter of the size of the last base backup. Replaying this much
-compressed log takes a minute or two.
+Replaying this much compressed log takes a minute or two. The segments must also exceed a quarter of
+the last base backup's size.
 """
 
 
@@ -115,7 +115,7 @@ class Archiver:
         self._since_bytes = 0
         """The total size of the segments after the newest base backup."""
         self._complete_index = 0
-        """The index of the last archived entry at the time `_complete_at`."""
+        """The last archived index when the archive was last up to date."""
         self._complete_at = time.time()
         """The time when the archive was last up to date, or when this node became the leader."""
         self._failures: dict[str, str] = {}

@@ -106,7 +106,7 @@ class ExitContext(NamedTuple):
     join: bool = True
     """Whether --join lists other nodes.
 
-    Without them, an empty node would bootstrap a new cluster.
+    If --join lists none, a node with no data bootstraps a new cluster.
     """
     numbered: bool = False
     """Whether `node_id` is set. A replacement node cannot reuse the ID."""

@@ -80,7 +80,8 @@ class Peers:
         self._unlisted: dict[NodeId, Member] = {}
         """Peers that have connected but are not yet members according to this node's log."""
         self._moved: dict[NodeId, tuple[str, Member]] = {}
-        """Peers whose address has changed, mapped to the logged address and the updated member.
+        """The peers that have moved. Each value is the old address in the log, and the updated
+        member.
 
         The new address is verified when the two nodes connect and exchange their identities.
         """
@@ -187,7 +188,8 @@ class Peers:
         self.links.membership_changed(newest)
 
     def _record_address(self, node: NodeId, peer: Member) -> None:
-        """Record the address that `peer` reports, if the membership has a different one or none."""
+        """Record the address that `peer` reports, if it is missing from or outdated in the
+        membership."""
         known = self._node.membership.members.get(node)
         if known is None:
             self._unlisted[node] = peer
@@ -200,11 +202,11 @@ class Peers:
         self._update_links()
 
     def _is_listed(self) -> bool:
-        """Return whether this node has no address or priority change to report.
+        """Return whether the membership lists this node's current address and priority.
 
-        The result is True if the membership has this node's current address and priority, or if
-        this node was removed. A node that is missing from its own membership must report its
-        address, because the other members may have an outdated address.
+        Also return True if this node was removed, because it then has nothing to report. Return
+        False if this node is otherwise missing from the membership, because the other members may
+        have an outdated address.
         """
         me, newest = self._me, self._node.membership
         known = newest.members.get(me.node)

@@ -78,8 +78,9 @@ class User(msgspec.Struct, array_like=True, frozen=True):
     tables: dict[str, Role] = {}
     """The user's grants, keyed by lowercase table name."""
     readable_since: dict[str, int] = {}
-    """The log index since which the user has continuously had read permission, for each table with
-    a grant. The key ALL_TABLES holds the equivalent index for the user's role."""
+    """A map from each granted table to the log index since which the user has been able to read the
+    table without interruption. The key ALL_TABLES holds the equivalent index for the user's
+    role."""
     readable_changed_at: int = 0
     """The log index at which the set of tables that the user can read last changed."""
 

@@ -34,8 +34,8 @@ each such expression. The same limit applies to GROUP BY and ORDER BY terms, bec
 refers to a result column by number copies the column's expression."""
 
 MAX_CHEAP_OR_TOKENS: Final = 200
-"""Maximum number of tokens after the result columns of a cheap query, if those tokens include OR.
-SQLite's planner adds a term for each pair of terms on the two sides of an OR, which takes quadratic
+"""Maximum number of tokens after the result columns in a cheap query that uses OR there. SQLite's
+planner combines every term on the left of an OR with every term on the right, which takes quadratic
 time."""
 
 MAX_CHEAP_TABLES: Final = 8

@@ -185,7 +185,11 @@ def _parameter_indexes(names: list[str]) -> list[int]:
 
 
 def _markers(names: list[str], count: int, rows: int) -> list[str] | None:
-    """Return a new parameter for each row, in the style of the statement's `count` parameters."""
+    """Return one new parameter marker per row, in the style of the existing markers `names`.
+
+    `count` is the number of existing parameters. Return None if numbered parameters are mixed with
+    other styles.
+    """
     numbered = sum(name[0] == "?" and name != "?" for name in names)
     if 0 < numbered < len(names):
         return None  # A new parameter could shift another one onto a number that is in use.
@@ -214,7 +218,10 @@ class _Place:
 def _rowid_places(
     tokens: list[Token], table: RowidTable
 ) -> tuple[list[_Edit], list[_Place]] | None:
-    """Return the edits of the column list, and the place of each row's rowid."""
+    """Return the edits that add the rowid to the column list, and where each row's rowid goes.
+
+    Return None if the form of the INSERT is unsupported.
+    """
     closing = matching_parentheses(tokens)
     rowid = quoted(table.rowid_names[0])
     index = _after_table_name(tokens)

@@ -40,7 +40,10 @@ _END: Final = Token(SEMICOLON, ";", 0, 0)
 
 
 def _table_names(tokens: list[Token]) -> Iterator[int]:
-    """Yield the index of each name in a FROM clause or after IN that can be a table or schema."""
+    """Yield the token index of each possible table or schema name.
+
+    Such names occur in a FROM clause or after IN.
+    """
     in_from_clause = [False]  # For each level of parentheses.
     expects_table, previous = False, ""
     for index, token in enumerate(tokens):
@@ -78,10 +81,11 @@ def tables_read(text: str) -> set[str]:
 
 
 def joined_tables(text: str) -> set[str]:
-    """Return the result of `tables_read` if the statement may contain a NATURAL or USING join.
+    """Return the tables that a statement reads, if it may contain a NATURAL or USING join.
 
-    A FULL JOIN returns the compared columns, so without this check a user could read a table
-    without permission.
+    For any other statement, return an empty set. The authorizer does not report the columns that
+    these joins compare. A FULL JOIN returns those columns, so without this check a user could read
+    a table without permission.
     """
     lowercase = text.lower()
     return tables_read(text) if "using" in lowercase or "natural" in lowercase else set()

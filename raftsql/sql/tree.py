@@ -251,7 +251,7 @@ def _add(outline: Outline, node: exp.Expr) -> None:
 
 
 def _index(node: exp.Expr | None) -> int | None:
-    """Return the token index that a name or literal stands for."""
+    """Return the token index encoded in a placeholder name or literal, or None for other nodes."""
     match = None if node is None else _PLACEHOLDER.fullmatch(node.name)
     return int(match[1]) if match else None
 

@@ -63,7 +63,7 @@ _DETERMINISTIC: Final = Deterministic()
 _NOTABLE_FUNCTIONS: Final = PINNED_FUNCTIONS | REJECTED_FUNCTIONS
 
 _DATE_LITERAL: Final = re.compile(r"[-+0-9.]")
-"""The start of a time value other than 'now' and 'subsec'."""
+"""A pattern for the first character of a fixed date or time, as opposed to 'now' or 'subsec'."""
 
 _STRICT_PINNED: Final = Explanation(
     "it uses the clock or random numbers, and the cluster runs in strict mode",

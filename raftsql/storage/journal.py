@@ -137,7 +137,7 @@ class Journal:
         return sum(segment.end for segment in self._segments)
 
     def first_within(self, max_bytes: int) -> int:
-        """Return the index of the oldest entry in the newest `max_bytes` of whole segments.
+        """Return the first index in the newest segments that together fit in `max_bytes`.
 
         The last segment is always included, even if it exceeds the limit.
         """

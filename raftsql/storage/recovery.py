@@ -200,7 +200,10 @@ def _check_tail(scanned: Scan, expected: int) -> None:
 
 
 def _has_later_batch(scanned: Scan, offset: int, expected: int) -> bool:
-    """Return whether a valid header after `offset` proves that batch `expected` was durable."""
+    """Return whether a valid header after `offset` has a batch number above `expected`.
+
+    Such a header proves that batch `expected` was durable.
+    """
     number, data = scanned.segment.number, scanned.data
     at = data.find(_MAGIC_BYTES, offset + 1)
     while at >= 0:

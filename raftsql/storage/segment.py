@@ -12,9 +12,9 @@ batch as a whole. A batch has this layout:
         END, four bytes that are not zero
 
 Every header contains the journal's complete state: the term, the vote, the base, and `prev`, the
-position that the batch's entries follow. As a result, a term is durable no later than its entries,
-a single batch can truncate or compact the log atomically, and old segments can be deleted without
-copying anything.
+index and term of the entry preceding the batch. As a result, a term is durable no later than its
+entries, a single batch can truncate or compact the log atomically, and old segments can be deleted
+without copying anything.
 
 The header checksum is seeded with the segment number and the header's offset, so a misdirected
 write is never mistaken for a batch. A header never crosses a sector boundary, so a torn write
@@ -222,7 +222,7 @@ class Segment(Struct, eq=False):
     cut: int | None = None
     """The lowest `prev` index of this segment's batches.
 
-    This segment supersedes any entries in earlier segments that have a higher index.
+    Entries above this index in earlier segments are obsolete, because this segment replaces them.
     """
     state: HardState = HardState(0, NO_NODE)
     base: Position = ORIGIN
