@@ -123,7 +123,7 @@ def turns(cluster: Consoles, *, number: int, seconds: float, clients: int) -> No
     rates: dict[bool, list[float]] = {False: [], True: []}
     hurry: list[float] = []
     for turn in range(2 * number):
-        # The order without, with, with, without cancels out drift.
+        # Alternate in ABBA order, which cancels out drift in the machine's speed.
         looked_at = turn % 4 in (1, 2)
         with Pages(cluster.ports if looked_at else []) as pages:
             before = pages.updates

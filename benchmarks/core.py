@@ -41,9 +41,7 @@ class MemoryNode:
         )
 
     def read(self, first: int, last: int, max_bytes: int) -> Sequence[Entry]:
-        """Return log entries for the Raft core, which only ever reads the first entry in this
-        benchmark.
-        """
+        """Return the stored log entries from index `first` to index `last`."""
         return self.disk[first - 1 : last]
 
     def pump(self) -> list[Envelope]:

@@ -205,11 +205,7 @@ def many_rows(count: int) -> Iterable[tuple[int, str, float, int]]:
 
 
 def local(path: Path) -> sqlite3.Connection:
-    """Open an sqlite3 database for use as a baseline.
-
-    The database allows concurrent readers, and its commits are as durable as writes to a node's
-    journal.
-    """
+    """Open an sqlite3 database as a baseline, in WAL mode with an fsync on every commit."""
     connection = sqlite3.connect(path, isolation_level=None, timeout=60, check_same_thread=False)
     connection.execute("PRAGMA journal_mode = WAL")
     connection.execute("PRAGMA synchronous = FULL")

@@ -164,10 +164,10 @@ class Report:
         return systems, [titles, "|---" * (len(systems) + 2) + "|"]
 
     def _compared(self) -> Iterator[tuple[str, int, list[Row]]]:
-        """Yield the workload, the node count and the results for each line of the Markdown table.
+        """Yield (workload, node count, results) for each line of the Markdown table.
 
-        If a workload ran on several cluster sizes, the results of the other databases appear only
-        on the line of the first size.
+        A workload has one line per cluster size. Only the first of these lines includes the results
+        of the other databases.
         """
         ours = [row for row in self.rows if row.by == OURS]
         compared = {row.workload: row.nodes for row in reversed(ours)}
@@ -207,10 +207,10 @@ class Report:
     def series(
         self, tag: str, workloads: Sequence[str] = (), figure: str = "rate"
     ) -> dict[str, list[tuple[float, float]]]:
-        """Return chart series with the tag `tag` as x and the metric `figure` as y.
+        """Return the (x, y) points of a chart, with one series per system and kind of workload.
 
-        There is one series per system and kind of workload. If several cluster sizes were measured,
-        only the first size is used.
+        `tag` names the tag for the x-axis, and `figure` names the metric for the y-axis. If several
+        cluster sizes were measured, only the first size is used.
         """
         found: dict[str, dict[float, float]] = {}
         for row in self.rows:

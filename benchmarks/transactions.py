@@ -87,7 +87,10 @@ class Workload:
 
 
 def _fill(table: str, count: int, columns: str) -> str:
-    """Return an INSERT of `count` rows, whose `columns` are expressions of the row number `i`."""
+    """Return an INSERT that generates `count` rows.
+
+    `columns` is a SELECT list, which may refer to the zero-based row number as `i`.
+    """
     numbers = f"n (i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM n WHERE i + 1 < {count})"
     return f"WITH RECURSIVE {numbers} INSERT INTO {table} SELECT {columns} FROM n"
 
@@ -135,9 +138,7 @@ CUSTOMERS, ITEMS_PER_ORDER = 10_000, 3
 
 
 def _order(rng: Random) -> Transaction:
-    """Return a transaction in which an ORM would load a customer and save an order with its
-    items.
-    """
+    """Return a typical ORM transaction: load a customer, then insert an order and its items."""
     customer = rng.randrange(CUSTOMERS)
     prices = [rng.randint(100, 10_000) for _ in range(ITEMS_PER_ORDER)]
 
@@ -400,7 +401,7 @@ async def measure(
 
     async def run_client(client: Client) -> None:
         rng = Random()
-        await asyncio.sleep(rng.uniform(0, WARM_UP_S / 2))  # Otherwise commits come in waves.
+        await asyncio.sleep(rng.uniform(0, WARM_UP_S / 2))  # Stagger the clients.
         with suppress(TurnOver):
             while not turn.is_over:
                 turn.count_commit(await commit(client, workload.draw(rng), turn, delay_s))

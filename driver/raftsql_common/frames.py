@@ -150,8 +150,10 @@ class Begin(IntEnum):
     CONCURRENT = 3
     """Holds the write lock only while a statement runs. COMMIT checks for conflicts."""
     LOCK = 4
-    """A request that an already open transaction acquire the write lock and keep the lock until the
-    transaction ends. The client sends this value with the statement BEGIN IMMEDIATE."""
+    """Makes an open transaction acquire the write lock and hold it until the transaction ends.
+
+    The client sends this value with a BEGIN IMMEDIATE statement.
+    """
 
 
 class Settings(IntFlag):
@@ -257,7 +259,7 @@ class Run(msgspec.Struct, array_like=True, forbid_unknown_fields=True, tag=1):
     """The session ID. A write without a session (0) is not deduplicated, so don't retry it."""
     sequence: Number = 0
     acknowledged: Number = 0
-    """The highest sequence number up to which the client will never resend a write."""
+    """The client will never resend a write with this sequence number or a lower number."""
     settings: int = 1
     consistency: int = 0
     timeout_ms: Number = 0
@@ -635,12 +637,11 @@ class Fatal(msgspec.Struct, array_like=True, frozen=True, tag=8):
 
 
 class Executing(msgspec.Struct, array_like=True, frozen=True, tag=9):
-    """A notice that the leader is still executing a request after one second.
+    """A notice that the leader has been executing a request for one second and is not done yet.
 
-    The response comes later.
-
-    If the response is lost after this notice, the statement may have crashed the leader. The client
-    must then set `max_term` on its retries, to keep the next leader from executing the statement.
+    The response follows later. If that response is lost, the statement may have crashed the leader.
+    The client must then set `max_term` on its retries, to keep the next leader from executing the
+    statement.
     """
 
     id: int

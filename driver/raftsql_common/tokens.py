@@ -63,7 +63,7 @@ _SPACE: Final = r"(?: [ \t\n\f\r][ \t\n\v\f\r]* | \ufeff | --[^\n]* | /\*(?=.)(?
 # Letters are defined as the complement of this set, because Python takes ten times longer to
 # compile a range that extends to U+10FFFF.
 _OTHERS: Final = r"\x00-\#%-\-/:-@\[-^`{-\x7f"
-"""Every character that is neither a letter, a digit, `_`, `$` nor a dot."""
+"""All ASCII characters except letters, digits, `_`, `$` and the dot, as regex ranges."""
 
 _LETTER: Final = rf"[^.{_OTHERS}]"
 

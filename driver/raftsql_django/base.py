@@ -77,9 +77,10 @@ class Connection(Database.Connection):
         self.isolation_level = level or self._address.isolation_level
 
     def _begins_before(self, traits: StatementTraits, consistency: int) -> Begin:
-        """Extend the base class to begin a transaction before a schema change too.
+        """Return the kind of transaction that begins implicitly before a statement, if any.
 
-        Running schema changes in the transaction makes a migration atomic.
+        Unlike in the base class, a schema change also begins a transaction, which makes migrations
+        atomic.
         """
         if traits.reads:
             return super()._begins_before(traits, consistency)

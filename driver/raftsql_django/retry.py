@@ -91,12 +91,12 @@ _BODY: Final = ("_stream", "_read_started", "_body", "_post", "_files")
 because the body can be read only once."""
 
 _CHANGES: Final = "_raftsql_changes"
-"""The name of a request attribute. For each database, the attribute stores the number of rows that
-had been changed before the request started."""
+"""The name of the request attribute that stores each connection's count of changed rows at the
+start of the request.
+"""
 
 _COMMITS: Final = "_raftsql_commits"
-"""The name of a request attribute. The attribute stores the number of transactions that had been
-committed before the view was called."""
+"""The name of the request attribute that stores the commit count from before the view ran."""
 
 
 class RetryMiddleware:

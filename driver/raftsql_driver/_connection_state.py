@@ -42,9 +42,11 @@ class _FalsyInt(int):
 
 
 _LEGACY_WITHOUT_AUTOCOMMIT: Final = _FalsyInt(LEGACY_TRANSACTION_CONTROL)
-"""The value of `autocommit` in legacy mode while autocommit is off. The value equals -1, which code
-written for sqlite3 expects. The value is also falsy, because other code tests `autocommit` as a
-boolean to decide whether a commit is needed."""
+"""The value of `autocommit` in legacy mode while autocommit is off: a -1 that is falsy.
+
+Code written for sqlite3 compares `autocommit` with -1. Other code tests `autocommit` as a boolean
+to decide whether a commit is needed.
+"""
 
 
 class ConnectionState:

@@ -329,7 +329,8 @@ class StatementExecution(TransactionControl):
         self._settings = settings
         ends_deferral = setting is Settings.DEFER_FOREIGN_KEYS and not settings & setting
         if current is not None and ends_deferral and current.lost is None:
-            # SQLite now forgets the pending violations, but a COMMIT would not carry the setting.
+            # Turning deferral off makes SQLite forget pending violations. A COMMIT carries no
+            # settings, so send the new setting with a dummy statement.
             yield from self._execute_control(current, "SELECT 1", deadline, reads=True)
 
 

@@ -21,8 +21,11 @@ from raftsql_driver.steps import Request, Steps
 from raftsql_driver.transaction import RemoteTransaction
 
 Attempt: TypeAlias = tuple[StatementTraits, Request, Session | RemoteTransaction | None]
-"""The first attempt to run a statement: the statement's traits, the request, and a context. The
-context is the open transaction, the session of an autocommit write, or None for a read."""
+"""A statement's first attempt, as a tuple of (traits, request, context).
+
+The context is the transaction if one is open, the session for an autocommit write, or None for an
+autocommit read.
+"""
 
 
 def prepare(

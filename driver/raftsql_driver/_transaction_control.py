@@ -229,10 +229,9 @@ class TransactionControl(Sqlite3Compat):
     def _sync(self) -> Steps[None]:
         """Send the pipeline's queued statements, and wait for all results.
 
-        The statements run in one transaction. If no transaction is open, this method begins a new
-        transaction. In autocommit mode, the new transaction is committed immediately. A new
-        transaction that only reads is also committed immediately, unless reads begin a transaction
-        at the connection's isolation level.
+        The statements run in the open transaction, or else in a new transaction. A new transaction
+        is committed immediately in two cases: in autocommit mode, and if all statements are reads
+        and the isolation level is not serializable.
         """
         self._check_open()
         if not self._queue:

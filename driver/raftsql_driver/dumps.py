@@ -87,7 +87,7 @@ class VirtualTable:
 
     @property
     def insert(self) -> str:
-        """The start of an INSERT for the rowid and all stored columns."""
+        """The SQL prefix `INSERT INTO table(columns)`, listing the rowid and all stored columns."""
         return f"INSERT INTO {quoted(self.name)}({', '.join(self.row)})"
 
     @property
@@ -101,7 +101,7 @@ class VirtualTable:
 
     @property
     def command(self) -> str:
-        """The start of an INSERT for a full-text command, without its closing parenthesis."""
+        """The SQL prefix `INSERT INTO table(table`, which starts a full-text command."""
         return f"INSERT INTO {quoted(self.name)}({quoted(self.name)}"
 
 
@@ -191,7 +191,7 @@ class DumpLoader:
 
 def _recreate(table: VirtualTable) -> Iterator[str]:
     """Yield the statements that replace a table's loaded shadow tables with the virtual table."""
-    copies: list[tuple[str, str]] = []  # The query for each set of rows, and the INSERT for them.
+    copies: list[tuple[str, str]] = []  # Pairs of a source SELECT and an INSERT prefix.
     if table.module == "FTS5":
         query = f"SELECT k, v FROM {quoted(f'{table.name}_config')} WHERE k != 'version'"
         copies.append((query, f"{table.command}, rank)"))

@@ -275,7 +275,11 @@ def write(
 
 
 def check_not_fenced(result: Any) -> None:
-    """Raise an error if a new leader refused to execute a statement whose `max_term` had passed."""
+    """Raise the suspected-crash error if `result` is NOT_APPLIED.
+
+    A leader returns NOT_APPLIED instead of executing a statement if the leader's term is later than
+    the statement's `max_term`.
+    """
     if type(result) is Failed and result.error_code == ErrorCode.NOT_APPLIED:
         raise suspected_of_crash()
 
@@ -294,10 +298,9 @@ _NOT_STORED: Final = frozenset(
 def write_error(retries: Retries, session: Session, result: Any, index: int) -> Error | None:
     """Return the exception for a failed write, or None to retry the write in a new session.
 
-    `index` is the log index of the response, or 0 if the node responded without using the log. If
-    the failure is stored in the session as the write's result, no earlier attempt can have been
-    applied. For any other failure, the exception is `OutcomeUnknown` if an earlier attempt may have
-    been applied.
+    `index` is the log index of the response, or 0 if the response didn't come from the log. A
+    failure that the session has stored is the write's final result, and is returned unchanged. Any
+    other failure becomes `OutcomeUnknown` if an earlier attempt may have been applied.
     """
     assert type(result) is Failed, "only OpenSession returns SessionOpened"
     if result.error_code == ErrorCode.SESSION_UNKNOWN:

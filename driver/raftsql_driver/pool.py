@@ -156,7 +156,9 @@ class _Pool(Generic[C, R]):
                 )
             connection._loan = None
             if forks != self._forks:
-                self._in_use += 1  # The loan predates the fork, but `_keep` will free a slot.
+                # The fork has reset the count of borrowed connections. Count this connection
+                # again, because `_keep` will subtract it.
+                self._in_use += 1
 
     def _keep(self, connection: C) -> bool:
         """Add a returned connection to the idle connections. Return False if the pool is closed."""

@@ -232,7 +232,11 @@ class BaseStream:
     """The errors that a canceled ticket raises from `set_result`."""
 
     def __init__(self, node: str, frames: list[Any], reader: MessageReader | None = None) -> None:
-        """Create a stream that continues with the `frames` and the `reader` of its handshake."""
+        """Create a stream from a completed handshake.
+
+        `frames` holds the `Welcome` frame and any frames that followed it. `reader` holds any bytes
+        that have not been parsed yet.
+        """
         self.node = node
         self._messages = reader or MessageReader(MAX_RESPONSE_BYTES)
         self.serial = _next_serial()

@@ -112,7 +112,7 @@ class Routes:
                 self.nodes.append(member)
 
     def stepped_down(self, node: str) -> None:
-        """Record that `node` knows of no leader, which means that `node` is not the leader."""
+        """Stop treating `node` as the leader, after it has reported that it knows of no leader."""
         if self.leader == node:
             self.leader = ""
 

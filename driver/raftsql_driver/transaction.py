@@ -110,7 +110,7 @@ class RemoteTransaction:
 
     @property
     def holds_lock(self) -> bool:
-        """Whether the transaction is known to keep the write lock until it ends."""
+        """Whether the transaction definitely holds the write lock until commit or rollback."""
         return not self.reads_only and self.begin is not Begin.CONCURRENT
 
     def _check_usable(self) -> None:
@@ -264,7 +264,7 @@ class RemoteTransaction:
                 if type(error) is TransactionLost:
                     self.lost = error
                 raise error
-            # The session has expired. Send the COMMIT without one, which rules out retries.
+            # The session has expired. Resend the COMMIT without a session, so it can't be retried.
 
     def _send_commit(self, retries: Retries, session: Session, sequence: int) -> Steps[Result]:
         """Send COMMIT on the transaction's stream.

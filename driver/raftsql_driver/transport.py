@@ -54,8 +54,10 @@ MAX_BATCH: Final = 32
 """Number of queued requests that triggers a send, so that the node can start working on them."""
 
 MAX_IDLE_YIELDS: Final = 2
-"""Maximum number of consecutive times that a thread yields to other threads while no new request is
-added to the batch. At this limit, the thread sends the batch."""
+"""Maximum number of consecutive thread yields that add no request to a batch.
+
+At this limit, the collecting thread sends the batch.
+"""
 
 
 class ThreadTicket:
@@ -338,7 +340,8 @@ class Stream(BaseStream):
         """Close the stream. The caller must hold the lock."""
         super().end(reason)
         if self._socket.fileno() >= 0:
-            with suppress(OSError):  # A forked child may have a copy, so closing is not enough.
+            # close() alone would leave the connection open if a forked child has the socket too.
+            with suppress(OSError):
                 self._socket.shutdown(socket.SHUT_RDWR)
             self._socket.close()
 

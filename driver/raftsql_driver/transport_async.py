@@ -35,15 +35,19 @@ higher than `MAX_READ_BATCH`, because the leader commits writes that arrive toge
 batch."""
 
 COARSE_S: Final = 1.0
-"""The longest timeout, in seconds, for which a request gets its own timer. Requests with longer
-timeouts share one timer that fires every `CHECK_S` seconds. A timer per request would double the
-CPU cost, and the node enforces the deadline anyway."""
+"""A request gets its own timer only if its timeout is shorter than this many seconds.
+
+All other requests share one timer that fires every `CHECK_S` seconds. A timer per request would
+double the CPU cost, and the node enforces the deadline anyway.
+"""
 
 CHECK_S: Final = 0.25
 
 POLLED_S: Final = 0.1
-"""Minimum interval in seconds between two checks for closed streams in `poll`. A node takes
-longer than this to restart."""
+"""Minimum interval in seconds between two checks for closed streams in `poll`.
+
+The interval is shorter than the time that a node needs to restart.
+"""
 
 LINGER_S: Final = 30.0
 """Seconds for which streams stay open after the last connection closes."""
@@ -149,8 +153,10 @@ class _Connection(asyncio.Protocol):
         self._transport: Any = None
         self._closed = asyncio.get_running_loop().create_future()
         self._for_handshake: asyncio.Queue[bytes | Exception | None] = asyncio.Queue()
-        """A queue of the bytes received during the handshake. If the connection is lost, the
-        last item is the error or None."""
+        """A queue of the bytes received during the handshake.
+
+        A lost connection is queued as its exception, or as None after a clean close.
+        """
 
     @property
     def is_blocked(self) -> bool:

@@ -77,8 +77,7 @@ class AdminClient:
         self._token_expires_at = 0.0
 
     def statuses(self) -> list[NodeStatus]:
-        """Return the status of each node in the URL, and of every other member that those nodes
-        report."""
+        """Return the status of the nodes in the URL and of all other cluster members."""
         statuses = self._query_all(self._known)
         clusters = {status.state["cluster"] for status in statuses if status.state}
         while addresses := _remaining_members(statuses):
@@ -117,7 +116,11 @@ class AdminClient:
         return self._closest_to_leader(self.statuses()).state
 
     def _closest_to_leader(self, statuses: list[NodeStatus]) -> NodeStatus:
-        """Return the leader if possible, or else a node that knows the leader, or else any node."""
+        """Return the status of the leader if it responded.
+
+        Otherwise, return the status of another node, preferring a node that knows the leader's
+        address.
+        """
         responded = [status for status in statuses if status.state]
         if not responded:  # Try again with a longer timeout, or raise the reason for the failure.
             responded = [NodeStatus(*self._call_any("Status", self._known, CALL_SECONDS, {}))]

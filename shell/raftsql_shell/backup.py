@@ -197,7 +197,7 @@ _HAS_HIDDEN_ROWID: Final = (
     " OR EXISTS (SELECT 1 FROM pragma_index_list(?1) WHERE origin = 'pk'))"
     " FROM pragma_table_list(?1) WHERE schema = 'main'"
 )
-"""A query that returns 1 if a table has rowids that are not its primary key."""
+"""A query that returns 1 if a table has a rowid but no column that is an alias for the rowid."""
 
 
 def dump(

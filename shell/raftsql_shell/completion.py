@@ -106,7 +106,7 @@ class Expected(Enum):
     STATEMENT = auto()
     TABLE = auto()
     COLUMN = auto()
-    """The position of an expression, which can start with a column, a function or a keyword."""
+    """An expression is expected, so columns, functions and keywords are all suggested."""
     COLUMN_ONLY = auto()
     KEYWORD = auto()
 
@@ -263,10 +263,7 @@ def _opens_columns(group: Token) -> bool:
 
 
 def _after_comma(comma: Token) -> Expected:
-    """Return the kind of name that can follow a comma.
-
-    A table follows in a FROM clause, and a column follows elsewhere.
-    """
+    """Return the kind of name to suggest after a comma: a table in FROM, otherwise a column."""
     for token in reversed(comma.preceding):
         if token.is_keyword("FROM", "JOIN"):
             return Expected.TABLE

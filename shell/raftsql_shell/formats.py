@@ -315,10 +315,10 @@ def _separated(
 
 
 def _without_quotes(batch: list[Row], null: str | None) -> str | None:
-    """Format a batch as comma-separated lines, or return None if any value needs escaping.
+    """Format a batch as unquoted CSV lines, printing NULL as the text `null`.
 
-    `null` is the text that represents NULL. If `null` is None and the batch contains a NULL, this
-    function also returns None.
+    Return None if any value needs quoting or escaping, or if the batch contains a NULL and `null`
+    is None.
     """
     columns: list[Sequence[Any]] = list(zip(*batch, strict=True))
     nulls = False
@@ -337,8 +337,9 @@ def _without_quotes(batch: list[Row], null: str | None) -> str | None:
 
 
 def _is_plain(column: Sequence[Any], kinds: set[type]) -> bool:
-    """Return whether every value in a column has the same encoding in JSON as in CSV, apart from
-    the quotes around strings."""
+    """Return whether a column's values can be converted to CSV by encoding them as JSON and
+    removing the quotes.
+    """
     if not kinds <= _PLAIN:
         return False
     if str in kinds:

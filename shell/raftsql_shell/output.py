@@ -262,7 +262,7 @@ _NAMED: Final = re.compile(
     r"(?: function)?:? (\S+)"
 )
 MAX_SEARCH_LENGTH: Final = 64 << 10
-"""Maximum length of a statement that is searched for the name that an error message mentions."""
+"""Maximum statement length in characters for locating an error by searching the SQL text."""
 
 
 def format_error(message: str, sql: str, position: int, *, line: int = 0, name: str = "") -> str:
@@ -321,7 +321,9 @@ def find_position(message: str, sql: str) -> int:
 
 
 def caret(sql: str, position: int) -> str:
-    """Return the line that contains `position`, followed by carets under the token there."""
+    """Return the line of `sql` that contains `position`, and a second line of carets that underline
+    the token at `position`.
+    """
     position = min(max(position, 0), len(sql))
     start = sql.rfind("\n", 0, position) + 1
     end = sql.find("\n", position)

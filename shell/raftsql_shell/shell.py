@@ -251,7 +251,10 @@ class Shell:
         self.output.write(formatted(columns, rows, options))
 
     def table(self, columns: Sequence[str], rows: Sequence[Row], *, blank: bool = False) -> None:
-        """Write a command's result as a table. If `blank` is true, NULLs are shown as empty."""
+        """Write a command's rows in the current output format.
+
+        If `blank` is true, NULLs are printed as empty strings unless `.nullvalue` is set.
+        """
         options = self.options
         if blank and options.null is None:
             options = replace(options, null="")

@@ -185,9 +185,9 @@ def test_node_restarts_with_new_address(cluster: Cluster) -> None:
 def test_node_recovers_after_wrong_advertised_address_is_fixed(
     cluster: Cluster, is_new: bool
 ) -> None:
-    """While the node advertised the wrong address, the leader could not reach it.
+    """The leader can't reach a node that advertises the wrong address.
 
-    The node therefore never received the log entry that records the wrong address.
+    After the fix, the node's own log therefore has no record of the wrong address.
     """
     first = cluster.bootstrap()
     node = cluster.node("--join", first.address, "--learner")

@@ -35,7 +35,7 @@ PROGRAMS = (
     "raftsql", "make", "python", "pytest", "pip", "curl", "kill", "systemctl", "git",
     "cat", "echo", "mv", "openssl", "sed", "sqlite3",
 )  # fmt: skip
-"""Program names that identify an indented block as shell commands when they start the block."""
+"""An indented block is treated as shell commands if it starts with one of these programs."""
 _SECONDS = re.compile(r"\d+\\\.\d+\\ s\b")
 """A pattern that finds durations in the regex-escaped expected output.
 
@@ -271,9 +271,10 @@ class Session:
 
 
 def consecutive_free_ports(count: int, *, offset: int = 0) -> list[int]:
-    """Return consecutive free ports with four digits, so that tables align as in the pages.
+    """Return `count` consecutive free ports.
 
-    If `offset` is given, the port `offset` higher than each returned port is also free.
+    The ports have four digits, which keeps output tables aligned as in the documentation. If
+    `offset` is given, `port + offset` is also free for each port.
     """
     starts = list(range(5200, 9990, 10))
     random.shuffle(starts)  # Avoid collisions between parallel test workers.

@@ -178,9 +178,9 @@ CONSTANTS = {
     ),
     "Databases kept after": "raftsql.engine.restore.MAX_REPLACED_FILES",
 }
-"""The constants behind the numbers in each table row, in order of appearance.
+"""Maps the first words of each table row to the constants that define the row's numbers.
 
-Each key is the first words of a row.
+The constants are listed in the same order as the numbers.
 """
 
 

@@ -179,9 +179,7 @@ def _help(module: str) -> str:
 
 
 def _source(module: str) -> str:
-    """Return a module's source code, in which to look up the flags that the module passes on to
-    pytest.
-    """
+    """Return a module's source code, or the source of `__main__.py` for a package."""
     path = ROOT / module.replace(".", "/")
     return (path / "__main__.py" if path.is_dir() else path.with_suffix(".py")).read_text()
 

@@ -74,7 +74,8 @@ class Database:
         self.floors: dict[int, int] = {}
         self.nonces: dict[bytes, int] = {}
         self.writer: tuple[int, int] | None = None
-        """The IDs of the stream and of the transaction that hold the write lock."""
+        """The write lock's holder as (stream ID, transaction number), or None if the lock is free.
+        """
         self.freed = asyncio.Event()
 
     def open_session(self, nonce: bytes) -> int:

@@ -166,9 +166,8 @@ def test_autocommit_executemany_keeps_large_input_out_of_memory(table: Connectio
 
 
 def test_executemany_rejects_its_own_cursor_as_input(table: Connection) -> None:
-    """executemany() first discards the cursor's rows.
-
-    With the same cursor as its input, executemany() would find no rows and silently write nothing.
+    """If a cursor could be its own input, executemany() would silently write nothing, because it
+    discards the cursor's rows before it reads the input.
     """
     cursor = table.execute("SELECT 1 UNION ALL SELECT 2")
     with pytest.raises(errors.ProgrammingError, match="Recursive use of cursors"):

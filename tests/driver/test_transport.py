@@ -79,8 +79,8 @@ def test_pause_ends_when_leader_is_announced(server: FakeServer) -> None:
 
 
 def test_reader_thread_hands_over_to_next_waiter(server: FakeServer) -> None:
-    """The thread that reads the socket receives its own response while other threads are still
-    waiting.
+    """When the thread that is reading the socket gets its own response, a waiting thread must take
+    over reading.
     """
     connection = connect(server.url, autocommit=True)
     connection.execute("CREATE TABLE t(a)")

@@ -101,7 +101,7 @@ def test_every_statement_has_same_effect_on_three_replicas(tmp_path: Path) -> No
         log.sql(case.sql)
     results = check_replicas_agree(tmp_path, log)
     for case, result in zip(CASES, results, strict=True):
-        # The validator rejects these definitions. Without it, they fail only when they are used.
+        # This test bypasses the validator, so the excluded definitions fail only when used.
         if case.validation == "rejected" and not case.sql.startswith(
             ("CREATE TRIGGER", "CREATE TABLE x")
         ):

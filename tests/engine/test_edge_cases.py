@@ -57,7 +57,7 @@ def contents(path: Path, log: Log, *, restart_before: int = 0) -> tuple[list[Any
 
 
 def is_restart_safe(directory: Path, log: Log) -> bool:
-    """Return whether the outcome of `log` is the same wherever in the log the node restarts."""
+    """Return whether `log` has the same outcome for every possible restart point."""
     indexes = range(len(log.entries))
     outcomes = [contents(directory / f"{n}.db", log, restart_before=n) for n in indexes]
     return all(item == outcomes[0] for item in outcomes)

@@ -379,7 +379,9 @@ def test_deferred_key_is_checked_after_unwinding(cluster: Cluster) -> None:
 
 
 def test_rollback_after_the_database_was_closed_does_nothing(cluster: Cluster) -> None:
-    """A snapshot may have replaced the database before the rollback of a deposed leader runs."""
+    """By the time a deposed leader rolls back a transaction, a snapshot install may already have
+    closed the database.
+    """
     transaction = cluster.begin("INSERT INTO u VALUES (1)")
     cluster.leader.machine.close()
     transaction.roll_back()

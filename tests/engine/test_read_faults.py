@@ -38,9 +38,8 @@ def history() -> Log:
 
 
 CHECKPOINTED, IN_WAL = 20, 30
-"""The last log index in the database file, and the last log index in the WAL.
-
-The tests apply the entries after those.
+"""Entries up to index CHECKPOINTED are in the database file, and later entries up to IN_WAL are in
+the WAL. The tests apply the remaining entries.
 """
 REPEATED = IN_WAL - 5
 LOG = history()

@@ -102,9 +102,9 @@ def test_divergence_is_detected_at_its_entry(
 def test_error_does_not_depend_on_statement_cache(
     harness: Harness, follower: Harness, is_cached_on_leader: bool
 ) -> None:
-    """The statement has both a missing permission and a missing parameter.
+    """The statement lacks both a permission and a parameter, so it could fail with either error.
 
-    Every node must report the same one of the two errors.
+    All nodes must report the same error.
     """
     root, ann = of_user(Settings.FOREIGN_KEYS, 1), of_user(Settings.FOREIGN_KEYS, 2)
     insert = "INSERT INTO other VALUES (?)"

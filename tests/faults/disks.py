@@ -27,8 +27,10 @@ SECTOR: Final = 512
 RECORD: Final = struct.Struct("<QQQI")
 """Header of an undo record: inode, previous file size, offset, and length of the old data."""
 SYNCED: Final = (1 << 64) - 1
-"""The value of the size field that marks a record as a sync. In such a record, the offset field
-holds the number of newly synced changes."""
+"""A sentinel file size that marks an undo record as a sync record.
+
+The offset field of a sync record holds the number of newly synced changes.
+"""
 
 
 class UndoLog:

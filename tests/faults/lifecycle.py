@@ -192,8 +192,8 @@ class ClusterState:
         return len(self.voters) // 2 + 1
 
     def _has_majority(self, node: int, others: set[int]) -> bool:
-        """Return whether the nodes in `others` that have two-way links to `node` form a
-        majority.
+        """Return whether `node` has two-way links to a majority, counting only the nodes in
+        `others`.
         """
         reachable = [o for o in others if not {(node, o), (o, node)} & self.cut]
         return len(reachable) >= self._majority

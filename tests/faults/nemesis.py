@@ -151,11 +151,11 @@ def _restart_after_election(context: FaultContext) -> None:
 
 @fault("everything", "the majority shifts to nodes that missed writes", _restart_after_election)
 def shifted_majority(context: FaultContext) -> None:
-    """Check that every acknowledged write is on the disks of a majority.
+    """Inject a fault that exposes acknowledged writes that are not durable on a majority.
 
-    A minority is partitioned from the leader and misses writes. The majority is then killed, and
-    one of its nodes loses its unsynced writes. Only the node that lost writes restarts, so it must
-    form a new majority with the nodes that missed the writes.
+    First, a minority is partitioned from the leader and misses writes. Then all nodes of the
+    majority are killed, and one of them loses its unsynced writes. Only that node restarts, and it
+    forms a new majority with the former minority.
     """
     nodes, members = context.nodes, context.shuffled()
     if leader := nodes.leader():

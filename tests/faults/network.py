@@ -59,8 +59,8 @@ def one_way(source: int, nodes: list[int]) -> set[Link]:
 
 
 def bridge(nodes: list[int], middle: int) -> set[Link]:
-    """Return the links to cut in order to split the nodes into two halves that only `middle`
-    connects.
+    """Return the links to cut for a bridge partition, in which the two halves of the cluster can't
+    reach each other but can both reach `middle`.
     """
     others = [node for node in nodes if node != middle]
     return halves(others, len(others) // 2)

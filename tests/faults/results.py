@@ -17,13 +17,9 @@ from tests.faults.lifecycle import RECOVERY_PHASES, Phase, phase_durations, phas
 from tests.faults.run import FaultRecord, Outcome
 
 GRACE_S: Final = 0.7
-"""Time in seconds after a fault ends during which a new write pause is still attributed to the
-fault.
-"""
+"""A write pause that starts up to this many seconds after a fault is attributed to the fault."""
 LEAD_S: Final = 0.2
-"""Time in seconds before a fault begins during which a new write pause is already attributed to the
-fault.
-"""
+"""A write pause that starts up to this many seconds before a fault is attributed to the fault."""
 MIN_PAUSE_S: Final = 0.005
 """Minimum interval between two writes that counts as a pause, in seconds."""
 SUFFIX: Final = ".json"
@@ -47,7 +43,7 @@ class WritePause:
 
     @property
     def recovery_time(self) -> float:
-        """The time during the pause for which a majority was available, in seconds."""
+        """The number of seconds of this pause in which a majority was available."""
         return self.time_in(*RECOVERY_PHASES)
 
     def __str__(self) -> str:

@@ -228,9 +228,7 @@ def beyond_drift_bound(
 
 
 def default_level(workload: str, seed: int) -> str:
-    """Return one of the consistency levels that provide the workload's guarantee, selected by
-    `seed`.
-    """
+    """Use `seed` to select a consistency level that provides the workload's guarantee."""
     levels = WORKLOADS[workload].levels
     return levels[seed % len(levels)]
 

@@ -91,9 +91,9 @@ class Committed:
     is_autocommit: bool
     requests: list[tuple[list[Query], Outcome]] = field(default_factory=list)
     position: tuple[int, bool] = (0, False)
-    """The position in the serial order, as a pair of a log index and a read-only flag.
+    """The sort key for the serial order, as (log index, is read-only).
 
-    The index of a read-only transaction is the index of its snapshot.
+    A read-only transaction uses the log index of its snapshot.
     """
 
 

@@ -70,7 +70,10 @@ class Query:
     """
     serial_rows: list[dict[str, Any]] = field(default_factory=list)
     tag: str = ""
-    """A unique parameter value that identifies an INSERT with generated rowids in the log."""
+    """A unique parameter value by which the checker finds this INSERT in the log.
+
+    Only INSERTs with generated rowids have a tag.
+    """
 
     @property
     def table(self) -> str:

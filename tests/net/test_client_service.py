@@ -168,8 +168,10 @@ async def test_serves_client_from_handshake_to_close(service: ClientService) -> 
 
 
 async def test_second_hello_cannot_turn_client_into_node(service: ClientService) -> None:
-    """Only the first Hello is authenticated. A client that posed as a node could hide its
-    address."""
+    """A second Hello is not authenticated.
+
+    If the node accepted it, a client could pose as a node and hide its own address.
+    """
     wire = await connect(service)
     wire.send(frames.Hello(frames.PROTOCOL, forwarded=True, node=2))
     assert (await wire.next()).error_code == frames.ErrorCode.BAD_REQUEST

@@ -570,7 +570,9 @@ async def test_long_request_keeps_its_order(harness: StreamHarness) -> None:
 async def test_checks_identity_once_per_message(
     harness: StreamHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The client assumes that an authentication error applies to every frame in the message."""
+    """An authentication error must not occur partway through a message, because the client assumes
+    that such an error applies to all frames of the message.
+    """
     checks = list[StreamIdentity]()
     monkeypatch.setattr(StreamIdentity, "check", lambda identity: checks.append(identity))
     long = harness.run("SELECT length(?)", "x" * (client_stream.LONG_BYTES + 1))

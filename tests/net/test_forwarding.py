@@ -239,7 +239,9 @@ async def test_can_roll_back_after_failed_commit(start: Start, is_rejected: bool
 async def test_forgets_transaction_after_commit_with_unknown_outcome(
     start: Start, reporter: str
 ) -> None:
-    """The client either retries the commit or gives up. It never sends a rollback."""
+    """The forwarding node must drop the transaction itself, because a client never sends a rollback
+    after a commit with an unknown outcome.
+    """
     leader, upstream = await start()
     client: Any = FakeClient()
     begun, commit = await committing(leader, upstream, client)

@@ -24,7 +24,7 @@ pytestmark = pytest.mark.e2e
 DISK_BYTES = 192 << 20
 """Size of the test file system in bytes.
 
-The file system can hold MAX_ROWS rows in each of the database, the WAL and the journal.
+The size is enough for three copies of MAX_ROWS rows: in the database, the WAL and the journal.
 """
 ROW_BYTES = 20_000
 MAX_ROWS = 2_000

@@ -92,8 +92,8 @@ def test_follower_killed_during_file_transfer_catches_up(
 
 
 def test_follower_that_missed_restore_installs_snapshot(tmp_path: Path) -> None:
-    """The restore file no longer exists, because each of the other nodes has installed its copy as
-    the database.
+    """The follower can't fetch the restore file, because the other nodes have already turned their
+    copies into their databases.
     """
     path = create_database(tmp_path / "f.db", 500, "new")
     with AdminCluster(tmp_path / "nodes", 3) as nodes:

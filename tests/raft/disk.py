@@ -74,9 +74,7 @@ class Disk:
             self.base = Position(upto, entry.term)
 
     def holds(self, position: Position) -> bool:
-        """Return whether `position` is an entry of the durable log or the log's base (its last
-        compacted entry).
-        """
+        """Return whether the durable log contains `position`, counting the last compacted entry."""
         if position == self.base:
             return True
         offset = position.index - self.base.index - 1

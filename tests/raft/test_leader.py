@@ -352,7 +352,7 @@ def test_demoted_leader_leads_until_commit() -> None:
 
 
 def test_rejects_removing_last_caught_up_voter() -> None:
-    """The other voters may be waiting for a restore file that only the caught-up voter has."""
+    """The other voters may still need to fetch a restore file from the caught-up voter."""
     cluster = leading(1, 2, 3)
     heartbeat_interval_ms = cluster[1].config.heartbeat_interval_ms
     cluster[3].awaits_file = True
@@ -426,7 +426,10 @@ def test_no_priority_transfer_to_node_that_is_shutting_down() -> None:
 
 
 def test_continuous_reads_do_not_block_promotion() -> None:
-    """Read rounds can postpone periodic heartbeats, but must not postpone promotion checks."""
+    """Reads send their own heartbeats, which postpone the periodic heartbeat.
+
+    The leader must still check regularly whether a learner can be promoted.
+    """
     cluster = leading(1, 2)
     cluster.start(3, log=())
     cluster.do(1, lambda node: node.change(AddMember(3, "n3:1", "d3")))
@@ -440,7 +443,10 @@ def test_continuous_reads_do_not_block_promotion() -> None:
 
 
 def test_read_round_piggybacks_on_append() -> None:
-    """The append carries the sequence number, and its acknowledgment confirms the read."""
+    """A read needs no separate heartbeat if an append is being sent anyway.
+
+    The acknowledgment of the append confirms the read.
+    """
     cluster = leading(1, 2, 3)
     cluster[1].read(1, cluster.now)
     cluster.propose(1, "a")

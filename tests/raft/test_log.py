@@ -205,7 +205,7 @@ def test_read_without_disk_callback_fails() -> None:
 def test_up_to_date_compares_term_then_index(
     ours: tuple[int, ...], other: tuple[int, int], new_enough: bool
 ) -> None:
-    """Raft 5.4.1. `other` is a pair of last index and last term."""
+    """Raft paper, section 5.4.1. `other` is the other log's (last index, last term)."""
     assert make_log(*ours).up_to_date(Position(*other)) is new_enough
 
 

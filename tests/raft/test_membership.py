@@ -94,7 +94,7 @@ def quorums(membership: Membership) -> list[frozenset[int]]:
 
 
 def test_quorums_overlap_across_any_change() -> None:
-    """Single-node changes are safe because the old and new quorums overlap (thesis 4.1)."""
+    """Single-node changes are safe because the old and new quorums overlap (Raft thesis, 4.1)."""
     tried = 0
     for before in memberships(4):
         for change in changes(5):

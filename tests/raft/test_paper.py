@@ -35,7 +35,7 @@ from tests.raft.network import Pattern
 
 
 def test_rejects_append_from_older_term() -> None:
-    """Raft figure 2, AppendEntries 1; 5.1."""
+    """Raft paper, Figure 2, AppendEntries RPC, rule 1; section 5.1."""
     cluster = follower(1, term=5)
     append = Append(4, Position(1, 1), commands((2, 4)), 1, read_sequence=0)
     assert responses(cluster, 2, 1, append) == [HeartbeatResponse(5, read_sequence=0)]
@@ -44,7 +44,7 @@ def test_rejects_append_from_older_term() -> None:
 
 @pytest.mark.parametrize("prev", [Position(3, 1), Position(2, 2), Position(9, 1)])
 def test_rejects_append_if_previous_entry_differs(prev: Position) -> None:
-    """Raft figure 2, AppendEntries 2; 5.3."""
+    """Raft paper, Figure 2, AppendEntries RPC, rule 2; section 5.3."""
     cluster = follower(1, 1)
     append = Append(3, prev, commands((prev.index + 1, 3)), 0, read_sequence=4)
     (response,) = responses(cluster, 2, 1, append)
@@ -54,14 +54,14 @@ def test_rejects_append_if_previous_entry_differs(prev: Position) -> None:
 
 
 def test_conflict_truncates_entry_and_all_later_ones() -> None:
-    """Raft figure 2, AppendEntries 3."""
+    """Raft paper, Figure 2, AppendEntries RPC, rule 3."""
     cluster = follower(1, 2, 2, 2)
     responses(cluster, 2, 1, Append(3, Position(1, 1), commands((2, 3)), 0, read_sequence=0))
     assert terms(cluster, 1) == [1, 3]
 
 
 def test_appends_only_new_entries() -> None:
-    """Raft figure 2, AppendEntries 4."""
+    """Raft paper, Figure 2, AppendEntries RPC, rule 4."""
     cluster = follower(1, 2, 2)
     append = Append(2, Position(1, 1), commands((2, 2)), 0, read_sequence=0)
     assert responses(cluster, 2, 1, append) == [AppendAccepted(2, match=2, read_sequence=0)]
@@ -74,7 +74,7 @@ def test_appends_only_new_entries() -> None:
 
 @pytest.mark.parametrize(("leader_commit", "committed"), [(1, 1), (2, 2), (3, 2), (9, 2)])
 def test_commit_index_is_capped_at_last_new_entry(leader_commit: int, committed: int) -> None:
-    """Raft figure 2, AppendEntries 5: min(leaderCommit, index of last new entry)."""
+    """Raft paper, Figure 2, AppendEntries RPC, rule 5."""
     cluster = follower(1, 1, 1)
     responses(
         cluster, 2, 1, Append(2, Position(1, 1), commands((2, 2)), leader_commit, read_sequence=0)
@@ -86,14 +86,14 @@ def test_commit_index_is_capped_at_last_new_entry(leader_commit: int, committed:
 
 
 def test_rejects_vote_request_from_older_term() -> None:
-    """Raft figure 2, RequestVote 1; 5.1."""
+    """Raft paper, Figure 2, RequestVote RPC, rule 1; section 5.1."""
     cluster = follower(1, term=5)
     assert responses(cluster, 2, 1, vote_request(4, 9, 4)) == [VoteResponse(5, False, pre=False)]
 
 
 @pytest.mark.parametrize(("vote", "granted"), [(0, True), (2, True), (3, False)])
 def test_votes_for_one_candidate_per_term(vote: int, granted: bool) -> None:
-    """Raft figure 2, RequestVote 2; 5.2."""
+    """Raft paper, Figure 2, RequestVote RPC, rule 2; section 5.2."""
     cluster = follower(1, term=5, vote=vote)
     expected = VoteResponse(5, granted, pre=False)
     assert responses(cluster, 2, 1, vote_request(5, 1, 1)) == [expected]
@@ -117,7 +117,7 @@ def test_votes_for_one_candidate_per_term(vote: int, granted: bool) -> None:
 def test_rejects_vote_for_outdated_log(
     log: Sequence[int], last: tuple[int, int], granted: bool
 ) -> None:
-    """Raft 5.4.1; figure 2, RequestVote 2."""
+    """Raft paper, section 5.4.1; Figure 2, RequestVote RPC, rule 2."""
     cluster = follower(*log)
     assert responses(cluster, 2, 1, vote_request(3, *last)) == [VoteResponse(3, granted, pre=False)]
 
@@ -126,7 +126,9 @@ def test_rejects_vote_for_outdated_log(
 
 
 def test_persists_term_and_vote_before_responding() -> None:
-    """Raft figure 2, persistent state, "updated on stable storage before responding to RPCs"."""
+    """Raft paper, Figure 2, Persistent state, "updated on stable storage before responding to
+    RPCs".
+    """
     cluster = follower(1)
     cluster.pause_disk(1)
     assert responses(cluster, 2, 1, vote_request(4, 1, 1)) == []
@@ -138,7 +140,7 @@ def test_persists_term_and_vote_before_responding() -> None:
 
 
 def test_persists_entries_before_acknowledging() -> None:
-    """Raft figure 2, persistent state: log[]."""
+    """Raft paper, Figure 2, Persistent state: log[]."""
     cluster = follower(1)
     cluster.pause_disk(1)
     append = Append(2, Position(1, 1), commands((2, 2)), 0, read_sequence=0)
@@ -151,7 +153,7 @@ def test_persists_entries_before_acknowledging() -> None:
 
 
 def test_applies_committed_entries_in_order() -> None:
-    """Raft figure 2, all servers 1."""
+    """Raft paper, Figure 2, All Servers, rule 1."""
     cluster = follower(1, 1, 1)
     responses(cluster, 2, 1, Append(2, Position(3, 1), [], 2, read_sequence=0))
     assert [entry.index for entry in cluster.replicas[1].machine.entries] == [1, 2]
@@ -172,7 +174,7 @@ def test_applies_committed_entries_in_order() -> None:
     ],
 )
 def test_higher_term_converts_to_follower(message: Message) -> None:
-    """Raft figure 2, all servers 2; 5.1."""
+    """Raft paper, Figure 2, All Servers, rule 2; section 5.1."""
     cluster = leading(1, 2, 3)
     responses(cluster, 2, 1, message)
     assert cluster[1].term == 7
@@ -180,7 +182,7 @@ def test_higher_term_converts_to_follower(message: Message) -> None:
 
 
 def test_follower_campaigns_after_election_timeout() -> None:
-    """Raft figure 2, followers 2; 5.2."""
+    """Raft paper, Figure 2, Followers, rule 2; section 5.2."""
     cluster = Cluster(1, 2, 3)
     cluster.advance(799)
     assert cluster[1].status().role is RoleName.FOLLOWER
@@ -190,7 +192,9 @@ def test_follower_campaigns_after_election_timeout() -> None:
 
 @pytest.mark.parametrize("event", ["heartbeat", "vote"])
 def test_heartbeat_or_vote_resets_election_timeout(event: str) -> None:
-    """Raft figure 2, followers 2: "without receiving AppendEntries ... or granting vote"."""
+    """Raft paper, Figure 2, Followers, rule 2: "without receiving AppendEntries ... or granting
+    vote".
+    """
     cluster = follower(1)
     cluster.advance(400)
     message = Heartbeat(2, 0, read_sequence=0) if event == "heartbeat" else vote_request(2, 1, 1)
@@ -202,7 +206,7 @@ def test_heartbeat_or_vote_resets_election_timeout(event: str) -> None:
 
 
 def test_candidate_increments_term_and_requests_votes() -> None:
-    """Raft figure 2, candidates 1; 5.2."""
+    """Raft paper, Figure 2, Candidates, rule 1; section 5.2."""
     cluster = Cluster(1, 2, 3)
     cluster.campaign(1)
     sent = responses(cluster, 2, 1, VoteResponse(2, True, pre=True))
@@ -211,7 +215,7 @@ def test_candidate_increments_term_and_requests_votes() -> None:
 
 
 def test_majority_of_votes_elects_leader() -> None:
-    """Raft figure 2, candidates 2; 5.2."""
+    """Raft paper, Figure 2, Candidates, rule 2; section 5.2."""
     cluster = Cluster(1, 2, 3, 4, 5)
     cluster.campaign(1)
     for voter in (2, 3):
@@ -223,7 +227,7 @@ def test_majority_of_votes_elects_leader() -> None:
 
 
 def test_candidate_follows_leader_of_its_term() -> None:
-    """Raft figure 2, candidates 3; 5.2."""
+    """Raft paper, Figure 2, Candidates, rule 3; section 5.2."""
     cluster = Cluster(1, 2, 3)
     cluster.campaign(1)
     responses(cluster, 2, 1, VoteResponse(2, True, pre=True))
@@ -233,7 +237,7 @@ def test_candidate_follows_leader_of_its_term() -> None:
 
 
 def test_candidate_retries_after_timeout() -> None:
-    """Raft figure 2, candidates 4; 5.2."""
+    """Raft paper, Figure 2, Candidates, rule 4; section 5.2."""
     cluster = Cluster(1, 2, 3)
     cluster.campaign(1)
     cluster.network.take(Pattern())
@@ -243,7 +247,7 @@ def test_candidate_retries_after_timeout() -> None:
 
 
 def test_leader_sends_initial_and_periodic_heartbeats() -> None:
-    """Raft figure 2, leaders 1; 5.2."""
+    """Raft paper, Figure 2, Leaders, rule 1; section 5.2."""
     cluster = Cluster(1, 2, 3)
     cluster.campaign(1)
     responses(cluster, 2, 1, VoteResponse(2, True, pre=True))
@@ -257,7 +261,7 @@ def test_leader_sends_initial_and_periodic_heartbeats() -> None:
 
 
 def test_leader_appends_and_replicates_proposals() -> None:
-    """Raft figure 2, leaders 2 and 3; 5.3."""
+    """Raft paper, Figure 2, Leaders, rules 2-3; section 5.3."""
     cluster = leading(1, 2, 3)
     cluster.propose(1, "a")
     sent = [item.message for item in cluster.network.take(Pattern())]
@@ -266,7 +270,7 @@ def test_leader_appends_and_replicates_proposals() -> None:
 
 
 def test_leader_retries_rejected_append_at_lower_index() -> None:
-    """Raft figure 2, leaders 3: "decrement nextIndex and retry"; 5.3."""
+    """Raft paper, Figure 2, Leaders, rule 3: "decrement nextIndex and retry"; section 5.3."""
     cluster = Cluster()
     cluster.initial_membership = Cluster(1, 2).initial_membership
     cluster.start(1, log=(1, 1, 1, 1))
@@ -276,7 +280,7 @@ def test_leader_retries_rejected_append_at_lower_index() -> None:
 
 
 def test_commits_current_term_entry_on_majority() -> None:
-    """Raft figure 2, leaders 4; 5.3."""
+    """Raft paper, Figure 2, Leaders, rule 4; section 5.3."""
     cluster = leading(1, 2, 3, 4, 5)
     cluster.propose(1, "a")
     responses(cluster, 2, 1, AppendAccepted(2, match=3, read_sequence=0))
@@ -286,7 +290,10 @@ def test_commits_current_term_entry_on_majority() -> None:
 
 
 def test_does_not_commit_older_term_entry_by_counting() -> None:
-    """Raft figure 2, leaders 4: "log[N].term == currentTerm"; 5.4.2, figure 8."""
+    """Raft paper, Figure 2, Leaders, rule 4: "log[N].term == currentTerm"; section 5.4.2.
+
+    Figure 8 shows the scenario.
+    """
     cluster = Cluster()
     cluster.initial_membership = Cluster(1, 2, 3).initial_membership
     cluster.start(1, log=(1, 2))
@@ -304,7 +311,7 @@ def test_does_not_commit_older_term_entry_by_counting() -> None:
 
 
 def test_election_timeouts_are_randomized() -> None:
-    """Raft 5.2: "election timeouts are chosen randomly from a fixed interval"."""
+    """Raft paper, section 5.2: "election timeouts are chosen randomly from a fixed interval"."""
     for random_ms in (0, 300, 749):
         cluster = Cluster()
         cluster.initial_membership = Cluster(1, 2, 3).initial_membership
@@ -317,7 +324,10 @@ def test_election_timeouts_are_randomized() -> None:
 
 
 def test_leader_never_overwrites_its_entries() -> None:
-    """Raft 5.3, Leader Append-Only. An append from a second leader of the same term is fatal."""
+    """Raft paper, section 5.3, Leader Append-Only.
+
+    An append from a second leader of the same term is fatal.
+    """
     cluster = leading(1, 2, 3)
     cluster.propose(1, "a")
     cluster.message(2, 1, Append(2, Position(1, 1), commands((2, 2)), 0, read_sequence=0))
@@ -326,7 +336,7 @@ def test_leader_never_overwrites_its_entries() -> None:
 
 
 def test_new_leader_has_all_committed_entries() -> None:
-    """Raft 5.4, leader completeness."""
+    """Raft paper, section 5.4, leader completeness."""
     cluster = leading(1, 2, 3)
     cluster.network.partition(1, 3)
     cluster.propose(1, "a")
@@ -341,7 +351,7 @@ def test_new_leader_has_all_committed_entries() -> None:
 
 
 def test_appends_are_idempotent() -> None:
-    """Raft 5.5: RPCs are idempotent."""
+    """Raft paper, section 5.5: RPCs are idempotent."""
     cluster = follower(1)
     append = Append(2, Position(1, 1), commands((2, 2), (3, 2)), 2, read_sequence=0)
     first = responses(cluster, 2, 1, append)
@@ -350,7 +360,7 @@ def test_appends_are_idempotent() -> None:
 
 
 def test_leader_retries_until_crashed_follower_returns() -> None:
-    """Raft 5.5."""
+    """Raft paper, section 5.5."""
     cluster = leading(1, 2, 3)
     cluster.crash(3)
     cluster.propose(1, "a")
@@ -361,7 +371,7 @@ def test_leader_retries_until_crashed_follower_returns() -> None:
 
 
 def test_heartbeats_are_much_more_frequent_than_elections() -> None:
-    """Raft 5.6: broadcastTime << electionTimeout."""
+    """Raft paper, section 5.6: broadcastTime << electionTimeout."""
     config = Config(node=1, cluster=1)
     assert config.heartbeat_interval_ms * 5 <= config.election_timeout_ms
 
@@ -370,7 +380,7 @@ def test_heartbeats_are_much_more_frequent_than_elections() -> None:
 
 
 def test_compaction_keeps_last_included_position() -> None:
-    """Raft 7: the last included index and term are kept for the consistency check."""
+    """Raft paper, section 7: the consistency check needs the last included index and term."""
     cluster = leading(1, 2, 3)
     cluster.propose(1, "a", "b")
     cluster.stabilize()
@@ -381,7 +391,7 @@ def test_compaction_keeps_last_included_position() -> None:
 
 
 def test_sends_snapshot_for_compacted_entries() -> None:
-    """Raft 7, InstallSnapshot."""
+    """Raft paper, section 7, InstallSnapshot."""
     cluster = leading(1, 2, 3)
     cluster.network.partition(1, 3)
     cluster.propose(1, "a", "b")
@@ -396,7 +406,7 @@ def test_sends_snapshot_for_compacted_entries() -> None:
 
 
 def test_matching_snapshot_keeps_later_entries() -> None:
-    """Raft figure 13, step 6."""
+    """Raft paper, Figure 13, step 6."""
     cluster = follower(1, 1, 1, 1)
     snapshot = SnapshotMeta(Position(2, 1), cluster.initial_membership.encode())
     response = responses(cluster, 2, 1, InstallSnapshot(2, snapshot))
@@ -406,7 +416,7 @@ def test_matching_snapshot_keeps_later_entries() -> None:
 
 
 def test_conflicting_snapshot_discards_log() -> None:
-    """Raft figure 13, steps 7 and 8. The membership also comes from the snapshot."""
+    """Raft paper, Figure 13, steps 7 and 8. The membership also comes from the snapshot."""
     cluster = leading(1, 2, 3)
     cluster.propose(1, "a")
     cluster.stabilize()

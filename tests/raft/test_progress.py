@@ -130,8 +130,8 @@ def test_accepted_probe_starts_pipelining() -> None:
 
 
 def test_new_acknowledgment_ends_snapshot_state() -> None:
-    """An acknowledgment below the pending snapshot's index shows that the peer is catching up
-    without the snapshot.
+    """If a peer acknowledges new entries while a snapshot is pending, the peer is catching up from
+    the log and doesn't need the snapshot.
     """
     progress = Progress(next_index=10, heard_at=0, match=2)
     progress.send_snapshot(now=5)

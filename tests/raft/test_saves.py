@@ -72,8 +72,8 @@ def test_finished_save_returns_stored_index() -> None:
 
 
 def test_truncated_save_does_not_advance_stored_index() -> None:
-    """The stored index must not advance, even if another leader's entry replaces the truncated
-    entry.
+    """A save that completes after one of its entries was truncated must not advance the stored
+    index, even if a new entry now has the same index.
     """
     harness = Harness()
     harness.append(1, 1, 2)

@@ -1,7 +1,6 @@
 """One test for each rule that raftsql takes from Ongaro's dissertation.
 
-"Thesis" refers to Consensus: Bridging Theory and Practice (Stanford, 2014), and "Raft" refers to
-the corresponding section of the Raft paper.
+"Raft thesis" refers to Consensus: Bridging Theory and Practice (Stanford, 2014).
 """
 
 from __future__ import annotations
@@ -23,11 +22,11 @@ from tests.raft.harness import Cluster
 from tests.raft.helpers import follower, leading, responses, vote_request
 from tests.raft.network import Pattern
 
-# Section 6 and thesis 4: membership.
+# Membership changes (thesis chapter 4, paper section 6).
 
 
 def test_membership_takes_effect_on_append() -> None:
-    """Thesis 4.1: "a server always uses the latest configuration in its log"."""
+    """Raft thesis, section 4.1: "a server always uses the latest configuration in its log"."""
     cluster = leading(1, 2, 3)
     cluster.do(1, lambda node: node.change(RemoveMember(3)))
     assert cluster[1].membership.voters == [1, 2]
@@ -38,7 +37,7 @@ def test_membership_takes_effect_on_append() -> None:
 
 
 def test_rejects_overlapping_membership_changes() -> None:
-    """Thesis 4.1: single-server changes may not overlap."""
+    """Raft thesis, section 4.1: single-server changes may not overlap."""
     cluster = leading(1, 2, 3)
     cluster.do(1, lambda node: node.change(AddMember(4, "n4", "d4")))
     with pytest.raises(ProposalDropped, match="not committed yet"):
@@ -46,7 +45,9 @@ def test_rejects_overlapping_membership_changes() -> None:
 
 
 def test_rejects_change_before_commit_in_current_term() -> None:
-    """The rule comes from the correction to thesis 4.1 (raft-dev mailing list, July 2015)."""
+    """The rule comes from the correction to section 4.1 of the thesis (raft-dev mailing list, July
+    2015).
+    """
     cluster = Cluster(1, 2, 3)
     cluster.network.hold(Pattern(kinds=frozenset({"AppendAccepted"})))
     cluster.campaign(1)
@@ -56,7 +57,7 @@ def test_rejects_change_before_commit_in_current_term() -> None:
 
 
 def test_new_node_catches_up_before_voting() -> None:
-    """Thesis 4.2.1; Raft 6."""
+    """Raft thesis, section 4.2.1; Raft paper, section 6."""
     cluster = leading(1, 2, 3)
     cluster.start(4, log=())
     cluster.do(1, lambda node: node.change(AddMember(4, "n4:1", "d4")))
@@ -67,7 +68,7 @@ def test_new_node_catches_up_before_voting() -> None:
 
 
 def test_removed_leader_leads_until_commit() -> None:
-    """Thesis 4.2.2; Raft 6."""
+    """Raft thesis, section 4.2.2; Raft paper, section 6."""
     cluster = leading(1, 2, 3)
     cluster.do(1, lambda node: node.change(RemoveMember(1)))
     responses(cluster, 2, 1, AppendAccepted(2, match=3, read_sequence=0))
@@ -77,23 +78,25 @@ def test_removed_leader_leads_until_commit() -> None:
 
 
 def test_ignores_vote_requests_while_leader_is_alive() -> None:
-    """Thesis 4.2.3; Raft 6: a server neither updates its term nor grants its vote."""
+    """Raft thesis, section 4.2.3; Raft paper, section 6: a server neither updates its term nor
+    grants its vote.
+    """
     cluster = leading(1, 2, 3)
     assert responses(cluster, 3, 2, vote_request(9, 9, 9)) == []
     assert cluster[2].term == 2
 
 
-# Section 8 and thesis 6: clients.
+# Client interaction (thesis chapter 6, paper section 8).
 
 
 def test_new_leader_commits_empty_entry() -> None:
-    """Raft 8."""
+    """Raft paper, section 8."""
     cluster = leading(1, 2, 3)
     assert cluster.replicas[1].machine.entries[-1] == Entry(2, 2, EntryKind.NOOP, b"")
 
 
 def test_read_waits_for_first_commit_of_term() -> None:
-    """Thesis 6.4, step 1."""
+    """Raft thesis, section 6.4, step 1."""
     cluster = Cluster(1, 2, 3)
     cluster.network.hold(Pattern(kinds=frozenset({"AppendAccepted"})))
     cluster.campaign(1)
@@ -107,7 +110,7 @@ def test_read_waits_for_first_commit_of_term() -> None:
 
 
 def test_read_index_is_commit_index_at_arrival() -> None:
-    """Thesis 6.4, steps 2 to 4; Raft 8."""
+    """Raft thesis, section 6.4, steps 2 to 4; Raft paper, section 8."""
     cluster = leading(1, 2, 3)
     cluster.read(1, 7)
     cluster.propose(1, "a")
@@ -118,7 +121,7 @@ def test_read_index_is_commit_index_at_arrival() -> None:
 
 
 def test_lease_read_sends_no_messages() -> None:
-    """Thesis 6.4.1."""
+    """Raft thesis, section 6.4.1."""
     cluster = leading(1, 2, 3)
     cluster.read(1, 7, lease=True)
     assert cluster.replicas[1].granted == {7: 2}
@@ -129,7 +132,7 @@ def test_lease_read_sends_no_messages() -> None:
 
 
 def test_transfer_waits_for_target_to_catch_up() -> None:
-    """Thesis 3.10."""
+    """Raft thesis, section 3.10."""
     cluster = leading(1, 2, 3)
     cluster.propose(1, "a")
     held = cluster.network.take(Pattern())
@@ -142,7 +145,7 @@ def test_transfer_waits_for_target_to_catch_up() -> None:
 
 
 def test_rejects_proposals_during_transfer() -> None:
-    """Thesis 3.10. The transfer is aborted after one election timeout."""
+    """Raft thesis, section 3.10. The transfer is aborted after one election timeout."""
     cluster = leading(1, 2, 3)
     cluster.network.hold(Pattern(kinds=frozenset({"TimeoutNow"})))
     cluster.do(1, lambda node: node.transfer_leadership(2))
@@ -154,7 +157,7 @@ def test_rejects_proposals_during_transfer() -> None:
 
 
 def test_pre_vote_does_not_change_voter_state() -> None:
-    """Thesis 9.6."""
+    """Raft thesis, section 9.6."""
     cluster = follower(1)
     request = VoteRequest(2, Position(1, 1), pre=True, forced=False)
     assert responses(cluster, 2, 1, request) == [VoteResponse(2, True, pre=True)]
@@ -163,7 +166,7 @@ def test_pre_vote_does_not_change_voter_state() -> None:
 
 
 def test_failed_pre_vote_does_not_increase_term() -> None:
-    """Thesis 9.6: a partitioned server does not increase its term."""
+    """Raft thesis, section 9.6: a partitioned server does not increase its term."""
     cluster = leading(1, 2, 3)
     cluster.network.partition(3, 1)
     cluster.network.partition(3, 2)
@@ -174,7 +177,7 @@ def test_failed_pre_vote_does_not_increase_term() -> None:
 
 
 def test_leader_writes_in_parallel_with_replication() -> None:
-    """Thesis 10.2.1. The leader may even commit before its own write has finished."""
+    """Raft thesis, section 10.2.1. The leader may even commit before its own write has finished."""
     cluster = leading(1, 2, 3)
     cluster.pause_disk(1)
     cluster.propose(1, "a")
@@ -184,7 +187,7 @@ def test_leader_writes_in_parallel_with_replication() -> None:
 
 
 def test_appends_are_pipelined() -> None:
-    """Thesis 10.2.2, pipelining."""
+    """Raft thesis, section 10.2.2, pipelining."""
     cluster = leading(1, 2)
     cluster.propose(1, "a")
     cluster.propose(1, "b")

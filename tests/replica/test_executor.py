@@ -34,9 +34,8 @@ LONG = (
     " INSERT INTO t SELECT i FROM x"
 )
 TURNS = 20
-"""Minimum number of event loop iterations that shows that a job ran in a thread.
-
-A job that runs inline allows only two or three iterations.
+"""A job is assumed to have run in a thread if the event loop made at least this many iterations
+during the job. An inline job allows only two or three iterations.
 """
 
 

@@ -270,8 +270,8 @@ def test_state_machine_can_skip_restore_entry(tmp_path: Path) -> None:
 async def test_excess_checksums_do_not_block_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Checksums that are still being computed must stay in the cache, where they count toward the
-    limit.
+    """An unfinished checksum must not be evicted from the cache, because it would then no longer
+    count toward the limit.
     """
     free = threading.Event()
 
@@ -309,9 +309,9 @@ async def test_outdated_snapshot_is_deleted(tmp_path: Path) -> None:
 async def test_uninstalled_snapshot_is_deleted_at_startup(
     tmp_path: Path,
 ) -> None:
-    """Deleting the snapshot is safe, because the leader sends a new snapshot if necessary.
+    """A leftover snapshot could be obsolete after `raftsql recover`.
 
-    Keeping it is not, because `raftsql recover` could make the snapshot obsolete.
+    Deleting the snapshot is safe, because the leader sends a new snapshot if necessary.
     """
     received = tmp_path / "data" / "database.db-received"
     async with SingleNode(tmp_path / "data"):

@@ -290,8 +290,11 @@ async def test_install_fails_if_snapshot_file_is_missing(
 async def test_read_after_database_replacement_reports_new_index(
     tmp_path: Path,
 ) -> None:
-    """The Raft core learns only later that the database was replaced. If the read reported the
-    old index, the client's bookmark would allow later reads to return older data."""
+    """The read runs before the Raft core has learned that the database was replaced.
+
+    The read must still report the new database's index. A bookmark with the old index would allow
+    later reads to return older data.
+    """
     async with running(tmp_path / "ahead") as node:
         await node.write("CREATE TABLE t (x)")
         for number in range(20):

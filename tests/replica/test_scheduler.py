@@ -350,8 +350,8 @@ def test_commit_batching_has_time_limit(leader: ReplicaHarness) -> None:
 
 
 def test_autocommit_write_ends_commit_batching(leader: ReplicaHarness) -> None:
-    """No transaction can start until the autocommit write is applied, so waiting for more commits
-    would be pointless.
+    """The leader must not wait for more commits to batch, because no transaction can start until
+    the autocommit write is applied.
     """
     leader.replica.scheduler.commit_batch_size = 2
     clients = [leader.begin() for _ in range(4)]
@@ -380,7 +380,8 @@ def test_slow_statement_ends_commit_batching(leader: ReplicaHarness) -> None:
 def test_commit_queued_behind_read_is_sent_immediately(leader: ReplicaHarness) -> None:
     """The client pipelines a read, a write and a COMMIT.
 
-    The read finishes at the end of an iteration of the replica loop.
+    The read finishes only at the end of an iteration of the replica loop. The COMMIT must still be
+    sent to the followers without delay.
     """
     client, reply = leader.begin(), RecordingReply()
     read = Read("SELECT y FROM t", None, reply, Consistency.LINEARIZABLE)

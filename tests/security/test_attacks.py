@@ -104,9 +104,9 @@ EMPTY = [
     'WITH "as"(z) AS (SELECT 1) SELECT value FROM "as" AS window, "as",'
     " 'sqlite_raftsql_facts' NATURAL LEFT JOIN (SELECT 1 AS value)",
 ]
-"""Queries on internal tables.
+"""Queries that try to read internal tables.
 
-These queries see empty tables, and are rejected inside a write transaction.
+The tables must appear empty. Inside a write transaction, the queries must be rejected.
 """
 
 HARMLESS = [

@@ -180,7 +180,10 @@ def test_rejects_incomplete_tls_settings(tmp_path: Path, missing: str) -> None:
 @pytest.mark.e2e
 @pytest.mark.parametrize("command", [["-c", "SELECT 1"], ["status", "--url"]])
 def test_tls_client_of_plain_node_is_told_to_turn_tls_off(nodes: Nodes, command: list[str]) -> None:
-    """A node without TLS still accepts TLS on its port, but only from other nodes."""
+    """Even with TLS disabled, a node accepts TLS connections from other nodes on its port.
+
+    A client that uses TLS must still get an error that explains the mismatch.
+    """
     done = run_raftsql(*command, f"raftsql://{nodes.advertised()[0]}/?sslmode=verify-full")
     assert done.returncode != 0
     assert "remove sslrootcert" in done.stderr or "does not use TLS" in done.stderr

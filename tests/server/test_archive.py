@@ -538,9 +538,8 @@ async def test_retention_ignores_wrong_clock_on_leader(
 
 
 async def test_latest_point_after_recovery_is_in_new_history(archived: ArchivedCluster) -> None:
-    """After `raftsql recover`, the latest point in time belongs to the recovered cluster's history.
-
-    That holds even while the recovered log is shorter than the log of the lost nodes.
+    """After `raftsql recover`, the latest point in time must come from the recovered cluster's log,
+    even if the lost nodes had archived a longer log.
     """
     await fill(archived)
     content = archived.archive().read(archived.archive().segments[1])

@@ -35,10 +35,8 @@ def test_single_node_survives_sigkill_and_restart(
 
 
 def test_rejects_copy_of_running_nodes_directory(cluster: Cluster) -> None:
-    """The copy must not start.
-
-    If `raftsql recover` had been run on the copy, the other members would accept the copy as their
-    leader.
+    """Starting the copy would be dangerous: after `raftsql recover` on the copy, the other members
+    would accept the copy as their leader.
     """
     node, copy = cluster.bootstrap(), cluster.node(name="copy")
     with client.connect(node.url, autocommit=True) as connection:

@@ -39,9 +39,7 @@ class Disk:
         return Position(self.entries[-1].index, self.entries[-1].term)
 
     def holds(self, position: Position) -> bool:
-        """Return whether `position` is an entry of the durable log or the log's base (its last
-        compacted entry).
-        """
+        """Return whether the durable log contains `position`, counting the last compacted entry."""
         return self.term(position.index) == position.term
 
     def term(self, index: int) -> int | None:

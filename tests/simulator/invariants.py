@@ -210,9 +210,7 @@ class Invariants:
         )
 
     def _check_message(self, process: Process, envelope: Envelope) -> None:
-        """Check that the entries or the vote that a message confirms are durable before the message
-        is sent.
-        """
+        """Check that an outgoing message acknowledges only durable entries and durable votes."""
         match envelope.message:
             case AppendAccepted(term, match):
                 node = process.node

@@ -93,8 +93,7 @@ class Process:
         self.incarnation = 0
         self.paused = False
         self._stopped_at: int | None = None
-        """The clock reading at which the clock stopped, if the current pause also stops the
-        clock.
+        """The clock reading at the start of the current pause, or None if the clock keeps running.
         """
         self.disk_lost = False
         """Whether the disk was wiped. Such a node never restarts."""
@@ -505,10 +504,7 @@ class Process:
     # Support for the invariant checker.
 
     def holds_lease(self) -> bool:
-        """Return whether the node's lease would allow a read now.
-
-        A pause of the process is ignored.
-        """
+        """Return whether the node's lease is valid now, even if the process is paused."""
         node = self.node
         if node is None or not isinstance(node.role, Leader):
             return False

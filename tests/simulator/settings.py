@@ -42,13 +42,13 @@ class Settings:
     apply_us: int
     max_batch_size: int
     lazy: bool
-    """Whether a node collects new saves and committed entries only after finishing the previous
-    ones. The production replica behaves this way.
+    """Whether a node waits for its current save or apply to finish before it takes the next one
+    from the Raft core, as the production replica does.
     """
     checkpoint: float
     """Probability of a checkpoint after a batch of entries is applied."""
     log_tail: int
-    """Maximum number of entries that compaction keeps before a checkpoint."""
+    """Maximum number of already checkpointed entries that compaction leaves in the log."""
     snapshot_loss_probability: float
     install_failure_probability: float
     limits: dict[str, int] = field(default_factory=dict)
@@ -87,7 +87,7 @@ def random_settings(rng: Random) -> Settings:
     """Draw the settings of a simulation."""
     faults = {name: weight for name, weight in FAULTS.items() if rng.random() < 0.75}
     focused = rng.random() < 0.35
-    if focused:  # A few faults on a calm network reach states that many competing faults prevent.
+    if focused:  # Some states are reached only with few kinds of fault and a calm network.
         names = rng.sample(list(FAULTS), 2)
         faults = {name: FAULTS[name] for name in names}
     faults["heal"] = FAULTS["heal"]

@@ -56,9 +56,7 @@ class Clock:
         return self.offset_ms + int(self.timeline.now * self.rate / MS)
 
     def resume_from(self, since_ms: int) -> None:
-        """Set the clock back to the reading `since_ms`, as if the clock had stopped at that
-        reading.
-        """
+        """Set the clock back to `since_ms`, as if it had been stopped since then."""
         self.offset_ms -= self.now() - since_ms
 
     def wait_us(self, until_ms: int) -> int:

@@ -17,9 +17,9 @@ from typing import Final
 
 LOCK_FILE: Final = "raftsql-tests-interfaces"
 QUEUE_FILE: Final = "raftsql-tests-interfaces-next"
-"""The file of a second lock, which a process holds while it waits for the main lock.
+"""The lock file that a process locks while it waits for the main lock.
 
-The second lock keeps new shared holders from starving a process that needs exclusive access.
+Queuing on this file keeps new shared holders from starving a process that needs exclusive access.
 """
 
 

@@ -54,7 +54,10 @@ class RawClient:
         self.socket.sendall(frames.encode_message(batch))
 
     def receive(self) -> Any:
-        """Return the next frame other than Leader, or None at the end of the connection."""
+        """Return the next frame, skipping `Leader` notices.
+
+        Return None if the connection has closed.
+        """
         while not self._frames:
             payload = self._reader.next_message()
             if payload is not None:

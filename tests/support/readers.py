@@ -138,7 +138,7 @@ class Readers:
         return outcome.get()
 
     def open_snapshot(self) -> ReadSnapshot:
-        """Open and return a read snapshot, as for a transaction that has not run any query yet."""
+        """Open and return a read snapshot without running a query."""
         read = Read("", None, Outcome(), hold=lambda snapshot: snapshot)
         self.pool.submit(read)
         assert read.snapshot is not None

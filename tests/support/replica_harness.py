@@ -444,8 +444,9 @@ class Client:
 
 
 def command(index: int, term: int, sql: str, *, rowid: int = 1) -> Entry:
-    """Return a log entry, as from another leader, that creates a table or inserts the row
-    `rowid`.
+    """Return a log entry for `sql`, as another leader would have logged it.
+
+    `sql` must be a CREATE statement, or an INSERT of one row with the given `rowid`.
     """
     result = Done(-1, 0) if sql.startswith("CREATE") else Done(1, rowid)
     return Entry(term, index, EntryKind.COMMAND, logged_write(sql, result, clock_ms=2_000_000))

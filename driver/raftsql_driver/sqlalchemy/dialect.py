@@ -218,8 +218,7 @@ class RaftsqlDialect(SQLiteDialect):
         """Roll back a nested transaction.
 
         In autocommit mode, the savepoint began the transaction, so this method also releases the
-        savepoint. Otherwise the transaction would keep the write lock and include all later
-        statements.
+        savepoint. Without the release, the transaction would stay open and keep the write lock.
         """
         super().do_rollback_to_savepoint(connection, name)
         if self.detect_autocommit_setting(connection.connection.dbapi_connection):

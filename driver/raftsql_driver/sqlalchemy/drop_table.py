@@ -24,7 +24,10 @@ _COPY_NAME_LENGTH: Final = 50
 """Maximum length of the name of the temporary table that Alembic's batch mode creates."""
 
 _CREATED: Final = "raftsql_created_table"
-"""The key in `Connection.info` for the table that was created since the last DROP TABLE."""
+"""The `Connection.info` key that stores the name of the most recently created table.
+
+The next DROP TABLE removes the key.
+"""
 
 
 def must_keep_child_rows(ddl: object, info: dict[str, Any]) -> bool:
@@ -41,9 +44,10 @@ def must_keep_child_rows(ddl: object, info: dict[str, Any]) -> bool:
 
 
 def _has_no_drop_order(metadata: MetaData) -> bool:
-    """Return whether the tables have a foreign key that SQLAlchemy ignores when it sorts them.
+    """Return whether SQLAlchemy has to ignore a foreign key in order to sort the tables.
 
-    If so, `drop_all` may drop a parent table before its children.
+    That happens, for example, if the foreign keys form a cycle. `drop_all` may then drop a parent
+    table before its children.
     """
     try:
         *_, (_, ignored) = sort_tables_and_constraints(metadata.tables.values())

@@ -164,12 +164,11 @@ def violations(operations: Iterable[Operation], initial: Any = None) -> list[Vio
 
 
 def shortest(operations: list[Operation], initial: Any = None) -> list[Operation]:
-    """Shrink a history that is not linearizable.
+    """Shrink a history that is not linearizable, keeping the violation.
 
-    The function tries to remove a suffix of the history, the failed swaps, a single read, or a
-    value together with all operations that involve it. None of these removals can make a valid
-    history invalid. A write is never removed alone, because the reads of the written value would
-    then become invalid.
+    The function tries these removals in order: a suffix of the history, all failed swaps, all
+    operations on a group of values, and individual reads. None of these removals can introduce a
+    new violation. Removing a single write could, because reads of its value would become invalid.
     """
     kept = _shortest_invalid_prefix(relevant(operations), initial)
     kept = _remove_if_still_invalid(

@@ -38,9 +38,10 @@ class Endpoints:
         return f"raftsql://{','.join(self.addresses)}/"
 
     async def connect(self, first: int, *, only: bool = False, **options: Any) -> Any:
-        """Connect with the node `first` at the start of the URL.
+        """Connect to the cluster, preferring the node at index `first`. Retry until a node
+        responds.
 
-        If `only` is true, the URL lists no other nodes.
+        If `only` is true, the connection URL lists only the preferred node.
         """
         index = first % len(self.addresses)
         rotated = (

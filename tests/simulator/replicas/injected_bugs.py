@@ -135,7 +135,7 @@ def _returns_outdated_result(self: Read) -> Any:
 
 
 SKIPPED_DIGEST: Final = "a follower does not compare result digests"
-"""The name of the only bug whose detection requires a simulation that corrupts a node's data."""
+"""The name of the only bug that goes undetected unless the simulation corrupts a node's data."""
 
 Patch = tuple[object, str, Any]
 """A monkey patch, given as an object, an attribute name and the replacement value."""

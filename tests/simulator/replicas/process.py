@@ -90,8 +90,9 @@ class Process:
         The value survives crashes, and is cleared when the journal is reset.
         """
         self._outvoted_in: dict[int, int] = {}
-        """The run (incarnation) of this process that voted against a leader's data, keyed by the
-        leader's term.
+        """Records this node's repair votes against leaders.
+
+        Maps the leader's term to the value of `incarnation` at the time of the vote.
         """
 
     # Lifecycle.
@@ -380,8 +381,8 @@ class Process:
         return isinstance(self.repair.fault, Outvoted)
 
     def restarted_after_outvoting(self, term: int) -> bool:
-        """Return whether this node has restarted since it voted against the data of the leader of
-        `term`.
+        """Return whether this node voted against the leader of `term` in a repair, and has
+        restarted since that vote.
         """
         return self._outvoted_in.get(term, self.incarnation) < self.incarnation
 
@@ -552,7 +553,9 @@ def _raise(error: Exception) -> None:
 
 
 def lost_rows(database: Path) -> bool:
-    """Return whether a database lacks rows that `Process.corrupt` has deleted."""
+    """Return whether `Process.corrupt` has deleted rows from this database or from the database
+    that it was copied from.
+    """
     with closing(open_connection(database, ConnectionKind.READER)) as connection:
         if not connection.table_exists("main", "ballast"):
             return False

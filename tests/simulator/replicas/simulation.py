@@ -57,9 +57,9 @@ class Oracle:
     acknowledged: dict[int, int] = field(default_factory=lambda: {0: 0, 1: 0})
     marks: int = 0
     applied_marks: set[int] = field(default_factory=set)
-    """IDs of the writes without a session that were acknowledged."""
+    """IDs of acknowledged sessionless writes."""
     failed_marks: set[int] = field(default_factory=set)
-    """IDs of the writes without a session that were reported as definitely failed."""
+    """IDs of sessionless writes that were reported as definitely failed."""
     order_numbers: Iterator[int] = field(default_factory=count)
     orders: list[list[int]] = field(default_factory=list)
     """The rowid, number and line count of each committed order."""
