@@ -114,7 +114,7 @@ def test_reports_invalid_recovery_target(tmp_path: Path) -> None:
         wait_for_archive(nodes)
         (tmp_path / "filled" / "x").mkdir(parents=True)
         for arguments, message in (
-            (["restore"], "with --at or --entry"),
+            (["restore"], "--at TIME or --entry N"),
             (["restore", "--at", "soon"], "invalid time: 'soon'"),
             (["restore", "--at", "2020-01-01", "--yes"], "the archive begins with entry"),
             (["restore", "--entry", "9999", "--yes"], "the archive ends with entry"),
