@@ -85,7 +85,7 @@ class RestoreProblem(NamedTuple):
     """A reason why a file cannot be restored."""
 
     location: str
-    """The word "file", or the schema object that has the problem."""
+    """The affected schema object, or "file" for a file-level problem."""
     reason: str
 
 

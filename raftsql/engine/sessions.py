@@ -148,8 +148,7 @@ class Session(msgspec.Struct, eq=False):
     """The ID of the session's user, or 0 if the cluster had no users."""
     acknowledged: int = 0
     dropped_upto: int = 0
-    """The value of `acknowledged` at the last save. The results up to this sequence number have
-    been discarded."""
+    """The sequence number up to which results have been discarded. Updated on each save."""
     results: dict[int, Record] = {}
     """The stored results, keyed by sequence number. Acknowledged results remain until the next
     save."""

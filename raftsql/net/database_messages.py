@@ -95,7 +95,7 @@ def _checked_traits(sql: str) -> StatementTraits:
             "the statements field"
         ) from None
     if not traits.keyword:
-        raise InvalidRequest("sql contains no statement")
+        raise InvalidRequest("the 'sql' field contains no statement")
     if traits.control is Control.SETTING:
         raise InvalidRequest(
             f"PRAGMA {traits.argument} is a connection setting, and gRPC calls have no connection "

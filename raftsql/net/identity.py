@@ -94,7 +94,7 @@ class StreamIdentity:
         return policy.resolve(run.timeouts, may_raise=may_change_schema)
 
     def may_use_session(self, frame: frames.Run | frames.Commit) -> bool:
-        """Return whether the request's session belongs to the request's user, or is unknown.
+        """Return False if the request names a session that belongs to another user.
 
         A session stores the results of writes, so no other user may access the session.
         """

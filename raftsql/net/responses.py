@@ -35,8 +35,8 @@ class ResponseQueue:
     def __init__(
         self, after_turn: Callable[[Callable[[], None]], object], before_send: Callable[[], None]
     ) -> None:
-        """`after_turn` schedules a callback for the end of the replica loop's current iteration.
-        `before_send` is called before each message is written."""
+        """Create a response queue. `after_turn` must schedule a callback for the end of the replica
+        loop's current iteration. `before_send` is called before each message is written."""
         self._after_turn = after_turn
         self._leaving = before_send
         self._frames: list[frames.ServerFrame] = []

@@ -167,7 +167,7 @@ class RepairRunner:
             if await self._database.run(partial(self._install, snapshot)):
                 return
             problems.append(f"the snapshot of node {node} is older than this node's database")
-        raise FileMissing("; ".join(problems) or "there is no other node")
+        raise FileMissing("; ".join(problems) or "no other node to copy the database from")
 
     async def _wait_until_committed(self, index: int) -> None:
         raft_log, give_up_ms = self._replica.node.log, self._now_ms() + COMMITTED_SECONDS * 1000

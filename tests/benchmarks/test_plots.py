@@ -1,4 +1,4 @@
-"""SVG charts."""
+"""Tests for the SVG benchmark charts."""
 
 from xml.etree import ElementTree
 

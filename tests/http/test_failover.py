@@ -63,7 +63,8 @@ def nodes(tmp_path: Path) -> Iterator[HttpNodes]:
 
 
 def test_writes_apply_exactly_once_when_leader_is_killed(nodes: HttpNodes) -> None:
-    """Each write is retried with its idempotency key until it succeeds.
+    """If the connection fails, the write is retried once on a surviving node with the same
+    idempotency key.
 
     The write is then sent again to another node.
     """

@@ -843,7 +843,8 @@ def test_dropped_proposal_rolls_back_transaction(make_harness) -> None:  # type:
 
 
 def test_write_waits_for_leaders_own_disk(leader: ReplicaHarness) -> None:
-    """The followers' acknowledgments are enough to commit the entry.
+    """The leader applies an entry only after storing it, even if the followers' acknowledgments
+    have already committed it.
 
     The leader must still store the entry on its own disk before applying it.
     """

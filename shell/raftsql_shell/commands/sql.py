@@ -130,7 +130,7 @@ def favorite(shell: Shell, arguments: str = "") -> None:
             raise CommandError("no statement to save; usage: .favorite save NAME SQL")
         config.save_favorites({**saved, name: text})
     elif name not in saved:
-        raise CommandError(f"no such favorite: {name}; .favorite lists the saved statements")
+        raise CommandError(f"no such favorite: {name}; run .favorite to list favorites")
     elif verb == "remove":
         del saved[name]
         config.save_favorites(saved)
