@@ -32,11 +32,15 @@ async def test_commit_waits_for_write_lock_outside_event_loop(
         transaction.execute(TransactionRequest([insert], 10, inserted))
         await inserted.future
         commit = Write(CommandKind.WRITE, b"", committed)
-        if is_proposed:
-            transaction.commit(commit)
-        await loop.database.run(loop.machine.pipeline.unwind)
         with closing(open_connection(loop.stores.database, ConnectionKind.SERVICE)) as other:
-            other.execute("BEGIN IMMEDIATE")
+
+            def take_write_lock() -> None:  # One job, so that no apply can run in between.
+                loop.machine.pipeline.unwind()
+                other.execute("BEGIN IMMEDIATE")
+
+            if is_proposed:
+                transaction.commit(commit)
+            await loop.database.run(take_write_lock)
             if not is_proposed:
                 transaction.commit(commit)
             loop.wake()
