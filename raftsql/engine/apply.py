@@ -77,7 +77,8 @@ MAX_BATCH_ENTRIES: Final = 2_000
 entries in memory until the transaction ends."""
 
 _IN_SESSION: Final = frozenset({CommandKind.VACUUM, CommandKind.QUERY_OUTCOME})
-"""The command kinds, other than WRITE, whose results are stored for retries."""
+"""The command kinds whose results are stored in the client's session, so that a retry gets the same
+result. WRITE results are stored too, but are handled separately."""
 
 NOT_APPLIED: Final = encode(
     Failed(ErrorCode.NOT_APPLIED, 0, "the transaction was rolled back; run it again")

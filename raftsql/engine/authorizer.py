@@ -144,7 +144,8 @@ class Authorizer:
         self.uses_counters = False
         """Whether the statement calls last_insert_rowid(), changes() or total_changes()."""
         self.inexact_function: str | None = None
-        """The function of `INEXACT_FUNCTIONS` that the statement calls, if any."""
+        """The name of a function that the statement calls and whose result can differ between
+        processors, if any. See `INEXACT_FUNCTIONS`."""
         self.fires_triggers = False
         """Whether the statement may fire a trigger."""
         self.moves_savepoints = False

@@ -86,7 +86,7 @@ class Watched(msgspec.Struct, array_like=True, frozen=True):
     until_ms: int = 0
     """The time at which recording ends, on the log's clock, or 0 if recording is off."""
     ended: str = ""
-    """The previous history's ID, which the last restore or recovery replaced."""
+    """The ID of the history that ended with the last restore or recovery."""
 
     def position(self, index: int) -> str:
         """Return the position string with which a client resumes after the log entry at `index`."""
@@ -113,7 +113,8 @@ def begin_history(connection: apsw.Connection, index: int, clock_ms: int, seed: 
 
 
 def extend_watch(connection: apsw.Connection, index: int, clock_ms: int, seed: int) -> Watched:
-    """Record the changes after the entry at `index`, for at least `RETENTION_MS`."""
+    """Record the changes that follow the entry at `index`, and keep recording for at least
+    `RETENTION_MS`."""
     before = watched(connection)
     if not before.until_ms:
         connection.execute(_INSERT, (index, clock_ms, encode([])))
@@ -212,7 +213,10 @@ def permission_error(access: Access, user: int, since: int, wanted: ChangeFilter
 def changes_since(
     connection: apsw.Connection, since: int, wanted: ChangeFilter, permissions: Permissions | None
 ) -> ChangePage | Failed:
-    """Return the changes of the entries after `since`, scanning about `PAGE_BYTES` at most."""
+    """Return the changes made after the log index `since`.
+
+    The scan stops after about `PAGE_BYTES` bytes.
+    """
     history = "FROM main.sqlite_raftsql_history"
     ((oldest,),) = connection.execute(f"SELECT min(log_index) {history}", can_cache=False)
     if oldest is None or since < oldest:

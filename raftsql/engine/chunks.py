@@ -143,7 +143,7 @@ class StatementLog:
         return 0 if self.spool is None else -(-self.spool.size // CHUNK_BYTES)
 
     def chunk(self, number: int) -> bytes:
-        """Return the body of a CHUNK entry. Any thread may call this."""
+        """Return chunk `number` of the statements, as the body of a CHUNK entry. Thread-safe."""
         assert self.spool is not None, "the write has chunks"
         return self.spool.read(number * CHUNK_BYTES, CHUNK_BYTES)
 

@@ -85,12 +85,16 @@ class CompiledStatement:
     is_plain: bool = False
     """Whether the statement only changes rows, without RETURNING, counters or schema changes."""
     is_examined: bool = False
-    """Whether `Compiler.examine` has set `is_cheap` and `is_quick`."""
+    """Whether `Compiler.examine` has inspected the statement's bytecode. Until then, `is_cheap` and
+    `is_quick` are not known."""
     is_cheap: bool = False
     """Whether the statement may run in the event loop. See `raftsql.engine.cost`."""
     is_quick: bool = False
-    """Whether the statement can take the fast path, `Statements._run_quick`. Such a statement has
-    `is_plain` set, fires no trigger, and needs no update hook to check its rowids."""
+    """Whether the statement can take the fast path, `Statements._run_quick`.
+
+    Such a statement only changes rows (see `is_plain`), fires no trigger, and needs no update hook
+    to check its rowids.
+    """
 
 
 class Compiler:

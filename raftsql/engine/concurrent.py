@@ -50,10 +50,14 @@ from raftsql.sql.commands import (
 )
 
 MAX_HISTORY_STATEMENTS: Final = 256
-"""Maximum number of statements in a history. A longer transaction keeps the write lock."""
+"""Maximum number of statements that a concurrent transaction records for replay.
+
+A transaction with more statements keeps the write lock until it ends.
+"""
 
 MAX_HISTORY_BYTES: Final = 256 << 10
-"""Maximum size of the SQL and parameters in a history, including the snapshot reads."""
+"""Maximum size in bytes of the SQL and parameters that a concurrent transaction records for replay,
+including its snapshot reads."""
 
 _OBJECT_BYTES: Final = 32
 """Estimated memory overhead of one decoded row or parameter."""
@@ -115,7 +119,7 @@ class ConcurrencyStats:
 
 
 class _Step(Struct, eq=False):
-    """A statement in the history."""
+    """A statement that a concurrent transaction has executed and may have to replay."""
 
     sql: str
     """The client's SQL, for error messages."""
@@ -162,7 +166,8 @@ class ConcurrentTransaction:
         self._last_rowid = counters.last_insert_rowid
         self._attempt: OpenTransaction | None = None
         self._partial: set[_Step] | None = None
-        """The history steps that have run in a partial attempt. None for a complete attempt."""
+        """The recorded statements that have run in the open attempt, if the attempt replayed only
+        part of the transaction. None if the attempt replayed the whole transaction."""
         self.holds_lock = False
         """Whether the transaction has fallen back to keeping the write lock."""
         self.aborted = False
@@ -194,8 +199,11 @@ class ConcurrentTransaction:
     def _execute_optimistically(
         self, statement: Statement | Batch, clock_ms: int, seed: int, check: Check
     ) -> Done | Failed | None:
-        """Execute a statement and add it to the history. Return None, without executing the
-        statement, if the transaction must fall back first."""
+        """Execute a statement and record it for replay.
+
+        If the transaction must first fall back to keeping the write lock, return None without
+        executing the statement.
+        """
         if failed := self._ensure_attempt(self._dependencies(statement), check):
             return failed
         writer = self._writer
@@ -227,7 +235,11 @@ class ConcurrentTransaction:
         return result
 
     def validate(self, check: Check) -> Failed | None:
-        """Make the attempt complete. If a result has changed, roll back and return the conflict."""
+        """Check that the transaction's earlier statements still have the same results, replaying
+        them if necessary.
+
+        If a result has changed, roll the transaction back and return the conflict.
+        """
         return None if self.holds_lock else self._ensure_attempt(None, check)
 
     def change_settings(self, settings: Settings, check: Check) -> Failed | None:

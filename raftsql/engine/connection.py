@@ -152,7 +152,7 @@ class PinnedEnvironment(FunctionHost):
     def report_to(
         self, connection: apsw.Connection, progress: Callable[[], bool], interval: int
     ) -> None:
-        """Install `progress` as the progress handler of SQLite and of raftsql's SQL functions."""
+        """Install `progress` as SQLite's progress handler. raftsql's SQL functions call it too."""
         connection.set_progress_handler(progress, interval)
         self._progress = progress
 
@@ -270,7 +270,10 @@ PRAGMAS: Final[dict[str, str]] = {
 
 
 def _set_format(connection: apsw.Connection) -> None:
-    """Set the file's format, which no command may change."""
+    """Set the page size, page checksums, text encoding, auto-vacuum mode and journal mode.
+
+    No command may change these settings.
+    """
     connection.reserve_bytes("main", CHECKSUM_BYTES)
     connection.execute("PRAGMA page_size = 4096")
     connection.execute("PRAGMA encoding = 'UTF-8'")

@@ -76,7 +76,8 @@ class ClientCounters:
         self._running = None
 
     def counted_since(self, total: int, changes: int) -> tuple[int, int] | None:
-        """Return the value for `Done.counted`, which lets the client update its own counters.
+        """Return the number of changed rows to report in `Done.counted`. The client uses this
+        number to update its own counters.
 
         `total` is the client's total_changes() before the statements ran, and `changes` is the
         number of rows that the statements changed directly.

@@ -25,7 +25,10 @@ def code_of(error: BaseException) -> int:
 
 
 def with_code(error: apsw.Error, code: int) -> apsw.Error:
-    """Attach an SQLite result code to an error. An error without a code would stop the node."""
+    """Attach an SQLite result code to an error.
+
+    The node treats an error without a result code as fatal.
+    """
     error.result = code  # type: ignore[attr-defined]
     error.extendedresult = code  # type: ignore[attr-defined]
     return error

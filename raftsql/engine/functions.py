@@ -197,7 +197,8 @@ class Functions:
         return "".join(self._padded(text, length, fill)[::-1])
 
     def _padded(self, text: Value, length: Value, fill: Value) -> tuple[str, str]:
-        """Return the padding needed to reach `length`, and the text truncated to that length."""
+        """Return the padding that extends the text to `length`, and the text truncated to
+        `length`."""
         plain, size, filling = self._text(text), integer_of(length), self._text(fill)
         missing = size - len(plain)
         if missing <= 0 or not filling:

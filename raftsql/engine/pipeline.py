@@ -301,8 +301,8 @@ class Pipeline:
         return [command.result for command in executed]
 
     def _holds(self, entries: Sequence[Entry]) -> bool:
-        """Return whether SQLite's transaction contains exactly the effects of a prefix of
-        `entries`."""
+        """Return whether the open SQLite transaction contains the effects of the first few
+        `entries`, and nothing else."""
         executed, transaction = self.executed, self.transaction
         if not self.is_open:
             return False

@@ -88,7 +88,10 @@ class _ReservedTable:
 
 @dataclass
 class AutocommitWrite:
-    """An autocommit write. `RowidReservations.run` replaces `body` if it rewrites the SQL."""
+    """The request of an autocommit write.
+
+    If `RowidReservations.run` rewrites the SQL, the rewritten request replaces `body`.
+    """
 
     work: Work
     body: bytes
@@ -108,10 +111,10 @@ class RowidReservations:
         self._writer = writer
         self._tables: dict[str, _ReservedTable] = {}
         self._inserts: dict[str, Insert | None] = {}
-        """The analyzed statements, by their original SQL."""
+        """A cache of analyzed INSERT statements, keyed by their original SQL."""
         self._cached_characters = 0
         self._schema = writer.statements.schema
-        """The schema that `_inserts` is valid for."""
+        """The schema against which the cached INSERT statements were analyzed."""
 
     def reserve(self, statement: Statement | Batch) -> Rewritten | None:
         """Reserve rowids for a statement of a concurrent transaction.
@@ -139,7 +142,7 @@ class RowidReservations:
             del self._tables[reservation.insert.table]
 
     def is_free(self, reservation: Reservation) -> bool:
-        """Return whether no row has taken one of the reserved rowids."""
+        """Return whether all rowids in `reservation` are still unused in the table."""
         insert = reservation.insert
         sql = f"SELECT 1 FROM {quoted(insert.table)} WHERE {insert.rowid} BETWEEN ? AND ? LIMIT 1"
         bounds = [reservation.first, reservation.last]

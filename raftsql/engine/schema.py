@@ -290,7 +290,8 @@ def tables_with_prefix(connection: apsw.Connection, prefix: str) -> list[str]:
 
 
 PLAIN, GENERATED_STORED = 0, 3
-"""Values of `hidden` in table_xinfo."""
+"""The values of the `hidden` column in PRAGMA table_xinfo for an ordinary column and for a STORED
+generated column."""
 
 
 def stored_columns(connection: apsw.Connection, table: str, kinds: Collection[int]) -> list[str]:

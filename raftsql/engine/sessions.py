@@ -127,7 +127,7 @@ def owner_of(nonce: bytes) -> int:
 
 
 class Usage(msgspec.Struct, eq=False):
-    """The sessions and the result memory that one user is using."""
+    """One user's resource usage: open sessions, and memory for stored results."""
 
     sessions: int = 0
     kept_bytes: int = 0
@@ -155,7 +155,8 @@ class Session(msgspec.Struct, eq=False):
     kept_bytes: int = 0
     """The memory used by the unacknowledged results, in bytes."""
     pins: deque[tuple[int, int]] = msgspec.field(default_factory=deque)
-    """The rows that contain this session's results, as (highest sequence number, row key)."""
+    """The database rows that hold this session's stored results and so cannot be deleted yet. Each
+    item is (highest sequence number, row key)."""
 
 
 class Sessions:
@@ -188,7 +189,7 @@ class Sessions:
         self._load()
 
     def move(self, connection: apsw.Connection) -> None:
-        """Use `connection`, a new connection to the same database file, from now on."""
+        """Switch to `connection`, which must be a new connection to the same database file."""
         assert not self.unsaved, "the old connection has unsaved records"
         self._connection = connection
         self._cursor = connection.cursor()

@@ -32,7 +32,7 @@ from raftsql.sql.commands import (
 )
 
 UNSET: Final = -1
-"""The value of `Writer.settings` before the first command."""
+"""A placeholder for `Writer.settings` that means no command has set the settings yet."""
 
 DEFER: Final = int(Settings.DEFER_FOREIGN_KEYS)
 
@@ -41,7 +41,7 @@ WAL_HEADER_BYTES: Final = 24
 
 
 def setting_pragmas(changed: int, settings: int) -> list[str]:
-    """Return a PRAGMA for each flag in `changed`, with the flag's value taken from `settings`."""
+    """Return the PRAGMA statements that set each flag in `changed` to its value in `settings`."""
     return [
         f"PRAGMA {str(setting.name).lower()} = {'ON' if settings & setting else 'OFF'}"
         for setting in STATEMENT_SETTINGS

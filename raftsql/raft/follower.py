@@ -84,7 +84,7 @@ class Follower(NonLeader):
         self.verified = 0
         """The index up to which this log is known to match the current leader's log."""
         self.responded_sequence = -1
-        """The highest sequence number of a heartbeat to which this follower has responded."""
+        """The sequence number of the newest heartbeat that this follower has responded to."""
         self._randomize_timeout()
         self.postpone()
 

@@ -199,7 +199,8 @@ class Leader:
         return proposed
 
     def _check_voters(self, voters: list[NodeId]) -> None:
-        """Raise `ProposalDropped` if `voters`, the proposed voter set, could not run the cluster.
+        """Raise `ProposalDropped` if the proposed voter set, `voters`, could not keep the cluster
+        available.
 
         A majority of `voters` must be responsive. Otherwise the change could be neither committed
         nor undone, and no leader could be elected.

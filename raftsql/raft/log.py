@@ -150,7 +150,7 @@ class Log:
         self.stored = min(self.stored, first - 1)
 
     def slice(self, first: int, last: int, *, max_bytes: int, max_entries: int) -> Sequence[Entry]:
-        """Return the entries from `first` to `last`, stopping at `max_bytes` or `max_entries`.
+        """Return the entries from `first` to `last`, limited to `max_bytes` and `max_entries`.
 
         The first entry is always returned, even if it exceeds `max_bytes`.
         """

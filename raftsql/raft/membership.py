@@ -204,7 +204,7 @@ def _check_leaves_a_voter(membership: Membership, node: NodeId) -> None:
 
 
 class History:
-    """The membership in effect at the applied index, and all later memberships in the log."""
+    """The memberships in the log, starting with the membership in effect at the applied index."""
 
     __slots__ = ("_steps",)
 

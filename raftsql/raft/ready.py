@@ -87,7 +87,7 @@ NOTHING = Ready()
 
 
 class Proposed(Struct, frozen=True, gc=False):
-    """The first index and the term of a batch of proposals.
+    """The log position of a batch of proposed entries: the first entry's index, and the term.
 
     A proposal is lost if an entry from a different term commits at its index.
     """

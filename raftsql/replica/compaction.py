@@ -61,7 +61,7 @@ class LogCompaction:
     def __init__(
         self, node: Node, journal: Journal, executor: SerialExecutor, checkpoints: Checkpoints
     ) -> None:
-        """`executor` must be the executor that writes the journal."""
+        """Create the log compactor. `executor` must be the executor that writes the journal."""
         self._node = node
         self._journal = journal
         self._executor = executor

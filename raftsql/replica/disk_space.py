@@ -37,9 +37,9 @@ SMALL_WRITE_BYTES: Final = 1 << 20
 """Disk space in bytes that a write may always use, even if the reserve is exhausted."""
 
 LAST_RESERVE_DIVISOR: Final = 16
-"""The reserve divided by this number is the disk space that only the Raft log may use.
+"""The divisor that determines how much of the disk reserve is kept for the Raft log alone.
 
-DELETE and DROP may use the rest of the reserve.
+With a divisor of 16, the log keeps 1/16 of the reserve. DELETE and DROP may use the rest.
 """
 
 
@@ -47,7 +47,10 @@ class DiskSpace:
     """Measures this node's free disk space, and decides whether a write may proceed."""
 
     def __init__(self, database: Path, node: Node, live_bytes: Callable[[], int]) -> None:
-        """`live_bytes` returns the size of the database without its free pages."""
+        """Create a monitor for the disk that holds `database`.
+
+        `live_bytes` returns the size of the database in bytes, excluding its free pages.
+        """
         self._database = database
         self._node = node
         self._live_bytes = live_bytes

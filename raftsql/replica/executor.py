@@ -42,7 +42,10 @@ class SerialExecutor:
         failed: Callable[[BaseException], None],
         after_result: Callable[[], None] = lambda: None,
     ) -> None:
-        """`after_result` is called in the event loop after each completion callback."""
+        """Create an idle executor.
+
+        `after_result` is called in the event loop after each job's completion callback.
+        """
         self._loop = asyncio.get_running_loop()
         self._name = name
         self._failed = failed

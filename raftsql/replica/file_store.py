@@ -93,7 +93,7 @@ class FileStore:
         return self._directory / f"{restore.digest.hex()}.db"
 
     def held(self, restore: Restore) -> Path | None:
-        """Return the path of the complete file, or None if the store doesn't have it."""
+        """Return the path of a fully received file, or None if the store doesn't have the file."""
         path = self.named(restore)
         return path if path.exists() and _size(path) == restore.size_bytes else None
 

@@ -52,7 +52,10 @@ COPY_PAUSE: Final = 1.0
 """Ratio of sleep time to work time for a background copy. The pauses let journal writes proceed."""
 
 _TAKEN: Final = "-restoring-"
-"""The marker in the name of a restore file that is being installed. The digest follows it."""
+"""The infix that marks a restore file as being installed.
+
+The file's name is the database's name, followed by this infix and the file's digest.
+"""
 
 RestoreCallback = Callable[[Entry, bytes | None], None]
 
@@ -105,7 +108,8 @@ class DatabaseInstaller:
         self.received: FetchedSnapshot | None = None
         """The latest snapshot received from a leader."""
         self.waiting_for = ""
-        """A description of the file or entry that the installer is waiting for, for the status."""
+        """The file or log entry that the installer is waiting for, as shown in the node's
+        status."""
         self._cleaned_at = 0.0
         self._task: asyncio.Task[None] | None = None
         # Delete the partial files of an earlier process. Keep any file that was about to become the

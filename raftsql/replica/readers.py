@@ -42,7 +42,10 @@ class Readers:
         vfs: str = "",
         access: Callable[[], Access] = Access,
     ) -> None:
-        """`clock` returns monotonic seconds. `access` returns the current users and grants."""
+        """Set up read access to the database at `path`.
+
+        `clock` returns monotonic time in seconds. `access` returns the current users and grants.
+        """
         self._path = path
         self._clock = clock
         self._vfs = vfs

@@ -141,7 +141,11 @@ class Fetch(Struct, frozen=True):
 
 
 class Reopen(Struct, frozen=True):
-    """Reopen the database. If `outvoted` is set, record that leader as corrupt in the database."""
+    """Reopen the database.
+
+    If `outvoted` is set, also record in the database that a majority found the data of the leader
+    `outvoted` to be corrupt.
+    """
 
     outvoted: OutvotedLeader | None = None
 
@@ -150,7 +154,7 @@ Action: TypeAlias = Wait | ComputeChecksum | Fetch | Reopen
 
 
 class Report(NamedTuple):
-    """A notification that the data of `node` has differed from the majority's since `position`."""
+    """A notification that `node` has diverged from the majority, starting at `position`."""
 
     node: NodeId
     position: int
@@ -198,7 +202,10 @@ class Repair:
 
     @property
     def awaits_majority(self) -> bool:
-        """Whether this node's data may be the only correct copy, and so must not be replaced."""
+        """Whether the repair is waiting for a majority to agree on different data.
+
+        Until then, this node's data may be the only correct copy and must not be replaced.
+        """
         return isinstance(self.fault, Divergence) and not self.fault.has_source
 
     def status(self, index: int) -> RepairStatus:

@@ -399,9 +399,10 @@ class PendingReads:
     """The reads that are waiting for a read index to arrive or to be applied."""
 
     def __init__(self, node: Node, serve: Serve, now_ms: Callable[[], int]) -> None:
-        """`serve` runs a list of reads, and `now_ms` returns the current time.
+        """Create an empty queue of reads.
 
-        The queue does not use `node.now`, which may be outdated after a process pause.
+        `serve` runs a list of reads. `now_ms` returns the current time, and is used because
+        `node.now` may be outdated after a process pause.
         """
         self._node = node
         self._serve = serve
@@ -417,7 +418,8 @@ class PendingReads:
         self.has_new = False
         """Whether new reads have been queued since the last call to `begin`."""
         self.follows_apply = False
-        """Whether `applied` must be called after the next apply."""
+        """Whether the queue is waiting for entries to be applied. If so, the replica must call
+        `applied` after applying the next batch."""
         self._in_flight = 0
         """The number of reads in outstanding read index requests."""
         self.lone: Read | None = None

@@ -52,7 +52,8 @@ MAX_PIPELINE_DEPTH = 32
 """Maximum number of unapplied commits in the pipeline. Further transactions wait."""
 
 DRAIN_AFTER_MS = 50
-"""Delay in applying committed entries after which the write lock is no longer granted.
+"""Maximum time in milliseconds that committed entries may stay unapplied before the scheduler stops
+granting the write lock.
 
 Transactions then wait until the entries have been applied.
 """

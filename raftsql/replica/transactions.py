@@ -141,7 +141,7 @@ class TransactionRequest(Struct, eq=False):
     deadline_ms: int = 0
     limits: StatementLimits = NO_LIMITS
     settings: Settings | None = None
-    """The settings for the statements, if they differ from the transaction's first settings."""
+    """The settings for these statements, or None to use the transaction's initial settings."""
     cancelled: bool = False
     observer: RequestObserver | None = None
 
@@ -297,7 +297,8 @@ class ClientTransaction:
 
     @property
     def _is_optimistic(self) -> bool:
-        """Whether the transaction is concurrent, and releases the write lock between requests."""
+        """Whether the transaction is concurrent and still releases the write lock between
+        requests."""
         return isinstance(self._open, ConcurrentTransaction) and not self._open.holds_lock
 
     def _submit(

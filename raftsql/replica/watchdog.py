@@ -38,7 +38,8 @@ class Watchdog:
     """
 
     def __init__(self, interval_ms: int) -> None:
-        """`interval_ms` is the time between two calls of `check`."""
+        """Create a watchdog whose `check` method will be called every `interval_ms`
+        milliseconds."""
         self._interval_ms = interval_ms
         self._statement: StatementCheck | None = None
         self._running_ms = 0

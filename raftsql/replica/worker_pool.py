@@ -71,10 +71,7 @@ class Worker(Protocol):
     def send(self, request: Request) -> None: ...
 
     def kill(self) -> None:
-        """Kill the worker.
-
-        The pool receives no further responses or exit report from the worker.
-        """
+        """Kill the worker. After this call, the worker reports neither responses nor its exit."""
 
 
 class _State(Enum):
@@ -173,7 +170,11 @@ class WorkerPool:
         respond: Callable[[Read, Page | Failed], None],
         fail: Callable[[BaseException], None],
     ) -> None:
-        """`start_worker` may raise `ReadBusy`. `fail` stops the node after a fatal error."""
+        """Create a pool with no workers.
+
+        `start_worker` starts a worker or raises `ReadBusy`. `fail` stops the node after a fatal
+        error.
+        """
         self._start_worker = start_worker
         self._access = access
         self._now_ms = now_ms

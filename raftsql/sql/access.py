@@ -73,7 +73,7 @@ class User(msgspec.Struct, array_like=True, frozen=True):
     secret: bytes
     """The hash of the password, encrypted with the cluster's secret."""
     since: int
-    """The log index at which the password was set. Older tokens are invalid."""
+    """The log index at which the password was set. Tokens issued before this index are invalid."""
     role: Role = Role.NONE
     tables: dict[str, Role] = {}
     """The user's grants, keyed by lowercase table name."""
@@ -203,7 +203,10 @@ class InvalidAccessChange(Exception):
 
 
 def apply_change(access: Access, change: Change, *, by: int, index: int) -> Access:
-    """Return the state after a change that the user with ID `by` requested at log `index`."""
+    """Apply a change to the users or grants, and return the new state.
+
+    `by` is the ID of the requesting user, and `index` is the log index of the change.
+    """
     _check_requester(access, change, by)
     if isinstance(change, AddUser):
         return _add_user(access, change, index)

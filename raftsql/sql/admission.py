@@ -42,9 +42,9 @@ class StatementInfo(NamedTuple):
     kind: StatementKind
     validation: ValidationResult
     control: Control = Control.NONE
-    """Set when the kind is TRANSACTION."""
+    """The transaction control operation. Set only if the statement's kind is TRANSACTION."""
     setting: SettingChange | FixedSetting | None = None
-    """Set when the kind is SETTING."""
+    """The setting that the statement reads or changes. Set only if its kind is SETTING."""
     message: str = ""
     """The error message, if the kind is REJECTED."""
     uses_counters: bool = False
@@ -122,10 +122,10 @@ MIN_INTEGER: Final = -(1 << 63)
 MAX_INTEGER: Final = (1 << 63) - 1
 
 MAX_PARAMETERS: Final = 32_766
-"""SQLite's SQLITE_MAX_VARIABLE_NUMBER."""
+"""Maximum number of parameters in a statement (SQLITE_MAX_VARIABLE_NUMBER)."""
 
 MAX_LENGTH: Final = 64 * 1024 * 1024
-"""SQLite's SQLITE_MAX_LENGTH, in bytes."""
+"""Maximum size of a string or BLOB in bytes (SQLITE_MAX_LENGTH)."""
 
 MAX_VALUES: Final = 1 << 20
 """Maximum number of msgpack values in a request body, including rows and parameter names. The

@@ -188,7 +188,7 @@ _PAGES: Final = Explanation(
 PAGE_NUMBERS: Final = Explanation(
     "page numbers differ between nodes", "select only the other columns"
 )
-"""The reason to reject sqlite_schema.rootpage in a write."""
+"""The explanation given when a write is rejected for reading sqlite_schema.rootpage."""
 
 _PREPARED: Final = Explanation(
     "it shows the prepared statements of one connection, which differ between nodes",

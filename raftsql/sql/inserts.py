@@ -94,14 +94,16 @@ class InsertTemplate:
     _parameter_count: int
     """The length of a list of values for the original statement."""
     _order: list[int]
-    """For each parameter of `sql`, an index into the list `original values + rowids`."""
+    """The source of each parameter value in the rewritten `sql`. Each item is an index into the
+    original parameter values followed by the rowids."""
 
     @property
     def row_count(self) -> int:
         return len(self._slots)
 
     def source(self, parameters: Parameters) -> RowidSource:
-        """Return where the original statement gets its rowids with these parameters."""
+        """Return whether the original statement uses generated or explicit rowids when it is
+        executed with `parameters`."""
         if not self._fits(parameters):
             return RowidSource.UNKNOWN
         explicit = sum(_is_explicit(slot, parameters) for slot in self._slots)

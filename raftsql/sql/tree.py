@@ -79,9 +79,9 @@ class Limit(NamedTuple):
     """A LIMIT clause on unsorted rows. Each integer is an index into the statement's tokens."""
 
     start: int | None
-    """The first name or literal after the LIMIT keyword."""
+    """The token index of the first name or literal after the LIMIT keyword."""
     row_count: int | None
-    """The row count, if it is a single literal or parameter."""
+    """The token index of the row count, if the count is a single literal or parameter."""
 
 
 class Outline(NamedTuple):
