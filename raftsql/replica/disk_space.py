@@ -1,7 +1,7 @@
 """Keeps writes from filling the disks.
 
-A node whose disk is full has to stop. So each node keeps a reserve of free space, which only
-statements that free space may use. Two checks protect it:
+A node whose disk is full has to stop. Each node therefore keeps a disk reserve, which only DELETE
+and DROP statements may use. Two checks protect the reserve:
 
 - Before a write starts: every node reports to the leader whether its reserve is intact. If too few
   voters have an intact reserve, the leader accepts only DELETE and DROP.

@@ -1,8 +1,9 @@
 """Starts and kills worker processes through a fork server.
 
 Starting Python takes a hundred times as long as a fork, but a node can't fork safely: it has
-threads, gRPC and open SQLite connections. So the first read that needs a worker starts this module
-as a program. It imports what a worker needs, never opens the database, and forks on request.
+threads, gRPC and open SQLite connections. The first read that needs a worker therefore starts this
+module as a separate process, the fork server. The fork server imports what a worker needs, never
+opens the database, and forks on request.
 
 The fork server never runs SQL, so it always notices when its socket closes. It then kills its
 workers and exits. Workers therefore never outlive their node, even if the node is killed while they

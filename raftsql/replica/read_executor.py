@@ -1,12 +1,13 @@
 """Runs reads: provably cheap ones in the event loop, and all others in worker processes.
 
 A lookup by key takes a few microseconds, much less than a round trip to another process. So an
-autocommit read is first tried on the `InlineReader`. If that gives up, the read starts again in the
-`WorkerPool`. Reads in a transaction always go to the pool, because a later statement may be
-expensive and must see the same snapshot.
+autocommit read is first tried on the `InlineReader`. If the read turns out to be expensive, it is
+restarted in the `WorkerPool`. Reads in a transaction always go to the pool, because a later
+statement may be expensive and must see the same snapshot.
 
-Many cheap reads add up. They run in batches, and after `TURN_SECONDS` the remaining ones wait
-until the event loop has handled its other work.
+A large number of cheap reads could still block the event loop. Cheap reads therefore run in
+batches, and after `TURN_SECONDS` the remaining reads wait until the event loop has handled its
+other work.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """The read connections and worker processes of one database file.
 
-They are closed together, because nothing may have the file open while a snapshot or a restore
-replaces it. The writer thread closes them, so a lock protects the connections.
+All connections and workers are closed together, because nothing may have the file open while a
+snapshot or a restore replaces it. The writer thread closes them, so a lock protects the
+connections.
 """
 
 from __future__ import annotations

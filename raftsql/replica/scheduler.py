@@ -8,9 +8,10 @@ shorter than a batch, because a batch keeps the lock during replication. All wai
 concurrent transactions therefore share one turn.
 
 While a COMMIT is being replicated, the next transaction may already execute on top of it
-(`engine/pipeline.py`). SQLite cannot commit only the lower part of that work. So the leader
-responds to the clients of committed transactions immediately, and applies all of them later with
-one SQLite COMMIT. It applies them earlier if a read is waiting for them.
+(`engine/pipeline.py`). SQLite cannot commit the earlier transaction without the later one. The
+leader therefore responds to the clients of committed transactions immediately, and applies all of
+them later with one SQLite COMMIT. If a read is waiting for those transactions, the leader applies
+them sooner.
 """
 
 from __future__ import annotations

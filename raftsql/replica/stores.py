@@ -1,10 +1,10 @@
 """Opens the journal and the database at startup, and checks that they are consistent.
 
 The journal is normally ahead of the database. The database may be ahead only if the node crashed
-after installing a snapshot but before resetting the journal, which an install marker in the data
-directory records. Any other mismatch means that durable data was lost, possibly including votes or
-acknowledged entries, so the node must not start. The journal is created first, so a database
-without a journal is also an error.
+after installing a snapshot but before resetting the journal. An install marker in the data
+directory identifies that case. Any other mismatch means that durable data was lost, possibly
+including votes or acknowledged entries, so the node must not start. The journal is created first,
+so a database without a journal is also an error.
 """
 
 from __future__ import annotations

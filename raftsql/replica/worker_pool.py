@@ -5,8 +5,8 @@ itself, from its first query until it closes. An autocommit read has a snapshot 
 the last page. All reads of a transaction share one snapshot, and run one after another.
 
 When a client abandons a read, the pool responds immediately and interrupts the worker. A worker
-that is stuck in a single SQLite step doesn't notice that, and is killed after a grace period. The
-client then gets an error for every further use of that snapshot.
+that is stuck in a single SQLite step doesn't notice the interrupt, and is killed after a grace
+period. The client then gets an error for every further use of that snapshot.
 
 The pool performs no I/O and reads no clock by itself. In production its workers are processes; the
 simulator gives it workers that run in the same process.
