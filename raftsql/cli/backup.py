@@ -300,10 +300,8 @@ DIFFERENT: Final = 1
 """The exit code of `verify` if the data differs."""
 
 INCOMPLETE: Final = 3
-"""The exit code of `verify` if a node provided no checksum.
-
-Other commands exit with this code if a node is unreachable.
-"""
+"""The exit code of `verify` if a node provided no checksum. Other commands use the same exit code
+if a node is unreachable."""
 
 MAX_TIMEOUT_SECONDS: Final = 1_000_000
 

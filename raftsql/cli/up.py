@@ -38,10 +38,8 @@ STOP_TIMEOUT_SECONDS = 15.0
 POLL_SECONDS = 0.05
 
 MAX_RESTARTS = 5
-"""Maximum number of restarts per node within RESTARTS_SECONDS.
-
-The nodes share one budget, which is this limit times the number of nodes.
-"""
+"""Number of restarts per node that are allowed within RESTARTS_SECONDS. The limit is enforced on
+the total for all nodes, so one node may restart more often."""
 
 RESTARTS_SECONDS = 60.0
 

@@ -264,8 +264,8 @@ MAX_EVENT_LENGTH: Final = 500
 
 
 class Listener:
-    """The latest cluster state and the timeline events that are waiting to be sent on one event
-    stream."""
+    """The pending updates for one event stream: the latest cluster state and any unsent timeline
+    events."""
 
     def __init__(self, caller: Caller | None) -> None:
         self.caller = caller

@@ -309,7 +309,8 @@ PINNED: Final = "the time and random numbers are chosen once and replicated with
 async def check(request: ConsoleRequest) -> Response:
     """Validate each statement in the request's SQL.
 
-    For each statement, return the validation status and the text ranges responsible for the status.
+    For each statement, return the validation status and the ranges of SQL text that caused the
+    status.
     """
     sql, mode = request.body.sql, Mode(request.console.host.settings.mode)
     if len(sql) > MAX_VALIDATED_LENGTH:

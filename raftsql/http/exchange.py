@@ -59,8 +59,8 @@ class Exchange:
         self._has_body = False
         self._held = 0
         self._encoding_seconds = 0.0
-        """The number of seconds that the previous chunk took to encode, or 0 if that chunk was the
-        last of its result."""
+        """The time in seconds that the previous chunk took to encode. The value is reset to 0 at
+        the end of each result."""
         self._task = asyncio.current_task()
         self._disconnect: asyncio.Task[None] | None = None
         """The task that waits for the client to disconnect. The task is created only for slow

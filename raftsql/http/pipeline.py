@@ -42,7 +42,7 @@ MAX_STREAMS_PER_USER: Final = 500
 """Maximum number of open streams per user, so that one user cannot use up the node's streams."""
 TRANSACTION_IDLE_SECONDS: Final = 60.0
 """The idle timeout of a stream with state, such as an open transaction. The leader aborts a
-transaction sooner if it holds the write lock and other writers are waiting."""
+transaction sooner if the transaction holds the write lock and other writers are waiting."""
 IDLE_SECONDS: Final = 10.0
 """The idle timeout of a stream without state."""
 STATELESS: Final = "stateless"
@@ -67,7 +67,7 @@ class Null(msgspec.Struct, tag="null"):
 
 class Integer(msgspec.Struct, tag="integer"):
     value: Annotated[str, msgspec.Meta(pattern=r"^-?[0-9]{1,19}$")]
-    """The integer in decimal. It is a string because JavaScript numbers cannot hold 64 bits."""
+    """The integer as a decimal string, because JavaScript numbers cannot hold 64 bits."""
 
     def plain(self) -> int:
         number = int(self.value)

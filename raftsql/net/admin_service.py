@@ -79,12 +79,12 @@ class AdminService(LeaderService):
     _stub = RelayingAdminStub
 
     def __init__(self, describe: Callable[[], Any], authenticator: Authenticator) -> None:
-        """`describe` returns the node's status."""
+        """Create the service. `describe` is a callback that returns the node's status."""
         self._describe = describe
         self._authenticator = authenticator
         self._file_transfer: FileTransfer | None = None
         self.backups: Backups | None = None
-        """Set once the node belongs to a cluster."""
+        """The component that creates backups, or None until the node has joined a cluster."""
         self._restores: Restores | None = None
         self._verified: dict[str, Any] | None = None
         self.metrics: Callable[[], str] | None = None

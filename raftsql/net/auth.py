@@ -33,8 +33,8 @@ from raftsql.sql.access import NO_USERS, Access, Role, User
 from raftsql_common import frames, scram
 
 MAX_PASSWORD_CHECKS: Final = 32
-"""Maximum number of queued password checks. One address may use at most half of the slots that the
-other addresses leave free."""
+"""Maximum number of queued password checks. One client address may use at most half of the slots
+that are not in use by other addresses."""
 
 WRONG: Final = "invalid user name or password"
 """The error message for a failed login. The message doesn't say whether the name or the password is
@@ -106,14 +106,17 @@ class Authenticator:
         clock: Callable[[], float] = time.time,
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
-        """If `always_required` is true, anonymous clients are rejected even if there are no users.
-        Without a `secret`, the node generates a random one and so trusts no other node."""
+        """Create an authenticator that has no users until `attach` is called.
+
+        If `always_required` is true, anonymous clients are rejected even if there are no users. If
+        `secret` is None, the node generates a random secret and therefore trusts no other node.
+        """
         self.audit = audit
         self.secret = secret or new_secret()
         self.always_required = always_required
         self._clock = clock
         self.access: Callable[[], Access] = lambda: NO_USERS
-        """Returns the current users and grants. The result is immutable."""
+        """A callback that returns an immutable view of the current users and grants."""
         self.knows_users: Callable[[], bool] = lambda: False
         """A callback that returns whether this node knows the cluster's users. While the callback
         returns False, an empty `access` does not prove that the cluster has no users."""
@@ -433,7 +436,7 @@ class Audit:
     """Writes audit records as JSON lines to a file, or to the node's log if there is no file."""
 
     def __init__(self, path: str = "") -> None:
-        """Raises OSError if the file can't be opened."""
+        """Open the audit file at `path`, if a path is given. Raises OSError."""
         self._file: IO[str] | None = None
         self.node = 0
         """This node's ID, or 0 until the node has been assigned an ID."""

@@ -60,7 +60,11 @@ class Autocommit:
         requests: OpenRequests,
         forward: Callable[[Forwardable], bool],
     ) -> None:
-        """`forward` sends a request to the leader, and returns False if that is impossible."""
+        """Create the autocommit handler for one stream.
+
+        `forward` is a callback that sends a request to the leader, and returns False if the request
+        can't be forwarded.
+        """
         self._replica_loop = replica_loop
         self._replica = replica_loop.replica
         self._identity = identity

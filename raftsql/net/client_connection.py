@@ -74,7 +74,7 @@ class _State(Enum):
 
 
 class ClientConnection(asyncio.Protocol):
-    """The connection of a driver, or of a node that forwards requests."""
+    """An incoming connection from a driver, or from a node that forwards requests."""
 
     _transport: asyncio.Transport
     _task: asyncio.Task[None]

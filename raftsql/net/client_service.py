@@ -122,7 +122,8 @@ class ClientService:
                 stream.responses.put(frames.Leader(self.leader_address()))
 
     def disconnect_unresponsive_nodes(self) -> None:
-        """Close the streams of forwarding nodes that have missed several consecutive checks."""
+        """Close the stream of each forwarding node that has failed several consecutive liveness
+        checks."""
         for stream in self.streams:
             if (peer := stream.forwarding_node) is not None:
                 unresponsive = is_unresponsive(self.replica_loop.node, peer.id)

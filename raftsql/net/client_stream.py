@@ -62,7 +62,8 @@ SLOW_SECONDS = 0.02
 sleeps for as long as the batch took, so that other work can run."""
 
 _FRAME_BYTES = 64
-"""The fixed cost of handling a frame, expressed as an equivalent number of bytes of SQL."""
+"""The fixed cost that is charged for each frame, in bytes of SQL that take equally long to
+handle."""
 
 
 class _State(Enum):
@@ -83,7 +84,8 @@ class ClientStream:
         """The node at the other end, if this stream carries forwarded requests."""
         self.responses = responses or ResponseQueue(loop.after_turn, service.request_metrics.settle)
         self.over = self.responses.over
-        """Set when the stream must be closed, for example because this node is shutting down."""
+        """An event that is set when the stream must be closed, for example because this node is
+        shutting down."""
         self.identity = StreamIdentity(service.authenticator, loop)
         self.cursors = OpenCursors(lambda: loop.node.now)
         self.requests = OpenRequests(

@@ -39,8 +39,8 @@ T = TypeVar("T")
 SERVICE: Final = wire.DESCRIPTOR.services_by_name["Database"].full_name
 
 MAX_CALLS: Final = 2_000
-"""Maximum number of calls in flight on a node. One user may use at most half of the slots that the
-other users leave free."""
+"""Maximum number of calls in flight on a node. One user may use at most half of the slots that are
+not in use by other users."""
 
 MAX_READ_BYTES: Final = 4 << 20
 """Maximum size of the rows that Execute returns for a read. Query has no limit."""

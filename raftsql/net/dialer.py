@@ -65,8 +65,11 @@ class Dialer:
     def __init__(
         self, secret: ClusterSecret, certificates: Certificates | None = None, offset: int = 0
     ) -> None:
-        """`certificates` are the configured node certificates, if any. `offset` is a node's peer
-        port minus its client port."""
+        """Create a dialer that authenticates this node with `secret`.
+
+        If `certificates` is None, the TLS certificates are derived from the secret. `offset` is
+        added to a node's client port to obtain the node's peer port.
+        """
         self.secret = secret
         self.certificates = certificates
         self.tls = certificates or DerivedCertificates(secret)

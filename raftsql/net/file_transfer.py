@@ -92,7 +92,7 @@ class Bandwidth:
     """A bandwidth limit that is shared by a node's file transfers."""
 
     def __init__(self, bytes_per_second: int) -> None:
-        """If `bytes_per_second` is 0, the bandwidth is unlimited."""
+        """Create a limit of `bytes_per_second`. A value of 0 means unlimited."""
         self.bytes_per_second = bytes_per_second
         self._free_at = 0.0
         """The earliest time at which the next chunk may be sent without exceeding the rate."""
@@ -133,8 +133,11 @@ class FileTransfer:
         restore_bytes_per_second: int = 0,
         snapshot_bytes_per_second: int = 0,
     ) -> None:
-        """Restores and snapshots have separate bandwidth limits, because a client is waiting for a
-        restore, while a snapshot is sent in the background."""
+        """Set up file transfers with the given bandwidth limits (0 means unlimited).
+
+        Restores and snapshots have separate limits, because a client is waiting for a restore,
+        while a snapshot is sent in the background.
+        """
         self._me = me
         self._replica_loop = replica_loop
         self._restores = Bandwidth(restore_bytes_per_second)

@@ -75,7 +75,10 @@ class Upstream:
         dialer: Dialer,
         node: NodeId = NO_NODE,
     ) -> None:
-        """`lost` is called when the connection has closed. `node` is this node's ID."""
+        """Create a connection from this node, whose ID is `node`, to the leader at `address`.
+
+        `lost` is called when the connection has closed.
+        """
         self.address = address
         self._dialer = dialer
         self._node = node
@@ -86,11 +89,11 @@ class Upstream:
         self._numbers: dict[tuple[int, int], int] = {}
         """Upstream request numbers, keyed by (client, the client's request number)."""
         self._ready = asyncio.Event()
-        """Set when there may be something to send."""
+        """An event that is set when there may be requests to send."""
         self._pending: dict[int, tuple[ClientStream, int, int, int]] = {}
-        """The open requests by upstream number. Each value contains the client, the client's
-        request number, the upstream transaction number and, for a COMMIT, the client's transaction
-        number."""
+        """The open requests, keyed by upstream request number. Each value is a tuple of (client,
+        client request number, upstream transaction number, client transaction number). The last
+        field applies only to a COMMIT."""
         self._transactions: dict[tuple[int, int], int] = {}
         """Upstream transaction numbers, keyed by (client, the client's transaction number)."""
         self._number = 0
@@ -252,7 +255,8 @@ class _LeaderConnection(asyncio.Protocol):
     def __init__(
         self, respond: Callable[[_Response | frames.Executing], None], changed: Callable[[], None]
     ) -> None:
-        """`changed` is called when the connection becomes writable or fails."""
+        """Create the protocol. `respond` is called with each response from the leader, and
+        `changed` is called when the connection becomes writable or fails."""
         self.failure = ""
         """The reason why the connection was closed, or an empty string while it is open."""
         self._respond = respond

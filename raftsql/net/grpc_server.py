@@ -335,8 +335,8 @@ class _Guard(grpc.aio.ServerInterceptor):
     def _quota_of(self, call: Call) -> Quota:
         """Return the caller's quota.
 
-        Other nodes have an unlimited quota. So do the clients of a cluster without users, because
-        those clients have every permission.
+        The quota is unlimited for other nodes. The quota is also unlimited if the cluster has no
+        users, because every client then has every permission.
         """
         if call.caller is None or call.connection.is_node:
             return Quota()

@@ -27,7 +27,7 @@ _UserFrame = frames.Run | frames.Commit | frames.OpenSession | frames.Watch
 
 
 class StreamIdentity:
-    """The user that a stream is authenticated as, and what that user may do."""
+    """The authenticated user of a stream, and the permission checks for the stream's requests."""
 
     __slots__ = ("_access", "_authenticator", "_replica_loop", "caller", "is_anonymous")
 
@@ -114,11 +114,11 @@ class StreamIdentity:
         return user is not None and self._replica_loop.machine.owner(session) == user.number
 
     def _is_guessed(self, session: int) -> bool:
-        """Return whether a client must have guessed a session number.
+        """Return whether a session number has not been issued yet, and so must be a guess.
 
-        A session's number is the log index of the entry that opens it, and the leader reveals the
-        number only after applying that entry. A write that uses the number earlier could be
-        mistaken for the owner's first write.
+        A session's number is the log index of the entry that opens the session. The leader reveals
+        the number only after applying the entry. A write that uses the number earlier could be
+        mistaken for the first write of the session's owner.
         """
         log = self._replica_loop.node.log
         is_own = log.term(session) in (None, self._replica_loop.node.term)

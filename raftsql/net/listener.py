@@ -162,8 +162,11 @@ class Listener:
     """The listening sockets of a node."""
 
     def __init__(self, *, frames: ProtocolFactory, grpc: ProtocolFactory) -> None:
-        """`frames` and `grpc` are protocol factories, for driver connections and gRPC connections
-        respectively."""
+        """Create a listener that has no ports until `bind` is called.
+
+        `frames` creates the protocol for each driver connection, and `grpc` creates the protocol
+        for each gRPC connection.
+        """
         self._frames = frames
         self._grpc = grpc
         self._loop = asyncio.get_running_loop()
@@ -433,8 +436,8 @@ def _peer_name(address: Any) -> str:
 def _is_local(client: str, server: str) -> bool:
     """Return whether a connection between two IP addresses stays on this machine.
 
-    A local client that connects to one of the machine's external addresses uses that same address
-    as its source.
+    If a local client connects to an external address of the machine, the source and destination
+    addresses are equal.
     """
     address = ip_address(client)
     if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:

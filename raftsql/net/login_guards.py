@@ -112,7 +112,7 @@ class LoginThrottle:
     """
 
     def __init__(self, monotonic: Callable[[], float], exists: Callable[[str], bool]) -> None:
-        """`exists` returns whether a user with the given name exists."""
+        """Create a throttle. `exists` is a callback that returns whether a user name exists."""
         self._monotonic = monotonic
         self._exists = exists
         self._key = secrets.token_bytes(32)

@@ -217,7 +217,10 @@ class LoopbackCluster(AsyncCluster):
     """An in-process client that runs one user's requests through this node."""
 
     def __init__(self, service: ClientService, caller: Caller | None, client: str) -> None:
-        """`caller` is None if the cluster has no users. `client` is the name to show in logs."""
+        """Create a client that runs requests as `caller`.
+
+        `caller` is None if the cluster has no users. `client` is the name to show in logs.
+        """
         name = "" if caller is None else caller.name
         address = ConnInfo(
             (NODE,), user=name, application_name=f"raftsql-{client}", autocommit=True

@@ -43,7 +43,7 @@ MAX_OPEN_REQUESTS = 16_384
 
 
 class OpenRequests:
-    """A client's open requests, by the number that the client gave them."""
+    """A client's open requests, keyed by the request numbers that the client assigned."""
 
     def __init__(
         self,
@@ -108,7 +108,7 @@ class OpenRequests:
         return span
 
     def untrack(self, number: int) -> None:
-        """Undo `track`, without recording an outcome."""
+        """Remove a request from the open requests without recording an outcome."""
         self._open.pop(number, None)
         self._end_span(number, None)
 

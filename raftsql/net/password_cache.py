@@ -23,8 +23,8 @@ class PasswordCache(Generic[T]):
     def __init__(
         self, is_valid: Callable[[T], bool], seconds: float, clock: Callable[[], float]
     ) -> None:
-        """A cached login result is reused for up to `seconds`, as long as `is_valid(result)`
-        returns True."""
+        """Create a cache that reuses each login result for up to `seconds`, as long as
+        `is_valid(result)` returns True."""
         self._is_valid = is_valid
         self._seconds = seconds
         self._clock = clock

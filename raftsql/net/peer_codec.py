@@ -143,8 +143,7 @@ def _decode_entry(entry: wire.LogEntry) -> raft.Entry:
 
 
 def encode_membership(stored: bytes) -> wire.Membership:
-    """Convert a membership from the encoding used in the log and the database to a protobuf
-    message."""
+    """Convert a membership from its storage encoding to a protobuf message."""
     value = membership.decode(stored)
     members = {
         node: wire.Membership.Member(
@@ -160,8 +159,7 @@ def encode_membership(stored: bytes) -> wire.Membership:
 
 
 def decode_membership(message: wire.Membership) -> bytes:
-    """Convert a membership from a protobuf message to the encoding used in the log and the
-    database."""
+    """Convert a membership from a protobuf message to its storage encoding."""
     members = {
         node: membership.Member(
             member.address, member.identity, member.voter, member.promote, member.priority

@@ -162,12 +162,13 @@ class PeerLink:
         """The size of the messages in `_waiting`."""
         self._has_waiting = asyncio.Event()
         self._is_flushed = asyncio.Event()
-        """Set while the link has nothing to write, or no stream to write to."""
+        """An event that is set while the queue is flushed or the stream is closed."""
         self._is_flushed.set()
         self._is_open = False
         """Whether the peer has accepted the current stream."""
         self._has_moved = asyncio.Event()
-        """Set if the peer's address has changed since the current connection was opened."""
+        """An event that is set if the peer's address has changed since the current connection was
+        opened."""
         self._loss_is_reported = False
         self._exit_is_reported = False
         self._last_rejection = ""

@@ -84,7 +84,8 @@ class PeerService:
         *,
         allow_fingerprint: str = "",
     ) -> None:
-        """`directory` is the data directory, which appears in an error message."""
+        """Create the service. `directory` is the path of the data directory, which is used only in
+        an error message."""
         self.me = me
         self.file_transfer: FileTransfer | None = None
         """The handler for files and checksums, or None until the replica is running."""
@@ -151,10 +152,11 @@ class PeerService:
 
     @property
     def foreign_cluster_warning(self) -> str:
-        """A warning if another cluster has recently contacted this node as a member, or else "".
+        """A warning that another cluster lists this node as a member, or an empty string.
 
-        Only a single-node cluster reports the warning, because it may have been bootstrapped by
-        mistake. If this node's cluster is larger, the other cluster has the wrong address.
+        Only a single-node cluster reports the warning, because such a cluster may have been
+        bootstrapped by mistake. If this node's cluster is larger, the calling cluster has the wrong
+        address.
         """
         is_recent = time.monotonic() - self._foreign_call_at < FOREIGN_CALL_SECONDS
         return self._warning if is_recent and len(self._events.membership().members) == 1 else ""

@@ -53,7 +53,7 @@ class ResponseQueue:
         self.is_lost = False
         """Whether the queue exceeded its limit and dropped its frames."""
         self.over = asyncio.Event()
-        """Set when the stream must be closed."""
+        """An event that is set when the stream must be closed."""
 
     def put(self, frame: frames.ServerFrame, size: int = 64) -> None:
         """Add a frame to the next message."""

@@ -298,7 +298,11 @@ class RestoreUpload:
     """
 
     def __init__(self, file_store: FileStore, mode: Mode, expired: Callable[[], bool]) -> None:
-        """`expired` returns whether the client has disconnected or the timeout has passed."""
+        """Prepare to receive a file into `file_store`.
+
+        `expired` is a callback that returns whether the client has disconnected or the timeout has
+        passed.
+        """
         self._file_store = file_store
         self._mode = mode
         self._expired = expired

@@ -55,7 +55,7 @@ _LEADER_LOST = "the leader that was running the transaction is no longer availab
 
 
 class StreamTransactions:
-    """Routes each of a stream's frames to the transaction whose number the frame carries."""
+    """Routes each frame of a stream to its transaction, by transaction number."""
 
     def __init__(
         self,
@@ -66,7 +66,11 @@ class StreamTransactions:
         cancel_forwarded: Callable[[frames.Rollback], None],
         describe_client: Callable[[], str],
     ) -> None:
-        """`forward` sends a request to the leader, and returns False if that is impossible."""
+        """Create the transaction router for one stream.
+
+        `forward` is a callback that sends a request to the leader, and returns False if the request
+        can't be forwarded.
+        """
         self._replica = replica_loop.replica
         self._disk_space = replica_loop.disk_space
         self._identity = identity

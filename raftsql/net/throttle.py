@@ -7,7 +7,8 @@ from time import perf_counter
 from typing import Final
 
 BURST_SECONDS: Final = 0.02
-"""Seconds of work that may run without being delayed. Most responses take less time to encode."""
+"""Amount of CPU work, in seconds, that may run before throttling begins. Most responses take less
+time to encode."""
 
 
 class Throttle:

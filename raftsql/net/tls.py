@@ -33,13 +33,17 @@ HTTP2: Final = "h2"
 
 
 class Certificates:
-    """A certificate and its key, and the certificate authority that verifies the other side."""
+    """A certificate, its private key, and the certificate authority that verifies the remote end of
+    a connection."""
 
     def __init__(
         self, certificate: Path, key: Path, authority: Path | None = None, protocol: str = HTTP2
     ) -> None:
-        """Without an `authority`, clients need no certificate, and servers are verified against the
-        system's trust store. Raises CertificateFileError if a file is unreadable or invalid."""
+        """Load the certificate, key and CA files.
+
+        If `authority` is None, clients need no certificate, and servers are verified against the
+        system's trust store. Raises CertificateFileError if a file is unreadable or invalid.
+        """
         self._certificate = certificate
         self._key = key
         self._authority = authority
@@ -63,7 +67,7 @@ class Certificates:
         return self._client
 
     def channel_credentials(self) -> grpc.ChannelCredentials:
-        """Return the equivalent of `client_context` for a gRPC channel."""
+        """Return the TLS credentials for an outgoing gRPC channel."""
         self.refresh()
         return self._credentials
 
@@ -144,7 +148,7 @@ def _stamp_of(path: Path) -> tuple[int, int, int]:
 
 
 WARNING_DAYS: Final = 30
-"""Loading a certificate logs a warning if the certificate expires within this many days."""
+"""Number of days before a certificate expires from which loading the certificate logs a warning."""
 
 
 def valid_until(content: bytes) -> datetime | None:

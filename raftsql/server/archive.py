@@ -520,7 +520,8 @@ class Archive:
 
 
 class LoggedWrite(NamedTuple):
-    """A logged statement, or repeated executions of one statement from index `entry` to `last`."""
+    """A statement from the archived log, or a run of repeated executions of one statement. `entry`
+    and `last` are the indexes of the first and last execution."""
 
     entry: int
     last: int

@@ -102,20 +102,22 @@ class Archiver:
         self._term = 0
         """The term in which this node last listed the destination's files (initially 0)."""
         self._end = Position(0, 0)
-        """The last entry in the archive."""
+        """The index of the last entry in the archive."""
         self._start = 0
         """The index after which the current unbroken chain of segments starts.
 
         The chain can be restored only after a base backup includes the entry at this index.
         """
         self._base = 0
-        """The last entry in the newest base backup, or 0 if there is none."""
+        """The index of the last entry in the newest base backup, or 0 if there is no base
+        backup."""
         self._base_at = 0.0
         self._base_bytes = 0
         self._since_bytes = 0
         """The total size of the segments after the newest base backup."""
         self._complete_index = 0
-        """The last archived index when the archive was last up to date."""
+        """The index of the last archived entry, as of the last time that the archive caught up with
+        the log."""
         self._complete_at = time.time()
         """The time when the archive was last up to date, or when this node became the leader."""
         self._failures: dict[str, str] = {}

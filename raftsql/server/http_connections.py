@@ -48,7 +48,11 @@ class HttpConnections:
     """The open connections of the HTTP port."""
 
     def __init__(self, max_connections: int, tls: Callable[[], ssl.SSLContext] | None) -> None:
-        """`tls` is called for each new connection, so that reloaded certificates take effect."""
+        """Create an empty set of connections that is limited to `max_connections`.
+
+        `tls` returns the TLS context, and is called for each new connection so that reloaded
+        certificates take effect.
+        """
         self._max_connections = max_connections
         self._tls = tls
         self._parser = _ParseQueue()

@@ -109,7 +109,8 @@ class ExitContext(NamedTuple):
     If --join lists none, a node with no data bootstraps a new cluster.
     """
     numbered: bool = False
-    """Whether `node_id` is set. A replacement node cannot reuse the ID."""
+    """Whether the node was configured with an explicit `node_id`. A replacement node cannot reuse
+    the ID."""
 
 
 def exit_message(failure: BaseException, context: ExitContext) -> str:

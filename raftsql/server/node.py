@@ -69,7 +69,8 @@ VERIFY_POLL_SECONDS = 1.0
 """The interval at which a node checks whether a periodic verification is due."""
 
 VERIFY_RETRY_SECONDS = 5
-"""The delay in seconds before verifying again after a divergence. Each attempt doubles it."""
+"""The initial delay in seconds before verifying again after a divergence. The delay doubles after
+each attempt."""
 
 MAX_VERIFY_DOUBLINGS = 10
 

@@ -80,10 +80,11 @@ class Peers:
         self._unlisted: dict[NodeId, Member] = {}
         """Peers that have connected but are not yet members according to this node's log."""
         self._moved: dict[NodeId, tuple[str, Member]] = {}
-        """The peers that have moved. Each value is the old address in the log, and the updated
-        member.
+        """The peers whose address has changed. Each value is a pair of the old address from the log
+        and the member with its new address.
 
-        The new address is verified when the two nodes connect and exchange their identities.
+        The new address is verified when this node and the peer connect and exchange their
+        identities.
         """
         self._logged = Membership()
         self._reporting: asyncio.Task[None] | None = None
@@ -188,8 +189,8 @@ class Peers:
         self.links.membership_changed(newest)
 
     def _record_address(self, node: NodeId, peer: Member) -> None:
-        """Record the address that `peer` reports, if it is missing from or outdated in the
-        membership."""
+        """Record the address that `peer` reports, unless the membership already lists that
+        address."""
         known = self._node.membership.members.get(node)
         if known is None:
             self._unlisted[node] = peer

@@ -328,7 +328,7 @@ class ServeSettings:
 
     @property
     def other_join_addresses(self) -> list[str]:
-        """The addresses in `join`, except for this node's own."""
+        """The addresses in `join`, except for this node's own address."""
         return [address for address in self.join if address != self.advertise]
 
 
