@@ -1,9 +1,9 @@
 """Handles a client's sessions, and the statements that the client runs outside a transaction.
 
 Each admitted frame becomes a `Read` or a `Write` for the replica. A follower forwards writes to the
-leader. A follower serves reads locally, unless the reads would have to wait for a long write to be
-replayed. PRAGMAs that set an option of the connection are neither reads nor writes. The client
-keeps those options and sends them with every request.
+leader. A follower serves a read locally, unless the read would have to wait for the follower to
+apply a long write. PRAGMAs that set an option of the connection are neither reads nor writes. The
+client keeps those options and sends them with every request.
 """
 
 from __future__ import annotations

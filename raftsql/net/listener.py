@@ -12,9 +12,9 @@ Until its protocol calls `Connection.mark_authenticated`, a connection counts ag
 `MAX_UNAUTHENTICATED_CONNECTIONS`, and is closed after `AUTHENTICATION_TIMEOUT_SECONDS`.
 
 Accepting a socket is cheap, but serving it is not. So accepted sockets wait in a queue for each
-host, and the hosts take turns. A flood from one host then doesn't delay the clients and nodes on
-other hosts, as a flood would if sockets waited in the kernel's backlog. The listener admits only
-one socket in each iteration of the event loop, because every Raft message takes several iterations.
+host, and the hosts take turns. Unlike the kernel's single backlog, these queues prevent a flood
+from one host from delaying the clients and nodes on other hosts. The listener admits only one
+socket in each iteration of the event loop, because every Raft message takes several iterations.
 """
 
 from __future__ import annotations

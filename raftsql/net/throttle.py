@@ -1,4 +1,4 @@
-"""Rate limiting for CPU work on the event loop."""
+"""Limits the fraction of the event loop's time that CPU-intensive work may use."""
 
 from __future__ import annotations
 

@@ -148,7 +148,8 @@ def _stamp_of(path: Path) -> tuple[int, int, int]:
 
 
 WARNING_DAYS: Final = 30
-"""Number of days before a certificate expires from which loading the certificate logs a warning."""
+"""The expiry warning period in days. Loading a certificate that expires within this period logs a
+warning."""
 
 
 def valid_until(content: bytes) -> datetime | None:

@@ -2,8 +2,8 @@
 
 `Peers` is the transport of the replica loop, and handles events from the peer service and the
 links. A link normally connects to the member's address in the log. If the member has reported a
-different address, the link uses that one. Otherwise, if all nodes moved at the same time, no leader
-could be elected to update the addresses in the log.
+different address, the link uses the reported address. Without this rule, a cluster whose nodes all
+moved at the same time could not elect a leader to update the addresses in the log.
 """
 
 from __future__ import annotations
