@@ -56,7 +56,7 @@ class Timing(NamedTuple):
 def entry(
     index: int, body: object, result: Done, *, work: Work = Work.EXECUTE, flight: int = 1
 ) -> Entry:
-    """Return a log entry as sent by a client that has `flight` unacknowledged writes."""
+    """Return the log entry for a write from a client that has `flight` unacknowledged writes."""
     clock_ms, digest = 1_700_000_000_000 + index, commands.digest_of(encode(result))
     logged = commands.LoggedStatement(work, Raw(encode(body)), clock_ms, index, digest)
     payload = commands.encode_command(

@@ -88,7 +88,7 @@ class MemoryCluster:
 
 
 def measure(batch: int, seconds: float) -> tuple[float, float]:
-    """Propose batches of `batch` entries.
+    """Measure the Raft core's throughput with batches of `batch` entries.
 
     Return the proposals per second and the microseconds per batch.
     """

@@ -143,7 +143,7 @@ async def tasks(
 
 @contextmanager
 def rows_measured(label: str, by: str, rows: int) -> Iterator[Measured]:
-    """Time a block that processes `rows` rows."""
+    """Time a `with` block that processes `rows` rows. The yielded result is filled in on exit."""
     measured = Measured(label, by, 0.0, " rows")
     started, cpu = time.perf_counter(), own_cpu_seconds()
     yield measured

@@ -56,7 +56,7 @@ class _Turns:
         self._requests = requests
 
     def begin(self, now: float) -> None:
-        """Send the first request of a turn."""
+        """Start a new request sequence by sending its first request."""
         self._began, self._turn, self._step = now, self._requests(), 1
         self.wire.send(self._turn[0])
 
@@ -75,7 +75,7 @@ class _Turns:
 
 
 def _run_until(turns: list[_Turns], stop_at: float) -> None:
-    """Run turns until `stop_at`, then wait for the remaining responses."""
+    """Repeat the request sequences until `stop_at`, then wait for pending responses."""
     waiting = {one.wire.socket.fileno(): one for one in turns}
     with select.epoll() as poll:
         for number, one in waiting.items():

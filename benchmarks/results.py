@@ -67,7 +67,10 @@ class Row:
     def of(
         cls, workload: str, by: str, nodes: int, measured: Measured, *, rows: int, servers: float
     ) -> Row:
-        """Create a row from a workload in which each request processes `rows` rows."""
+        """Create a result row from raw measurements.
+
+        `rows` is the number of table rows per request.
+        """
         done = measured.count * rows
         p50, p95, p99, p999 = (
             measured.latencies.quantile(share) * 1e3 for share in (0.5, 0.95, 0.99, 0.999)

@@ -36,7 +36,7 @@ async def write_all(url: str) -> int:
 
 
 async def listen(connection: Any, received: Any, ready: Any) -> None:
-    """Count the changes received."""
+    """Watch the table `tick`, and add the number of changes to the shared counter `received`."""
     watch = connection.watch("tick")
     await watch.begin()
     ready.release()

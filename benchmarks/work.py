@@ -41,7 +41,7 @@ class Work:
 
     @property
     def name(self) -> str:
-        """Return the value to insert."""
+        """Return the string of `size_bytes` bytes that the workload inserts."""
         return NAME if self.size_bytes == len(NAME) else "x" * self.size_bytes
 
 

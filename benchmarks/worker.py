@@ -83,7 +83,7 @@ def unpacked(found: dict[str, Any] | None) -> Measured | None:
 
 
 def main() -> None:
-    """Run one worker."""
+    """Run the workload given on the command line, and print its measurements as JSON."""
     config = json.loads(sys.argv[1])
     client = CLIENTS[config["by"]](config["addresses"])
     print("ready", flush=True)

@@ -259,7 +259,7 @@ class Run(msgspec.Struct, array_like=True, forbid_unknown_fields=True, tag=1):
     """The session ID. A write without a session (0) is not deduplicated, so don't retry it."""
     sequence: Number = 0
     acknowledged: Number = 0
-    """The client will never resend a write with this sequence number or a lower number."""
+    """The sequence number up to which all writes have finished and will not be resent."""
     settings: int = 1
     consistency: int = 0
     timeout_ms: Number = 0
@@ -377,7 +377,10 @@ class Watch(_Strict, frozen=True, tag=11):
 
     id: Number
     since: str | None = None
-    """The position from the previous response, or None to start at the current position."""
+    """The position after which to report changes, taken from the previous response.
+
+    None starts the watch at the current position.
+    """
     tables: Names = []
     """The tables to watch. If empty, all tables that the user may read."""
     columns: Names = []

@@ -42,7 +42,7 @@ class _FalsyInt(int):
 
 
 _LEGACY_WITHOUT_AUTOCOMMIT: Final = _FalsyInt(LEGACY_TRANSACTION_CONTROL)
-"""The value of `autocommit` in legacy mode while autocommit is off: a -1 that is falsy.
+"""The falsy -1 that `autocommit` returns in sqlite3's legacy mode while autocommit is off.
 
 Code written for sqlite3 compares `autocommit` with -1. Other code tests `autocommit` as a boolean
 to decide whether a commit is needed.

@@ -53,7 +53,7 @@ class TransactionControl(Sqlite3Compat):
             )
 
     def _set_managed(self, is_managed: bool) -> None:
-        """Set `_is_managed`.
+        """Set whether a framework, such as SQLAlchemy, controls this connection's transactions.
 
         A setter method is needed because SQLAlchemy's proxies forward method calls, but not
         attribute assignments.

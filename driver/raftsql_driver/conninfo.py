@@ -162,8 +162,9 @@ class ConnInfo:
     statement_timeout: float = 0.0
     transaction_timeout: float = 0.0
     idle_transaction_timeout: float = 0.0
-    """The idle transaction timeout in seconds, or 0 for the server's default. 0 has the same
-    meaning for `statement_timeout` and `transaction_timeout`.
+    """The idle transaction timeout in seconds.
+
+    For this option, `statement_timeout` and `transaction_timeout`, 0 selects the server's default.
     """
     max_staleness: float = 0.0
     autocommit: bool = False

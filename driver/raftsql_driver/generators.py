@@ -170,7 +170,11 @@ class Retries:
         return Pause(pause)
 
     def final(self, error: Error) -> Error:
-        """Return `error`, or OutcomeUnknown if an earlier attempt may have been applied."""
+        """Return the exception to raise when a request is no longer retried.
+
+        The exception is OutcomeUnknown if an earlier attempt may have been applied, and `error`
+        otherwise.
+        """
         if not self.in_doubt:
             return error
         unknown = OutcomeUnknown(
@@ -217,7 +221,10 @@ FirstAttempt: TypeAlias = tuple[Request, Any]
 def _send_until_result(
     retries: Retries, run: Run, first: FirstAttempt | None
 ) -> Steps[tuple[Request, Any]]:
-    """Send a statement until it has a result. A write keeps its sequence number."""
+    """Send a statement, retrying until a node returns a result.
+
+    Every retry of a write uses the same sequence number.
+    """
     while True:
         if first is None:
             run.max_term = retries.lost_leaders.max_term
@@ -275,7 +282,7 @@ def write(
 
 
 def check_not_fenced(result: Any) -> None:
-    """Raise the suspected-crash error if `result` is NOT_APPLIED.
+    """Raise an error if a leader declined to run a statement that is suspected of causing a crash.
 
     A leader returns NOT_APPLIED instead of executing a statement if the leader's term is later than
     the statement's `max_term`.

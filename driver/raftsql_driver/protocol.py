@@ -191,7 +191,7 @@ class Handshake:
 
 
 def loss_reason(error: Exception | None) -> str:
-    """Describe why a connection was lost. Without an error, the node closed it."""
+    """Describe why a connection was lost. `error` is None if the node closed the connection."""
     return "the node closed the connection" if error is None else dial.reason(error)
 
 

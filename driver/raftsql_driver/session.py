@@ -37,7 +37,7 @@ class Session:
     last_response_at: float = 0.0
     """The time of the last response in this session. The cluster expires idle sessions."""
     acknowledged: int = 0
-    """The highest sequence number up to which no write will be sent again."""
+    """The sequence number up to which all writes have finished and will not be resent."""
     _last: int = 0
     _settled: set[int] = field(default_factory=set)
     _lock: Any = field(default_factory=threading.RLock)

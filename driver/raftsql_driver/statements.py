@@ -153,7 +153,7 @@ def _traits_of(sql: str) -> StatementTraits:
 
 
 def _tokens(sql: str) -> Iterator[Token]:
-    """Yield at most `MAX_TOKENS` tokens.
+    """Tokenize `sql`, stopping after `MAX_TOKENS` tokens.
 
     The limit matters because nodes run this code too, and must not block their event loop.
     """
@@ -243,7 +243,10 @@ def pragma_timeout(value: str) -> float:
 
 
 def with_setting(settings: int, name: str, value: str) -> int:
-    """Return the settings after a PRAGMA. As in SQLite, 0 and unknown words mean off."""
+    """Return `settings` updated by `PRAGMA name = value`.
+
+    As in SQLite, a value of 0 or an unrecognized word turns the setting off.
+    """
     bits = int(SETTINGS[name])
     if bits == Settings.FOREIGN_KEYS:
         bits |= Settings.EXPLICIT_FOREIGN_KEYS.value

@@ -571,7 +571,7 @@ _all_clusters: Final[WeakSet[Cluster]] = WeakSet()
 
 
 def shared_cluster(address: ConnInfo) -> Cluster:
-    """Return the cluster at this address, shared by all threads."""
+    """Return the `Cluster` that all threads share for `address`, creating it if necessary."""
     cluster = _clusters.get(address.key)
     if cluster is not None and cluster.is_replaced:
         _clusters.pop(address.key, None)

@@ -432,7 +432,7 @@ cluster's limit on sessions."""
 
 
 def shared_cluster(address: ConnInfo, loop: asyncio.AbstractEventLoop) -> AsyncCluster:
-    """Return the cluster at this address, shared by all connections of an event loop."""
+    """Return the `AsyncCluster` that an event loop's connections share for `address`."""
     for other in list(_clusters):
         if other.is_closed():  # An application may run thousands of loops in sequence.
             for key, closed in _clusters.pop(other, {}).items():

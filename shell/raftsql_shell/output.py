@@ -155,7 +155,7 @@ class Output:
 
 @contextmanager
 def interrupts_ignored() -> Iterator[None]:
-    """Ignore Ctrl-C in this process.
+    """Ignore Ctrl-C in this process for the duration of a `with` block.
 
     Child processes that are already running still receive the signal.
     """

@@ -421,7 +421,7 @@ def changes(before: NodeStatus | None, after: NodeStatus) -> list[str]:
 
 
 def status_line(status: NodeStatus | None, session: Session, seconds: float, width: int) -> str:
-    """Return the status line.
+    """Return the status line, which summarizes the state of the connection and the cluster.
 
     Fields are added in order of importance if they fit in `width`.
     """

@@ -41,7 +41,7 @@ PLAN_COLUMNS: Final = ["id", "parent", "notused", "detail"]
 """The result columns of EXPLAIN QUERY PLAN, which the prompt displays as a tree."""
 
 OK, FAILED, USAGE, UNREACHABLE = 0, 1, 2, 3
-"""Exit codes."""
+"""The shell's exit codes."""
 
 
 class Session:

@@ -153,7 +153,7 @@ def split(lines: Iterable[str]) -> Iterator[Statement | DotCommand]:
 
 
 def is_complete(text: str) -> bool:
-    """Return whether the input is complete.
+    """Return whether `text` contains only complete statements and commands.
 
     At the prompt, Enter runs complete input, and adds a line to incomplete input.
     """

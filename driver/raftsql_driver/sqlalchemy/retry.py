@@ -27,7 +27,7 @@ T = TypeVar("T")
 
 
 def _level(connection: Connection, is_retry: bool) -> str:
-    """Return the isolation level for an attempt.
+    """Return the isolation level for a transaction's first attempt or for a retry.
 
     The first attempt keeps the configured level if it is serializable. A retry acquires the write
     lock before its first statement, which rules out another conflict.

@@ -20,7 +20,10 @@ if TYPE_CHECKING:
     from raftsql_shell.shell import Shell
 
 Handler: TypeAlias = "Callable[..., None]"
-"""A command's function, which takes the shell followed by the arguments in the usage line."""
+"""The function that implements a command.
+
+The function receives the shell, followed by the arguments that the command's usage line lists.
+"""
 
 MODULES: Final = ("sql", "session", "cluster")
 
