@@ -1,4 +1,4 @@
-"""Latency histograms."""
+"""Tests for the benchmark's latency histograms."""
 
 import json
 import random

@@ -1,4 +1,4 @@
-"""The benchmark's command line."""
+"""Tests for the benchmark's command line."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""The benchmark's result tables."""
+"""Tests for the benchmark's result tables."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""Detecting the end of a response in HTTP, PostgreSQL's protocol and gRPC."""
+"""Tests that the benchmark detects the end of an HTTP, PostgreSQL or gRPC response."""
 
 import socket
 import struct

@@ -45,7 +45,10 @@ def test_replaces_unreadable_certificate(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("host", ["localhost", "127.0.0.1", "::1"])
 def test_certificate_passes_strict_verification(tmp_path: Path, host: str) -> None:
-    """Python 3.13 enables strict X.509 verification by default."""
+    """A generated certificate passes strict X.509 verification.
+
+    Python 3.13 enables strict X.509 verification by default.
+    """
     files = certificates_in(tmp_path)
     server = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     server.load_cert_chain(files.certificate, files.key)

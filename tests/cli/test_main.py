@@ -220,7 +220,10 @@ def test_exits_quietly_on_interrupt(words: tuple[str, ...]) -> None:
 @pytest.mark.e2e
 @pytest.mark.parametrize("closed", [">&-", "2>&-", "<&-"])
 def test_runs_with_closed_standard_stream(closed: str) -> None:
-    """Some launchers close the standard streams of background processes."""
+    """Commands exit normally if a standard stream is closed.
+
+    Some launchers close the standard streams of background processes.
+    """
     nowhere = "RAFTSQL_URL=127.0.0.1:1"
     for words, code in (("version", 0), ("backup /dev/null/b.db", 1), ("verify", 3)):
         script = f"{nowhere} {sys.executable} -m raftsql {words} {closed}"
@@ -270,7 +273,7 @@ sys.exit(main({command.split()!r}))
 
 @pytest.mark.e2e
 def test_driver_needs_only_msgspec() -> None:
-    """The subprocess blocks the import of every other third-party package."""
+    """The driver works when every third-party package except msgspec is blocked."""
     program = """
 import sys
 allowed = {"msgspec", "raftsql", "raftsql_driver", "raftsql_common"}

@@ -185,9 +185,10 @@ def test_node_restarts_with_new_address(cluster: Cluster) -> None:
 def test_node_recovers_after_wrong_advertised_address_is_fixed(
     cluster: Cluster, is_new: bool
 ) -> None:
-    """The leader can't reach a node that advertises the wrong address.
+    """A node rejoins after restarting with a corrected advertised address.
 
-    After the fix, the node's own log therefore has no record of the wrong address.
+    The leader couldn't reach the node at the wrong address, so the node's own log has no record of
+    that address.
     """
     first = cluster.bootstrap()
     node = cluster.node("--join", first.address, "--learner")
@@ -293,8 +294,10 @@ def test_rejects_removal_that_would_lose_quorum(
 
 @pytest.mark.parametrize("paused", [False, True])
 def test_removes_failed_leader_through_follower(cluster: Cluster, paused: bool) -> None:
-    """The command arrives during the election, while the follower still considers the failed node
-    the leader.
+    """`raftsql remove` can remove a failed leader through a follower.
+
+    The command arrives during the election, while the follower still considers the failed node the
+    leader.
     """
     nodes = cluster.start_nodes(3)
     lost = cluster.leader()

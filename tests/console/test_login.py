@@ -1,4 +1,4 @@
-"""Login, logout and sessions."""
+"""Tests for the console's login, logout and sessions."""
 
 from __future__ import annotations
 

@@ -198,7 +198,10 @@ def test_transaction_mode_decides_whether_reads_lock(
 def test_transaction_mode_can_change_between_transactions(
     database: Any, account: models.Account, other: raftsql.Connection
 ) -> None:
-    """django-tasks-db switches to EXCLUSIVE mode temporarily in order to claim a task."""
+    """A change of `transaction_mode` applies to the next transaction.
+
+    django-tasks-db switches to EXCLUSIVE mode temporarily in order to claim a task.
+    """
     for mode in ("EXCLUSIVE", database.transaction_mode):
         database.transaction_mode = mode
         with transaction.atomic():

@@ -1,4 +1,4 @@
-"""Django with `"isolation_level": "CONCURRENT"`."""
+"""Tests for the Django backend with `"isolation_level": "CONCURRENT"`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sharing, opening and closing the streams of an event loop."""
+"""Tests of how the connections of one event loop open, share and close streams."""
 
 from __future__ import annotations
 
@@ -66,7 +66,10 @@ async def test_idle_streams_close_after_delay(
 async def test_concurrent_double_close_keeps_shared_stream_open(
     server: FakeServer,
 ) -> None:
-    """SQLAlchemy closes a connection twice if a task is canceled while closing it."""
+    """Closing a connection twice doesn't close a stream that other connections use.
+
+    SQLAlchemy closes a connection twice if a task is canceled while closing it.
+    """
     one, other = [await AsyncConnection.connect(server.url) for _ in range(2)]
     await other.execute("CREATE TABLE t(a)")
     await asyncio.gather(other.close(), other.close())

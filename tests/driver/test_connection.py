@@ -284,8 +284,11 @@ def test_insert_without_new_rowid_keeps_lastrowid(table: Connection) -> None:
 
 
 def test_tracks_counters_that_differ_from_rowcount(table: Connection) -> None:
-    """SQLite's change counters differ from `rowcount` after executemany(), or when triggers also
-    change rows."""
+    """The driver sends the latest reported change counters with the next statement.
+
+    SQLite's change counters differ from `rowcount` after executemany(), or when triggers also
+    change rows.
+    """
     done = f.Done(5, 9, counted=(1, 12))
     table._record(statement_traits("INSERT"), StatementResult(done, None, 1, "a:1", 5))
     run = table._make_run(b"", None)
@@ -552,7 +555,10 @@ def test_cursor_subclass_can_use_sqlite3_signatures(server: FakeServer) -> None:
 def test_finalizers_are_silent_at_interpreter_exit(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The interpreter sets module globals to None before it finalizes the last objects."""
+    """Finalizing a connection raises no error during interpreter shutdown.
+
+    The interpreter sets module globals to None before it finalizes the last objects.
+    """
     connection = connect(server.url)
     connection.execute("BEGIN")
     for name in [name for name in vars(connection_module) if not name.startswith("__")]:

@@ -59,9 +59,7 @@ def test_pipeline_does_not_join_transaction_of_another_thread(table: Connection)
 def test_executemany_does_not_join_transaction_of_another_thread(
     server: FakeServer, table: Connection
 ) -> None:
-    """Another thread begins a transaction after executemany() has written its first chunk
-    of rows.
-    """
+    """executemany() keeps autocommitting if another thread begins a transaction midway."""
     table.autocommit = True
 
     def rows() -> Iterator[tuple[int]]:
@@ -157,9 +155,7 @@ def test_interrupt_cancels_request_and_keeps_connection_usable(server: FakeServe
 
 
 def test_connection_survives_interrupt_at_any_point(server: FakeServer) -> None:
-    """KeyboardInterrupt can be raised between any two steps of the driver's thread
-    synchronization.
-    """
+    """A connection stays usable after a KeyboardInterrupt at a random point in a transaction."""
     connection = connect(server.url, autocommit=True, timeout=10)
     connection.execute("CREATE TABLE t(a)")
     signal.signal(signal.SIGALRM, _interrupt)

@@ -1,4 +1,4 @@
-"""Connecting to a host name that has several addresses."""
+"""Tests for connecting to a host name that has several addresses."""
 
 from __future__ import annotations
 

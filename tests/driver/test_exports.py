@@ -1,4 +1,4 @@
-"""The names that the `raftsql` package exports."""
+"""Tests for the names that the `raftsql` package exports."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Rows, row factories and cursor descriptions."""
+"""Tests for rows, row factories and cursor descriptions."""
 
 from __future__ import annotations
 

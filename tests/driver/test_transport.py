@@ -105,7 +105,10 @@ def test_reader_thread_hands_over_to_next_waiter(server: FakeServer) -> None:
 def test_thread_does_not_consume_response_of_thread_blocked_on_socket(
     server: FakeServer,
 ) -> None:
-    """If another thread consumed the response, the kernel would never wake the blocked thread."""
+    """Polling doesn't consume a response while another thread is blocked on the socket.
+
+    If polling consumed the response, the kernel would never wake the blocked thread.
+    """
     connection = connect(server.url, autocommit=True)
     (stream,) = connection._cluster.streams.values()
     readers = []
@@ -145,7 +148,10 @@ def test_threads_woken_together_batch_next_requests(server: FakeServer) -> None:
 
 @pytest.mark.slow
 def test_sends_large_value_while_other_threads_query(server: FakeServer) -> None:
-    """The value is larger than every flow-control window and buffer, in both directions."""
+    """A 24 MB value makes a round trip while other threads run queries.
+
+    The value is larger than every flow-control window and buffer, in both directions.
+    """
     connection = connect(server.url, autocommit=True)
     value = os.urandom(1 << 20) * 24
     with ThreadPoolExecutor(4) as threads:
@@ -313,8 +319,11 @@ def test_forked_child_opens_own_streams(server: FakeServer) -> None:
 def test_forked_child_does_not_reuse_session_of_replaced_cluster(
     three: FakeServer,
 ) -> None:
-    """One of the three nodes is replaced by a node of another cluster. Existing connections keep
-    using the other two nodes."""
+    """Parent and child can both write after a fork, even if the cluster is marked as replaced.
+
+    The mark is set when one node is replaced by a node of another cluster. Existing connections
+    keep using the remaining nodes.
+    """
     out = script(
         three,
         """

@@ -79,8 +79,10 @@ async def test_batch_is_split_at_message_size_limit(server: FakeServer) -> None:
 async def test_first_requests_are_sent_while_others_are_being_queued(
     server: FakeServer, session: int, max_batch: int
 ) -> None:
-    """The size limit is higher for a batch that contains a write, because each such batch costs a
-    Raft round trip.
+    """A batch is sent as soon as it reaches its size limit.
+
+    The size limit is higher for a batch that contains a write, because each such batch costs a Raft
+    round trip.
     """
     stream = await opened(server)
     tickets = [future() for _ in range(max_batch + 3)]

@@ -1,4 +1,4 @@
-"""NumPy float32 arrays as vector parameters."""
+"""Tests for passing NumPy float32 arrays as vector parameters."""
 
 from __future__ import annotations
 

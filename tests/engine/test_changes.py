@@ -209,7 +209,10 @@ def test_leader_and_follower_record_same_changes_for_transactions(tmp_path: Path
 
 
 def test_recorded_changes_do_not_depend_on_batching(tmp_path: Path) -> None:
-    """Replaying the recorded changes must also reproduce the table."""
+    """Every batching of the log records the same changes.
+
+    Replaying the recorded changes must also reproduce the table.
+    """
     rng = random.Random(4)
     harness = Harness(tmp_path / "one.db")
     log = harness.log

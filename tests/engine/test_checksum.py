@@ -72,7 +72,7 @@ def test_equal_databases_have_equal_checksums(tmp_path: Path) -> None:
 
 
 def test_skips_virtual_table_named_like_shadow_table(tmp_path: Path) -> None:
-    """The virtual table can't be read, but the checksum of the database must still succeed."""
+    """The checksum skips an unreadable virtual table that is named like a shadow table."""
     connection = database(
         tmp_path / "a",
         "CREATE VIRTUAL TABLE blind_content USING fts5vocab(nowhere, instance)",

@@ -21,9 +21,7 @@ from tests.support.readers import Readers
 
 
 class Node:
-    """A database on a disk that can lose power, together with the connection that writes to the
-    database.
-    """
+    """A database with its writer connection and compactor, on a disk that can lose power."""
 
     def __init__(self, directory: Path) -> None:
         self.vfs = PowerVFS()

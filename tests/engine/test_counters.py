@@ -48,9 +48,10 @@ def test_schema_uses_counters_only_if_it_calls_them(
 
 
 def test_result_does_not_depend_on_statement_cache(harness: Harness) -> None:
-    """The leader logs the client's counters for any SQL that mentions a counter function's name.
+    """A statement with a column alias named `changes` has the same result on every run.
 
-    Here, `changes` is only a column alias.
+    The alias matters because the leader logs the client's counters for any SQL that contains the
+    name of a counter function.
     """
     insert = "INSERT OR IGNORE INTO t SELECT 1 AS changes"
     harness.script("CREATE TABLE t(a PRIMARY KEY)", "INSERT INTO t VALUES (1)")

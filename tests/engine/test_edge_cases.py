@@ -174,8 +174,10 @@ def test_rank_setting_of_failed_statement_has_no_effect(tmp_path: Path) -> None:
 def test_commits_after_rolling_back_creation_of_full_text_table(
     tmp_path: Path, module: str
 ) -> None:
-    """The full-text module still buffers terms for the table that was rolled back. Those terms
-    must not make the COMMIT fail."""
+    """COMMIT succeeds after the creation of a full-text table is rolled back to a savepoint.
+
+    At COMMIT, the full-text module still buffers terms for the table that no longer exists.
+    """
     pair = Pair(tmp_path)
     transaction = pair.leader.machine.begin_transaction(DEFAULT_SETTINGS)
     pair.run(transaction, "SAVEPOINT here")

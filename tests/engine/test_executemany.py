@@ -263,7 +263,9 @@ LAST_ROWID = (1 << 63) - 1
 def test_rowid_check_does_not_depend_on_statement_cache(
     harness: Any, schema: str, rows: list[Any]
 ) -> None:
-    """An earlier insert into a full-text table can set last_insert_rowid() to the largest possible
+    """The rowid limit gives the same result whether or not the statement is cached.
+
+    An earlier insert into a full-text table can set last_insert_rowid() to the largest possible
     rowid before the batch starts.
     """
     harness.script(schema, "CREATE VIRTUAL TABLE f USING fts5(a, content='', columnsize=0)")

@@ -358,7 +358,10 @@ def test_allows_full_text_search_in_write(searched: Any, sql: str) -> None:
     ["SELECT count(block) FROM {0}_data", "SELECT {0} FROM {0}", "SELECT {0} FROM {0}('x')"],
 )
 def test_table_name_case_does_not_bypass_checks(harness: Any, name: str, query: str) -> None:
-    """SQLite folds the case of ASCII letters only, unlike Python's `lower`."""
+    """Nondeterministic full-text queries are rejected whatever the case of the table name.
+
+    SQLite folds the case of ASCII letters only, unlike Python's `lower`.
+    """
     harness.script("CREATE TABLE t(a)", f"CREATE VIRTUAL TABLE {name} USING fts5(a)")
     harness.sql(f"INSERT INTO {name} VALUES ('x')")
     result = harness.sql(f"INSERT INTO t {query.format(name)}")

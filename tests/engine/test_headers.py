@@ -1,4 +1,4 @@
-"""Decoding command headers."""
+"""Tests for decoding command headers."""
 
 from __future__ import annotations
 

@@ -125,7 +125,10 @@ def test_columns_follow_schema_change(readers: Readers, writer: apsw.Connection)
 def test_new_query_after_schema_change_has_new_columns(
     readers: Readers, writer: apsw.Connection
 ) -> None:
-    """SQLite compiles the query with the stale schema, and recompiles it at the first step."""
+    """The first run of a query after ALTER TABLE reports the new columns.
+
+    SQLite compiles the query with the stale schema, and recompiles it at the first step.
+    """
     writer.execute("CREATE TABLE p(id, price, stock); INSERT INTO p VALUES (1, 100, 7)")
     swap = "ALTER TABLE p DROP COLUMN price; ALTER TABLE p ADD COLUMN sold DEFAULT 55"
     names = {

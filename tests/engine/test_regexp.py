@@ -1,4 +1,4 @@
-"""The REGEXP operator."""
+"""Tests for the REGEXP operator."""
 
 from __future__ import annotations
 

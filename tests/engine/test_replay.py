@@ -134,8 +134,10 @@ def test_wording_of_an_error_is_not_compared(
 def test_query_in_transaction_cannot_fail_on_one_node_only(
     harness: Harness, follower: Harness
 ) -> None:
-    """An FTS5 table's hidden column counts the searches in the current process, so its value
-    differs between nodes.
+    """A follower can replay a transaction that contains a query with node-specific results.
+
+    An FTS5 table's hidden column counts the searches in the current process, so its value differs
+    between nodes.
     """
     harness.script("CREATE VIRTUAL TABLE f USING fts5(a)", "INSERT INTO f VALUES ('a')")
     transaction = harness.machine.begin_transaction(Settings.FOREIGN_KEYS)

@@ -1,4 +1,4 @@
-"""Schema analysis, and the limit on rowids."""
+"""Tests for schema analysis and the limit on rowids."""
 
 from __future__ import annotations
 

@@ -194,8 +194,10 @@ def test_expired_sessions_make_room_at_session_limit(
 def test_unused_sessions_are_evicted_at_session_limit(
     harness: Any, client: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Without eviction, any client could block all writes by opening the maximum number of
-    sessions."""
+    """At the session limit, opening a session evicts the oldest unused session.
+
+    Without eviction, any client could block all writes by opening the maximum number of sessions.
+    """
     monkeypatch.setattr(sessions, "MAX_SESSIONS", 6)
     harness.sql(INSERT, ["first"], session=client, sequence=1)
     harness.sql(INSERT, ["second"], session=client, sequence=2, acknowledged=1)

@@ -203,8 +203,9 @@ def test_detects_truncated_file_with_nonempty_wal(grown: Harness, bytes_cut: int
 
 
 def test_accepts_pages_that_exist_only_in_wal(grown: Harness) -> None:
-    """The WAL has been reset, so the new frames are followed by stale frames from before
-    the reset.
+    """A database reopens successfully if its newest pages exist only in the WAL.
+
+    The WAL has been reset, so the new frames are followed by stale frames.
     """
     size = grown.path.stat().st_size
     for number in range(10):

@@ -1,4 +1,4 @@
-"""Snapshots of a database with corrupted pages."""
+"""Tests for snapshots of a database with corrupted pages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The system tables that raftsql stores in the database file."""
+"""Tests for the system tables that raftsql stores in the database file."""
 
 from __future__ import annotations
 

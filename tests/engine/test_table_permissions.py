@@ -55,7 +55,10 @@ def test_grants_follow_schema_changes(tmp_path: Path) -> None:
     ],
 )
 def test_join_by_column_name_requires_permission(harness: Harness, query: str) -> None:
-    """SQLite does not call the authorizer for the columns that a join matches by name."""
+    """A join by column name is denied if the user may not read one of the tables.
+
+    SQLite does not call the authorizer for the columns that a join matches by name.
+    """
     harness.script("CREATE TABLE secret(what)", "INSERT INTO secret VALUES ('hidden')")
     harness.sql("CREATE TABLE mine(what)")
     harness.sql("CREATE VIEW shown AS SELECT what FROM secret NATURAL FULL JOIN (SELECT 1 AS what)")

@@ -1,4 +1,4 @@
-"""TEXT values that are not valid UTF-8."""
+"""Tests for TEXT values that are not valid UTF-8."""
 
 from __future__ import annotations
 
@@ -63,9 +63,10 @@ def test_exact_rows_returns_each_row_once_with_its_type() -> None:
 
 
 def test_blob_literal_is_not_decoded_as_text(harness: Harness) -> None:
-    """The engine runs EXPLAIN on these statements.
+    """Statements with blob literals that are not valid UTF-8 succeed.
 
-    EXPLAIN returns the blob literal as text that is not valid UTF-8.
+    The engine runs EXPLAIN on these statements. EXPLAIN returns the blob literal as text that is
+    not valid UTF-8.
     """
     harness.sql("CREATE TABLE t(a)")
     for _ in range(3):

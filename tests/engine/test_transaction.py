@@ -96,7 +96,10 @@ BOM = "\ufeff"
 
 @pytest.mark.parametrize("before", [BOM, f" {BOM} ", f"/* a file's */{BOM}", f"{BOM};{BOM}"])
 def test_write_after_byte_order_mark_is_replicated(pair: Pair, before: str) -> None:
-    """SQLite treats a byte order mark as whitespace."""
+    """A write that starts with a byte order mark is logged like any other write.
+
+    SQLite treats a byte order mark as whitespace.
+    """
     transaction = pair.leader.machine.begin_transaction(ON)
     assert pair.run(transaction, before + "INSERT INTO t(b) VALUES (1)") == Done(1, 1)
     assert pair.run(transaction, before + "CREATE TABLE v(a)").changes == -1

@@ -63,10 +63,10 @@ def nodes(tmp_path: Path) -> Iterator[HttpNodes]:
 
 
 def test_writes_apply_exactly_once_when_leader_is_killed(nodes: HttpNodes) -> None:
-    """If the connection fails, the write is retried once on a surviving node with the same
-    idempotency key.
+    """Writes with idempotency keys are applied once, although the leader is killed.
 
-    The write is then sent again to another node.
+    If the connection fails, the write is retried on a surviving node with the same key. The write
+    is then repeated on another node.
     """
     leader = nodes.wait_for_leader(voters=3)
     dying = nodes.clients[leader - 1]

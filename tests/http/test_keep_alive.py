@@ -1,4 +1,4 @@
-"""Several requests on one HTTP connection."""
+"""Tests for sending several requests on one HTTP connection."""
 
 from __future__ import annotations
 

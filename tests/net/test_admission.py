@@ -107,7 +107,10 @@ def test_rejects_executemany_of_query(validator: Admission) -> None:
 def test_limits_statements_per_script(
     validator: Admission, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Every node applies the same limit when it decodes the script's log entry."""
+    """A script with more than `MAX_STATEMENTS` statements is rejected.
+
+    Every node applies the same limit when it decodes the script's log entry.
+    """
     monkeypatch.setattr(admission, "MAX_STATEMENTS", 3)
     admitted(validator, script("SELECT 1; SELECT 2;", "SELECT 3"))
     with pytest.raises(InvalidValue, match="too many statements"):

@@ -204,7 +204,7 @@ async def test_token_renewal_stops_at_max_login_time(env: AuthEnv) -> None:
 
 
 async def test_rejects_deeply_nested_token(env: AuthEnv) -> None:
-    """An unauthenticated client can send arbitrary bytes as its token."""
+    """A deeply nested token fails with UNAUTHENTICATED instead of an internal error."""
     nested = b"\x95\x01\x01\xa0\x00" + b"\x91" * 5_000
     credentials = f"{auth.PREFIX}{urlsafe_b64encode(nested).decode().rstrip('=')}.AAAA"
     assert await status_of(env, credentials) is grpc.StatusCode.UNAUTHENTICATED

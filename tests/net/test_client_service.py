@@ -324,8 +324,11 @@ async def test_arbitrary_input_causes_no_internal_error_and_leaks_nothing(
 async def test_floods_share_one_time_slice_per_iteration_of_the_loop(
     service: ClientService, monkeypatch: pytest.MonkeyPatch, flood: bytes
 ) -> None:
-    """The fake clock advances by a fifth of a time slice in each step, so about five steps fit
-    in one slice."""
+    """All flooding connections share one time slice per event loop iteration.
+
+    The fake clock advances by a fifth of a time slice in each step, so about five steps fit in one
+    slice.
+    """
     wires = [await connect(service) for _ in range(20)]
     other = await connect(service)
     sizes: list[int] = []

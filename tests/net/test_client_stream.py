@@ -198,7 +198,10 @@ def test_retried_commit_gets_outcome_from_log(harness: StreamHarness) -> None:
     ],
 )
 def test_rejects_frame_with_out_of_range_field(frame: Any) -> None:
-    """An out-of-range value would not fit in the log entry's header, or could never be applied."""
+    """A frame with an out-of-range field fails to decode.
+
+    An out-of-range value would not fit in the log entry's header, or could never be applied.
+    """
     with pytest.raises(msgspec.MsgspecError):
         frames.decode_client_frames(raw(frame))
 

@@ -373,7 +373,7 @@ async def test_limits_pending_requests(start: Start, monkeypatch: pytest.MonkeyP
 
 
 async def test_limits_unsent_bytes(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The connection to the leader may be slower than the clients' connections to this node."""
+    """A request is rejected with OVERLOADED while the queue to the leader is full."""
     monkeypatch.setattr(forwarding, "MAX_QUEUED_BYTES", 10)
     leader, upstream = await start()
     client: Any = FakeClient()

@@ -125,7 +125,7 @@ async def test_reports_process_exit_once_per_outage() -> None:
 async def test_close_finishes_when_racing_with_reconnect(
     iterations: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A peer may connect to a node just as the node is shutting down."""
+    """Closing the peer links doesn't hang if a reconnect has just started."""
     monkeypatch.setattr(peer_links, "MIN_BACKOFF_SECONDS", 60)
     monkeypatch.setattr(peer_links, "MAX_BACKOFF_SECONDS", 60)
     one, _ = pair()

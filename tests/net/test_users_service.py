@@ -229,7 +229,7 @@ async def test_stores_password_verifiers_only_encrypted(node: UsersNode, tmp_pat
     ],
 )
 async def test_state_machine_enforces_permissions(node: UsersNode, sql: str) -> None:
-    """The test tries a user without the permission, the anonymous user and a nonexistent user."""
+    """The state machine rejects writes by unauthorized, anonymous and nonexistent users."""
     await add_users(node)
     await node.sql("INSERT INTO others VALUES ('kept')", 1)
     for by in (2, 0, 77):

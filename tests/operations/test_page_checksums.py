@@ -82,7 +82,10 @@ SHAPES = ("page_size = 512", "page_size = 65536", "encoding = 'UTF-16'", "auto_v
 def test_adds_checksums_to_every_page_of_external_file(
     tmp_path: Path, shape: str, rows: int
 ) -> None:
-    """6000 rows exceed SQLite's page cache, so SQLite writes page 1 last."""
+    """Copying a plain SQLite file adds a valid checksum to every page.
+
+    The case with 6000 rows exceeds SQLite's page cache, which makes SQLite write page 1 last.
+    """
     path, target = tmp_path / "file.db", tmp_path / "laid-out.db"
     connection = apsw.Connection(str(path))
     connection.execute(f"PRAGMA {shape}; CREATE TABLE t(a); CREATE INDEX i ON t(a); BEGIN")

@@ -208,7 +208,7 @@ async def test_cancelled_batch_aborts_transaction(tmp_path: Path) -> None:
 async def test_read_in_write_transaction_can_be_cancelled(
     tmp_path: Path,
 ) -> None:
-    """The read runs on the writer connection, like any other statement of the transaction."""
+    """A read that runs on the writer connection, inside a transaction, can be canceled."""
     async with SingleNode(tmp_path) as solo:
         transaction = solo.replica_loop.replica.scheduler.begin(
             Settings.FOREIGN_KEYS, mode=Mode.IMMEDIATE

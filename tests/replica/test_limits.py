@@ -25,8 +25,10 @@ MIB = 1 << 20
 
 @pytest.mark.parametrize("has_progress_handler", [True, False])
 async def test_endless_write_times_out(tmp_path: Path, has_progress_handler: bool) -> None:
-    """Removing the progress handler simulates a statement that rarely calls the handler, because
-    each row is very large or slow.
+    """An endless write times out and is rolled back, with or without a progress handler.
+
+    Removing the progress handler simulates a statement that rarely calls the handler, because each
+    row is very large or slow.
     """
     async with running(tmp_path) as node:
         await node.write("CREATE TABLE big(a)")

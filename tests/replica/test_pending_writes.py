@@ -104,9 +104,9 @@ def test_overwritten_entry_rejects_its_write() -> None:
 
 
 def test_entry_without_result_has_unknown_outcome() -> None:
-    """The entry reached this node as part of a snapshot.
+    """A write gets OUTCOME_UNKNOWN if its entry is committed but has no result.
 
-    The entry is committed, but its result is unavailable.
+    The result is missing if the entry reached this node as part of a snapshot.
     """
     pending, write = PendingWrites(), make_write()
     propose(pending, write)
@@ -135,7 +135,10 @@ def test_write_without_session_waits_for_its_outcome() -> None:
 
 
 def test_reused_index_gives_old_write_unknown_outcome() -> None:
-    """The old entry was truncated on this node, but it may survive in another node's log."""
+    """A pending write gets OUTCOME_UNKNOWN if a new write takes its log index.
+
+    The old entry was truncated on this node, but it may survive in another node's log.
+    """
     pending, old, new = PendingWrites(), make_write(), make_write()
     propose(pending, old, first=5, term=2)
     pending.leadership_lost(0)

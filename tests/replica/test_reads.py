@@ -200,7 +200,10 @@ def test_age_is_known_only_after_read_index_is_applied(leader: ReplicaHarness) -
 
 
 def test_age_includes_process_pause(leader: ReplicaHarness) -> None:
-    """The read arrives right after a pause, before a tick has given the Raft core the new time."""
+    """The data age that a stale read reports includes the time that the process was paused.
+
+    The read arrives right after a pause, before a tick has given the Raft core the new time.
+    """
     harness = follower(leader)
     harness.replica.reads.refresh_commit_index()
     harness.pump()

@@ -86,8 +86,9 @@ def test_membership_change_completes_when_applied(leader: ReplicaHarness) -> Non
 
 
 def test_leader_reports_success_of_its_own_removal(make_harness: HarnessFactory) -> None:
-    """The leader steps down when its removal commits, before its busy database has applied the
-    entry.
+    """A leader that removes itself reports success, even though it has already stepped down.
+
+    The leader steps down when its removal commits, before its busy database has applied the entry.
     """
     outcomes: list[RequestError | None] = []
     leader = make_harness(2).lead()

@@ -448,7 +448,7 @@ def test_membership_change_commits_during_transaction(leader: ReplicaHarness) ->
 
 
 def test_membership_change_is_applied_with_preceding_commit(leader: ReplicaHarness) -> None:
-    """Both entries are committed in one batch, with the transaction's entry first."""
+    """A transaction and a later membership change both succeed if committed in one batch."""
     outcomes: list[str | None] = []
     client = leader.begin()
     client.execute("INSERT INTO t (y) VALUES ('a')")
@@ -731,7 +731,10 @@ def test_each_statement_resets_idle_timeout(single_node: ReplicaHarness) -> None
 
 
 def test_idle_reader_releases_snapshot(single_node: ReplicaHarness) -> None:
-    """An open read snapshot prevents the WAL from restarting."""
+    """An idle read transaction times out and releases its snapshot.
+
+    An open read snapshot prevents the WAL from restarting.
+    """
     client = single_node.begin()
     client.select("SELECT count(*) FROM t")
     assert single_node.io.readers.holds == 1
@@ -843,10 +846,9 @@ def test_dropped_proposal_rolls_back_transaction(make_harness) -> None:  # type:
 
 
 def test_write_waits_for_leaders_own_disk(leader: ReplicaHarness) -> None:
-    """The leader applies an entry only after storing it, even if the followers' acknowledgments
-    have already committed it.
+    """The leader responds to a write only after saving the entry to its own disk.
 
-    The leader must still store the entry on its own disk before applying it.
+    The rule applies even if the followers' acknowledgments have already committed the entry.
     """
     for _ in range(4):
         leader.advance(80)

@@ -42,7 +42,7 @@ def test_accepts_database_behind_journal(journal: Journal, machine: StateMachine
 
 
 def test_resets_journal_to_installed_snapshot(journal: Journal, machine: StateMachine) -> None:
-    """The node crashed after installing a snapshot, but before resetting its journal."""
+    """Startup resets the journal if a crash interrupted a snapshot install before the reset."""
     journal.save(HardState(1, 3), entries(1, 3))
     machine.apply(entries(1, 9))
     settle(journal, machine, installed=Position(9, 1))

@@ -193,7 +193,7 @@ def test_peer_certificate_alone_authorizes_no_call(secured: Secured) -> None:
 
 @pytest.mark.usefixtures("unchanged")
 def test_survives_calls_that_are_canceled_immediately(secured: Secured) -> None:
-    """Each call is canceled before the node can respond."""
+    """The node keeps running when clients cancel calls before it can respond."""
     login = users_pb2.LoginRequest(user="someone", proof=b"a guess at it")
     pid = secured.nodes[0].status()["pid"]
     for _ in range(40):

@@ -104,7 +104,10 @@ def test_read_only_user_cannot_read_on_writer(cluster: Secured, sql: str) -> Non
 
 
 def test_stuck_worker_exits_with_killed_node(cluster: Secured) -> None:
-    """This test kills the node, so it must be the last one in the module."""
+    """A worker that is stuck in a query exits when its node is killed.
+
+    This test kills the node, so it must be the last one in the module.
+    """
     with ThreadPoolExecutor(1) as thread:
         thread.submit(read, cluster, "eva", SLOW_STEP, 2)
         wait_until(lambda: is_busy(workers_of(cluster)[1:]), "a query")

@@ -110,7 +110,10 @@ def test_unauthenticated_flood(target: Target) -> None:
 
 
 def test_unauthenticated_connections_hold_little_memory(target: Target) -> None:
-    """Each connection announces a large message, and sends as much of it as the node accepts."""
+    """Unauthenticated connections can't make the leader buffer much data.
+
+    Each connection announces a large message, and sends as much of it as the node accepts.
+    """
     start = frames.PREAMBLE + (64 << 20).to_bytes(4, "big") + bytes(8 << 20)
     with unharmed_leader(target, growth_mb=100) as leader, ExitStack() as stack:
         for _ in range(CONNECTIONS):
@@ -162,7 +165,10 @@ def test_large_message_must_be_one_exact_frame(target: Target, shape: str) -> No
 
 @pytest.mark.parametrize("prefix", ["", "a"])
 def test_long_non_ascii_error_logs_no_traceback(target: Target, prefix: str) -> None:
-    """SQLite truncates the message for its error log, and may cut a multibyte character in half."""
+    """A long error message with non-ASCII text doesn't make the node log a traceback.
+
+    SQLite truncates the message for its error log, and may cut a multibyte character in half.
+    """
     body = frames.encode(frames.Statement(f"SELECT {prefix}{'é' * 20_000}"))
     with unharmed_leader(target, growth_mb=150) as leader, target.log_in(leader) as client:
         client.send(frames.Run(1, frames.Work.EXECUTE, body))

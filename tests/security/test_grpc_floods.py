@@ -356,7 +356,7 @@ def connection_flood(
 
 @pytest.mark.parametrize("kind", ["idle", "handshakes"])
 def test_connection_flood(target: Target, leader: Node, kind: str) -> None:
-    """A follower restarts during the flood, so it has to open new connections to the leader."""
+    """A restarted follower can reconnect to a leader that is flooded with connections."""
     follower = next(node for node in target.cluster.nodes if node is not leader)
     follower.stop()
     with connection_flood(target, leader.address, b"" if kind == "idle" else http2.client_hello()):

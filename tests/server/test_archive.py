@@ -606,7 +606,7 @@ async def test_compaction_waits_if_new_leader_cannot_reach_destination(
 async def test_branch_into_another_file_system(
     archived: ArchivedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The target is a mounted volume, so a file can't be moved into it with a rename."""
+    """Branching works if the target is a mounted volume, where a rename fails with EXDEV."""
     entries = await fill(archived)
     archived.rebuilt(entries[-1])
     backup, volume = archived.directory / "rebuilt.db", archived.directory / "volume"
@@ -630,7 +630,10 @@ async def test_branch_into_another_file_system(
 
 
 async def test_time_lookup_handles_clock_going_backward(archived: ArchivedCluster) -> None:
-    """The second leader's clock is behind the first leader's."""
+    """A lookup by time returns the last entry before the first later timestamp.
+
+    The timestamps are out of order, because the second leader's clock is behind the first leader's.
+    """
     entries = await fill(archived)
     now, before = archived.archive().point_at_time(1 << 45).clock_ms, Position(entries[-1], 2)
     for term, clocks in ((2, [5000]), (2, [5200, 5300]), (3, [5100, 5150]), (3, [5250, 9000])):

@@ -223,7 +223,10 @@ def test_parsing_long_statement_does_not_block_others(node: Node) -> None:
 
 
 def test_query_with_expensive_steps_does_not_block_others(node: Node) -> None:
-    """Each row copies a large value, so the query is slow even though it runs few VM steps."""
+    """A query with few but slow steps doesn't block other clients.
+
+    Each row copies a large value, so the query is slow even though it runs few VM steps.
+    """
     long = (
         "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 2000)"
         " SELECT sum(length(x || i)) FROM n, (SELECT zeroblob(20000000) AS x)"
@@ -241,7 +244,10 @@ def test_many_statements_in_one_message_do_not_block_others(node: Node) -> None:
 
 
 def test_rejects_oversized_list_before_decoding_it(node: Node) -> None:
-    """An empty row of parameters takes one byte in a message, but 70 bytes in memory."""
+    """A request with millions of list items is rejected before it is decoded.
+
+    An empty row of parameters takes one byte in a message, but 70 bytes in memory.
+    """
     number = 5_000_000
     head = b"\xdd" + number.to_bytes(4, "big")
     rows = frames.encode(frames.Many("INSERT INTO t DEFAULT VALUES", []))[:-1] + head
@@ -263,7 +269,7 @@ def test_rejects_oversized_list_before_decoding_it(node: Node) -> None:
 
 
 def test_limits_memory_for_client_that_never_reads(node: Node) -> None:
-    """Each request produces a page of rows, and the client reads none of them."""
+    """The node's memory stays limited if a client sends queries but never reads the results."""
     sql = "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 200)"
     body = frames.encode(frames.Statement(f"{sql} SELECT hex(zeroblob(500)) FROM n"))
     before = memory_bytes(node)

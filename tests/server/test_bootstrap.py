@@ -101,7 +101,9 @@ def test_waits_for_all_join_addresses_beyond_expected_count(tmp_path: Path) -> N
 
 
 def test_bootstraps_if_join_uses_aliases_of_advertised_addresses(tmp_path: Path) -> None:
-    """If --join lists different host names from those that the nodes advertise, each node also
+    """Exactly one node bootstraps if --join lists aliases of the advertised addresses.
+
+    If --join lists different host names from those that the nodes advertise, each node also
     connects to itself.
     """
     named = ("--join", "db1:1,db2:1,db3:1")
@@ -113,16 +115,14 @@ def test_bootstraps_if_join_uses_aliases_of_advertised_addresses(tmp_path: Path)
 
 
 def test_node_missing_from_join_list_does_not_bootstrap(tmp_path: Path) -> None:
-    """The fourth node has the lowest ID, but is missing from the --join list of the other three
-    nodes.
-    """
+    """A node that the other nodes' --join lists omit doesn't bootstrap, despite its lowest ID."""
     nodes = [waiting_node(tmp_path, n, "--node-id", str(5 - n)) for n in (1, 2, 3, 4)]
     assert not nodes[3]._may_bootstrap([introduction(other) for other in nodes[:3]])
     assert nodes[2]._may_bootstrap([introduction(other) for other in nodes[:2]])
 
 
 async def test_does_not_bootstrap_again_while_existing_members_restart(tmp_path: Path) -> None:
-    """All nodes restart together, and one of them has lost its disk."""
+    """A node that has lost its disk doesn't bootstrap while the other members are restarting."""
     for number in (2, 3):
         (tmp_path / str(number)).mkdir()
         waiting_node(tmp_path, number)._bootstrap().close()

@@ -1,7 +1,7 @@
-"""The packages that a node imports at startup.
+"""Checks which packages a node imports at startup.
 
-Every package that is imported at startup makes nodes start more slowly. A package that is not
-listed here must be imported inside the function that uses it.
+Every such package slows down startup. A package that is not listed here must be imported inside the
+function that uses it.
 """
 
 from __future__ import annotations

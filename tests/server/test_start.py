@@ -57,7 +57,10 @@ def test_rejects_copy_of_running_nodes_directory(cluster: Cluster) -> None:
 def test_recovers_from_sigkill_during_first_start(
     cluster: Cluster,
 ) -> None:
-    """The node is killed after creating its first file, but before writing its first log entry."""
+    """A node can restart after being killed during its first start.
+
+    The node is killed after creating its first file, but before writing its first log entry.
+    """
     node = cluster.node()
     for _ in range(6):
         node.start()

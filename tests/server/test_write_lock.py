@@ -93,7 +93,10 @@ def test_status_shows_lock_holder_and_unlock_rolls_it_back(nodes: AdminCluster) 
 
 
 def test_fetching_rows_does_not_count_as_idle(nodes: AdminCluster) -> None:
-    """The transaction writes while it reads, as in `for row in cursor: execute("UPDATE ...")`."""
+    """A transaction that holds the write lock is not idle while its client fetches rows.
+
+    A typical case is `for row in cursor: execute("UPDATE ...")`.
+    """
     url = f"raftsql://{nodes.addresses[nodes.leader() - 1]}/"
     with client.connect(url, autocommit=True) as other, client.connect(url) as reader:
         other.execute("CREATE TABLE t(a)")

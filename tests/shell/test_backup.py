@@ -1,4 +1,4 @@
-"""Backups, restores and dumps."""
+"""Tests for the shell's backup, restore and dump commands."""
 
 from __future__ import annotations
 

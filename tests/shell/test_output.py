@@ -1,4 +1,4 @@
-"""Output redirection, pipes and paging."""
+"""Tests for the shell's output redirection, pipes and paging."""
 
 from __future__ import annotations
 

@@ -42,7 +42,10 @@ def test_guarantees_hold_when_writes_are_split_into_chunks(seed: int) -> None:
 
 @pytest.mark.slow
 def test_most_simulations_make_progress() -> None:
-    """In a few simulations, nodes crash too often for any write to succeed during the faults."""
+    """At least 80% of the simulations complete a write.
+
+    In the remaining simulations, nodes may crash too often for any write to succeed.
+    """
     outcomes = [simulate_cached(seed) for seed in SEEDS]
     assert sum(outcome.counts > 0 for outcome in outcomes) >= 0.8 * len(outcomes)
     assert min(sum(o.transactions for o in outcomes), sum(o.reads for o in outcomes)) > 500

@@ -1,4 +1,4 @@
-"""Classifying query texts as provably cheap to prepare."""
+"""Tests for deciding from a query's text whether the query is cheap to prepare."""
 
 import pytest
 

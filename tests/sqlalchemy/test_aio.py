@@ -1,4 +1,4 @@
-"""The `raftsql+aio://` dialect."""
+"""Tests for the `raftsql+aio://` dialect."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""SQLAlchemy with `isolation_level="CONCURRENT"`."""
+"""Tests for the SQLAlchemy dialect with `isolation_level="CONCURRENT"`."""
 
 from __future__ import annotations
 

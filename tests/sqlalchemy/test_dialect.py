@@ -388,7 +388,10 @@ def test_cluster_has_one_schema_inside_transaction(table: Engine) -> None:
 
 
 def test_blocking_dialect_does_not_require_greenlet() -> None:
-    """SQLAlchemy 2.1 installs greenlet only with its `asyncio` extra."""
+    """The blocking dialect loads without greenlet.
+
+    SQLAlchemy 2.1 installs greenlet only with its `asyncio` extra.
+    """
     program = (
         "import sys; sys.modules['greenlet'] = None; import sqlalchemy;"
         "print(sqlalchemy.create_engine('raftsql://a/').dialect.name)"

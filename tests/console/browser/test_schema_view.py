@@ -1,4 +1,4 @@
-"""Live tables in the schema view."""
+"""Browser tests for live tables in the schema view."""
 
 from __future__ import annotations
 
