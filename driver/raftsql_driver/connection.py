@@ -72,7 +72,7 @@ def run(cluster: Cluster, steps: Steps[T]) -> T:
 
 
 def retry(attempt: Callable[[bool], T], max_retries: int, is_retryable: IsRetryable) -> T:
-    """Call `attempt(is_retry)` until it succeeds, with exponential backoff."""
+    """Call `attempt(is_retry)`, and retry up to `max_retries` times after a retryable error."""
     retries = TransactionRetries(max_retries, is_retryable)
     while True:
         try:

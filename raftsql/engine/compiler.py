@@ -120,7 +120,7 @@ class Compiler:
         self.clear_cache()
 
     def check_permissions(self, statement: CompiledStatement) -> None:
-        """Raise Undo if the current user may not run a statement."""
+        """Raise StatementFailure if the current user may not run a statement."""
         if problem := self._permission_problem(statement):
             raise StatementFailure(Failed(ErrorCode.PERMISSION_DENIED, 0, problem), ran=False)
 

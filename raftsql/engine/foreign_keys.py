@@ -36,7 +36,7 @@ class ForeignKeys:
         return drop_settings(self._connection, sql, may_cascade=self.drops_may_cascade)
 
     def check_drop(self, table: str) -> None:
-        """Raise Undo if dropping a table would cascade unexpectedly."""
+        """Raise StatementFailure if dropping a table would cascade unexpectedly."""
         if self.drops_may_cascade or not enforces_foreign_keys(self._connection):
             return
         if error := cascade_error(partial(self._query, can_cache=False), table):

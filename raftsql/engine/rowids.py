@@ -69,7 +69,7 @@ class RowidGuard:
             self._connection.set_update_hook(self._on_update if use_hook else None)
 
     def check(self, *, inserts: bool) -> None:
-        """Raise Undo if the statement has written a rowid above MAX_ROWID."""
+        """Raise StatementFailure if the statement has written a rowid above MAX_ROWID."""
         if inserts and not self._is_hooked:
             self.is_exceeded = self._connection.last_insert_rowid() > MAX_ROWID
         if self.is_exceeded:

@@ -71,7 +71,7 @@ class SchemaState:
         ROLLBACK TO can change the schema, and so can an FTS3 table that creates a shadow table.
 
         Raises:
-            Undo: The new schema is not allowed.
+            StatementFailure: The new schema is not allowed.
         """
         if self._authorizer.moves_savepoints:
             self.after_undo()

@@ -43,7 +43,7 @@ COMMIT_PAUSE_SECONDS: Final = 0.05
 """Interval in seconds for polling until a fetched snapshot's last entry is committed."""
 
 FETCH_PAUSE_SECONDS: Final = 1.0
-"""Delay before asking all nodes for a missing file again."""
+"""Seconds to wait before retrying a file that no node could provide."""
 
 CLEAN_SECONDS: Final = 15.0
 """Interval between searches for unused files."""

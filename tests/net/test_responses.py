@@ -128,7 +128,8 @@ async def test_error_response_includes_leader_address() -> None:
 async def test_page_that_overflows_queue_fails_without_disconnect(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A page that overflows the response queue fails, but the client stays connected.
+    """If a result page overflows the response queue, the request fails, but the client stays
+    connected.
 
     Even a fast client can fill the queue, if many of its reads finish at the same time.
     """

@@ -1,4 +1,4 @@
-"""The cluster view in a real browser, during failures and admin actions on three real nodes."""
+"""Browser tests of the cluster view during node failures and admin actions."""
 
 from __future__ import annotations
 
