@@ -1,7 +1,7 @@
 """Retries Django transactions after a conflict or a failover.
 
 A transaction that fails with `SerializationFailure` was rolled back, so it can safely run again
-from the start. The driver can't retry the transaction by itself, because the application's code has
+from the start. The driver can't retry automatically, because the application's code has
 to run again too. This module retries either a function or a whole HTTP request.
 """
 
