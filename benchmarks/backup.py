@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import raftsql
-from benchmarks import usage
+from tests.support import usage
 from tests.support.nodes import Nodes
 
 ROW_BYTES = 1000

@@ -21,9 +21,9 @@ from http.client import HTTPConnection
 from pathlib import Path
 from statistics import mean, median, stdev
 
-from benchmarks.ports import free_ports
 from benchmarks.raftsql_loads import Cluster
 from benchmarks.work import Work
+from tests.support.ports import free_ports
 
 SETTLE_SECONDS = 0.5
 IDLE_SECONDS = 10.0

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.loads import run_closed_loop
-from benchmarks.usage import own_cpu_seconds, resident_mb
+from tests.support.usage import own_cpu_seconds, resident_mb
 
 INSERT = "INSERT INTO foo(name) VALUES(?)"
 SELECT = "SELECT name FROM foo WHERE id = ?"

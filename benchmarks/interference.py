@@ -21,8 +21,8 @@ from benchmarks.large import ROW_BYTES, fill_big, wait_for_response
 from benchmarks.loads import Paced
 from benchmarks.raftsql_loads import Cluster, Raftsql, request_for
 from benchmarks.results import OURS, Row
-from benchmarks.usage import Meter
 from benchmarks.work import SELECT, Work
+from tests.support.usage import Meter
 
 WRITES_PER_SECOND = 200
 CONNECTIONS = 300

@@ -17,7 +17,7 @@ import uvloop
 import raftsql
 from benchmarks.histogram import Histogram
 from benchmarks.results import Measured
-from benchmarks.usage import own_cpu_seconds
+from tests.support.usage import own_cpu_seconds
 
 Request = Callable[[Any], Awaitable[object]]
 PACED_CONNECTIONS = 500

@@ -13,8 +13,8 @@ from contextlib import ExitStack
 
 from benchmarks.histogram import Histogram
 from benchmarks.results import Measured
-from benchmarks.usage import own_cpu_seconds
 from benchmarks.wire import RECEIVE_BYTES, SOCKET_TIMEOUT_S, Failed, Wire
+from tests.support.usage import own_cpu_seconds
 
 
 def run_clients(

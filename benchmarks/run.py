@@ -19,11 +19,11 @@ from benchmarks.peers.rqlite import RqliteServers
 from benchmarks.peers.sqlite import SqliteFile
 from benchmarks.raftsql_loads import Cluster
 from benchmarks.results import Measured, Report, Row
-from benchmarks.usage import Meter
 from benchmarks.wire import Failed
 from benchmarks.work import Client, Servers
 from benchmarks.worker import run_workers
 from benchmarks.workloads import GROUPS, SIZE_GROUPS, Load, loads
+from tests.support.usage import Meter
 
 OWN_GROUPS = ("open", "interference", "failover", "restart", "database-size")
 """The workload groups that run only on raftsql."""

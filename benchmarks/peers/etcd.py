@@ -8,10 +8,10 @@ from itertools import count, cycle
 
 from benchmarks.peer_load import run_clients
 from benchmarks.peers.processes import NotInstalled, ServerProcesses
-from benchmarks.ports import free_ports
 from benchmarks.results import Measured
 from benchmarks.wire import Failed, Grpc
 from benchmarks.work import FILLED_ROWS, MIXED_READS, NAME, RANGE_FROM, READ_ID, Work
+from tests.support.ports import free_ports
 
 PUT = b"/etcdserverpb.KV/Put\0"
 RANGE = b"/etcdserverpb.KV/Range\0"

@@ -16,10 +16,10 @@ from pathlib import Path
 
 from benchmarks.peer_load import run_clients
 from benchmarks.peers.processes import NotInstalled, ServerProcesses
-from benchmarks.ports import free_ports
 from benchmarks.results import Measured
 from benchmarks.wire import SYNC, Failed, Postgres, executed, message, prepared
 from benchmarks.work import FILLED_ROWS, MIXED_READS, NAME, RANGE_FROM, READ_ID, Work
+from tests.support.ports import free_ports
 
 STATEMENTS = {
     "insert": "INSERT INTO foo (name) VALUES ($1)",

@@ -10,8 +10,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from benchmarks.usage import family
 from benchmarks.work import Client
+from tests.support.usage import family
 
 START_TIMEOUT_S = 30.0
 STOP_TIMEOUT_S = 15.0

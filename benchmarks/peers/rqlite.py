@@ -17,7 +17,6 @@ from typing import Any
 from benchmarks.loads import run_single_client
 from benchmarks.peer_load import run_clients
 from benchmarks.peers.processes import NotInstalled, ServerProcesses
-from benchmarks.ports import free_ports
 from benchmarks.results import Measured
 from benchmarks.wire import Http, post
 from benchmarks.work import (
@@ -33,6 +32,7 @@ from benchmarks.work import (
     Client,
     Work,
 )
+from tests.support.ports import free_ports
 
 LEVELS = {"linearizable": "weak", "quorum": "linearizable", "stale": "none"}
 """Maps each raftsql consistency level to the most similar rqlite level. At rqlite's default

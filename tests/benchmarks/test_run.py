@@ -11,11 +11,11 @@ from benchmarks.machine import described
 from benchmarks.peers.sqlite import SqliteFile
 from benchmarks.results import Measured, Report
 from benchmarks.run import measured
-from benchmarks.usage import cpu_seconds, family, own_cpu_seconds, resident_mb
 from benchmarks.wire import Failed
 from benchmarks.work import Work
 from benchmarks.worker import packed, unpacked
 from benchmarks.workloads import Load
+from tests.support.usage import cpu_seconds, family, own_cpu_seconds, resident_mb
 
 
 class Broken:

@@ -16,7 +16,6 @@ from typing import IO
 import pytest
 from backports import zstd
 
-from benchmarks.ports import free_ports
 from raftsql.cli import backup
 from raftsql.cli.cluster import UNREACHABLE
 from raftsql.cli.main import main
@@ -25,6 +24,7 @@ from raftsql_shell import channels
 from raftsql_shell.admin import AdminClient, NodeStatus, Unreachable
 from raftsql_shell.backup import format_progress, receive
 from raftsql_shell.output import Progress
+from tests.support.ports import free_ports
 
 
 @pytest.fixture

@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 import raftsql as client
-from benchmarks.ports import free_port
 from raftsql.storage.datadir import DataDir, Identity
 from raftsql.storage.files import Files
 from raftsql_common import frames
 from tests.support.nodes import Cluster, Node, raftsql, send_request, wait_until
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.e2e
 

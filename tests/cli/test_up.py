@@ -15,10 +15,10 @@ from urllib.request import urlopen
 import pytest
 
 import raftsql as client
-from benchmarks.ports import free_ports
 from raftsql.cli import up
 from raftsql_driver.conninfo import parse
 from tests.support.nodes import raftsql, wait_until
+from tests.support.ports import free_ports
 from tests.support.terminal import Terminal
 
 pytestmark = pytest.mark.e2e

@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 
-from benchmarks.ports import free_port
 from raftsql.console.sql import MAX_HELD_RESULTS
 from raftsql.net.auth import Caller
 from raftsql.server.web import HttpServer
@@ -19,6 +18,7 @@ from raftsql.sql import classify
 from raftsql_common import tokens as sql_tokens
 from raftsql_common.tokens import Token, iter_tokens
 from tests.support.console import Browser, served, until
+from tests.support.ports import free_port
 from tests.support.server import create_server
 
 

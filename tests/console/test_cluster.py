@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
-from benchmarks.ports import free_ports
 from raftsql_proto import admin_pb2
 from tests.support.admin_cluster import AdminCluster
 from tests.support.console import Browser, abort_connections
 from tests.support.nodes import call_admin
+from tests.support.ports import free_ports
 
 pytestmark = pytest.mark.e2e
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.ports import free_ports
 from tests.support.console import Browser, abort_connections
+from tests.support.ports import free_ports
 from tests.support.secure_cluster import PASSWORDS, Secured
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]

@@ -10,11 +10,11 @@ from typing import Any
 import grpc
 import pytest
 
-from benchmarks import usage
 from raftsql.net.database_messages import MAX_REQUEST_BYTES, MAX_STATEMENTS
 from raftsql.sql.admission import MAX_PARAMETERS
 from raftsql_proto import database_pb2 as wire
 from tests.database.client import SECONDS, Client, Failure, failure, rows_of, value
+from tests.support import usage
 from tests.support.nodes import Node
 
 pytestmark = pytest.mark.e2e

@@ -20,9 +20,9 @@ import pytest
 import yaml
 
 import raftsql
-from benchmarks.ports import free_ports
 from tests.operations.page import environment
 from tests.support.nodes import Cluster, install_launcher, shell_command, status_of, wait_until
+from tests.support.ports import free_ports
 
 pytestmark = pytest.mark.e2e
 

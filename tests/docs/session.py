@@ -22,10 +22,10 @@ from io import StringIO
 from pathlib import Path
 from typing import Any
 
-from benchmarks.ports import is_free
 from tests.docs.markdown import ROOT, Block
 from tests.support import nodes
 from tests.support.nodes import WAIT_TIMEOUT_SECONDS, status_of, wait_until
+from tests.support.ports import is_free
 from tests.support.terminal import Terminal
 
 COMMAND_SECONDS = 60.0

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from benchmarks.ports import free_port
 from raftsql_driver.connection import Connection, connect
 from raftsql_driver.connection_async import AsyncConnection
 from tests.driver.fake import FakeServer
+from tests.support.ports import free_port
 
 
 @pytest.fixture

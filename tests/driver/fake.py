@@ -19,10 +19,10 @@ from typing import Any
 import apsw
 import msgspec
 
-from benchmarks.ports import free_port
 from raftsql.engine.errors import position_of
 from raftsql_common import frames as f
 from raftsql_common import scram
+from tests.support.ports import free_port
 
 PAGE_ROWS = 1000
 decode_statement = msgspec.msgpack.Decoder(f.Statement).decode

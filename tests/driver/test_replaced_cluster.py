@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 import raftsql
-from benchmarks.ports import free_port
 from tests.support.nodes import Node
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.e2e
 

@@ -9,7 +9,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from benchmarks.ports import free_port
+from tests.support.ports import free_port
 
 pytest.importorskip("sqlalchemy")
 

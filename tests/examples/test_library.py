@@ -12,7 +12,7 @@ from urllib.request import HTTPCookieProcessor, build_opener
 
 import pytest
 
-from benchmarks.ports import free_port
+from tests.support.ports import free_port
 
 pytest.importorskip("django")
 pytest.importorskip("gunicorn")

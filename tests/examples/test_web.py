@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from benchmarks.ports import free_port
+from tests.support.ports import free_port
 
 pytest.importorskip("sqlalchemy")
 

@@ -14,9 +14,9 @@ import random
 from contextlib import suppress
 from typing import Final
 
-from benchmarks.ports import free_ports
 from tests.driver.exactly_once import proxy
 from tests.faults.network import LINKS_VARIABLE, Link
+from tests.support.ports import free_ports
 
 MAX_NODES: Final = 8
 RETRANSMIT_S: Final = 0.2

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.ports import free_ports
 from tests.http.client import SECONDS, Client, execute
 from tests.support.nodes import Nodes
+from tests.support.ports import free_ports
 
 pytestmark = pytest.mark.e2e
 

@@ -10,10 +10,10 @@ from typing import NamedTuple
 
 import pytest
 
-from benchmarks.ports import free_port
 from tests.docs.markdown import ROOT, blocks
 from tests.http.client import Client
 from tests.support.nodes import Node
+from tests.support.ports import free_port
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(1800)]
 

@@ -14,7 +14,6 @@ from typing import Any
 import apsw
 import pytest
 
-from benchmarks.ports import free_port
 from raftsql.http.api import ENDPOINTS
 from raftsql.http.exchange import MAX_BODY_BYTES
 from raftsql.http.pipeline import STATELESS
@@ -23,6 +22,7 @@ from raftsql.net.auth import CallRejected
 from raftsql_driver.statements import numbered_parameters
 from tests.http.client import Client, execute, rows, statement
 from tests.support.nodes import Node
+from tests.support.ports import free_port
 
 LARGEST, SMALLEST = (1 << 63) - 1, -(1 << 63)
 CLOSE = {"type": "close"}

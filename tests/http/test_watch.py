@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.ports import free_port
 from tests.http.client import SECONDS, Client
 from tests.support.nodes import Node
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.e2e
 

@@ -14,7 +14,6 @@ from typing import Any
 
 import pytest
 
-from benchmarks.ports import free_ports
 from raftsql.net import file_transfer as net_file_transfer
 from raftsql.net.dialer import Unreachable
 from raftsql.net.file_transfer import FileTransfer
@@ -29,6 +28,7 @@ from raftsql.replica.loop import ReplicaLoop
 from raftsql.sql.commands import CommandKind, Restore
 from raftsql_proto.peers_pb2_grpc import add_PeersServicer_to_server
 from tests.support.fake_nodes import DIALER, serving_nodes
+from tests.support.ports import free_ports
 from tests.support.single_node import SingleNode
 
 

@@ -9,7 +9,6 @@ from typing import Any
 import grpc
 import pytest
 
-from benchmarks.ports import free_port
 from raftsql.net import dialer, handshake
 from raftsql.net.dialer import Dialer, SecretRejected
 from raftsql.net.handshake import HandshakeRejected
@@ -21,6 +20,7 @@ from raftsql.raft import messages as m
 from raftsql.raft.membership import Membership
 from raftsql_proto import peers_pb2 as wire
 from tests.support.fake_nodes import CLUSTER, DIALER, Node, pair, set_identity, to_node_2
+from tests.support.ports import free_port
 
 
 @pytest.fixture

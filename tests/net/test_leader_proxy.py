@@ -12,12 +12,12 @@ import grpc
 import grpc.aio
 import pytest
 
-from benchmarks.ports import free_port
 from raftsql.net import leader_proxy
 from raftsql.net.auth import CallRejected
 from raftsql.net.leader_proxy import MOVED, RetryLater, call_leader, wait_until_no_quorum
 from raftsql.raft.membership import Member, Membership
 from tests.support.fake_nodes import DIALER, serving_nodes
+from tests.support.ports import free_port
 
 SECONDS = 30.0
 

@@ -14,7 +14,6 @@ import grpc.aio
 import msgspec
 import pytest
 
-from benchmarks.ports import free_port
 from raftsql.net import peer_links
 from raftsql.net.dialer import Unreachable, host_and_port
 from raftsql.net.peer_codec import decode_message
@@ -23,6 +22,7 @@ from raftsql.raft import messages as m
 from raftsql.raft.membership import Member, Membership
 from raftsql_proto import peers_pb2 as wire
 from tests.support.fake_nodes import DIALER, Node, pair, to_node_2
+from tests.support.ports import free_port
 
 
 @pytest.fixture

@@ -15,7 +15,6 @@ import apsw
 import pytest
 
 import raftsql as driver
-from benchmarks.ports import free_port
 from raftsql.engine.connection import ConnectionKind, open_connection
 from raftsql.server.logs import NEEDS_REPLACEMENT
 from tests.operations.corrupting_proxy import CorruptingProxy
@@ -24,6 +23,7 @@ from tests.operations.page import Operator, block
 from tests.operations.read_checker import ROWS, ReadChecker, body
 from tests.support.admin_cluster import FAST
 from tests.support.nodes import Cluster, Node, raftsql, wait_until
+from tests.support.ports import free_port
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(180)]
 

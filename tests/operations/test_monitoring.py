@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.ports import free_ports
 from tests.support.admin_cluster import AdminCluster
+from tests.support.ports import free_ports
 
 pytestmark = pytest.mark.e2e
 

@@ -12,10 +12,10 @@ from types import SimpleNamespace
 import apsw
 import pytest
 
-from benchmarks.usage import family
 from raftsql.replica.requests import Read, RequestError
 from raftsql.sql.commands import ErrorCode, Failed
 from tests.support.running_replica import FutureResponder, RunningReplica, running, until
+from tests.support.usage import family
 
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n"
 IN_WORKER = "SELECT (SELECT count(*) FROM t)"

@@ -18,10 +18,10 @@ import grpc
 import pytest
 
 import raftsql as driver
-from benchmarks.ports import free_port
 from raftsql.console.app import CSRF_HEADER
 from raftsql_proto import admin_pb2
 from tests.support.nodes import Cluster, Node, raftsql, wait_until
+from tests.support.ports import free_port
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 import apsw
 import pytest
 
-from benchmarks import usage
 from raftsql_common import frames
+from tests.support import usage
 from tests.support.nodes import Cluster, Node, wait_until
 from tests.support.raw_client import RawClient, greeting, message
 from tests.support.secure_cluster import Secured

@@ -26,10 +26,10 @@ import h2.events
 import pytest
 
 import raftsql
-from benchmarks import usage
 from raftsql.net.dialer import host_and_port
 from raftsql_proto import users_pb2
 from tests.support import raw_http2 as http2
+from tests.support import usage
 from tests.support.nodes import Node, wait_until
 from tests.support.raw_http2 import END_HEADERS, END_STREAM, frame
 from tests.support.secure_cluster import Secured

@@ -16,9 +16,9 @@ import msgspec
 import pytest
 
 import raftsql as client
-from benchmarks import usage
 from raftsql_common import frames
 from raftsql_common.frames import CloseReason
+from tests.support import usage
 from tests.support.nodes import Cluster, Node
 from tests.support.raw_client import RawClient, greeting, message
 

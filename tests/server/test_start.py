@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 import raftsql as client
-from benchmarks.ports import free_port
 from tests.support.nodes import Cluster, raftsql
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.e2e
 

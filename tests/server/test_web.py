@@ -15,7 +15,6 @@ from typing import Any
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from benchmarks.ports import free_port
 from raftsql.net.leader_proxy import propose
 from raftsql.raft.ready import RoleChange, RoleName
 from raftsql.server import http_connections, web
@@ -27,6 +26,7 @@ from raftsql.server.web import HttpServer
 from raftsql.sql.commands import CommandKind
 from raftsql_proto import admin_pb2
 from tests.support.grpc_calls import call_method
+from tests.support.ports import free_port
 from tests.support.server import (
     create_server,
     join_request,

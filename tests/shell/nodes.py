@@ -9,9 +9,9 @@ import time
 from pathlib import Path
 from typing import Any
 
-from benchmarks import usage
-from benchmarks.ports import free_ports, is_free
+from tests.support import usage
 from tests.support.nodes import WAIT_TIMEOUT_SECONDS, Cluster, status_of
+from tests.support.ports import free_ports, is_free
 
 
 def short_ports(count: int) -> list[int]:

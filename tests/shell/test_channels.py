@@ -16,7 +16,6 @@ from typing import Any
 import grpc
 import pytest
 
-from benchmarks.ports import free_port
 from raftsql_driver.conninfo import parse
 from raftsql_proto import admin_pb2
 from raftsql_proto.admin_pb2_grpc import AdminServicer, add_AdminServicer_to_server
@@ -24,6 +23,7 @@ from raftsql_shell.admin import AdminClient, Unreachable
 from tests.shell.fake import ShellServer
 from tests.support.certificates import Authority
 from tests.support.nodes import WAIT_TIMEOUT_SECONDS
+from tests.support.ports import free_port
 
 Serve = Callable[..., str]
 

@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from benchmarks.ports import free_port
 from raftsql.console.service import Console
 from raftsql.http.api import Api
 from raftsql.server.node import NodeServer
@@ -21,6 +20,7 @@ from raftsql.storage.files import Files
 from raftsql_common import scram
 from raftsql_proto import users_pb2
 from tests.support.grpc_calls import call_method
+from tests.support.ports import free_port
 from tests.support.server import create_server, wait_until_leader
 
 SECONDS = 60.0

@@ -14,7 +14,6 @@ from functools import partial
 
 import grpc.aio
 
-from benchmarks.ports import free_port
 from raftsql.net.auth import Audit, Authenticator
 from raftsql.net.dialer import Dialer
 from raftsql.net.grpc_server import NODE_OPTIONS, GrpcServer
@@ -27,6 +26,7 @@ from raftsql.raft import messages as m
 from raftsql.raft.membership import Member, Membership
 from raftsql_proto import peers_pb2 as wire
 from raftsql_proto.peers_pb2_grpc import add_PeersServicer_to_server
+from tests.support.ports import free_port
 
 CLUSTER = 0xC1
 

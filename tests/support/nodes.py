@@ -22,13 +22,13 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, Self, TypeAlias, TypeVar
 
-from benchmarks import usage
-from benchmarks.ports import free_port, free_ports
 from raftsql_common import frames
 from raftsql_driver.conninfo import parse
 from raftsql_shell.admin import AdminClient
 from raftsql_shell.output import CommandError
+from tests.support import usage
 from tests.support.fork_server import ForkedProcess, ForkServer
+from tests.support.ports import free_port, free_ports
 from tests.support.raw_client import RawClient
 
 T = TypeVar("T")

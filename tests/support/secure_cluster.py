@@ -9,12 +9,12 @@ from typing import Any
 import grpc
 
 import raftsql
-from benchmarks.ports import free_port
 from raftsql_driver.conninfo import parse
 from raftsql_proto import users_pb2
 from raftsql_shell.admin import AdminClient
 from tests.support.certificates import Authority
 from tests.support.nodes import Node, call_admin, wait_until
+from tests.support.ports import free_port
 
 PASSWORDS = {"root": "root's own word", "ann": "ann's own word", "eva": "eva's own word"}
 OFFSET = 1_000

@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 
-from benchmarks.ports import free_port
 from raftsql.net.handshake import PROTOCOL
 from raftsql.server.bootstrap import Bootstrap
 from raftsql.server.node import NodeServer, Tls
@@ -25,6 +24,7 @@ from raftsql.server.settings import (
 from raftsql.storage.files import Files
 from raftsql_proto import peers_pb2 as wire
 from tests.support.fake_nodes import DIALER
+from tests.support.ports import free_port
 
 
 def parse_configuration(*flags: str, **environment: str) -> Configuration:

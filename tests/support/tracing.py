@@ -18,7 +18,6 @@ from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from benchmarks.ports import free_port
 from raftsql.net.dialer import Dialer
 from raftsql.net.secret import new_secret
 from raftsql.server import tracing
@@ -26,6 +25,7 @@ from raftsql.server.bootstrap import Bootstrap
 from raftsql.server.node import NodeServer, Tls
 from raftsql.server.settings import ServeSettings
 from raftsql.storage.files import Files
+from tests.support.ports import free_port
 from tests.support.server import parse_settings
 
 STARTUP_TIMEOUT_SECONDS = 30.0

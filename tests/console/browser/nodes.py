@@ -7,8 +7,8 @@ from pathlib import Path
 from urllib.request import urlopen
 
 import raftsql
-from benchmarks.ports import free_port
 from tests.support.nodes import Cluster, Node, wait_until
+from tests.support.ports import free_port
 
 
 class Consoles:

@@ -12,11 +12,11 @@ from contextlib import ExitStack
 from typing import Final, Self
 
 import raftsql
-from benchmarks.ports import free_ports
 from tests.driver.exactly_once.ledger import SCHEMA, Ledger
 from tests.driver.exactly_once.proxy import Proxies
 from tests.driver.exactly_once.workers import LONG_TIMEOUT_S, TaskWorker, ThreadWorker
 from tests.support.nodes import Nodes
+from tests.support.ports import free_ports
 
 WORKERS: Final = 9
 FAULT_EVERY_S: Final = 0.25

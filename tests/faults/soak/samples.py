@@ -8,10 +8,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from benchmarks.usage import cpu_seconds, resident_mb
 from raftsql_proto import admin_pb2
 from raftsql_shell.output import CommandError
 from tests.support.nodes import Nodes, call_admin
+from tests.support.usage import cpu_seconds, resident_mb
 
 MB: Final = 1_000_000
 METRICS_TIMEOUT_S: Final = 5.0

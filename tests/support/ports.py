@@ -1,4 +1,4 @@
-"""Allocates free ports for servers that tests and benchmarks start."""
+"""Allocates free ports for servers that tests start."""
 
 from __future__ import annotations
 
