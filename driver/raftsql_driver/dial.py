@@ -6,12 +6,13 @@ unresponsive address can't use up the time for the remaining addresses.
 
 from __future__ import annotations
 
-import os
 import re
 import socket
 import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from raftsql_common import platform
 
 if TYPE_CHECKING:
     import asyncio
@@ -109,7 +110,7 @@ def reason(error: Exception) -> str:
     # asyncio may wrap the operating system's errors in its own message, without setting `errno`.
     number = getattr(error, "errno", None) or _ERRNO.search(str(error))
     if number:
-        return os.strerror(int(number if isinstance(number, int) else number[1]))
+        return platform.describe_error(int(number if isinstance(number, int) else number[1]))
     if isinstance(error, TimeoutError):
         return f"connection timed out after {CONNECT_SECONDS:g} s"
     return str(error) or type(error).__name__

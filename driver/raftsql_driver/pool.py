@@ -9,7 +9,6 @@ pool limits the number of concurrent transactions, and serves waiting callers in
 from __future__ import annotations
 
 import asyncio
-import os
 import threading
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -17,6 +16,7 @@ from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextma
 from typing import Any, Final, Generic, Self, TypeVar
 from weakref import WeakSet
 
+from raftsql_common import platform
 from raftsql_driver.connection import Connection
 from raftsql_driver.connection_async import AsyncConnection
 from raftsql_driver.errors import Error, PoolClosed, PoolTimeout, ProgrammingError, TooManyRequests
@@ -195,7 +195,7 @@ def _after_fork_in_child() -> None:
         pool._after_fork_in_child()
 
 
-os.register_at_fork(after_in_child=_after_fork_in_child)
+platform.after_fork_in_child(_after_fork_in_child)
 
 
 class ConnectionPool(_Pool[Connection, None]):

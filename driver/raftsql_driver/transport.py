@@ -14,8 +14,6 @@ requests are then retried with their original sequence numbers.
 from __future__ import annotations
 
 import atexit
-import os
-import select
 import socket
 import threading
 import time
@@ -25,6 +23,7 @@ from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakSet
 
+from raftsql_common import platform
 from raftsql_common.frames import Cancel, CloseSession, Rollback
 from raftsql_driver import dial
 from raftsql_driver.cluster import BaseCluster, stream_lost, unreachable_error
@@ -195,9 +194,9 @@ class Stream(BaseStream):
             with self._lock:  # Another thread may be delivering the response.
                 if ticket.outcome is not None:
                     return
-            events = select.POLLIN if reads else select.POLLOUT
-            poller = select.poll()
-            poller.register(self._fileno, events | select.POLLOUT if self._unsent else events)
+            events = platform.POLLIN if reads else platform.POLLOUT
+            poller = platform.poll()
+            poller.register(self._fileno, events | platform.POLLOUT if self._unsent else events)
             if not poller.poll(seconds * 1000) and reads:
                 self._unresponsive_s += seconds
             self.exchange(reads=reads)
@@ -554,9 +553,9 @@ class Cluster(BaseCluster):
         until, before = time.monotonic() + step.seconds, self._leader_reports
         while self._leader_reports == before and (remaining := until - time.monotonic()) > 0:
             streams = [stream for stream in list(self.streams.values()) if not stream.has_reader]
-            poller = select.poll()
+            poller = platform.poll()
             for stream in streams:
-                poller.register(stream, select.POLLIN)
+                poller.register(stream.fileno(), platform.POLLIN)
             seconds = WAIT_SLICE_S if len(streams) == len(self.streams) else POLL_S
             if poller.poll(min(remaining, seconds) * 1000):
                 for stream in streams:
@@ -604,7 +603,7 @@ def _after_fork_in_child() -> None:
     _clusters.clear()
 
 
-os.register_at_fork(after_in_child=_after_fork_in_child)
+platform.after_fork_in_child(_after_fork_in_child)
 
 
 @atexit.register

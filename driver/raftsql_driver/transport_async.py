@@ -8,13 +8,13 @@ so that a new connection doesn't need a handshake.
 from __future__ import annotations
 
 import asyncio
-import os
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from raftsql_common import platform
 from raftsql_common.frames import Cancel, MessageReader, Run
 from raftsql_driver import dial
 from raftsql_driver.cluster import BaseCluster, stream_lost, unreachable_error
@@ -452,4 +452,4 @@ def _after_fork_in_child() -> None:
     _sessions.clear()
 
 
-os.register_at_fork(after_in_child=_after_fork_in_child)
+platform.after_fork_in_child(_after_fork_in_child)

@@ -15,6 +15,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
+from raftsql_common import platform
+
 INTERRUPTED: Final = 130
 """The conventional exit code of a process that was interrupted by Ctrl-C."""
 
@@ -155,6 +157,13 @@ def _print_version() -> None:
 
 def _command(arguments: list[str]) -> int:
     name, *rest = arguments
+    if platform.IS_WINDOWS and name in _SERVER_COMMANDS:
+        print(
+            f"raftsql {name}: this command is not supported on Windows; run it in WSL or in a"
+            " container. To back up or restore from Windows, use .backup or .restore in the shell",
+            file=sys.stderr,
+        )
+        return 2
     parser = argparse.ArgumentParser(f"raftsql {name}", description=COMMANDS[name])
     match name:
         case "serve":

@@ -241,6 +241,8 @@ def open_connection(path: Path, kind: ConnectionKind, *, vfs: str = "") -> apsw.
         connection.limit(limit, maximum)
     for option, setting in DB_CONFIG.items():
         connection.config(option, setting)
+    # On macOS, a plain fsync does not flush the drive's cache. Other systems ignore this pragma.
+    connection.execute("PRAGMA fullfsync = ON")
     if writes:
         connection.set_busy_timeout(OPEN_BUSY_TIMEOUT_MS)  # `PRAGMAS` turns it off again.
         _set_format(connection)

@@ -11,8 +11,6 @@ use the class directly.
 
 from __future__ import annotations
 
-import resource
-import select
 import socket
 import struct
 from contextlib import suppress
@@ -42,6 +40,7 @@ from raftsql.raft.messages import ORIGIN, Position
 from raftsql.sql.access import Permissions
 from raftsql.sql.admission import MAX_LENGTH
 from raftsql.sql.commands import Column, ErrorCode, Failed, Parameters
+from raftsql_common import platform
 
 
 class _Message(msgspec.Struct, array_like=True):
@@ -272,8 +271,8 @@ def is_out_of_memory(outcome: object) -> bool:
 def serve(node: socket.socket, path: Path, max_memory_bytes: int, reserve_bytes: int) -> None:
     """Handle the node's requests until the node closes the socket."""
     _limit_memory(max_memory_bytes)
-    incoming = select.poll()
-    incoming.register(node, select.POLLIN)
+    incoming = platform.poll()
+    incoming.register(node.fileno(), platform.POLLIN)
     vfs = ReserveVFS(path.parent, reserve_bytes) if shares_disk(path) else None
     session = WorkerSession(path, lambda: bool(incoming.poll(0)), vfs=vfs.name if vfs else "")
     with suppress(EOFError, ConnectionError):
@@ -299,7 +298,4 @@ def receive(source: socket.socket, size: int) -> bytearray:
 def _limit_memory(max_bytes: int) -> None:
     # SQLite's heap limit works on every system. Leave half of the memory for encoding the result.
     apsw.hard_heap_limit(max_bytes // 2)
-    with suppress(ValueError):  # The limit inherited from the node is already lower.
-        resource.setrlimit(resource.RLIMIT_DATA, (max_bytes, max_bytes))
-    with suppress(OSError):  # If Linux runs out of memory, it should kill a worker, not the node.
-        Path("/proc/self/oom_score_adj").write_text("1000")
+    platform.limit_memory(max_bytes)

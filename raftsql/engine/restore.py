@@ -353,7 +353,8 @@ def prepare(path: Path, live: Path, entry: Entry, *, vfs: str = "") -> bytes:
             closing(apsw.Connection(str(path), apsw.SQLITE_OPEN_READWRITE, vfs or None)) as target,
         ):
             _harden(target)
-            target.execute("PRAGMA journal_mode = DELETE; PRAGMA synchronous = FULL")
+            target.execute("PRAGMA synchronous = FULL; PRAGMA fullfsync = ON")
+            target.execute("PRAGMA journal_mode = DELETE")
             system_tables.create(target)
             _copy_cluster_state(source, target, entry)
     except (apsw.Error, OSError) as error:

@@ -22,6 +22,7 @@ from raftsql.engine.connection import CHECKSUM_BYTES, ConnectionKind, open_conne
 from raftsql.engine.errors import DatabaseCorrupted, is_corruption
 from raftsql.engine.functions import add_functions
 from raftsql.raft.messages import SnapshotMeta
+from raftsql_common import platform
 
 if TYPE_CHECKING:
     from hashlib import _Hash
@@ -153,7 +154,7 @@ def detach_wal(path: Path) -> None:
     SQLite cannot open a file in WAL mode if its directory is read-only.
     """
     with closing(apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE)) as connection:
-        connection.execute("PRAGMA journal_mode = DELETE")
+        connection.execute("PRAGMA fullfsync = ON; PRAGMA journal_mode = DELETE")
 
 
 def open_immutable(path: Path) -> apsw.Connection:
@@ -248,12 +249,12 @@ class Disk:
         the WAL file.
         """
         with path.open("r+b") as file:
-            os.fdatasync(file.fileno())
+            platform.sync_data(file.fileno())
 
     def sync_directory(self, path: Path) -> None:
         descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            os.fsync(descriptor)
+            platform.sync(descriptor)
         finally:
             os.close(descriptor)
 

@@ -28,7 +28,6 @@ import ssl
 import sys
 from collections import Counter, deque
 from collections.abc import Callable
-from contextlib import suppress
 from enum import Enum, auto
 from ipaddress import IPv6Address, ip_address
 from typing import Any, Final, NamedTuple, cast
@@ -36,6 +35,7 @@ from typing import Any, Final, NamedTuple, cast
 from raftsql.net.derived_certificates import NODE_NAME
 from raftsql.net.dialer import host_and_port
 from raftsql.net.log_limit import LogLimit
+from raftsql_common import platform
 
 log = logging.getLogger("raftsql.net")
 
@@ -72,7 +72,7 @@ ACCEPTS_PER_ITERATION: Final = 32
 
 ACCEPT_PAUSE_SECONDS: Final = 0.02
 
-TCP_KEEPALIVE: Final = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 3}
+TCP_KEEPALIVE: Final = {"idle_s": 10, "interval_s": 1, "probes": 3}
 """The TCP keepalive options. The kernel probes an idle connection after 10 seconds, and drops the
 connection 3 seconds later if there is no response."""
 
@@ -422,10 +422,7 @@ async def _peek(accepted: socket.socket, size: int) -> bytes:
 def _configure(accepted: socket.socket) -> None:
     accepted.setblocking(False)
     accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    accepted.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for option, value in TCP_KEEPALIVE.items():
-        with suppress(AttributeError):  # Not every platform has every option.
-            accepted.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
+    platform.enable_keepalive(accepted, **TCP_KEEPALIVE)
 
 
 def _peer_name(address: Any) -> str:

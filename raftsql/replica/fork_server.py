@@ -31,6 +31,7 @@ from typing import Final, NamedTuple
 
 from raftsql.engine.read_worker import serve
 from raftsql.engine.reader import ReadBusy
+from raftsql_common import platform
 
 EXIT_SECONDS: Final = 5.0
 """Maximum time to wait for the fork server's exit before killing it."""
@@ -97,12 +98,13 @@ class ForkServer:
     def _start_worker(self, command: bytes) -> socket.socket:
         self._process = self._process or self._spawn()
         ours, theirs = socket.socketpair()
-        with theirs:
-            try:
-                socket.send_fds(self._process.commands, [command], [theirs.fileno()])
-            except OSError:
-                ours.close()
-                raise
+        try:
+            socket.send_fds(self._process.commands, [command], [theirs.fileno()])
+        except OSError:
+            ours.close()
+            raise
+        finally:
+            platform.close_sent_socket(theirs)
         return ours
 
     def _spawn(self) -> _Process:

@@ -57,17 +57,15 @@ from raftsql.replica.transport import Transport
 from raftsql.replica.watchdog import Watchdog
 from raftsql.replica.watches import Watches
 from raftsql.sql.commands import Restore
+from raftsql_common import platform
 
 log = logging.getLogger("raftsql.replica")
 
-CLOCK: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+_clock_ns: Final = partial(time.clock_gettime_ns, platform.BOOT_CLOCK)
 """The clock for Raft timeouts and leases.
 
-CLOCK_BOOTTIME is preferred because CLOCK_MONOTONIC stops during system suspend, which would extend
-a lease.
+A clock that stopped during system suspend would extend a lease.
 """
-
-_clock_ns: Final = partial(time.clock_gettime_ns, CLOCK)
 
 URGENT: Final = (Heartbeat, HeartbeatResponse)
 """Message types that are handled without batching, because reads are waiting for them."""

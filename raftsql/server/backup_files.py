@@ -32,6 +32,7 @@ from raftsql.engine.functions import add_functions
 from raftsql.engine.restore import HARMLESS_INTEGRITY_ERRORS, describe_corruption
 from raftsql.engine.snapshot import open_immutable
 from raftsql.storage.files import Files
+from raftsql_common import platform
 
 GET_BYTES: Final = 8 << 20
 
@@ -244,7 +245,7 @@ def without_checksums(path: Path) -> Iterator[Path]:
 def publish(file: Path, target: Path) -> None:
     """Sync a finished file, and durably rename it to `target`."""
     with file.open("rb+") as written:
-        os.fsync(written.fileno())
+        platform.sync(written.fileno())
     file.replace(target)
     Files().sync_directory(target.absolute().parent)
 

@@ -12,7 +12,6 @@ import contextlib
 import gc
 import logging
 import os
-import resource
 import signal
 import socket
 import sys
@@ -33,6 +32,7 @@ from raftsql.server.settings import Configuration, ServeSettings, SettingsError,
 from raftsql.storage.datadir import DataDir, is_data_dir
 from raftsql.storage.errors import StorageError
 from raftsql.storage.files import Files
+from raftsql_common import platform
 
 if TYPE_CHECKING:
     from raftsql.server.web import HttpServer
@@ -59,7 +59,7 @@ def run(configuration: Configuration, read: Callable[[], Configuration]) -> int:
     logs.configure(settings.log_level, settings.log_format, logs.LogContext)
     for warning in configuration.warnings:
         log.warning("%s", warning)
-    _raise_file_limit()
+    platform.raise_file_limit()
     try:
         with asyncio.Runner(loop_factory=_loop_factory()) as runner:
             outcome = runner.run(_serve(settings, read))
@@ -82,14 +82,6 @@ def _restart() -> NoReturn:
     sys.stdout.flush()
     sys.stderr.flush()
     os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
-
-
-def _raise_file_limit() -> None:
-    """Raise the limit on open files to the hard limit. The usual 1,024 allows too few clients."""
-    _, maximum = resource.getrlimit(resource.RLIMIT_NOFILE)
-    # Some systems report a maximum that they then reject.
-    with contextlib.suppress(ValueError, OSError):
-        resource.setrlimit(resource.RLIMIT_NOFILE, (maximum, maximum))
 
 
 def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:

@@ -10,7 +10,6 @@ is not shutting down.
 from __future__ import annotations
 
 import os
-import resource
 import time
 from datetime import datetime
 from pathlib import Path
@@ -28,6 +27,7 @@ from raftsql.replica.loop import ReplicaLoop
 from raftsql.replica.scheduler import Holder
 from raftsql.server.settings import ALL_INTERFACES, host_of
 from raftsql.sql.commands import USER_SHIFT
+from raftsql_common import platform
 
 if TYPE_CHECKING:
     from raftsql.server.node import NodeServer
@@ -129,7 +129,7 @@ def describe(server: NodeServer) -> NodeStatus:
     status.uptime_seconds = round(time.time() - server.started_at)
     status.http = server.settings.http or None
     status.console = console_url(server) or None
-    status.memory_bytes = _resident_bytes()
+    status.memory_bytes = platform.resident_bytes()
     status.statements = _statements(server.clients.request_metrics)
     status.certificates_valid_until = server.tls.valid_until()
     status.archive = server.archiver.status() if server.archiver is not None else None
@@ -273,16 +273,6 @@ def console_url(server: NodeServer) -> str:
     if name in ALL_INTERFACES:
         name = host_of(settings.advertise)
     return f"{'https' if settings.tls_cert else 'http'}://{name}:{port}/console/"
-
-
-def _resident_bytes() -> int | None:
-    try:
-        # Unbuffered for speed: an open console requests every member's status once a second.
-        with open("/proc/self/statm", "rb", buffering=0) as file:
-            pages = int(file.read(100).split()[1])
-    except (OSError, ValueError, IndexError):
-        return None
-    return pages * resource.getpagesize()
 
 
 def _statements(request_metrics: RequestMetrics) -> dict[str, Any]:

@@ -24,6 +24,8 @@ from typing import Any
 
 from crc32c import crc32c
 
+from raftsql_common import platform
+
 
 class File:
     """An open file with positional I/O, for use by one writer and any number of concurrent readers.
@@ -54,15 +56,15 @@ class File:
             written += os.pwrite(self._descriptor, memoryview(data)[written:], offset + written)
 
     def preallocate(self, size: int) -> None:
-        """Extend the file to `size` bytes with zeros, and reserve the disk space."""
-        os.posix_fallocate(self._descriptor, 0, size)
+        """Extend the file to `size` bytes with zeros, and reserve the disk space if possible."""
+        platform.preallocate(self._descriptor, size)
 
     def truncate(self, size: int) -> None:
         os.ftruncate(self._descriptor, size)
 
     def sync(self) -> None:
         """Make all writes durable. After an `OSError`, the state of those writes is unknown."""
-        os.fdatasync(self._descriptor)
+        platform.sync_data(self._descriptor)
 
     def size(self) -> int:
         return os.fstat(self._descriptor).st_size
@@ -112,7 +114,7 @@ class Files:
         """Make the entries of a directory durable."""
         descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            os.fsync(descriptor)
+            platform.sync(descriptor)
         finally:
             os.close(descriptor)
 

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final
 
+from raftsql_common import platform
 from raftsql_common.exact_rows import exact_rows
 from raftsql_driver.errors import OperationalError
 from raftsql_shell.output import CommandError, Progress
@@ -36,7 +37,7 @@ def backup(admin: AdminClient, path: Path, *, force: bool) -> Any:
             with os.fdopen(descriptor, "wb") as file:
                 received = receive(admin.backup(), file)
                 file.flush()
-                os.fsync(file.fileno())
+                platform.sync(file.fileno())
             Path(temporary).replace(path)
         finally:
             Path(temporary).unlink(missing_ok=True)

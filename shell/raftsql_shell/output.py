@@ -19,6 +19,7 @@ from itertools import chain
 from pathlib import Path
 from typing import IO, Final
 
+from raftsql_common import platform
 from raftsql_common.tokens import TokenKind, ascii_upper, tokenize
 from raftsql_driver.errors import Error
 from raftsql_shell.formats import display_width
@@ -187,10 +188,8 @@ def pager_command(configured: str) -> str:
     line = configured or os.environ.get("PAGER", "") or "less"
     if line == "off":
         return ""
-    import shlex  # Imported here because scripts have no pager.
-
     try:
-        words = shlex.split(line)
+        words = platform.split_words(line)
     except ValueError:
         return ""
     return line if words and shutil.which(words[0]) else ""

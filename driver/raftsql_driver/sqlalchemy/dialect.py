@@ -9,7 +9,6 @@ connections.
 
 from __future__ import annotations
 
-import os
 from contextlib import suppress
 from threading import RLock
 from typing import Any, Final
@@ -21,6 +20,7 @@ from sqlalchemy.dialects.sqlite.pysqlite import SQLiteDialect_pysqlite
 from sqlalchemy.engine.url import URL
 
 import raftsql_driver
+from raftsql_common import platform
 from raftsql_common.frames import KEEP_CHILD_ROWS
 from raftsql_driver.errors import (
     ProgrammingError,
@@ -282,7 +282,7 @@ def _after_fork_in_child() -> None:
     Bookmark._lock = RLock()
 
 
-os.register_at_fork(after_in_child=_after_fork_in_child)
+platform.after_fork_in_child(_after_fork_in_child)
 
 
 def _replace_closed(connection: Any, record: Any, proxy: Any) -> None:

@@ -14,6 +14,7 @@ from functools import cache
 from importlib import import_module
 from typing import TYPE_CHECKING, Final, TypeAlias
 
+from raftsql_common import platform
 from raftsql_shell.output import CommandError, did_you_mean
 
 if TYPE_CHECKING:
@@ -155,10 +156,8 @@ def run(shell: Shell, line: str) -> None:
 
 def words(text: str) -> list[str]:
     """Split a command's arguments at whitespace, honoring quotes as a POSIX shell does."""
-    import shlex  # Imported here because `raftsql -c` does not need it.
-
     try:
-        return shlex.split(text.removesuffix(";"))
+        return platform.split_words(text.removesuffix(";"))
     except ValueError:
         raise CommandError("unterminated quote in the arguments") from None
 

@@ -8,6 +8,7 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from raftsql_common import platform
 from raftsql_driver.conninfo import LEVELS, consistency_level
 from raftsql_shell.commands import command, find, on_or_off, registry
 from raftsql_shell.formats import FORMATS, MODES
@@ -353,7 +354,7 @@ def _run_editor(text: str) -> str:
     import subprocess
     import tempfile
 
-    editor = os.environ.get("VISUAL") or os.environ.get("EDITOR") or "vi"
+    editor = os.environ.get("VISUAL") or os.environ.get("EDITOR") or platform.DEFAULT_EDITOR
     with tempfile.NamedTemporaryFile("w", suffix=".sql", delete=False, encoding="utf-8") as file:
         file.write(text + "\n" if text else "")
     try:

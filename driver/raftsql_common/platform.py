@@ -1,0 +1,212 @@
+"""The differences between operating systems.
+
+Nodes run on Linux, and on macOS for development. Clients also run on Windows. All other modules use
+only what their operating systems have in common. `make typecheck` enforces this rule.
+
+Where possible, this module checks for a feature instead of an operating system. The tests can
+therefore exercise the fallbacks on Linux, by removing the features.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import select
+import socket
+import sys
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+if sys.platform != "win32":
+    import fcntl
+    import resource
+
+IS_WINDOWS: Final = sys.platform == "win32"
+
+DEFAULT_EDITOR: Final = "notepad" if IS_WINDOWS else "vi"
+
+
+# Files.
+
+
+def sync(descriptor: int) -> None:
+    """Make a file or a directory durable, including all of its metadata."""
+    if not _sync_drive(descriptor):
+        os.fsync(descriptor)
+
+
+def sync_data(descriptor: int) -> None:
+    """Make a file's contents and size durable. This can be faster than `sync`."""
+    if not _sync_drive(descriptor):
+        getattr(os, "fdatasync", os.fsync)(descriptor)
+
+
+def _sync_drive(descriptor: int) -> bool:
+    """Sync a file with F_FULLFSYNC, and return False if that operation is not supported.
+
+    On macOS, fsync leaves the data in the drive's volatile cache. Only F_FULLFSYNC flushes that
+    cache. SQLite does the same if `PRAGMA fullfsync` is on.
+    """
+    if sys.platform != "win32" and hasattr(fcntl, "F_FULLFSYNC"):
+        try:
+            fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
+            return True
+        except OSError as error:
+            # Some network file systems lack the operation. After any other error, such as EIO, a
+            # successful fsync would hide the loss of data.
+            if error.errno not in (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL):
+                raise
+    return False
+
+
+def preallocate(descriptor: int, size: int) -> None:
+    """Extend a file to `size` bytes with zeros, and reserve the disk space if possible.
+
+    macOS has no posix_fallocate. Writing the zeros would not reserve space either, because APFS is
+    a copy-on-write file system.
+    """
+    if hasattr(os, "posix_fallocate"):
+        os.posix_fallocate(descriptor, 0, size)
+    elif os.fstat(descriptor).st_size < size:
+        os.ftruncate(descriptor, size)
+
+
+# Sockets.
+
+POLLIN: Final[int] = getattr(select, "POLLIN", 1)
+POLLOUT: Final[int] = getattr(select, "POLLOUT", 4)
+
+
+class SelectPoller:
+    """The subset of `select.poll` that raftsql uses, for Windows.
+
+    Other systems need the real poll, because their select rejects descriptors above 1023.
+    """
+
+    def __init__(self) -> None:
+        self._events: dict[int, int] = {}
+
+    def register(self, descriptor: int, events: int, /) -> None:
+        self._events[descriptor] = events
+
+    def poll(self, milliseconds: float, /) -> list[tuple[int, int]]:
+        """Wait until a socket is ready or the time is up, and return the sockets' events."""
+        if not self._events:  # Windows rejects a select without sockets.
+            time.sleep(milliseconds / 1000)
+            return []
+        readers = [descriptor for descriptor, events in self._events.items() if events & POLLIN]
+        writers = [descriptor for descriptor, events in self._events.items() if events & POLLOUT]
+        try:
+            readers, writers, _ = select.select(readers, writers, [], milliseconds / 1000)
+        except (OSError, ValueError):
+            # Another thread has closed a socket. Like poll, let the caller's next I/O report that.
+            return list(self._events.items())
+        return [(reader, POLLIN) for reader in readers] + [(writer, POLLOUT) for writer in writers]
+
+
+poll: Final[Callable[[], SelectPoller]] = getattr(select, "poll", SelectPoller)
+"""Create a polling object, like `select.poll`."""
+
+
+def enable_keepalive(sock: socket.socket, idle_s: int, interval_s: int, probes: int) -> None:
+    """Make the kernel probe an idle TCP connection, and drop it if the peer does not respond."""
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    idle = "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE"  # macOS's name.
+    for name, value in ((idle, idle_s), ("TCP_KEEPINTVL", interval_s), ("TCP_KEEPCNT", probes)):
+        sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+
+
+SENT_SOCKET_SECONDS: Final = 5.0 if sys.platform == "darwin" else 0.0
+"""Time for which a socket stays open after it was sent to another process."""
+
+
+def close_sent_socket(sock: socket.socket) -> None:
+    """Close this process's copy of a socket that was passed to `socket.send_fds`.
+
+    macOS may shut down a socket if the sender closes it before the other process has received it
+    (CPython issue 14669). Waiting for an acknowledgment would block the caller, so the socket is
+    closed after a delay.
+    """
+    if not SENT_SOCKET_SECONDS:
+        sock.close()
+        return
+    timer = threading.Timer(SENT_SOCKET_SECONDS, sock.close)
+    timer.daemon = True
+    timer.start()
+
+
+def describe_error(number: int) -> str:
+    """Return the message for an errno value. On Windows, `os.strerror` omits socket errors."""
+    if sys.platform == "win32" and number >= errno.WSABASEERR:
+        return socket.errorTab.get(number, f"socket error {number}")
+    return os.strerror(number)
+
+
+# Processes.
+
+
+def after_fork_in_child(callback: Callable[[], None]) -> None:
+    """Run `callback` in the child process after every fork. Windows has no fork."""
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(after_in_child=callback)
+
+
+def split_words(line: str) -> list[str]:
+    """Split a line at whitespace, honoring quotes. Raises ValueError for an unterminated quote.
+
+    A backslash escapes the next character, except on Windows, where it separates directories.
+    """
+    import shlex  # Imported here because the driver and `raftsql -c` don't need it.
+
+    lexer = shlex.shlex(line, posix=True)
+    lexer.whitespace_split, lexer.commenters = True, ""
+    lexer.escape = "" if IS_WINDOWS else "\\"
+    return list(lexer)
+
+
+# The rest of this module is only for nodes.
+
+if sys.platform != "win32":
+    BOOT_CLOCK: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+    """A monotonic clock that keeps running while the system is suspended.
+
+    CLOCK_MONOTONIC has this property on macOS, but not on Linux.
+    """
+
+    MACOS_OPEN_MAX: Final = 10_240
+    """A limit on open files that every version of macOS accepts."""
+
+    def raise_file_limit() -> None:
+        """Raise the limit on open files as far as possible.
+
+        The default is usually 1,024 on Linux and 256 on macOS. macOS reports an infinite hard
+        limit, but may reject that value as the soft limit.
+        """
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        for limit in (hard, max(soft, MACOS_OPEN_MAX)):
+            with suppress(ValueError, OSError):
+                resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
+                return
+
+    def limit_memory(max_bytes: int) -> None:
+        """Limit this process's memory, and make it the first victim if the system runs out.
+
+        Both measures are reliable only on Linux.
+        """
+        with suppress(ValueError):  # The inherited limit is lower, or macOS rejects the value.
+            resource.setrlimit(resource.RLIMIT_DATA, (max_bytes, max_bytes))
+        with suppress(OSError), open("/proc/self/oom_score_adj", "w") as file:
+            file.write("1000")
+
+    def resident_bytes() -> int | None:
+        """Return this process's resident memory in bytes, or None if there is no /proc."""
+        try:
+            # Unbuffered for speed: an open console requests every member's status once a second.
+            with open("/proc/self/statm", "rb", buffering=0) as file:
+                pages = int(file.read(100).split()[1])
+        except (OSError, ValueError, IndexError):
+            return None
+        return pages * resource.getpagesize()
