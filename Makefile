@@ -1,12 +1,19 @@
 # Development tasks. Run `make help` for a list. Targets create the virtual environment on demand.
-PYTHON ?= python3
+# This file must work with GNU Make 3.81 and BSD tools, which macOS provides.
+
+# The interpreter for a new virtual environment. The default is uv's choice, or else python3.
+PYTHON ?=
+# uv is used if it is installed. `make UV=` selects pip.
+UV := $(shell command -v uv)
 VENV ?= .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.stamp
+RUN_STAMP := $(VENV)/.run-stamp
 SEEDS ?= 300
 MINUTES ?= 60
 SOAK_MINUTES ?= 30
 DJANGO ?= 5.2.20
+DEPENDENCY_GROUPS := dev release
 FLOODS := tests/security/test_frame_floods.py tests/security/test_grpc_floods.py
 
 # Without cached bytecode, a node takes three times as long to start.
@@ -16,23 +23,41 @@ unexport PYTHONDONTWRITEBYTECODE
 	test-sqlalchemy-sync test-sqlalchemy-async test-django django-source test-quickstarts \
 	simulate mutants fuzz fuzz-replicas fuzz-permissions fuzz-concurrent fuzz-cluster \
 	exactly-once faults faults-mutants soak bench bench-transactions bench-core proto generate \
-	screenshots docs release clean
+	constraints screenshots docs release clean
 .DEFAULT_GOAL := check
+.DELETE_ON_ERROR:
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^##@/ {print "\n" substr($$0, 5)} /^[a-z-]+:.*## / {printf "  %-18s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
-# The dev group includes large packages such as pandas and Polars. Precompiling them would double
-# the installation time.
-$(STAMP): pyproject.toml
-	$(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet --upgrade "pip>=25.1"
-	$(BIN)/python -m pip install --quiet --no-compile --editable '.[all]' --group dev
+ifneq ($(UV),)
+INSTALL := "$(UV)" pip install --quiet --python $(BIN)/python --constraint constraints.txt
+
+$(VENV)/pyvenv.cfg:
+	"$(UV)" venv --quiet --seed $(PYTHON:%=--python %) $(VENV)
+else
+# Precompiling large packages such as pandas and Polars would double the installation time.
+INSTALL := $(BIN)/python -m pip install --quiet --no-compile --constraint constraints.txt
+
+$(VENV)/pyvenv.cfg:
+	@$(or $(PYTHON),python3) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
+		echo "raftsql requires Python 3.11 or later: install uv, or run make PYTHON=python3.13"; exit 2; }
+	$(or $(PYTHON),python3) -m venv $(VENV)
+endif
+
+# `make run` installs only raftsql and its dependencies. Other targets add the development tools.
+$(RUN_STAMP): pyproject.toml constraints.txt | $(VENV)/pyvenv.cfg
+	$(INSTALL) --editable '.[all]'
 	@touch $@
+
+$(STAMP): pyproject.toml constraints.txt | $(VENV)/pyvenv.cfg
+	$(if $(UV),,$(INSTALL) "pip>=25.1")
+	$(INSTALL) --editable '.[all]' --group dev
+	@touch $@ $(RUN_STAMP)
 
 ##@ Development
 
-run: $(STAMP) ## Start a local three-node cluster and open the shell
+run: $(RUN_STAMP) ## Start a local three-node cluster and open the shell
 	$(BIN)/raftsql up --shell
 
 check: lint typecheck ## Run lint, typecheck and all tests except the slow end-to-end ones
@@ -48,11 +73,12 @@ lint: $(STAMP) ## Check formatting, lint rules, import layers and the generated 
 	PYTHONPATH=.:driver:shell:proto $(BIN)/lint-imports --no-cache
 	$(BIN)/python tools/genproto.py --check
 
-# The second run checks that the clients use no Linux-only API. It has its own cache, because the
-# two runs would invalidate each other's.
-typecheck: $(STAMP) ## Run mypy
-	$(BIN)/mypy
-	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin driver shell
+# Each platform has its own cache, because the runs would invalidate each other's. Windows runs only
+# the clients.
+typecheck: $(STAMP) ## Run mypy for Linux, macOS and Windows
+	$(BIN)/mypy --platform linux
+	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin raftsql driver shell
+	$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32 driver shell raftsql/cli/cluster.py
 
 clean: ## Remove the virtual environment, the built site and the caches
 	rm -rf $(VENV) site .mypy_cache .ruff_cache .pytest_cache .hypothesis
@@ -141,6 +167,11 @@ generate: $(STAMP) ## Regenerate the documentation's settings, metrics and compa
 	PYTHONPATH=. $(BIN)/python tools/genconfig.py
 	PYTHONPATH=. $(BIN)/python tools/gencomparison.py
 
+constraints: ## Update constraints.txt after changing a dependency (needs uv; UPGRADE=1 for the newest versions)
+	uv pip compile --quiet pyproject.toml --all-extras $(DEPENDENCY_GROUPS:%=--group %) --universal \
+		--python-version 3.11 --no-annotate --custom-compile-command "make constraints" \
+		$(if $(UPGRADE),--upgrade) --output-file constraints.txt >/dev/null
+
 screenshots: $(STAMP) ## Regenerate the README's terminal recording and the console screenshots
 	$(BIN)/python tools/genrecording.py
 	$(BIN)/python -m pytest -q tests/console/browser/test_appearance.py --rewrite
@@ -152,7 +183,7 @@ release: $(STAMP) ## Build the packages and test them in clean environments (REP
 	@test -n "$(REPOSITORY)" || { echo "missing repository URL: run make release REPOSITORY=https://..."; exit 2; }
 	@git diff --quiet HEAD || { echo "the working tree has uncommitted changes: commit them first"; exit 2; }
 	rm -rf dist
-	$(BIN)/python -m pip install --quiet --group release
+	$(INSTALL) --group release
 	REPOSITORY="$(REPOSITORY)" $(BIN)/python -m build
 	$(BIN)/twine check --strict dist/*
 	$(BIN)/python -m pytest -q tests/release/check_packages.py
