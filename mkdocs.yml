@@ -84,6 +84,7 @@ nav:
       - Deployment: operations/deployment.md
       - Security: operations/security.md
       - Backup and restore: operations/backup.md
+      - Encryption at rest: operations/encryption.md
       - Monitoring: operations/monitoring.md
       - Tracing: operations/tracing.md
       - Restarts and upgrades: operations/upgrade.md

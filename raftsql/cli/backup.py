@@ -1,15 +1,16 @@
 """The commands `backup`, `restore`, `verify`, `history` and `branch`.
 
 A backup is written to a temporary file in the target directory, checked, synced, and then renamed.
-Compression and conversion to SQL run in this process, so they put no load on the nodes. This
-process also reads the archive and replays its entries itself, because point-in-time recovery must
-work even if every node is lost.
+Compression, encryption and conversion to SQL run in this process, so they put no load on the nodes.
+This process also reads the archive and replays its entries itself, because point-in-time recovery
+must work even if every node is lost. Private keys therefore never reach a node.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
+import os
 import shutil
 import signal
 import sys
@@ -18,7 +19,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, nullcontext
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from tempfile import TemporaryDirectory, gettempdir
+from tempfile import TemporaryDirectory, TemporaryFile, gettempdir
 from typing import IO, Any, Final
 
 import apsw
@@ -32,6 +33,7 @@ from raftsql.engine.snapshot import FILE_HEADER_BYTES, open_immutable
 from raftsql.net.metrics import shortened
 from raftsql.replica.stores import bootstrap_branch
 from raftsql.server import backup_files as files
+from raftsql.server import encryption
 from raftsql.server.archive import (
     END_OF_TIME_MS,
     Archive,
@@ -44,6 +46,7 @@ from raftsql.server.archive import (
     format_time,
     newest_writes,
 )
+from raftsql.server.archive_signing import ArchiveKey, ArchiveKeyError
 from raftsql.server.status import printable_line
 from raftsql.storage.datadir import check_directory, check_free
 from raftsql.storage.errors import DataDirError
@@ -74,7 +77,13 @@ def _run_command(
     """Run a command, converting file, object store and archive errors to CommandError."""
     try:
         return command(AdminClient(parse_and_prompt(options.url)), options)
-    except (files.BackupFileError, ArchiveError, apsw.Error) as error:
+    except (
+        files.BackupFileError,
+        encryption.DecryptionError,
+        ArchiveError,
+        ArchiveKeyError,
+        apsw.Error,
+    ) as error:
         raise CommandError(str(error)) from error
     except BrokenPipeError:
         raise  # Standard output was closed. `main` exits without a message.
@@ -92,6 +101,10 @@ def _backup_flags(parser: argparse.ArgumentParser) -> None:
         "--node", type=int, metavar="N",
         help="Back up node N's local data, which works without a quorum but may be stale",
     )  # fmt: skip
+    parser.add_argument(
+        "--encrypt-to", type=_recipient, action="append", default=[], metavar="KEY",
+        help="Encrypt the backup to this public age key. Repeat the option for several recipients",
+    )  # fmt: skip
     add_arguments(
         parser,
         switch("--sql", "Write an SQL dump instead of a SQLite file")
@@ -106,6 +119,13 @@ def _backup_flags(parser: argparse.ArgumentParser) -> None:
         )  # fmt: skip
 
 
+def _recipient(text: str) -> str:
+    try:
+        return encryption.parse_recipient(text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
+
+
 def _backup(admin: AdminClient, options: argparse.Namespace) -> int:
     directory, store = Path(gettempdir()), None
     if "://" in options.file:
@@ -116,19 +136,20 @@ def _backup(admin: AdminClient, options: argparse.Namespace) -> int:
         directory, store = target.parent, lambda path: files.publish(path, target)
     node = "" if options.node is None else admin.address_of(options.node)
     started = time.monotonic()
-    with files.temporary_file(directory) as copy:
+    # The target directory of an encrypted backup must never contain plaintext.
+    with files.temporary_file(Path(gettempdir()) if options.encrypt_to else directory) as copy:
         with copy.open("wb") as file:
             received = receive(admin.backup(node), file)
         if not options.unchecked:
             _check_integrity(copy, received.node_id)
         if store is None:
-            _convert(copy, sys.stdout.buffer, options)
+            _write_backup(copy, sys.stdout.buffer, options)
             sys.stdout.buffer.flush()
             return 0
-        if options.sql or options.compression:
+        if options.sql or options.compression or options.encrypt_to:
             with files.temporary_file(directory) as converted:
                 with converted.open("wb") as out:
-                    _convert(copy, out, options)
+                    _write_backup(copy, out, options)
                 store(converted)
         else:
             store(copy)
@@ -168,6 +189,20 @@ def _check_integrity(path: Path, node_id: int) -> None:
         )
 
 
+def _write_backup(copy: Path, out: IO[bytes], options: argparse.Namespace) -> None:
+    """Write the backup file `copy` to `out`, converted and then encrypted as the options say."""
+    if not options.encrypt_to:
+        _convert(copy, out, options)
+    elif options.sql or options.compression:
+        with TemporaryFile() as converted:
+            _convert(copy, converted, options)
+            converted.seek(0)
+            encryption.encrypt(converted, out, options.encrypt_to)
+    else:
+        with copy.open("rb") as source:
+            encryption.encrypt(source, out, options.encrypt_to)
+
+
 def _convert(copy: Path, out: IO[bytes], options: argparse.Namespace) -> None:
     """Write the backup file `copy` to `out`, applying the --sql and compression options."""
     method = options.compression
@@ -185,7 +220,8 @@ def _convert(copy: Path, out: IO[bytes], options: argparse.Namespace) -> None:
 def _restore_flags(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "file", nargs="?",
-        help="SQLite file or backup to restore, as a path or object store URL. May be compressed",
+        help="SQLite file or backup to restore, as a path or object store URL. May be compressed "
+        "or encrypted",
     )  # fmt: skip
     _point_in_time_flags(parser, required=False)
     add_arguments(
@@ -208,7 +244,7 @@ def _restore(admin: AdminClient, options: argparse.Namespace) -> int:
             _confirm(name)
         with _rebuilt_backup(archive, point, Path(gettempdir())) as path:
             return _restore_file(admin, path, name, options)
-    with _local_path(options.file) as path:
+    with _local_path(options.file) as stored, _decrypted(stored, options.file, options) as path:
         check_closed(path)
         _check_header(path, options.file)
         if not options.yes:
@@ -231,6 +267,26 @@ def _local_path(file: str) -> Iterator[Path]:
     with files.temporary_file(Path(gettempdir())) as fetched:
         destination.get(name, fetched)
         yield fetched
+
+
+@contextmanager
+def _decrypted(path: Path, name: str, options: argparse.Namespace) -> Iterator[Path]:
+    """Yield `path` if the file is not encrypted, or else a temporary decrypted copy."""
+    if not encryption.is_encrypted(path):
+        yield path
+        return
+    identities = encryption.read_identities(options.identity)
+    with files.temporary_file(Path(gettempdir())) as plaintext:
+        with path.open("rb") as source, plaintext.open("wb") as target:
+            encryption.decrypt(source, target, identities, name)
+        yield plaintext
+
+
+def _identity_flag(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--identity", type=Path, action="append", default=[], metavar="FILE",
+        help="File with a private age key, for an encrypted backup or archive. May be repeated",
+    )  # fmt: skip
 
 
 def _restore_file(admin: AdminClient, path: Path, name: str, options: argparse.Namespace) -> int:
@@ -323,6 +379,7 @@ def _verify_flags(parser: argparse.ArgumentParser) -> None:
         "--file", type=Path, metavar="FILE",
         help="Also compare this backup file with the cluster's data",
     )  # fmt: skip
+    _identity_flag(parser)
     parser.add_argument(
         "--timeout", type=_seconds, default=600.0, metavar="SECONDS",
         help="Maximum time in seconds to wait for the slowest node (default: 600)",
@@ -330,14 +387,13 @@ def _verify_flags(parser: argparse.ArgumentParser) -> None:
 
 
 def _verify(admin: AdminClient, options: argparse.Namespace) -> int:
-    if options.file is not None:
-        check_closed(options.file)
-    try:
-        report = admin.verify(options.timeout)
-    except CommandError as error:  # Exit code 1 is reserved for data that differs.
-        raise Unreachable(str(error)) from error
-    if options.file is not None:
-        report["file"] = _compare_file(options.file, report)
+    if options.file is None:
+        report = _verify_nodes(admin, options.timeout)
+    else:
+        with _decrypted(options.file, str(options.file), options) as path:
+            check_closed(path)
+            report = _verify_nodes(admin, options.timeout)
+            report["file"] = _compare_file(path, options.file, report)
     if options.json:
         print(json.dumps(report, indent=2))
     else:
@@ -347,21 +403,28 @@ def _verify(admin: AdminClient, options: argparse.Namespace) -> int:
     return 0 if report["complete"] else INCOMPLETE
 
 
-def _compare_file(path: Path, report: dict[str, Any]) -> dict[str, Any]:
+def _verify_nodes(admin: AdminClient, timeout: float) -> dict[str, Any]:
+    try:
+        return admin.verify(timeout)
+    except CommandError as error:  # Exit code 1 is reserved for data that differs.
+        raise Unreachable(str(error)) from error
+
+
+def _compare_file(path: Path, name: Path, report: dict[str, Any]) -> dict[str, Any]:
     """Compare the tables of a backup with the reference checksums in a verification report."""
     with files.decompressed_path(path) as plain:
         try:
             checksum = checksum_of(plain)
         except apsw.Error as error:
-            raise CommandError(f"{plain}: {describe_corruption(error)}") from error
+            raise CommandError(f"{name}: {describe_corruption(error)}") from error
     in_cluster = {n: t for n, t in report["tables"].items() if not n.startswith(INTERNAL_PREFIX)}
     in_file = {n: {"rows": t.rows, "digest": t.digest.hex()} for n, t in checksum.tables.items()}
     names = sorted(in_cluster.keys() | in_file.keys())
-    differing = [name for name in names if in_cluster.get(name) != in_file.get(name)]
+    differing = [table for table in names if in_cluster.get(table) != in_file.get(table)]
     schema_differs = checksum.schema.hex() != report["schema"]
     equal = not differing and not schema_differs
     return {
-        "path": str(path), "equal": equal, "schema_differs": schema_differs, "tables": differing,
+        "path": str(name), "equal": equal, "schema_differs": schema_differs, "tables": differing,
     }  # fmt: skip
 
 
@@ -398,6 +461,9 @@ def _print_verify(report: dict[str, Any]) -> None:
 MAX_HISTORY_CHARACTERS: Final = 100
 """Maximum number of characters of each statement that `history` prints without --json."""
 
+MAX_LISTED_FILES: Final = 20
+"""Maximum number of file names in an error message."""
+
 
 def _point_in_time_flags(parser: argparse.ArgumentParser, *, required: bool) -> None:
     """Add the flags that select a point in time in an archive."""
@@ -421,6 +487,17 @@ def _archive_flags(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--cluster", metavar="ID", help="Cluster to use, if the archive contains more than one"
     )
+    _identity_flag(parser)
+    authentication = parser.add_mutually_exclusive_group()
+    authentication.add_argument(
+        "--archive-key-file", default=os.environ.get("RAFTSQL_ARCHIVE_KEY_FILE"), metavar="FILE",
+        help="File with the key that authenticates the archive (default: "
+        "$RAFTSQL_ARCHIVE_KEY_FILE)",
+    )  # fmt: skip
+    authentication.add_argument(
+        "--skip-authentication", action="store_true",
+        help="Read the archive without its key, and therefore accept forged files",
+    )  # fmt: skip
 
 
 def _time(text: str) -> int:
@@ -459,12 +536,42 @@ def _archive(admin: AdminClient, options: argparse.Namespace) -> Archive:
     if cluster is None and len(by_cluster) == 1:
         (cluster,) = by_cluster
     if cluster in by_cluster:
-        return Archive(destination, by_cluster[cluster])
+        if not options.skip_authentication:
+            _authenticate(by_cluster[cluster], options.archive_key_file)
+        identities = encryption.read_identities(options.identity)
+        return Archive(destination, by_cluster[cluster], identities)
     if not by_cluster:
         raise CommandError(f"no archive found at {source}")
     listing = "".join(f"\n  {name}  {_time_range(by_cluster[name])}" for name in sorted(by_cluster))
     contents = f"no files for cluster {cluster}" if cluster else "several clusters"
     raise CommandError(f"{source} contains {contents}; choose one with --cluster:{listing}")
+
+
+def _authenticate(files: list[BaseBackup | Segment], key_file: str | None) -> None:
+    """Raise CommandError unless the archive key signed every file name.
+
+    Ignoring the other files would be unsafe. If one node had the wrong key, a restore could
+    silently omit the newest writes.
+    """
+    if not key_file:
+        raise CommandError(
+            "the archive key is required to authenticate the archive; pass a copy of the nodes'"
+            " archive_key_file with --archive-key-file, or --skip-authentication if the key is lost"
+        )
+    key = ArchiveKey.read(key_file)
+    rejected = [file.name for file in files if not key.has_signed(file.name)]
+    if len(rejected) == len(files):
+        raise CommandError(
+            f"the key in {key_file} did not sign any file in the archive; pass a copy of the"
+            " archive_key_file of the cluster that wrote the archive"
+        )
+    if rejected:
+        raise CommandError(
+            f"the key in {key_file} did not sign {len(rejected)} of the archive's {len(files)}"
+            " files. If a node used another key, add that key to the key file as a new line."
+            " Otherwise the files were forged or renamed, so move them out of the archive:"
+            + "".join(f"\n  {name}" for name in rejected[:MAX_LISTED_FILES])
+        )
 
 
 def _time_range(files: list[BaseBackup | Segment]) -> str:

@@ -22,6 +22,7 @@ from raftsql.net.auth import CallRejected
 from raftsql.net.metrics import shortened
 from raftsql.server.archive import ArchiveError, LoggedWrite, format_time, newest_writes
 from raftsql.server.archiver import Archiver, run_in_daemon
+from raftsql.server.encryption import IdentityRequired
 from raftsql.server.status import printable_line
 from raftsql_proto import admin_pb2
 
@@ -165,6 +166,12 @@ async def _history(archiver: Archiver, table: str) -> dict[str, Any]:
         while is_complete and (read := await run_in_daemon(next, segments, None)):
             since_ms, logged = read
             is_complete = monotonic() < deadline
+    except IdentityRequired as error:
+        message = (
+            "the archive is encrypted, and nodes have no private key; list its writes with"
+            " `raftsql history --identity FILE`"
+        )
+        raise HttpError(409, "conflict", message) from error
     except (ArchiveError, OSError) as error:
         raise HttpError(503, "unavailable", f"cannot read the archive: {error}") from error
     writes = [

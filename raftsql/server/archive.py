@@ -2,8 +2,11 @@
 
 An archive is a flat directory, or a path in an object store, with two kinds of files:
 
-    raftsql-CLUSTER-INDEX-TERM-TIME.base            a base backup: the database after one entry
-    raftsql-CLUSTER-FIRST-LAST-TERM-TERM-TIME.log   a log segment: a range of committed entries
+    raftsql-CLUSTER-INDEX-TERM-TIME-*.base            a base backup: the database after one entry
+    raftsql-CLUSTER-FIRST-LAST-TERM-TERM-TIME-*.log   a log segment: a range of committed entries
+
+The `*` stands for the fields that authenticate a file, which `archive_signing` describes. The name
+of an encrypted file has the additional extension `.age`.
 
 To rebuild a point in time, take the newest base backup before that point and replay the later
 entries with the same state machine that a node uses.
@@ -19,7 +22,6 @@ A file that is missing, corrupted or from a different history is reported, never
 
 from __future__ import annotations
 
-import hashlib
 import re
 import tempfile
 import zlib
@@ -27,6 +29,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
 from datetime import UTC, datetime
 from functools import lru_cache
+from io import BytesIO
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -43,27 +46,32 @@ from raftsql.engine.snapshot import FILE_HEADER_BYTES
 from raftsql.raft.messages import Entry, EntryKind, Position
 from raftsql.replica.cluster_clock import TOLERANCE_MS
 from raftsql.replica.stores import keep_utc
+from raftsql.server.archive_signing import SIGNATURE_PATTERN, digest_of
 from raftsql.server.backup_files import (
     Destination,
     StoredFile,
     find_file_corruption,
     temporary_file,
 )
+from raftsql.server.encryption import DecryptionError, Identity, IdentityRequired, decrypt
 from raftsql.sql.commands import USER_SHIFT, CommandKind, texts_of
 from raftsql.storage.segment import KINDS
 from raftsql_common.tokens import QUOTED, WORD, ascii_upper, tokenize
 
 _TIME: Final = r"(\d{8}T\d{6}\.\d{3})Z"
 
-_BASE_NAME: Final = re.compile(rf"raftsql-([0-9a-f]{{16}})-(\d{{20}})-(\d+)-{_TIME}\.base")
+ENCRYPTED_EXTENSION: Final = ".age"
+
+_BASE_NAME: Final = re.compile(
+    rf"raftsql-([0-9a-f]{{16}})-(\d{{20}})-(\d+)-{_TIME}{SIGNATURE_PATTERN}\.base(?:\.age)?"
+)
 
 _SEGMENT_NAME: Final = re.compile(
-    rf"raftsql-([0-9a-f]{{16}})-(\d{{20}})-(\d{{20}})-(\d+)-(\d+)-{_TIME}(-restored)?\.log"
+    rf"raftsql-([0-9a-f]{{16}})-(\d{{20}})-(\d{{20}})-(\d+)-(\d+)-{_TIME}(-restored)?"
+    rf"{SIGNATURE_PATTERN}\.log(?:\.age)?"
 )
 
 _MAGIC: Final = b"raftsql log 1\n"
-
-_DIGEST_BYTES: Final = 32
 
 COMPRESSION: Final = 1
 """The zlib compression level. Higher levels save about 10% but take three times the CPU time."""
@@ -117,6 +125,8 @@ class BaseBackup(NamedTuple):
     last: int
     term: int
     clock_ms: int
+    profile: str
+    digest: str
     name: str
     size_bytes: int
 
@@ -135,6 +145,8 @@ class Segment(NamedTuple):
     term: int
     clock_ms: int
     is_restored: bool
+    profile: str
+    digest: str
     name: str
     size_bytes: int
 
@@ -200,12 +212,13 @@ def _parse_stamp(stamp: str) -> int:
     return round(at.timestamp() * 1000)
 
 
-def base_name(cluster: str, end: Position, clock_ms: int) -> str:
-    return f"raftsql-{cluster}-{end.index:020d}-{end.term}-{_stamp(clock_ms)}.base"
+def describe_base(cluster: str, end: Position, clock_ms: int) -> str:
+    """Return the first part of a base backup's file name."""
+    return f"raftsql-{cluster}-{end.index:020d}-{end.term}-{_stamp(clock_ms)}"
 
 
-def segment_file_name(content: SegmentContent, clock_ms: int) -> str:
-    """Return the file name of a segment, which includes the earliest timestamp of its commands.
+def describe_segment(content: SegmentContent, clock_ms: int) -> str:
+    """Return the first part of a segment's file name, with its earliest command's timestamp.
 
     If the segment has no commands, `clock_ms` is used as the timestamp.
     """
@@ -215,7 +228,7 @@ def segment_file_name(content: SegmentContent, clock_ms: int) -> str:
     ends = content.kinds[-1] == COMMAND and content.payloads[-1][1] == RESTORE
     return (
         f"raftsql-{content.cluster}-{before.index + 1:020d}-{last.index:020d}-{before.term}"
-        f"-{last.term}-{stamp}{'-restored' if ends else ''}.log"
+        f"-{last.term}-{stamp}{'-restored' if ends else ''}"
     )
 
 
@@ -232,18 +245,17 @@ def find_restore(entries: Sequence[Entry]) -> int | None:
 
 
 def encode_archive_segment(content: SegmentContent) -> bytes:
-    body = zlib.compress(msgspec.msgpack.encode(content), COMPRESSION)
-    return _MAGIC + hashlib.sha256(body).digest() + body
+    return _MAGIC + zlib.compress(msgspec.msgpack.encode(content), COMPRESSION)
 
 
 def decode_archive_segment(data: bytes, segment: Segment) -> SegmentContent:
-    """Decode a segment, and validate it against its checksum and its file name."""
-    start = len(_MAGIC) + _DIGEST_BYTES
+    """Decode a segment, and validate it against its file name."""
     if not data.startswith(_MAGIC):
         raise ArchiveError(f"{segment.name} is not a log segment")
-    if hashlib.sha256(data[start:]).digest() != data[len(_MAGIC) : start]:
-        raise ArchiveError(f"{segment.name} is corrupted: checksum mismatch")
-    content = _decode(zlib.decompress(data[start:]))
+    try:
+        content = _decode(zlib.decompress(data[len(_MAGIC) :]))
+    except (zlib.error, msgspec.DecodeError) as error:
+        raise ArchiveError(f"{segment.name} is corrupted: {error}") from error
     if (content.cluster, content.before, content.last) != (
         segment.cluster,
         segment.before,
@@ -260,26 +272,49 @@ _decode: Final = msgspec.msgpack.Decoder(SegmentContent).decode
 
 
 def archive_files(files: Iterable[StoredFile]) -> Iterator[BaseBackup | Segment]:
-    """Yield the base backups and segments of all clusters, ignoring files with other names."""
+    """Yield the base backups and segments of all clusters, ignoring files with other names.
+
+    The names are not authenticated. Check them with `ArchiveKey.has_signed`.
+    """
     for file in files:
-        if match := _SEGMENT_NAME.fullmatch(file.name):
-            cluster, first, last, before, term, stamp, restored = match.groups()
-            numbers = int(first), int(last), int(before), int(term), _parse_stamp(stamp)
-            yield Segment(cluster, *numbers, restored is not None, file.name, file.size_bytes)
-        elif match := _BASE_NAME.fullmatch(file.name):
-            cluster, last, term, stamp = match.groups()
-            clock_ms = _parse_stamp(stamp)
-            yield BaseBackup(cluster, int(last), int(term), clock_ms, file.name, file.size_bytes)
+        try:
+            if parsed := _parse_name(file):
+                yield parsed
+        except ValueError:  # The timestamp is not a valid date.
+            continue
+
+
+def _parse_name(file: StoredFile) -> BaseBackup | Segment | None:
+    if match := _SEGMENT_NAME.fullmatch(file.name):
+        cluster, first, last, before, term, stamp, restored, profile, digest = match.groups()
+        numbers = int(first), int(last), int(before), int(term), _parse_stamp(stamp)
+        return Segment(cluster, *numbers, restored is not None, profile, digest, *file)
+    if match := _BASE_NAME.fullmatch(file.name):
+        cluster, last, term, stamp, profile, digest = match.groups()
+        clock_ms = _parse_stamp(stamp)
+        return BaseBackup(cluster, int(last), int(term), clock_ms, profile, digest, *file)
+    return None
 
 
 # Points in time.
 
 
 class Archive:
-    """The archive of one cluster at a destination."""
+    """The archive of one cluster at a destination.
 
-    def __init__(self, destination: Destination, files: Iterable[BaseBackup | Segment]) -> None:
+    The caller authenticates the names in `files`. This class checks the contents of each file
+    against the digest in its name. A method that reads an encrypted file raises DecryptionError if
+    none of `identities` can decrypt it.
+    """
+
+    def __init__(
+        self,
+        destination: Destination,
+        files: Iterable[BaseBackup | Segment],
+        identities: Sequence[Identity] = (),
+    ) -> None:
         self._destination = destination
+        self._identities = identities
         files = list(files)
         # Sort by term first, because `raftsql recover` may have moved the log to a lower index.
         self.bases = sorted(
@@ -307,11 +342,43 @@ class Archive:
     def read(self, segment: Segment) -> SegmentContent:
         """Download and decode a segment. Raises ArchiveError."""
         with temporary_file(Path(tempfile.gettempdir())) as file:
-            try:
-                self._destination.get(segment.name, file)
-            except FileNotFoundError:
-                raise ArchiveError(f"{segment.name} is missing") from None
-            return decode_archive_segment(file.read_bytes(), segment)
+            if problem := self._download(segment, file):
+                raise ArchiveError(
+                    f"{problem}. Replace the file with an intact copy, or restore the point before"
+                    f" it with --entry {segment.first - 1}"
+                )
+            data = file.read_bytes()
+        if segment.name.endswith(ENCRYPTED_EXTENSION):
+            plaintext = BytesIO()
+            decrypt(BytesIO(data), plaintext, self._identities, "the archive")
+            data = plaintext.getvalue()
+        return decode_archive_segment(data, segment)
+
+    def _download(self, file: BaseBackup | Segment, path: Path) -> str:
+        """Download a file to `path`, and check its digest. Return the problem, or "" if none."""
+        if file.name.endswith(ENCRYPTED_EXTENSION) and not self._identities:
+            raise IdentityRequired("the archive")
+        try:
+            self._destination.get(file.name, path)
+        except FileNotFoundError:
+            return f"{file.name} is missing"
+        if digest_of(path) != file.digest:
+            return f"{file.name} is truncated or was modified: its SHA-256 does not match its name"
+        return ""
+
+    def _fetch_base(self, base: BaseBackup, path: Path) -> None:
+        """Download a base backup to `path`, and decrypt it if necessary."""
+        with temporary_file(path.parent) as stored:
+            if problem := self._download(base, stored):
+                raise _UnusableBaseBackup(problem)
+            if not base.name.endswith(ENCRYPTED_EXTENSION):
+                stored.replace(path)
+                return
+            with stored.open("rb") as source, path.open("wb") as target:
+                try:
+                    decrypt(source, target, self._identities, base.name)
+                except DecryptionError as error:  # Another base backup may have other recipients.
+                    raise _UnusableBaseBackup(str(error)) from error
 
     def point_after_entry(self, entry: int) -> PointInTime:
         """Return the point in time immediately after an entry. Raises ArchiveError."""
@@ -333,7 +400,15 @@ class Archive:
         """Return the latest restorable point that is not after `at_ms`. Raises ArchiveError."""
         bases = [base for base in self.bases if base.clock_ms <= at_ms]
         result, term = PointInTime(0, 0, None), 0
-        if earlier := self._entries_until(at_ms):
+        try:
+            earlier = self._entries_until(at_ms)
+        except DecryptionError:
+            # After a change of recipients, the new base backup must be usable without old keys.
+            ends = [(s.term, s.last) for s in self.segments if s.clock_ms <= at_ms]
+            if not bases or (bases[-1].term, bases[-1].last) < ends[-1]:
+                raise
+            earlier = None
+        if earlier:
             segment, entries = earlier
             result, term = self._point_after(segment, entries), entries[-1].term
         if bases and (bases[-1].term, bases[-1].last) > (term, result.entry):
@@ -437,7 +512,10 @@ class Archive:
                 return
             except _UnusableBaseBackup as error:
                 problems.append(str(error))
-        raise ArchiveError(f"cannot restore {point}: {'; '.join(problems)}")
+        raise ArchiveError(
+            f"cannot restore {point}: {'; '.join(problems)}. A restore needs one of these base"
+            " backups; if a file is corrupted, replace it with an intact copy"
+        )
 
     def _explain_missing_base(self, point: PointInTime, segments: list[Segment]) -> str:
         """Explain why no base backup leads to `point`, and name the next restorable point."""
@@ -445,7 +523,8 @@ class Archive:
         if self._by_end.get(first.before):
             reason = _REPLACED.format(first.first - 1)
         elif any(base.last < first.first for base in self.bases):
-            reason = self._missing(first.first - 1)
+            gap = self._missing(first.first - 1)
+            reason = f"{gap}; add their files from a copy, or choose a point before them"
         else:
             reason = "the archive has no base backup before it"
         later = [base for base in self.bases if base.last > point.entry]
@@ -463,10 +542,7 @@ class Archive:
         progress(f"fetching the base backup at entry {base.last}")
         for leftover in path.parent.glob(f"{path.name}*"):  # Files from a failed attempt.
             leftover.unlink()
-        try:
-            self._destination.get(base.name, path)
-        except FileNotFoundError:
-            raise _UnusableBaseBackup(f"{base.name} is missing") from None
+        self._fetch_base(base, path)
         with path.open("rb") as file:
             problem = header_problem(file.read(FILE_HEADER_BYTES), path.stat().st_size)
         if problem := problem or find_file_corruption(path):

@@ -7,20 +7,24 @@ starts a new chain of segments.
 
 A file gets its final name only when it is complete. If a leader crashes during an upload, the worst
 outcome is that its successor uploads the same entries again.
+
+A node has no private key, so it cannot read an encrypted archive. The archiver therefore decides
+everything from file names, and it ignores names that the archive key did not sign.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import shutil
 import threading
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Future
 from contextlib import closing
 from pathlib import Path
 from tempfile import NamedTemporaryFile
-from typing import Any, Final, TypeVar
+from typing import IO, Any, Final, TypeVar
 
 import apsw
 
@@ -34,17 +38,19 @@ from raftsql.raft.messages import Entry, EntryKind, Position
 from raftsql.replica.background_jobs import JobCancelled
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.server.archive import (
+    ENCRYPTED_EXTENSION,
     Archive,
-    ArchiveError,
     Segment,
     SegmentContent,
     archive_files,
-    base_name,
+    describe_base,
+    describe_segment,
     encode_archive_segment,
     find_restore,
-    segment_file_name,
 )
+from raftsql.server.archive_signing import ArchiveKey
 from raftsql.server.backup_files import Destination, find_file_corruption
+from raftsql.server.encryption import encrypt
 from raftsql.sql.commands import changes_data
 from raftsql.storage.errors import EntriesCompacted, StorageError
 
@@ -90,12 +96,17 @@ class Archiver:
         backups: Backups,
         to: Destination,
         *,
+        key: ArchiveKey,
+        recipients: Sequence[str],
         every_seconds: float,
         keep_seconds: float,
     ) -> None:
         self._replica_loop = replica_loop
         self._backups = backups
         self._destination = to
+        self._key = key
+        self._recipients = recipients
+        self._profile = key.profile(fingerprint(), recipients)
         self._every_seconds = every_seconds
         self._keep_seconds = keep_seconds
         self._cluster = f"{replica_loop.config.cluster:016x}"
@@ -194,20 +205,53 @@ class Archiver:
         usable = [
             base
             for base in archive.bases
-            if self._start <= base.last <= node.log.last.index and log_terms[base] == base.term
+            if self._start <= base.last <= node.log.last.index
+            and log_terms[base] == base.term
+            and base.profile == self._profile
         ]
         self._base = usable[-1].last if usable else 0
         self._base_at = usable[-1].clock_ms / 1000 if usable else 0.0
         self._base_bytes = usable[-1].size_bytes if usable else 0
         self._since_bytes = sum(p.size_bytes for p in archive.segments if p.first > self._base)
-        since = [segment for segment in chain if segment.last > self._base]
-        if since and not await run_in_daemon(_is_of_this_release, archive, since[0]):
-            self._start = self._end.index  # A chain must not mix entries from two releases.
+        if any(s.profile != self._profile for s in chain if s.last > self._base):
+            # A restore of new entries must not need another release or other keys.
+            self._start = self._end.index
         self._term = term
 
     async def list_archive(self) -> Archive:
-        files = archive_files(await run_in_daemon(self._destination.list_files))
-        return Archive(self._destination, [f for f in files if f.cluster == self._cluster])
+        """List this cluster's authentic files. Raises OSError."""
+        return await run_in_daemon(self._list_archive)
+
+    def _list_archive(self) -> Archive:
+        files = archive_files(self._destination.list_files())
+        ours = [file for file in files if file.cluster == self._cluster]
+        authentic = [file for file in ours if self._key.has_signed(file.name)]
+        if len(authentic) < len(ours):
+            log.warning(
+                "ignoring %d archive files that the archive key did not sign; check that"
+                " archive_key_file has the same contents on all nodes",
+                len(ours) - len(authentic),
+            )
+        return Archive(self._destination, authentic)
+
+    def _upload(self, path: Path, description: str, extension: str) -> None:
+        """Encrypt a file if there are recipients, and upload it under a signed name.
+
+        This method blocks and runs in a thread.
+        """
+        with self._temporary_file() as encrypted:
+            if self._recipients:
+                with path.open("rb") as source:
+                    encrypt(source, encrypted, self._recipients)
+                encrypted.flush()
+                path, extension = Path(encrypted.name), extension + ENCRYPTED_EXTENSION
+            name = self._key.signed_name(description, self._profile, path, extension)
+            self._destination.put(path, name)
+
+    def _temporary_file(self) -> IO[bytes]:
+        # This name pattern makes the node delete the file on restart, like an unfinished backup.
+        directory = self._replica_loop.stores.datadir.directory
+        return NamedTemporaryFile(dir=directory, prefix="backup-", suffix=".copy")
 
     def _start_chain(self) -> None:
         """Start a new chain of segments at the next entry.
@@ -251,12 +295,10 @@ class Archiver:
             payloads=[entry.payload for entry in entries],
             users={user.number: user.name for user in users},
         )
-        directory = replica_loop.stores.datadir.directory
-        # This name pattern makes the node delete the file on restart, like an unfinished backup.
-        with NamedTemporaryFile(dir=directory, prefix="backup-", suffix=".copy") as file:
+        with self._temporary_file() as file:
             size = file.write(encode_archive_segment(content))
             file.flush()
-            self._destination.put(Path(file.name), segment_file_name(content, clock_ms))
+            self._upload(Path(file.name), describe_segment(content, clock_ms), ".log")
         self._end = content.last
         if has_writes:
             self._since_bytes += size
@@ -277,12 +319,24 @@ class Archiver:
             with closing(open_immutable(path)) as connection:
                 end, clock_ms = system_tables.position(connection)
             size = path.stat().st_size
-            name = base_name(self._cluster, end, clock_ms)
-            await run_in_daemon(self._destination.put, path, name)
+            if self._recipients:
+                self._check_space_to_encrypt(path)
+            description = describe_base(self._cluster, end, clock_ms)
+            await run_in_daemon(self._upload, path, description, ".base")
         self._base, self._base_at, self._base_bytes = last, time.time(), size
         self._since_bytes -= started_bytes
         log.info("archived a base backup at entry %d", last)
         await self._delete_expired()
+
+    def _check_space_to_encrypt(self, path: Path) -> None:
+        """Raise BackupError if an encrypted copy of `path` would use the disk reserve."""
+        needed = path.stat().st_size
+        available = shutil.disk_usage(path).free - self._replica_loop.disk_space.reserve_bytes
+        if needed > available:
+            raise BackupError(
+                f"not enough disk space to encrypt it: {needed >> 20} MiB are needed in addition to"
+                f" min_free_bytes; free some space in {path.parent}"
+            )
 
     def _is_base_due(self) -> bool:
         if not self._term:
@@ -338,13 +392,6 @@ async def run_in_daemon(job: Callable[..., T], *arguments: object) -> T:
 
     threading.Thread(target=run, name="archive", daemon=True).start()
     return await asyncio.wrap_future(done)
-
-
-def _is_of_this_release(archive: Archive, segment: Segment) -> bool:
-    try:
-        return archive.read(segment).fingerprint == fingerprint()
-    except ArchiveError:
-        return False
 
 
 def _changes_data(entry: Entry) -> bool:

@@ -87,7 +87,11 @@ USERS_POLL_SECONDS = 10.0
 """The interval at which a node without certificates checks whether the cluster has users."""
 
 _archive_settings: Final = attrgetter(
-    "archive_to", "archive_interval_seconds", "archive_retention_days"
+    "archive_to",
+    "archive_key_file",
+    "archive_recipients",
+    "archive_interval_seconds",
+    "archive_retention_days",
 )
 
 
@@ -301,6 +305,7 @@ class NodeServer:
         if not settings.archive_to:
             return
         # Imported here because most nodes have no archive, and these modules slow down startup.
+        from raftsql.server.archive_signing import ArchiveKey
         from raftsql.server.archiver import Archiver
         from raftsql.server.backup_files import destination
 
@@ -309,6 +314,8 @@ class NodeServer:
             replica_loop,
             backups,
             destination(settings.archive_to),
+            key=ArchiveKey.read(settings.archive_key_file),
+            recipients=settings.archive_recipients,
             every_seconds=settings.archive_interval_seconds,
             keep_seconds=settings.archive_retention_days * 86_400,
         )

@@ -154,6 +154,17 @@ def string(raw: object) -> str:
 TEXT: Final = SettingType(string, "TEXT")
 FILE: Final = SettingType(string, "FILE")
 LOCATION: Final = SettingType(string, "DIR|URL")
+
+
+def recipient_list(raw: object) -> tuple[str, ...]:
+    """Parse a comma-separated string or a list of age public keys."""
+    from raftsql.server.encryption import parse_recipient  # Most nodes don't need this import.
+
+    parts = raw if isinstance(raw, list | tuple) else str(raw).split(",")
+    return tuple(parse_recipient(str(part).strip()) for part in parts)
+
+
+RECIPIENTS: Final = SettingType(recipient_list, "KEY,...")
 INTEGER: Final = integer(minimum=-(1 << 31), maximum=(1 << 31) - 1)
 
 
@@ -239,6 +250,15 @@ class ServeSettings:
     )
     archive_to: str = _reloadable(
         "", LOCATION, "Directory or object store URL of the archive for point-in-time recovery"
+    )
+    archive_key_file: str = _reloadable(
+        "",
+        FILE,
+        "File with the key that authenticates the archive, which must be the same on all nodes."
+        " Required with archive_to",
+    )
+    archive_recipients: tuple[str, ...] = _reloadable(
+        (), RECIPIENTS, "Public age keys to encrypt the archive to (default: no encryption)"
     )
     archive_interval_seconds: int = _reloadable(
         10, SECONDS, "Interval in seconds between uploads of new writes to the archive"
@@ -348,17 +368,31 @@ def check(settings: ServeSettings) -> None:
     if settings.bootstrap_expect and settings.bootstrap_expect > 1 and not settings.join:
         raise SettingsError("--bootstrap-expect requires --join with the other nodes' addresses")
     if settings.archive_to:
-        from raftsql.server.backup_files import BackupFileError, destination
-
-        try:
-            destination(settings.archive_to)
-        except BackupFileError as error:
-            raise SettingsError(f"archive_to: {error}") from error
+        _check_archive(settings)
     if settings.http == settings.listen:
         raise SettingsError("--http and --listen must use different addresses")
     _check_http(settings)
     _check_addresses(settings)
     _check_tls(settings)
+
+
+def _check_archive(settings: ServeSettings) -> None:
+    from raftsql.server.archive_signing import CREATE_KEY, ArchiveKey, ArchiveKeyError
+    from raftsql.server.backup_files import BackupFileError, destination
+
+    try:
+        destination(settings.archive_to)
+    except BackupFileError as error:
+        raise SettingsError(f"archive_to: {error}") from error
+    if not settings.archive_key_file:
+        raise SettingsError(
+            f"archive_to requires archive_key_file; create a key with `{CREATE_KEY} > archive-key`,"
+            " copy the file to every node, and keep a copy for restoring"
+        )
+    try:
+        ArchiveKey.read(settings.archive_key_file)
+    except ArchiveKeyError as error:
+        raise SettingsError(f"archive_key_file: {error}") from error
 
 
 def _check_http(settings: ServeSettings) -> None:

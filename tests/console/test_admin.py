@@ -11,9 +11,11 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from pyrage.x25519 import Identity
 
 from raftsql.console import admin
 from raftsql.server.archive import Archive, Segment, SegmentContent
+from tests.support.archive import archive_flags
 from tests.support.console import SECONDS, Browser, abort_connections, served, until
 
 
@@ -115,7 +117,7 @@ async def _written(browser: Browser, table: str, lines: int) -> Any:
 async def test_archive_lists_writes_with_user_and_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    flags = "--archive-to", str(tmp_path / "archive"), "--archive-interval-seconds", "1"
+    flags = archive_flags(tmp_path)
     async with served(tmp_path / "node", *flags) as node:
         await node.add("root", role="admin")
         await node.add("ann", role="write")
@@ -146,7 +148,7 @@ async def test_archive_lists_writes_with_user_and_time(
 async def test_slow_archive_blocks_no_requests_and_stops_on_disconnect(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    flags = "--archive-to", str(tmp_path / "archive"), "--archive-interval-seconds", "1"
+    flags = archive_flags(tmp_path)
     async with served(tmp_path / "node", *flags) as node:
         browser = await node.browser()
         await browser.query("CREATE TABLE t(a)")
@@ -168,6 +170,19 @@ async def test_slow_archive_blocks_no_requests_and_stops_on_disconnect(
         abort_connections()
         await until(lambda: node.console.admin.running == 0)
         release.set()
+
+
+@pytest.mark.slow
+async def test_encrypted_archive_refers_to_command_line(tmp_path: Path) -> None:
+    flags = *archive_flags(tmp_path), "--archive-recipients", str(Identity.generate().to_public())
+    async with served(tmp_path / "node", *flags) as node:
+        browser = await node.browser()
+        await until(lambda: any(tmp_path.glob("archive/*.base.age")))
+        await browser.query("CREATE TABLE t(a)")
+        await until(lambda: any(tmp_path.glob("archive/*.log.age")))
+        response = await browser.get("/api/archive")
+        assert (response.status, response.kind) == (409, "conflict")
+        assert "--identity" in response.json["error"]["message"]
 
 
 async def test_archive_endpoint_reports_missing_archive(tmp_path: Path) -> None:

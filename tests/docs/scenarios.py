@@ -13,9 +13,12 @@ from contextlib import closing
 from datetime import UTC, datetime
 from typing import Any
 
+from pyrage.x25519 import Identity
+
 import raftsql
 from tests.docs.markdown import ROOT
 from tests.docs.session import PEER_PORT_OFFSET, Session, consecutive_free_ports
+from tests.support.archive import write_key_file
 from tests.support.nodes import launch, wait_until, wait_until_archived
 
 BOOKS = (
@@ -23,6 +26,8 @@ BOOKS = (
     "CREATE TABLE book(id INTEGER PRIMARY KEY, title TEXT, author INTEGER, price REAL);"
     "INSERT INTO author VALUES(1, 'Ursula K. Le Guin', 1929);"
 )
+
+DOCUMENTED_RECIPIENT = "age14qmn23l2ea0wyvwm44z7tn5k43mykg99gxrypyqpt0h0gzwrqqlqft9fj5"
 
 
 def create_library(session: Session) -> None:
@@ -57,6 +62,7 @@ class Machines:
         (session.directory / "node.toml").write_text(
             f'archive_to = "{session.directory}/bucket/archive"\narchive_interval_seconds = 1\n'
         )
+        session.environment["RAFTSQL_ARCHIVE_KEY_FILE"] = write_key_file(session.directory)
         session.substitutions["/etc/raftsql/secret"] = str(session.directory / "secret")
         url = session.to_actual("raftsql://10.0.0.1:4001,10.0.0.2:4001,10.0.0.3:4001/")
         session.environment |= {"RAFTSQL_URL": url, "PRODUCTION": url}
@@ -220,6 +226,19 @@ def deleted_accounts(session: Session) -> None:
     session.hooks["raftsql history"] = make_mistake
 
 
+def encrypted_archive(session: Session) -> None:
+    """Start a cluster that encrypts its archive to the identity that the page creates.
+
+    The `age` commands are not a dependency, so `pyrage` stands in for `age-keygen`.
+    """
+    identity = Identity.generate()
+    (session.directory / "identity.txt").write_text(f"{identity}\n")
+    session.substitutions[DOCUMENTED_RECIPIENT] = str(identity.to_public())
+    session.environment["RAFTSQL_ARCHIVE_RECIPIENTS"] = str(identity.to_public())
+    machines = running_machines(session)
+    machines.wait_until_archived()
+
+
 def deleted_customers(session: Session) -> None:
     """Start a cluster, and delete rows by mistake.
 
@@ -337,7 +356,13 @@ def run_uvicorn_in_background(session: Session) -> None:
     session.hooks["uvicorn "] = start
 
 
-STARTS_OWN_NODES = (Machines, running_machines, deleted_accounts, deleted_customers)
+STARTS_OWN_NODES = (
+    Machines,
+    running_machines,
+    deleted_accounts,
+    deleted_customers,
+    encrypted_archive,
+)
 """Setup functions that start their own nodes.
 
 Pages with such a setup don't need the shared cluster.
@@ -354,6 +379,7 @@ SETUP: dict[str, Callable[[Session], object]] = {
     "docs/operations/runbooks/blocked-writes.md": blocking_transaction,
     "docs/operations/upgrade.md": running_machines,
     "docs/operations/backup.md": deleted_accounts,
+    "docs/operations/encryption.md": encrypted_archive,
     "docs/operations/runbooks/deleted-rows.md": deleted_customers,
     "docs/operations/runbooks/replace-node.md": running_machines,
     "docs/operations/runbooks/corrupted-node.md": running_machines,

@@ -8,18 +8,23 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from pyrage.x25519 import Identity
 
 import raftsql
 from tests.operations.test_backup_restore import PairWriter
 from tests.support.admin_cluster import AdminCluster
+from tests.support.archive import archive_flags, write_key_file
 from tests.support.nodes import Node, wait_until_archived
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
 
 
 def archiving_cluster(directory: Path, count: int) -> AdminCluster:
-    flags = "--archive-to", str(directory / "archive"), "--archive-interval-seconds", "1"
-    return AdminCluster(directory / "nodes", count, *flags)
+    return AdminCluster(directory / "nodes", count, *archive_flags(directory))
+
+
+def key_flag(directory: Path) -> tuple[str, str]:
+    return "--archive-key-file", write_key_file(directory)
 
 
 def wait_for_archive(nodes: AdminCluster) -> None:
@@ -46,10 +51,12 @@ def test_recovers_deleted_rows_from_branch_under_load(tmp_path: Path) -> None:
             connection.execute("DELETE FROM customers")
             connection.execute("INSERT INTO customers VALUES (1000, 'written since')")
             wait_for_archive(nodes)
-            *_, mistake, _ = json.loads(nodes.run("history", "customers", "--json").out)
+            *_, mistake, _ = json.loads(
+                nodes.run("history", "customers", "--json", *key_flag(tmp_path)).out
+            )
             assert mistake["text"] == "DELETE FROM customers"
             entry = str(mistake["entry"] - 1)
-            result = nodes.run("branch", tmp_path / "before", "--entry", entry)
+            result = nodes.run("branch", tmp_path / "before", "--entry", entry, *key_flag(tmp_path))
             assert re.search(rf"as of entry {entry} \(20.* UTC\)", result.out), result.err
             branch = Node(tmp_path / "before").start().wait_until_ready()
             try:
@@ -65,9 +72,12 @@ def test_recovers_deleted_rows_from_branch_under_load(tmp_path: Path) -> None:
         assert table_checksums(nodes)["customers"] == before
 
 
-def test_restores_lost_cluster_from_archive(tmp_path: Path) -> None:
+def test_restores_lost_cluster_from_encrypted_archive(tmp_path: Path) -> None:
     """The archive must be complete even if leaders are killed in the middle of archiving."""
-    with archiving_cluster(tmp_path, 3) as nodes:
+    identity = Identity.generate()
+    (tmp_path / "identity").write_text(str(identity))
+    flags = *archive_flags(tmp_path), "--archive-recipients", str(identity.to_public())
+    with AdminCluster(tmp_path / "nodes", 3, *flags) as nodes:
         connection = nodes.connect()
         connection.execute("CREATE TABLE log(n INTEGER)")
         with PairWriter(nodes) as writing:
@@ -79,7 +89,8 @@ def test_restores_lost_cluster_from_archive(tmp_path: Path) -> None:
         wait_for_archive(nodes)
         lost = table_checksums(nodes)
     with AdminCluster(tmp_path / "new", 1) as nodes:
-        result = nodes.run("restore", "--at", "now", "--from", tmp_path / "archive", "--yes")
+        keys = "--identity", tmp_path / "identity", *key_flag(tmp_path)
+        result = nodes.run("restore", "--at", "now", "--from", tmp_path / "archive", "--yes", *keys)
         assert re.match(r"restored the archived state at entry \d+ \(20.* UTC\)", result.out), (
             result.err
         )
@@ -103,7 +114,7 @@ def test_unavailable_archive_does_not_block_writes(tmp_path: Path) -> None:
         wait_for_archive(nodes)
         assert nodes.status(1)["archive"]["failure"] is None
         rows = table_checksums(nodes)
-        result = nodes.run("restore", "--at", "now", "--yes")
+        result = nodes.run("restore", "--at", "now", "--yes", *key_flag(tmp_path))
         assert result.code == 0, result.err
         assert table_checksums(nodes) == rows
 
@@ -122,6 +133,6 @@ def test_reports_invalid_recovery_target(tmp_path: Path) -> None:
             (["history", "--cluster", "f" * 16], f"no files for cluster {'f' * 16}"),
             (["branch", str(tmp_path / "filled"), "--at", "now"], "it is not empty"),
         ):
-            result = nodes.run(*arguments)
+            result = nodes.run(*arguments, *key_flag(tmp_path))
             assert result.code != 0
             assert message in result.err

@@ -13,6 +13,7 @@ from raftsql.server.settings import SETTINGS
 from raftsql.server.status import MemberStatus, NodeStatus, WriteLockHolder
 from tests.docs.markdown import ROOT
 from tests.operations.page import PAGES
+from tests.support.archive import archive_flags
 from tests.support.server import running, wait_until_leader
 
 REFERENCE = ROOT / "docs" / "reference"
@@ -33,7 +34,7 @@ def test_reference_lists_every_status_field() -> None:
 
 
 async def test_reference_lists_every_archive_field(tmp_path: Path) -> None:
-    async with running(tmp_path, "--archive-to", str(tmp_path / "archive")) as server:
+    async with running(tmp_path, *archive_flags(tmp_path)) as server:
         await wait_until_leader(server)
         assert server.archiver is not None
         assert documented_fields("### Archive") == set(server.archiver.status())

@@ -16,24 +16,28 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
 import pytest
+from pyrage.x25519 import Identity
 
 from raftsql.cli.main import main
 from raftsql.engine import apply, checksum, chunks
 from raftsql.engine.backup import remove_internals
 from raftsql.engine.checksum import Checksum
 from raftsql.engine.connection import ConnectionKind, open_connection
-from raftsql.net.backup_service import Backups
+from raftsql.net.backup_service import BackupError, Backups
 from raftsql.raft.messages import EntryKind, Position
 from raftsql.replica.compaction import LogLimits
 from raftsql.replica.stores import bootstrap_branch, open_stores
 from raftsql.server import archive, archiver
 from raftsql.server.archive import Archive, ArchiveError, archive_files, newest_writes
+from raftsql.server.archive_signing import ArchiveKey, digest_of
 from raftsql.server.archiver import Archiver
 from raftsql.server.backup_files import Directory, StoredFile
+from raftsql.server.encryption import DecryptionError, IdentityRequired
 from raftsql.sql.access import AddUser, Role
 from raftsql.sql.commands import (
     CommandKind,
@@ -47,6 +51,7 @@ from raftsql.sql.commands import (
 )
 from raftsql.storage.datadir import DataDir
 from raftsql.storage.files import Files
+from tests.support.archive import KEY, write_key_file
 from tests.support.engine import logged_write
 from tests.support.marks import sample
 from tests.support.single_node import SingleNode
@@ -74,12 +79,14 @@ class ArchivedCluster:
         # Shared by all archivers. Separate instances would use the same temporary file names.
         self.backups = Backups(solo.replica_loop)
         self.archiver = self.leader()
+        self.identities: list[Identity] = []
 
-    def leader(self, to: Directory | None = None, **options: float) -> Archiver:
+    def leader(self, to: Directory | None = None, **options: Any) -> Archiver:
         """Return a new archiver without any state, like that of a newly elected leader."""
+        defaults = {"keep_seconds": 1e6, "key": ArchiveKey(KEY), "recipients": ()}
         return Archiver(
             self.solo.replica_loop, self.backups, to or Directory(self.location),
-            every_seconds=1, **({"keep_seconds": 1e6} | options),
+            every_seconds=1, **(defaults | options),
         )  # fmt: skip
 
     async def sql(self, sql: str, *parameters: Any) -> int:
@@ -101,7 +108,7 @@ class ArchivedCluster:
 
     def archive(self) -> Archive:
         destination = Directory(self.location)
-        return Archive(destination, archive_files(destination.list_files()))
+        return Archive(destination, archive_files(destination.list_files()), self.identities)
 
     def rebuilt(self, entry: int) -> Checksum:
         """Rebuild the database at `entry` from the archive, and return its checksum."""
@@ -109,6 +116,18 @@ class ArchivedCluster:
         listing = self.archive()
         listing.build(listing.point_after_entry(entry), path)
         return checksum_of(path)
+
+    def add_segment(self, content: archive.SegmentContent) -> None:
+        """Upload an authentic segment that this cluster's log does not contain."""
+        file = self.directory / "segment"
+        file.write_bytes(archive.encode_archive_segment(content))
+        self.archiver._upload(file, archive.describe_segment(content, 0), ".log")
+
+    def branch(self, *flags: str) -> int:
+        """Run `raftsql branch` for the latest point in time, and return its exit code."""
+        target, source = str(self.directory / "branch"), str(self.location)
+        with patch("signal.signal"):  # The command would replace pytest's signal handlers.
+            return main(["branch", target, "--at", "now", "--from", source, *flags])
 
     def files(self, pattern: str) -> list[Path]:
         return sorted(self.location.glob(pattern))
@@ -243,7 +262,7 @@ async def test_falls_back_to_older_base_backup_if_corrupted(archived: ArchivedCl
     new.write_bytes(content)
     assert archived.rebuilt(entries[-1]) == archived.checksums[entries[-1]]
     old.write_bytes(old.read_bytes()[:8192])
-    with pytest.raises(ArchiveError, match=rf"{new.name} is corrupted.*{old.name} is corrupted"):
+    with pytest.raises(ArchiveError, match=rf"{new.name} is truncated.*{old.name} is truncated"):
         archived.rebuilt(entries[-1])
 
 
@@ -253,7 +272,7 @@ async def test_detects_renamed_file(archived: ArchivedCluster) -> None:
     first, second, _ = archived.files("*.log")
     first_content = first.read_bytes()
     first.write_bytes(second.read_bytes())
-    with pytest.raises(ArchiveError, match=f"{first.name} was renamed"):
+    with pytest.raises(ArchiveError, match=f"{first.name} is truncated or was modified"):
         archived.rebuilt(entries[0])
     first.write_bytes(first_content)
     await archived.send(copy=True)
@@ -268,16 +287,118 @@ async def test_ignores_segments_of_another_history(archived: ArchivedCluster) ->
     A second history arises if `raftsql recover` is run on another surviving node.
     """
     entries = await fill(archived)
-    second = archived.files("*.log")[1]
     stray = archived.archive().segments[1]
     content = archived.archive().read(stray)
     other = archive.SegmentContent(
         content.cluster, content.fingerprint, archive.Position(content.before.index, 7), [7, 7, 7],
-        content.kinds, [b"never to be applied"] * 3, {},
+        content.kinds, [logged_write("DELETE FROM t", Done(3, 0), clock_ms=stray.clock_ms)] * 3, {},
     )  # fmt: skip
-    name = second.name.replace("-2-2-", "-7-7-")
-    (archived.location / name).write_bytes(archive.encode_archive_segment(other))
+    archived.add_segment(other)
     assert archived.rebuilt(entries[-1]) == archived.checksums[entries[-1]]
+
+
+def public_keys(*identities: Identity) -> list[str]:
+    return [str(identity.to_public()) for identity in identities]
+
+
+async def test_any_recipient_restores_encrypted_archive(archived: ArchivedCluster) -> None:
+    identities = Identity.generate(), Identity.generate()
+    archived.archiver = archived.leader(recipients=public_keys(*identities))
+    await fill(archived, segments=1)
+    archived.archiver = archived.leader(recipients=public_keys(*identities))
+    last = (await fill(archived, segments=1))[-1]
+    assert len(archived.files("*.base.age")) == 1, "the new leader resumes without a private key"
+    assert all(file.read_bytes().startswith(b"age-encryption") for file in archived.files("*"))
+    for identity in identities:
+        archived.identities = [identity]
+        assert archived.rebuilt(last) == archived.checksums[last]
+    archived.identities = [Identity.generate()]
+    with pytest.raises(DecryptionError):
+        archived.rebuilt(last)
+    archived.identities = []
+    with pytest.raises(IdentityRequired):
+        archived.rebuilt(last)
+
+
+async def test_new_recipient_restores_without_old_identity(archived: ArchivedCluster) -> None:
+    old, new = Identity.generate(), Identity.generate()
+    archived.archiver = archived.leader(recipients=public_keys(old))
+    last = (await fill(archived, segments=1))[-1]
+    archived.archiver = archived.leader(recipients=public_keys(new))
+    await archived.send()
+    archived.identities = [new]
+    listing, path = archived.archive(), archived.directory / "latest.db"
+    listing.build(listing.point_at_time(archive.END_OF_TIME_MS), path)
+    assert checksum_of(path) == archived.checksums[last]
+    last = (await fill(archived, segments=1))[-1]
+    assert archived.rebuilt(last) == archived.checksums[last]
+
+
+async def test_encrypting_base_backup_keeps_disk_reserve(
+    archived: ArchivedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    archived.archiver = archived.leader(recipients=public_keys(Identity.generate()))
+    usage = archiver.shutil.disk_usage(archived.directory)._replace(free=1)
+    monkeypatch.setattr(archiver, "shutil", SimpleNamespace(disk_usage=lambda _: usage))
+    with pytest.raises(BackupError, match="min_free_bytes"):
+        await archived.send()
+    assert archived.files("*") == []
+
+
+@pytest.mark.parametrize("pattern", ["*.log", "*.base"])
+async def test_rejects_forged_file_with_matching_digest(
+    archived: ArchivedCluster, pattern: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    await fill(archived, segments=1)
+    (file,) = archived.files(pattern)
+    digest = digest_of(file)
+    file.write_bytes(file.read_bytes() + b"forged")
+    forged = file.rename(file.with_name(file.name.replace(digest, digest_of(file))))
+    assert archived.branch("--archive-key-file", write_key_file(archived.directory)) == 1
+    assert forged.name in capsys.readouterr().err
+    assert not (archived.directory / "branch").exists()
+
+
+async def test_signature_covers_every_character_of_name(archived: ArchivedCluster) -> None:
+    await fill(archived, segments=1)
+    key = ArchiveKey(KEY)
+    for name in [file.name for file in archived.files("*")]:
+        assert key.has_signed(name)
+        assert not key.has_signed(f"{name}.age")
+        for at, character in enumerate(name):
+            assert not key.has_signed(name[:at] + "01"[character == "0"] + name[at + 1 :])
+
+
+async def test_restore_needs_every_key_that_signed_archive(archived: ArchivedCluster) -> None:
+    await fill(archived, segments=1)
+    new_key, file = b"n" * 32, archived.directory / "keys"
+    archived.archiver = archived.leader(key=ArchiveKey(new_key, KEY))
+    await fill(archived, segments=1)
+    assert len(archived.files("*.base")) == 2, (
+        "the old key is not needed after the old files expire"
+    )
+    assert archived.branch() == 1
+    for key in KEY, new_key, b"x" * 32:
+        file.write_bytes(key)
+        assert archived.branch("--archive-key-file", str(file)) == 1
+    file.write_bytes(new_key + b"\n" + KEY)
+    assert archived.branch("--archive-key-file", str(file)) == 0
+
+
+async def test_restores_without_key_on_request(archived: ArchivedCluster) -> None:
+    await fill(archived, segments=1)
+    assert archived.branch("--skip-authentication") == 0
+
+
+async def test_forged_base_backup_does_not_expire_authentic_files(
+    archived: ArchivedCluster,
+) -> None:
+    await fill(archived)
+    before, cluster = archived.files("*"), archived.archive().bases[0].cluster
+    forger = archived.leader(key=ArchiveKey(b"x" * 32))
+    forger._upload(before[0], archive.describe_base(cluster, Position(9_999, 9), 0), ".base")
+    await archived.send(copy=True)
+    assert set(before) <= set(archived.files("*"))
 
 
 class Killed(Exception):
@@ -411,8 +532,14 @@ async def test_history_lists_users_and_statements(
         await archived.sql("CREATE TABLE IF NOT EXISTS other(x)")
         await archived.solo.sql(sql, *parameters, settings=anna)
     await archived.send()
+    source = (
+        "--from",
+        str(archived.location),
+        "--archive-key-file",
+        write_key_file(archived.directory),
+    )
     with patch("signal.signal"):  # Otherwise the command would replace pytest's signal handlers.
-        assert main(["history", "T", "--from", str(archived.location), "--last", "3"]) == 0
+        assert main(["history", "T", *source, "--last", "3"]) == 0
     *_, inserted, deleted, again = capsys.readouterr().out.splitlines()
     assert re.search(r" anna +2  INSERT INTO t\(b\) VALUES \(\?\)$", inserted)
     for item in deleted, again:  # Statements without parameters are never merged.
@@ -549,9 +676,7 @@ async def test_latest_point_after_recovery_is_in_new_history(archived: ArchivedC
         content.cluster, content.fingerprint, content.before, [1_000_000], content.kinds[:1],
         [payload], {},
     )  # fmt: skip
-    (archived.location / archive.segment_file_name(other, 0)).write_bytes(
-        archive.encode_archive_segment(other)
-    )
+    archived.add_segment(other)
     listing, path = archived.archive(), archived.directory / "rebuilt.db"
     point = listing.point_at_time(clock_ms)
     assert point.entry == other.last.index
@@ -642,9 +767,7 @@ async def test_time_lookup_handles_clock_going_backward(archived: ArchivedCluste
             "0000000000000001", archive.fingerprint(), before, [term] * len(clocks),
             bytes([EntryKind.COMMAND] * len(clocks)), payloads, {},
         )  # fmt: skip
-        (archived.location / archive.segment_file_name(segment, 0)).write_bytes(
-            archive.encode_archive_segment(segment)
-        )
+        archived.add_segment(segment)
         before = segment.last
     listing, first = archived.archive(), entries[-1] + 1
     expected = {4999: -1, 5000: 0, 5120: 0, 5199: 0, 5200: 1, 5299: 1, 5300: 5, 9000: 6}

@@ -7,6 +7,7 @@ import tomllib
 from pathlib import Path
 
 import pytest
+from pyrage.x25519 import Identity
 
 from raftsql.cli import main
 from raftsql.server.settings import (
@@ -20,6 +21,7 @@ from raftsql.server.settings import (
     merge_reloaded,
     table,
 )
+from tests.support.archive import write_key_file
 from tests.support.server import parse_configuration, parse_settings, settings_error
 
 ROOT = Path(__file__).parent.parent.parent
@@ -48,13 +50,33 @@ def test_printed_configuration_round_trips(tmp_path: Path) -> None:
     assert "# not set" in format_configuration(parse_configuration())
 
 
-def test_redacts_password_in_url() -> None:
+def test_redacts_password_in_url(tmp_path: Path) -> None:
+    key = "--archive-key-file", write_key_file(tmp_path)
     text = format_configuration(
-        parse_configuration("--archive-to", "https://user:hunter2@host/there")
+        parse_configuration("--archive-to", "https://user:hunter2@host/there", *key)
     )
     assert "hunter2" not in text
     assert "hunter2" not in settings_error("--archive-to", "file://user:hunter2@host/there")
     assert 'archive_to = "https://********@host/there"' in text
+
+
+def test_archive_requires_valid_key_file(tmp_path: Path) -> None:
+    archive, file = ("--archive-to", str(tmp_path)), tmp_path / "key"
+    assert "archive_key_file" in settings_error(*archive)
+    assert str(file) in settings_error(*archive, "--archive-key-file", str(file))
+    for content in "", "too short", str(Identity.generate()):
+        file.write_text(content)
+        assert str(file) in settings_error(*archive, "--archive-key-file", str(file))
+
+
+def test_archive_recipients_must_be_public_keys() -> None:
+    identity = Identity.generate()
+    keys = str(identity.to_public()), str(Identity.generate().to_public())
+    assert parse_settings("--archive-recipients", ",".join(keys)).archive_recipients == keys
+    for invalid in "", keys[0][:-1], str(identity):
+        message = settings_error("--archive-recipients", invalid)
+        assert "--archive-recipients" in message
+        assert str(identity) not in message
 
 
 def test_print_config_prints_settings_and_exits(capsys: pytest.CaptureFixture[str]) -> None:
@@ -134,7 +156,8 @@ def test_example_file_in_docs_is_valid(tmp_path: Path) -> None:
     page = (ROOT / "docs/reference/configuration.md").read_text()
     file = tmp_path / "example.toml"
     file.write_text(page.split("```toml\n")[1].split("```")[0])
-    assert parse_settings("--config", str(file)).bootstrap_expect == 3
+    key = "--archive-key-file", write_key_file(tmp_path)
+    assert parse_settings("--config", str(file), *key).bootstrap_expect == 3
 
 
 def test_as_toml_round_trips() -> None:

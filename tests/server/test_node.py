@@ -18,6 +18,7 @@ from raftsql.server.peers import membership_changes
 from raftsql.sql.commands import ErrorCode
 from raftsql_proto import admin_pb2
 from raftsql_proto import peers_pb2 as wire
+from tests.support.archive import archive_flags
 from tests.support.grpc_calls import call_method
 from tests.support.server import (
     create_server,
@@ -216,7 +217,7 @@ async def test_stopping_node_declines_leadership(tmp_path: Path) -> None:
 async def test_reconfigure_updates_compaction_and_archiver(tmp_path: Path) -> None:
     async with running(tmp_path) as server:
         assert server.replica_loop is not None
-        changes = parse_settings("--max-log-entries", "77", "--archive-to", str(tmp_path / "b"))
+        changes = parse_settings("--max-log-entries", "77", *archive_flags(tmp_path))
         server.reconfigure(changes)
         assert server.replica_loop.log_compaction.limits.max_entries == 77
         assert server.archiver is not None

@@ -21,6 +21,7 @@ import raftsql
 from raftsql.server.node import SERVICES
 from raftsql.server.serve import Systemd, reload
 from raftsql.server.settings import Configuration, ServeSettings, SettingsError
+from tests.support.archive import write_key_file
 from tests.support.nodes import Node, wait_until
 from tests.support.server import parse_configuration, parse_settings
 
@@ -167,6 +168,7 @@ def test_reloads_configuration_file_on_sighup(tmp_path: Path) -> None:
         assert node.process is not None
         file.write_text(
             f'election_timeout_ms = 700\narchive_to = "{archive}"\nlog_format = "json"\n'
+            f'archive_key_file = "{write_key_file(tmp_path)}"\n'
         )
         os.kill(node.process.pid, signal.SIGHUP)
         wait_until(lambda: '"message": "reloaded the settings' in node.output(), "the reload")

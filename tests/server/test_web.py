@@ -25,6 +25,7 @@ from raftsql.server.status import failure, unready_reason
 from raftsql.server.web import HttpServer
 from raftsql.sql.commands import CommandKind
 from raftsql_proto import admin_pb2
+from tests.support.archive import archive_flags
 from tests.support.grpc_calls import call_method
 from tests.support.ports import free_port
 from tests.support.server import (
@@ -108,7 +109,7 @@ async def test_not_ready_while_leaderless_lagging_or_stopping(tmp_path: Path) ->
 async def test_leader_reports_every_declared_metric(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    flags = "--archive-to", str(tmp_path / "archive")
+    flags = archive_flags(tmp_path)
     async with running(tmp_path, *flags) as host, served(host) as at:
         await wait_until_leader(host)
         await call_method(host.authenticator, host.admin.Verify, admin_pb2.VerifyRequest())

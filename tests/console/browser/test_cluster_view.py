@@ -10,6 +10,7 @@ from selenium.webdriver.common.keys import Keys
 
 from tests.console.browser.chromium import PHONE, UNKNOWN, Browser
 from tests.console.browser.nodes import Consoles
+from tests.support.archive import archive_flags
 from tests.support.nodes import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(300)]
@@ -153,7 +154,7 @@ def test_downloads_backup(browser: Browser, nodes: Consoles) -> None:
 
 
 def test_archive_lists_writes_with_restore_commands(browser: Browser, tmp_path: Path) -> None:
-    flags = "--archive-to", str(tmp_path / "archive"), "--archive-interval-seconds", "1"
+    flags = archive_flags(tmp_path)
     nodes = Consoles(tmp_path, 1, *flags)
     try:
         nodes.execute("CREATE TABLE customers(name); CREATE TABLE other(x)")

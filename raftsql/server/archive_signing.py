@@ -1,0 +1,102 @@
+"""Authentication of archive files with the archive key.
+
+The name of every archive file ends with three fields and an extension:
+
+    DESCRIPTION-PROFILE-DIGEST-MAC.log        or .base, followed by .age if the file is encrypted
+
+DESCRIPTION states the cluster and the log positions (see `archive`). DIGEST is the SHA-256 of the
+stored bytes. MAC is the HMAC-SHA-256 of the rest of the name, truncated to 128 bits. The MAC
+therefore covers both the contents of a file and its place in the log.
+
+Because these fields are in the name, a listing can be authenticated without downloading or
+decrypting anything. The leader relies on this when it resumes archiving and deletes expired files.
+The contents remain an ordinary SQLite database or age file.
+
+PROFILE identifies everything that a restore needs: the SQL fingerprint, the recipients and the
+archive key. The leader takes a new base backup when the profile changes.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import re
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+MIN_KEY_CHARACTERS: Final = 32
+"""Minimum length of an archive key. A shorter key could be guessed."""
+
+MAX_KEY_FILE_BYTES: Final = 1 << 20
+
+CREATE_KEY: Final = "openssl rand -hex 32"
+
+SIGNATURE_PATTERN: Final = r"-([0-9a-f]{8})-([0-9a-f]{64})-[0-9a-f]{32}"
+"""A regular expression for the three fields, with groups for PROFILE and DIGEST."""
+
+_SIGNED_NAME: Final = re.compile(r"(.*)-([0-9a-f]{32})(\.[a-z.]+)")
+
+
+class ArchiveKeyError(Exception):
+    """The archive key file is missing, unreadable or invalid."""
+
+
+class ArchiveKey:
+    """The key that signs new archive files. Files that an `older` key signed are accepted too."""
+
+    def __init__(self, key: bytes, *older: bytes) -> None:
+        self._keys = (key, *older)
+
+    @classmethod
+    def read(cls, file: str | Path) -> ArchiveKey:
+        """Read a key file, which has the current key on its first line and older keys below it.
+
+        Raises ArchiveKeyError.
+        """
+        try:
+            with Path(file).open("rb") as source:
+                content = source.read(MAX_KEY_FILE_BYTES)
+        except OSError as error:
+            raise ArchiveKeyError(
+                f"cannot read the archive key file {file}: {error.strerror}; use a copy of the"
+                f" cluster's key file, or create the key for a new archive with `{CREATE_KEY}`"
+            ) from None
+        if b"AGE-SECRET-KEY-" in content:
+            raise ArchiveKeyError(
+                f"{file} is an age identity, not an archive key; use the file that the nodes have"
+                " as archive_key_file, and keep identities off the nodes"
+            )
+        keys = content.split()
+        if not keys or min(map(len, keys)) < MIN_KEY_CHARACTERS:
+            raise ArchiveKeyError(
+                f"invalid archive key file: {file}; expected one key of at least"
+                f" {MIN_KEY_CHARACTERS} characters on each line, as `{CREATE_KEY}` prints it"
+            )
+        return cls(*keys)
+
+    def profile(self, fingerprint: str, recipients: Sequence[str]) -> str:
+        """Return the PROFILE field for new files."""
+        return _mac(self._keys[0], "\n".join(["profile", fingerprint, *sorted(recipients)]))[:8]
+
+    def signed_name(self, description: str, profile: str, file: Path, extension: str) -> str:
+        """Return the name under which to store `file`."""
+        start = f"{description}-{profile}-{digest_of(file)}"
+        return f"{start}-{_mac(self._keys[0], start + extension)}{extension}"
+
+    def has_signed(self, name: str) -> bool:
+        """Return whether a file name is authentic. The caller must still check DIGEST."""
+        match = _SIGNED_NAME.fullmatch(name)
+        return match is not None and any(
+            hmac.compare_digest(_mac(key, match[1] + match[3]), match[2]) for key in self._keys
+        )
+
+
+def digest_of(path: Path) -> str:
+    """Return the DIGEST field for a file."""
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+def _mac(key: bytes, message: str) -> str:
+    return hmac.digest(key, message.encode(), "sha256")[:16].hex()
