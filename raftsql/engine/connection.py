@@ -3,7 +3,8 @@
 The result of a statement depends on more than the SQL and the data. The result also depends on the
 clock, random numbers, limits, PRAGMAs and the build of SQLite. This module makes those inputs the
 same on every node. The clock and the random seed come from the log entry, and the limits and
-PRAGMAs are constants. Nodes compare their builds with `fingerprint.py`.
+PRAGMAs are constants in `raftsql_common.sqlite_config`. Nodes compare their builds with
+`fingerprint.py`.
 
 The clock is implemented by a VFS that overrides one method. CURRENT_TIMESTAMP, column defaults and
 triggers therefore use the log entry's clock without any rewriting of SQL. Each writer connection
@@ -26,6 +27,7 @@ from raftsql.sql.admission import MAX_LENGTH
 from raftsql.sql.allowlist import (
     LOCAL_FUNCTIONS,
 )
+from raftsql_common.sqlite_config import CHECKSUM_VFS, DB_CONFIG, LIMITS, PRAGMAS, load_checksum_vfs
 
 FORMAT_VERSION: Final = 5
 """The version of the database format. Increment the version when the system tables or the effects
@@ -42,74 +44,14 @@ OPEN_BUSY_TIMEOUT_MS: Final = 5_000
 """Maximum time to wait for another process to unlock the file when opening the writer
 connection."""
 
-LIMITS: Final[dict[int, int]] = {
-    # A value must fit in one message. Also, a follower stops if it runs out of memory in a replay.
-    apsw.SQLITE_LIMIT_LENGTH: MAX_LENGTH,
-    apsw.SQLITE_LIMIT_SQL_LENGTH: 16 * 1024 * 1024,
-    apsw.SQLITE_LIMIT_COLUMN: 2_000,
-    apsw.SQLITE_LIMIT_COMPOUND_SELECT: 500,
-    apsw.SQLITE_LIMIT_EXPR_DEPTH: 1_000,
-    apsw.SQLITE_LIMIT_FUNCTION_ARG: 1_000,
-    # Matching is one uninterruptible step whose cost is the text length times the pattern length.
-    # For 1 MB of text, that is 90 s at SQLite's default of 50,000, and 1.8 s at this limit.
-    apsw.SQLITE_LIMIT_LIKE_PATTERN_LENGTH: 1_000,
-    apsw.SQLITE_LIMIT_TRIGGER_DEPTH: 1_000,
-    apsw.SQLITE_LIMIT_VARIABLE_NUMBER: 32_766,
-    # SQLite's default. The authorizer's `MAX_ACTIONS` rejects a statement long before this.
-    apsw.SQLITE_LIMIT_VDBE_OP: 250_000_000,
-    # VACUUM attaches one database internally. The authorizer rejects ATTACH from users.
-    apsw.SQLITE_LIMIT_ATTACHED: 1,
-    apsw.SQLITE_LIMIT_WORKER_THREADS: 0,
-}
-
-DB_CONFIG: Final[dict[int, int]] = {
-    apsw.SQLITE_DBCONFIG_DEFENSIVE: 1,
-    apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA: 0,
-    # These are SQLite's defaults. Existing applications rely on double-quoted string literals.
-    apsw.SQLITE_DBCONFIG_DQS_DML: 1,
-    apsw.SQLITE_DBCONFIG_DQS_DDL: 1,
-    apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER: 1,
-    apsw.SQLITE_DBCONFIG_ENABLE_VIEW: 1,
-    apsw.SQLITE_DBCONFIG_ENABLE_LOAD_EXTENSION: 0,
-    apsw.SQLITE_DBCONFIG_ENABLE_FTS3_TOKENIZER: 0,
-    apsw.SQLITE_DBCONFIG_LEGACY_ALTER_TABLE: 0,
-    apsw.SQLITE_DBCONFIG_LEGACY_FILE_FORMAT: 0,
-    apsw.SQLITE_DBCONFIG_REVERSE_SCANORDER: 0,
-    apsw.SQLITE_DBCONFIG_ENABLE_COMMENTS: 1,
-    apsw.SQLITE_DBCONFIG_FP_DIGITS: 17,
-    # Query plans must not depend on bound values, or a cached plan would depend on its first use.
-    apsw.SQLITE_DBCONFIG_ENABLE_QPSG: 1,
-    apsw.SQLITE_DBCONFIG_ENABLE_FKEY: 1,
-    # Only compaction may checkpoint, because it relies on the order of the writes.
-    apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE: 1,
-}
-
-CHECKSUM_VFS: Final = "cksmvfs"
-
 CHECKSUM_BYTES: Final = 8
 """The size in bytes of the checksum at the end of every page. SQLite verifies the checksum on each
 read, so corruption on disk stops the node instead of producing wrong results."""
 
 
-def _load_checksums() -> None:
-    """Load SQLite's checksum VFS, which is bundled with APSW.
-
-    Loading the extension makes the checksum VFS the permanent default of the process. This function
-    therefore runs at import time, before any database file is opened.
-    """
-    if CHECKSUM_VFS in apsw.vfs_names():
-        return
-    connection = apsw.Connection(":memory:")
-    try:
-        # `apsw.sqlite_extra` can do this too, but it is slow to import.
-        binaries = Path(apsw.__file__).with_name("sqlite_extra_binaries")
-        connection.config(apsw.SQLITE_DBCONFIG_ENABLE_LOAD_EXTENSION, 1)
-        connection.load_extension(str(next(binaries.glob("cksumvfs*"))))
-    finally:
-        connection.close()
-
-
-_load_checksums()
+# Make the checksum VFS the default before any database file is opened.
+load_checksum_vfs()
+apsw.set_default_vfs(CHECKSUM_VFS)
 
 
 InternalQuery = Callable[..., list[Any]]
@@ -253,22 +195,6 @@ def open_connection(path: Path, kind: ConnectionKind, *, vfs: str = "") -> apsw.
     if kind is ConnectionKind.READER:
         connection.execute("PRAGMA query_only = ON")
     return connection
-
-
-PRAGMAS: Final[dict[str, str]] = {
-    # The file stays consistent after a power loss. Lost commits are applied again from the log.
-    "synchronous": "NORMAL",
-    # Compaction runs the checkpoints, so that they do not delay writes.
-    "wal_autocheckpoint": "0",
-    "cell_size_check": "ON",
-    # With mmap, an I/O error is a signal that kills the process. With read(), it is an exception.
-    "mmap_size": "0",
-    "recursive_triggers": "OFF",
-    "busy_timeout": "0",
-    # ANALYZE reads all rows, but takes no samples: see `SAMPLES` in authorizer.py.
-    "analysis_limit": "2147483647",
-    "automatic_index": "ON",
-}
 
 
 def _set_format(connection: apsw.Connection) -> None:

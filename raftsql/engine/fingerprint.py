@@ -22,7 +22,8 @@ import msgspec
 import tzdata
 
 from raftsql.engine.authorizer import MAX_ACTIONS
-from raftsql.engine.connection import CHECKSUM_BYTES, DB_CONFIG, FORMAT_VERSION, LIMITS, PRAGMAS
+from raftsql.engine.connection import CHECKSUM_BYTES, FORMAT_VERSION
+from raftsql_common.sqlite_config import DB_CONFIG, LIMITS, PRAGMAS
 
 
 @cache

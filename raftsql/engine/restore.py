@@ -22,7 +22,7 @@ import apsw
 from raftsql.engine import snapshot, system_tables
 from raftsql.engine.authorizer import DENY, INTERNAL_PREFIX, OK, SAMPLES
 from raftsql.engine.changes import begin_history
-from raftsql.engine.connection import CHECKSUM_BYTES, LIMITS, ConnectionKind, open_connection
+from raftsql.engine.connection import CHECKSUM_BYTES, ConnectionKind, open_connection
 from raftsql.engine.errors import StateMachineStopped, code_of
 from raftsql.engine.functions import add_functions
 from raftsql.engine.headers import header_of
@@ -44,6 +44,7 @@ from raftsql.raft.messages import Entry, Position
 from raftsql.sql.admission import statement_info
 from raftsql.sql.allowlist import UNKNOWN_FUNCTION, function_rejection
 from raftsql.sql.classify import Mode, StatementKind
+from raftsql_common.sqlite_config import LIMITS
 from raftsql_common.tokens import ascii_upper, quoted
 
 MAX_INTEGRITY_ERRORS: Final = 10

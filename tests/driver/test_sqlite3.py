@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 import raftsql
-from raftsql.engine.connection import LIMITS as limits_of_nodes
+from raftsql_common.sqlite_config import LIMITS as limits_of_nodes
 from raftsql_driver import conversion
 from raftsql_driver.connection import Connection, connect
 from raftsql_driver.constants import LIMITS

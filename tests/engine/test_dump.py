@@ -9,7 +9,7 @@ import pytest
 
 from raftsql.engine import checksum, system_tables
 from raftsql.engine.backup import dump
-from raftsql.engine.connection import PRAGMAS
+from raftsql_common.sqlite_config import PRAGMAS
 from tests.engine.test_checksum import ROWS, SCHEMA, compute_checksum
 
 

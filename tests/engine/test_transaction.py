@@ -12,10 +12,10 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from raftsql.engine.apply import StateMachine
-from raftsql.engine.connection import LIMITS
 from raftsql.engine.transaction import OpenTransaction
 from raftsql.raft.messages import Entry
 from raftsql.sql.commands import Counters, Done, ErrorCode, Failed, Settings, Statement
+from raftsql_common.sqlite_config import LIMITS
 from tests.support.engine import Harness, dump, execute, request
 
 ON = Settings.FOREIGN_KEYS
