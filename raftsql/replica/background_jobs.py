@@ -39,6 +39,10 @@ class BackgroundJobs:
         self._changed = threading.Condition()
         self._closed = False
 
+    @property
+    def is_idle(self) -> bool:
+        return not self._running
+
     @contextmanager
     def run(self) -> Iterator[None]:
         """Register a job for the `with` block.

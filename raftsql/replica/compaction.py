@@ -168,6 +168,8 @@ class Checkpoints:
         """The size of the WAL in bytes at the last sync."""
         self._held_until = 0.0
         """The earliest time for the next attempt to restart the WAL."""
+        self.blocked_restarts = 0
+        """The number of WAL restarts that a read snapshot has prevented."""
 
     def stop(self) -> None:
         self._thread.shutdown(wait=True)
@@ -261,6 +263,8 @@ class Checkpoints:
             if self._compactor.restart_wal():
                 machine.wal_bytes = self._synced = 0
                 self._held_until = 0.0
+            else:
+                self.blocked_restarts += 1
         finally:
             self._lock.release()
 

@@ -312,9 +312,15 @@ class DatabaseInstaller:
             self.disk.remove(left)
         self._open_database()
 
-    def reopen_database(self) -> None:
-        """Close and reopen the database, as a restart of the node would."""
+    def reopen_database(self, *, evicts_readers: bool = False) -> None:
+        """Close and reopen the database, as a restart of the node would.
+
+        With `evicts_readers`, delete the WAL index, on which readers hold their locks. SQLite
+        rebuilds the index from the WAL.
+        """
         self._close_database()
+        if evicts_readers:
+            self.disk.remove(sibling_path(self._stores.database, "-shm"))
         self._open_database()
 
     def _open_database(self) -> None:
@@ -323,10 +329,14 @@ class DatabaseInstaller:
         stores.readers = open_readers(stores.database, stores.machine)
         self._checkpoints.database_opened()
         self.jobs.open()
+        if stores.shared is not None:
+            stores.shared.database_opened()
 
     def _close_database(self) -> None:
         """Close every connection. Running reads are cancelled, and their clients retry."""
         stores = self._stores
+        if stores.shared is not None:
+            stores.shared.database_closing()
         self.jobs.close()
         self._checkpoints.close_database()
         stores.machine.close()

@@ -372,6 +372,8 @@ class ReplicaLoop:
         if not self.writer_is_stuck:
             await self.database.close()
         self.stores.readers.close()
+        if self.stores.shared is not None:
+            self.stores.shared.close()
         if self.failure is None and not self.writer_is_stuck:
             self.stores.machine.close()
             self.stores.journal.close()

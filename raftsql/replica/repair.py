@@ -5,8 +5,10 @@ entries, but it applies nothing and serves no requests until the fault is resolv
 that state. Its driver repeatedly collects the voters' statuses, passes them to `next_action`, and
 carries out the result. The driver is `repair_runner.py` in production, and the simulator in tests.
 
-There are three kinds of fault:
+There are four kinds of fault:
 
+* `StuckReader`: another process keeps the WAL from restarting. The data is correct, so the node
+  only reopens its database (see `server/local_reads.py`).
 * `ApplyFailed`: SQLite failed while applying an entry. The node reopens its database and tries
   again. If that fails too, it fetches a snapshot from any node that has applied the entry.
 * `Outvoted`: a majority of voters has reported that this node's data differs from theirs. The node
@@ -117,7 +119,14 @@ class Divergence(Struct):
     """Whether a majority agrees on different data, so this node's data may be replaced."""
 
 
-Fault: TypeAlias = ApplyFailed | Outvoted | Divergence
+class StuckReader(Struct, frozen=True):
+    reason: str = (
+        "another process has held a read snapshot for too long, so the WAL keeps growing. The"
+        " process may be suspended, or stuck in a Python function of a local read"
+    )
+
+
+Fault: TypeAlias = StuckReader | ApplyFailed | Outvoted | Divergence
 
 
 # Actions.
@@ -148,6 +157,8 @@ class Reopen(Struct, frozen=True):
     """
 
     outvoted: OutvotedLeader | None = None
+    evicts_readers: bool = False
+    """Whether to invalidate the read snapshots of other processes."""
 
 
 Action: TypeAlias = Wait | ComputeChecksum | Fetch | Reopen
@@ -282,6 +293,8 @@ class Repair:
         assert fault is not None, "no repair is in progress"
         if isinstance(fault, Divergence) and fault.checksum is None:
             return ComputeChecksum()  # Without backoff: other nodes may need this vote.
+        if isinstance(fault, StuckReader):
+            return Reopen(evicts_readers=True)  # Without backoff: the node itself is healthy.
         if now_ms < self._not_before_ms:
             return Wait(self._not_before_ms - now_ms)
         match fault:

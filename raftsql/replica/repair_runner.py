@@ -8,7 +8,6 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, assert_never
 
-from raftsql.engine.system_tables import OutvotedLeader
 from raftsql.raft.messages import NodeId
 from raftsql.replica.background_jobs import NoChecksum
 from raftsql.replica.executor import SerialExecutor
@@ -26,6 +25,7 @@ from raftsql.replica.repair import (
     Outvoted,
     Reopen,
     Repair,
+    StuckReader,
     Wait,
 )
 from raftsql.replica.replica import Replica
@@ -70,6 +70,11 @@ class RepairRunner:
         """Start a repair if this node is not in `majority`. Return whether a repair started."""
         return self._begin(self._repair.fault_of_report(index, majority))
 
+    def evict_readers(self) -> None:
+        """Reopen the database, so that no other process has a read snapshot."""
+        if not self._replica.suspended:
+            self._begin(StuckReader())
+
     def stop(self) -> None:
         if self._task is not None:
             self._task.cancel()
@@ -77,6 +82,8 @@ class RepairRunner:
     def _begin(self, fault: Fault | None, error: BaseException | None = None) -> bool:
         if fault is None:
             return False
+        if self._stores.shared is not None:
+            self._stores.shared.database_closing()
         self._database.cancel()
         self._installer.cancel_restore()
         if isinstance(fault, Outvoted):
@@ -134,7 +141,7 @@ class RepairRunner:
             case Fetch():
                 await self._fetch(action.nodes, action.index)
             case Reopen():
-                await self._database.run(partial(self._reopen, action.outvoted))
+                await self._database.run(partial(self._reopen, action))
             case _:
                 assert_never(action)
 
@@ -148,12 +155,12 @@ class RepairRunner:
                 raise checksums.corruption from error
             raise FileMissing(f"cannot compute the database's checksum: {error}") from error
 
-    def _reopen(self, outvoted: OutvotedLeader | None) -> None:
+    def _reopen(self, action: Reopen) -> None:
         if not self._stores.machine.is_stopped:
             return  # A snapshot from the leader was installed first.
-        self._installer.reopen_database()
-        if outvoted is not None:
-            self._stores.machine.record_outvoted(outvoted)
+        self._installer.reopen_database(evicts_readers=action.evicts_readers)
+        if action.outvoted is not None:
+            self._stores.machine.record_outvoted(action.outvoted)
 
     async def _fetch(self, nodes: Sequence[NodeId], index: int) -> None:
         problems = []

@@ -29,6 +29,7 @@ from raftsql.raft.messages import NO_NODE, HardState, Position
 from raftsql.raft.node import Node
 from raftsql.replica.database_file import open_machine
 from raftsql.replica.readers import Readers
+from raftsql.replica.shared_database import SharedDatabase
 from raftsql.storage.datadir import DataDir, Identity
 from raftsql.storage.errors import REPLACE_THE_NODE, JournalLost, StorageError
 from raftsql.storage.files import Files
@@ -46,13 +47,15 @@ class Stores(msgspec.Struct):
     journal: Journal
     machine: StateMachine
     readers: Readers
+    shared: SharedDatabase | None = None
+    """The access of other processes to the database, or None if local reads are disabled."""
 
     @property
     def database(self) -> Path:
         return self.datadir.database
 
 
-def open_stores(datadir: DataDir, files: Files) -> Stores:
+def open_stores(datadir: DataDir, files: Files, shared: SharedDatabase | None = None) -> Stores:
     keep_utc()
     finish_install(datadir.database, Disk())
     installed = datadir.read_install_marker()
@@ -62,7 +65,9 @@ def open_stores(datadir: DataDir, files: Files) -> Stores:
     settle(journal, machine, installed=installed)
     if installed is not None:
         datadir.remove_install_marker(installed)
-    return Stores(datadir, journal, machine, open_readers(datadir.database, machine))
+    if shared is not None:
+        shared.database_opened()
+    return Stores(datadir, journal, machine, open_readers(datadir.database, machine), shared)
 
 
 def open_readers(database: Path, machine: StateMachine) -> Readers:

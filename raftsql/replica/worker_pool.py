@@ -198,6 +198,11 @@ class WorkerPool:
         return len(self._held)
 
     @property
+    def is_idle(self) -> bool:
+        """Whether no worker has a read snapshot."""
+        return not self._running and not self._held
+
+    @property
     def workers(self) -> int:
         """Number of live workers."""
         held = {snapshot.worker for snapshot in self._held if snapshot.worker is not None}

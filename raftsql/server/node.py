@@ -42,12 +42,14 @@ from raftsql.raft.config import Config
 from raftsql.raft.messages import NodeId
 from raftsql.replica.compaction import LogLimits
 from raftsql.replica.loop import ReplicaLoop
+from raftsql.replica.shared_database import SharedDatabase, stop_sharing
 from raftsql.replica.stores import open_stores
 from raftsql.replica.timeouts import TimeoutPolicy
 from raftsql.server.bootstrap import Bootstrap
+from raftsql.server.local_reads import LocalReads
 from raftsql.server.logs import ExitContext, LogContext
 from raftsql.server.peers import Peers
-from raftsql.server.settings import ServeSettings, is_loopback, requires_login
+from raftsql.server.settings import ServeSettings, group_id, is_loopback, requires_login
 from raftsql.server.status import describe
 from raftsql.sql.classify import Mode
 from raftsql.storage.datadir import DataDir
@@ -170,8 +172,7 @@ class NodeServer:
 
     def start(self, datadir: DataDir, files: Files) -> ReplicaLoop:
         """Open the stores, start the replica, and attach it to the network services."""
-        _restrict(datadir.directory)
-        stores = open_stores(datadir, files)
+        stores = open_stores(datadir, files, self._share_database(datadir))
         self.bootstrap.finish(stores)
         settings, me = self.settings, self.bootstrap.me
         config = Config(
@@ -203,11 +204,21 @@ class NodeServer:
         self.clients.attach(replica_loop, me.dialer)
         self.users.attach(replica_loop, me.dialer)
         replica_loop.start()
+        if stores.shared is not None:
+            self._spawn(LocalReads(stores.shared, replica_loop).run())
         self._restart_archiver(replica_loop)
         self._spawn(self._verify_periodically(replica_loop))
         if me.dialer.certificates is None and not is_loopback(settings.listen):
             self._spawn(self._warn_of_plain_text())
         return replica_loop
+
+    def _share_database(self, datadir: DataDir) -> SharedDatabase | None:
+        """Set the data directory's permissions, depending on whether local reads are enabled."""
+        settings = self.settings
+        if not settings.local_reads_group:
+            stop_sharing(datadir.directory)
+            return None
+        return SharedDatabase(datadir, group_id(settings.local_reads_group), settings.advertise)
 
     async def _warn_of_plain_text(self) -> None:
         """Wait until the cluster has users, and then warn that traffic is not encrypted."""
@@ -382,18 +393,6 @@ def _has_joined(node: NodeId, applied_membership: bytes) -> bool:
         return False
     applied = membership.decode(applied_membership)
     return node in applied.members or node in applied.removed
-
-
-def _restrict(directory: Path) -> None:
-    """Restrict the data directory to its owner, to protect the data and the token signing keys."""
-    try:
-        directory.chmod(0o700)
-    except OSError as error:
-        log.warning(
-            "cannot restrict the permissions of %s, so other users may read it: %s",
-            directory,
-            error,
-        )
 
 
 class Tls(msgspec.Struct, frozen=True):

@@ -11,7 +11,9 @@ import argparse
 import difflib
 import ipaddress
 import json
+import os
 import re
+import sys
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
@@ -309,6 +311,12 @@ class ServeSettings:
         "When clients must log in: on means always, and auto means if the cluster has users or the"
         " node listens on a non-loopback address without --insecure",
     )
+    local_reads_group: str = _setting(
+        "",
+        SettingType(string, "GROUP"),
+        "Name or ID of a Unix group whose members may read the whole database directly, with the"
+        " driver's replica option. Table permissions don't apply to them",
+    )
     audit_log: str = _reloadable("", FILE, "File for the audit log (default: the node's log)")
     insecure: bool = _setting(
         False, SWITCH, "Allow listening on a non-loopback address without TLS or users"
@@ -369,6 +377,8 @@ def check(settings: ServeSettings) -> None:
         raise SettingsError("--bootstrap-expect requires --join with the other nodes' addresses")
     if settings.archive_to:
         _check_archive(settings)
+    if settings.local_reads_group:
+        group_id(settings.local_reads_group)
     if settings.http == settings.listen:
         raise SettingsError("--http and --listen must use different addresses")
     _check_http(settings)
@@ -393,6 +403,28 @@ def _check_archive(settings: ServeSettings) -> None:
         ArchiveKey.read(settings.archive_key_file)
     except ArchiveKeyError as error:
         raise SettingsError(f"archive_key_file: {error}") from error
+
+
+def group_id(group: str) -> int:
+    """Return the ID of the group for local reads. Raise SettingsError if the node can't use it."""
+    if sys.platform == "win32":  # Clients on Windows import this module too.
+        raise SettingsError("local_reads_group is not supported on Windows")
+    import grp
+
+    try:
+        number = int(group) if group.isdecimal() else grp.getgrnam(group).gr_gid
+    except (KeyError, ValueError):
+        raise SettingsError(
+            f"local_reads_group: unknown group: {group!r}; create it with groupadd"
+        ) from None
+    if number >= (1 << 32) - 1:
+        raise SettingsError(f"local_reads_group: invalid group ID: {number}")
+    if os.geteuid() != 0 and number not in (os.getegid(), *os.getgroups()):
+        raise SettingsError(
+            f"local_reads_group: the node's user is not a member of group {group}; add the user"
+            " with `usermod --append --groups`, or set SupplementaryGroups in the systemd unit"
+        )
+    return number
 
 
 def _check_http(settings: ServeSettings) -> None:

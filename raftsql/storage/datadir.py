@@ -14,6 +14,7 @@ first, atomically, and a directory without that file is never opened.
     snapshots/      snapshots being sent to or received from other nodes
     installing      the position of the snapshot that is being installed
     database.db     the SQLite database, with its WAL files and a hard link to the WAL
+    local-reads     the status that applications check before they read the database directly
     replaced-N.db   databases that a repair has replaced, kept for inspection
 """
 

@@ -1,0 +1,89 @@
+"""Lets applications on the same host read the database file, as in `connect(replica=DIR)`.
+
+The node gives one group of the operating system read access to the database, and keeps a status
+file up to date (`raftsql_common.replica_status`). The node never waits for a reader.
+
+A reader's snapshot prevents SQLite from restarting the WAL. The node limits the WAL in two steps:
+
+1. If the WAL exceeds `PAUSE_WAL_BYTES`, the node pauses local reads. Readers abandon their queries
+   and send them to the cluster, until the WAL has restarted.
+2. A reader that is suspended or stuck in a Python function can't react. The node then reopens its
+   database with a new WAL index (the `-shm` file), which leaves that reader's locks behind. The
+   reader later sees a new generation in the status file, and discards its result.
+
+See docs/decisions/0031-local-reads.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import Final
+
+from raftsql.replica.loop import ReplicaLoop
+from raftsql.replica.shared_database import SharedDatabase
+from raftsql_common.replica_status import Instant
+
+CHECK_SECONDS: Final = 0.1
+"""Interval between updates of the status file."""
+
+PAUSE_WAL_BYTES: Final = 16 << 20
+"""WAL size in bytes above which local reads are paused."""
+
+MAX_BLOCKED_RESTARTS: Final = 10
+"""Maximum number of WAL restarts that another process may block while local reads are paused. The
+node attempts one restart per second."""
+
+
+class LocalReads:
+    """Decides when other processes may read the database."""
+
+    def __init__(self, shared: SharedDatabase, replica_loop: ReplicaLoop) -> None:
+        self._shared = shared
+        self._replica_loop = replica_loop
+        self._blocked_restarts = 0
+        """The number of WAL restarts that other processes have blocked during this pause."""
+        self._counted_restarts = 0
+        """The value of `Checkpoints.blocked_restarts` at the last check."""
+
+    async def run(self) -> None:
+        """Keep the status file up to date, until the replica stops."""
+        while not self._replica_loop.replica.stopped:
+            self._check()
+            await asyncio.sleep(CHECK_SECONDS)
+        self._shared.publish(None, 0)
+
+    def _check(self) -> None:
+        replica_loop = self._replica_loop
+        replica = replica_loop.replica
+        # A pause is pointless while a backup or a checksum holds a snapshot.
+        is_paused = (
+            replica_loop.machine.wal_bytes > PAUSE_WAL_BYTES and replica_loop.installer.jobs.is_idle
+        )
+        is_usable = not (is_paused or replica.suspended or replica.node.removed)
+        timeout_ms = replica_loop.timeout_policy.defaults.statement_ms
+        self._shared.publish(self._current_at() if is_usable else None, timeout_ms)
+        self._check_for_stuck_reader(is_paused)
+        replica.reads.refresh_commit_index()
+        replica_loop.wake_if_due()
+
+    def _current_at(self) -> Instant | None:
+        # Read the clocks before the age, so that a delay in between makes the data look older.
+        monotonic, wall = time.monotonic(), time.time()
+        age_ms = self._replica_loop.replica.reads.age_ms()
+        if age_ms is None:
+            return None
+        age = (age_ms + 1) / 1000  # The age was rounded down.
+        return Instant(monotonic - age, wall - age)
+
+    def _check_for_stuck_reader(self, is_paused: bool) -> None:
+        replica_loop = self._replica_loop
+        total = replica_loop.checkpoints.blocked_restarts
+        if not is_paused:
+            self._blocked_restarts = 0
+        elif replica_loop.read_executor.pool.is_idle:  # Otherwise a read worker may be the cause.
+            self._blocked_restarts += total - self._counted_restarts
+        self._counted_restarts = total
+        if self._blocked_restarts >= MAX_BLOCKED_RESTARTS:
+            self._blocked_restarts = 0
+            replica_loop.repair_runner.evict_readers()
