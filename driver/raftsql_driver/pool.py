@@ -2,6 +2,8 @@
 
 Connections share their sockets and are cheap to create, so a pool doesn't improve performance. A
 pool limits the number of concurrent transactions, and serves waiting callers in order of arrival.
+The connections of a pool share a bookmark, so a session read never goes backward when the
+application gets a different connection.
 """
 
 # ruff: noqa: ASYNC109 - `timeout` matches the parameter of the blocking API
@@ -63,6 +65,8 @@ class _Pool(Generic[C, R]):
         self._in_use = 0
         self._waiting: deque[Waiter] = deque()
         self._forks = 0
+        self._bookmark = ""
+        """The newest state that any returned connection has seen."""
         _pools.add(self)
 
     def __repr__(self) -> str:
@@ -145,6 +149,17 @@ class _Pool(Generic[C, R]):
         else:
             self._in_use -= 1
 
+    def _begin_loan(self, connection: C) -> None:
+        connection._loan = self, self._forks
+        self._share_bookmark(connection)
+
+    def _share_bookmark(self, connection: C) -> None:
+        """Advance both the pool and the connection to the newer of their bookmarks."""
+        with self._lock:
+            with suppress(ProgrammingError):  # The pool has no bookmark for this cluster yet.
+                connection.bookmark = self._bookmark
+            self._bookmark = connection.bookmark
+
     def _end_loan(self, connection: C) -> None:
         """Check that the connection is borrowed from this pool, and mark it as returned."""
         with self._lock:
@@ -162,6 +177,7 @@ class _Pool(Generic[C, R]):
 
     def _keep(self, connection: C) -> bool:
         """Add a returned connection to the idle connections. Return False if the pool is closed."""
+        self._share_bookmark(connection)
         with self._lock:
             self._free()
             if not self._closed and not connection.closed:
@@ -297,7 +313,7 @@ class ConnectionPool(_Pool[Connection, None]):
                 if self._configure is not None:
                     with connection:  # Commit any transaction that the callback begins.
                         self._configure(connection)
-            connection._loan = self, self._forks
+            self._begin_loan(connection)
             return connection
         except BaseException:
             if connection is not None:
@@ -424,7 +440,7 @@ class AsyncConnectionPool(_Pool[AsyncConnection, Awaitable[None]]):
                 if self._configure is not None:
                     async with connection:  # Commit any transaction that the callback begins.
                         await self._configure(connection)
-            connection._loan = self, self._forks
+            self._begin_loan(connection)
             return connection
         except BaseException:
             if connection is not None:
