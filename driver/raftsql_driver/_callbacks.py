@@ -1,12 +1,13 @@
 """sqlite3's methods for registering Python functions, collations, hooks and extensions.
 
-Statements run on the nodes, which can't call into the application's process. However, many
-applications register functions whenever they connect, and rarely or never use them. Registering
-therefore succeeds, and the driver only remembers the name:
+Only local reads can call a registered function (see `replica`). All other statements run on the
+nodes, which can't call into the application's process. Registering always succeeds, because many
+applications register functions whenever they connect, and rarely or never use them.
 
 - If the nodes don't have the function, they reject a statement that calls it. The driver replaces
   the node's error with an error that explains why the registration didn't help.
-- If the nodes have a function with that name, statements use it, and the driver warns once.
+- If the nodes have a function with that name, statements use it, and the driver warns once. Local
+  reads don't use the Python function either, so that the result is the same everywhere.
 
 Registering an authorizer raises an error instead. An authorizer applies to every statement, so
 ignoring the authorizer would allow statements that the application forbids.
@@ -24,8 +25,14 @@ from typing import Any, Concatenate, Final, ParamSpec
 
 from raftsql_common.tokens import ascii_upper
 from raftsql_driver._connection_state import ConnectionState
-from raftsql_driver.constants import BUILT_IN_COLLATIONS, BUILT_IN_FUNCTIONS
-from raftsql_driver.errors import Error, InvalidType, NotSupportedError, describe_type
+from raftsql_driver._local_query import Callback, CallbackForm, CallbackKey, CallbackKind, Callbacks
+from raftsql_driver.constants import (
+    BUILT_IN_COLLATIONS,
+    BUILT_IN_FUNCTIONS,
+    LIMITS,
+    SQLITE_LIMIT_FUNCTION_ARG,
+)
+from raftsql_driver.errors import Error, InvalidType, InvalidValue, NotSupportedError, describe_type
 
 P = ParamSpec("P")
 
@@ -40,19 +47,22 @@ _MISSING: Final = (
 )
 """Patterns for the errors that report an unknown function or collation."""
 
+_MAX_NAME_BYTES: Final = 255
+
 _SQLITE_VEC: Final = "vec0"
 """The file name of the sqlite-vec extension, without its suffix."""
 
 
-def explain_missing(error: Error, registered: frozenset[tuple[str, str]]) -> None:
+def explain_missing(error: Error, registered: Callbacks) -> None:
     """Raise NotSupportedError if a statement failed because it needs a registered callback."""
     for kind, pattern in _MISSING:
         match = pattern.search(str(error))
-        if match is not None and (kind, ascii_upper(match[1])) in registered:
+        if match and any(key[:2] == (kind, ascii_upper(match[1])) for key in registered):
             explained = NotSupportedError(
                 f"the statement needs the Python {kind} {match[1]!r}, but it runs on the cluster's"
-                f" nodes, which cannot call into this process; use a built-in {kind}, or compute"
-                " the result in the application"
+                f" nodes, which cannot call into this process; use a built-in {kind}, compute"
+                " the result in the application, or run the query as a local read (a session or"
+                " stale read outside a transaction, with the replica option)"
             )
             explained.__dict__.update(error.__dict__)
             raise explained from None
@@ -67,21 +77,46 @@ def _warn_once(message: str, stacklevel: int) -> None:
     warnings.warn(message, RuntimeWarning, stacklevel=stacklevel + 1)
 
 
-def _register(connection: ConnectionState, kind: str, name: str, callback: object) -> None:
+def _register(
+    connection: ConnectionState,
+    form: CallbackForm,
+    name: str,
+    arguments: int,
+    function: Callable[..., Any] | None,
+) -> None:
     connection._check_open()
+    kind: CallbackKind = "collation" if form == "collation" else "function"
     if not isinstance(name, str):
         raise InvalidType(f"the name of a {kind} must be a str, not {describe_type(name)}")
-    key = (kind, ascii_upper(name))
-    if callback is None:
-        connection._callbacks -= {key}
-        return
-    if key[1] in _BUILT_IN[kind]:
+    key = CallbackKey(kind, ascii_upper(name), arguments)
+    if function is None:
+        connection._callbacks = {k: v for k, v in connection._callbacks.items() if k != key}
+    elif key.name in _BUILT_IN[kind]:
         _warn_once(
             f"raftsql uses its built-in {kind} {name.lower()!r} instead of the Python {kind} with"
             " that name, because the cluster's nodes cannot call into this process",
             stacklevel=3,
         )
-    connection._callbacks |= {key}
+    else:
+        _check_callback(key, function)
+        connection._callbacks = {**connection._callbacks, key: Callback(form, function)}
+
+
+def _check_callback(key: CallbackKey, function: object) -> None:
+    """Reject a callback that SQLite would reject when a local read registers it."""
+    if not callable(function):
+        raise InvalidType(f"a {key.kind} must be callable, not {describe_type(function)}")
+    if "\0" in key.name or len(key.name.encode(errors="replace")) > _MAX_NAME_BYTES:
+        raise InvalidValue(
+            f"invalid {key.kind} name: {key.name[:40]!r}; use at most {_MAX_NAME_BYTES} bytes, and"
+            " no null character"
+        )
+    maximum = LIMITS[SQLITE_LIMIT_FUNCTION_ARG]
+    if not isinstance(key.arguments, int) or not -1 <= key.arguments <= maximum:
+        raise InvalidValue(
+            f"invalid number of arguments: {key.arguments!r}; expected 0 to {maximum}, or -1 for"
+            " any number"
+        )
 
 
 def _reject_authorizer(connection: ConnectionState, callback: object) -> None:
@@ -100,52 +135,52 @@ class CallbackMethods(ConnectionState):
     def create_function(
         self, name: str, narg: int, func: Callable[..., Any] | None, *, deterministic: bool = False
     ) -> None:
-        """Accept a Python function for compatibility with sqlite3. The function is never called.
+        """Register a Python function for local reads, which need the `replica` option.
 
-        A statement that needs the function raises `NotSupportedError`. If the nodes have a function
-        with the same name, statements use the nodes' function, and this method issues a
-        `RuntimeWarning` once.
+        Any other statement that needs the function raises `NotSupportedError`. If the nodes have a
+        function with the same name, all statements use the nodes' function, and this method issues
+        a `RuntimeWarning` once.
 
         Args:
             name: The name of the SQL function.
-            narg: Ignored.
+            narg: The number of arguments, or -1 for any number.
             func: The function, or None to remove the registration.
             deterministic: Ignored.
         """
-        _register(self, "function", name, func)
+        _register(self, "scalar", name, narg, func)
 
     def create_aggregate(
         self, name: str, n_arg: int, aggregate_class: Callable[[], Any] | None
     ) -> None:
-        """Accept an aggregate function, in the same way as `create_function()`.
+        """Register an aggregate function, in the same way as `create_function()`.
 
         Args:
             name: The name of the SQL function.
-            n_arg: Ignored.
+            n_arg: The number of arguments, or -1 for any number.
             aggregate_class: The class, or None to remove the registration.
         """
-        _register(self, "function", name, aggregate_class)
+        _register(self, "aggregate", name, n_arg, aggregate_class)
 
     def create_window_function(
         self, name: str, num_params: int, aggregate_class: Callable[[], Any] | None, /
     ) -> None:
-        """Accept a window function, in the same way as `create_function()`.
+        """Register a window function, in the same way as `create_function()`.
 
         Args:
             name: The name of the SQL function.
-            num_params: Ignored.
+            num_params: The number of arguments, or -1 for any number.
             aggregate_class: The class, or None to remove the registration.
         """
-        _register(self, "function", name, aggregate_class)
+        _register(self, "window", name, num_params, aggregate_class)
 
     def create_collation(self, name: str, callback: Callable[[str, str], int] | None, /) -> None:
-        """Accept a collation, in the same way as `create_function()`.
+        """Register a collation, in the same way as `create_function()`.
 
         Args:
             name: The name of the collation.
             callback: The comparison function, or None to remove the registration.
         """
-        _register(self, "collation", name, callback)
+        _register(self, "collation", name, 2, callback)
 
     def set_progress_handler(self, progress_handler: Callable[[], Any] | None, n: int) -> None:
         """Accept a progress handler, and issue a `RuntimeWarning` once.

@@ -7,6 +7,7 @@ layers:
 2. `_sqlite3_compat`: sqlite3's limits, trace callback and unsupported methods.
 3. `_transaction_control`: transactions, savepoints and pipelines.
 4. `_execution`: statements, `executemany`, scripts and PRAGMAs.
+5. `_local_reads`: reads from a node's database file, and the read barrier.
 
 `BaseConnection` adds cursors and tracing. `connection` and `connection_async` add the public
 methods, which perform the steps that these layers yield.
@@ -18,7 +19,7 @@ from collections.abc import Callable
 from typing import Any, Generic, TypeVar
 
 from raftsql_driver._cursor_base import AnyCursor
-from raftsql_driver._execution import StatementExecution
+from raftsql_driver._local_reads import LocalReads
 from raftsql_driver.cluster import BaseCluster
 from raftsql_driver.conninfo import ConnInfo, ConsistencyLevel, Options
 from raftsql_driver.errors import InvalidType, describe_type
@@ -27,7 +28,7 @@ from raftsql_driver.steps import Steps
 CursorT = TypeVar("CursorT", bound=AnyCursor, covariant=True)
 
 
-class BaseConnection(StatementExecution, Generic[CursorT]):
+class BaseConnection(LocalReads, Generic[CursorT]):
     """The part of a connection that does no I/O."""
 
     _loan: tuple[object, int] | None = None

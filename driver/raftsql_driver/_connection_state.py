@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from raftsql_common.frames import Interrupt, Run, Settings, Work
 from raftsql_driver import conninfo, generators, timeouts
+from raftsql_driver._local_query import NO_CALLBACKS, LocalQuery
 from raftsql_driver.cluster import BaseCluster
 from raftsql_driver.conninfo import ConnInfo, ConsistencyLevel, IsolationLevel, Options
 from raftsql_driver.constants import LEGACY_TRANSACTION_CONTROL
@@ -87,11 +88,12 @@ class ConnectionState:
         self._changes = 0
         self._total_changes = 0
         self._transaction: RemoteTransaction | None = None
-        self._callbacks: frozenset[tuple[str, str]] = frozenset()
-        """The kind and uppercase name of each registered Python function and collation."""
+        self._callbacks = NO_CALLBACKS
+        """The registered Python functions and collations. A registration replaces the mapping."""
         self._node = ""
         self._latest: Run | None = None
         """The request for the most recent statement, which `interrupt` cancels."""
+        self._latest_local: LocalQuery | None = None
         self._closed = True  # A subclass clears this after registering with the cluster.
 
     if not TYPE_CHECKING:
@@ -277,6 +279,8 @@ class ConnectionState:
         Nodes that are not running the statement ignore the request.
         """
         self._check_open()
+        if self._latest_local is not None:
+            self._latest_local.is_cancelled = True
         if self._latest is not None:
             for node, stream in list(self._cluster.streams.items()):
                 self._cluster.send(Send(node, Interrupt(self._latest.id), stream.serial))

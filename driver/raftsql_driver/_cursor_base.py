@@ -28,6 +28,7 @@ from raftsql_common.frames import (
     decode_result,
 )
 from raftsql_driver._connection_state import ConnectionT
+from raftsql_driver._local_query import LocalRows
 from raftsql_driver.cluster import BaseCluster
 from raftsql_driver.conninfo import ConsistencyLevel
 from raftsql_driver.conversion import Converter
@@ -148,6 +149,8 @@ class BaseCursor(Generic[ConnectionT]):
     """The number of rows that `fetchmany()` returns by default."""
     consistency: ConsistencyLevel | None = None
     """The consistency level of this cursor's reads, or None to use the connection's level."""
+    is_local: bool = False
+    """Whether the last statement ran in this process, as a local read."""
     _closed = False
     _is_busy = False
     """Whether a converter or the iterator of `executemany` is running. The cursor then behaves as
@@ -198,6 +201,7 @@ class BaseCursor(Generic[ConnectionT]):
         if self._remaining is not None:
             self._release_rows()
         self._is_used = True
+        self.is_local = False
         self._rowcount = -1
         self._columns = self._first = self._description = self._converters = None
         self._page = self._values = self._stored = _EMPTY
@@ -316,6 +320,11 @@ class BaseCursor(Generic[ConnectionT]):
                 self._rowcount = done.changes
             if done.columns is not None:
                 self._load([tuple(row) for row in done.rows or ()], done.columns)
+
+    def _set_local_result(self, result: LocalRows, rowid: int) -> None:
+        self._is_used = self.is_local = True
+        self._lastrowid = rowid
+        self._load(result.rows, result.columns)
 
     def _load(self, rows: list[Values], columns: list[Column] | None = None) -> None:
         """Make `rows` the current page. `columns` is only given for the first page."""

@@ -15,6 +15,7 @@ from raftsql_driver._callbacks import CallbackMethods
 from raftsql_driver._connection_base import BaseConnection
 from raftsql_driver._cursor_base import BaseCursor, given_options
 from raftsql_driver._execution import ExecuteArguments, ValidationResult
+from raftsql_driver._local_query import LocalQuery, LocalRows
 from raftsql_driver.conninfo import (
     AddressOptions,
     ConsistencyLevel,
@@ -46,6 +47,7 @@ _PERFORM: Final[dict[type[Step], Callable[[Cluster, Any], Any]]] = {
     Pause: Cluster.pause,
     Send: Cluster.send,
     Wait: Cluster.wait,
+    LocalQuery: lambda _, query: query.replica.read(query),
 }
 
 
@@ -123,6 +125,11 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
         block."""
         self._cluster = connected(address)
         self._closed = False
+        try:
+            self._attach_replica()
+        except BaseException:
+            self._close_now()
+            raise
 
     def _run(self, steps: Steps[T], *, shared: bool = False) -> T:
         """Perform a generator's steps, and return its result.
@@ -156,6 +163,19 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
             if current.open:
                 current.lost = TransactionLost("the process was forked inside a transaction")
                 current.open = False
+
+    def _read_locally(self, cursor: Cursor[Any], *arguments: *ExecuteArguments) -> bool:
+        """Run a statement on the local replica. Return False if it must go to the cluster."""
+        query = self._local_query(cursor, *arguments)
+        if query is None:
+            return False
+        result = query.replica.read(query)
+        if type(result) is not LocalRows:
+            result = self._run(self._retry_local(query, result), shared=True)
+            if result is None:
+                return False
+        self._store_local(cursor, query, result)
+        return True
 
     def _execute_now(self, cursor: Cursor[Any], *arguments: *ExecuteArguments) -> None:
         """Execute a statement, using the fast path if possible."""
@@ -281,6 +301,20 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
             Error: See [`Cursor.executescript()`][raftsql.Cursor.executescript].
         """
         return self.cursor().executescript(script, **given_options(timeout=timeout))
+
+    def read_barrier(self, *, timeout: float | None = None) -> None:
+        """Make later session reads see every write that was acknowledged before this call.
+
+        The call takes one round trip. With the `replica` option, the session reads that follow
+        normally need none.
+
+        Args:
+            timeout: Maximum duration of the call in seconds, including retries.
+
+        Raises:
+            Unavailable: No leader was available before the timeout.
+        """
+        self._run(self._read_barrier(timeout), shared=True)
 
     def interrupt(self) -> None:
         """Cancel the statement that another thread is running on this connection.
@@ -523,6 +557,8 @@ class Cursor(BaseCursor[Connection[RowT]], Generic[RowT]):
         arguments = self, sql, parameters, consistency or self.consistency, timeout
         connection = self._connection
         try:
+            if connection._replica is not None and connection._read_locally(*arguments):
+                return self
             if connection._traced or connection._cluster.is_inherited:
                 connection._run(connection._execute(*arguments))
             elif connection._is_free:
@@ -775,6 +811,8 @@ def connect(
             `"linearizable"`.
         max_staleness (float): Maximum age in seconds of the data that a stale read may return. By
             default, there is no limit.
+        replica (str | PathLike): The data directory of a node on this host. Session and stale
+            reads outside a transaction then run in this process, on that node's database file.
         timeout (float): Maximum duration of a call in seconds, including retries. The default is
             60.
         connect_timeout (float): Maximum time in seconds to connect to a node. The default is 10.
@@ -805,7 +843,8 @@ def connect(
         ProgrammingError: The URL or an option is invalid.
         Unavailable: No node could be reached.
         AuthenticationFailed: The credentials are missing or wrong.
-        InterfaceError: A TLS file can't be loaded, or the node uses another protocol version.
+        InterfaceError: A TLS file can't be loaded, the node uses another protocol version, or the
+            `replica` directory can't be used.
     """
     factories = given_options(
         row_factory=row_factory, detect_types=detect_types or None, cursor_factory=cursor_factory

@@ -15,6 +15,7 @@ from raftsql_driver._callbacks import AsyncCallbackMethods
 from raftsql_driver._connection_base import BaseConnection
 from raftsql_driver._cursor_base import BaseCursor, given_options
 from raftsql_driver._execution import ExecuteArguments, ValidationResult
+from raftsql_driver._local_query import LocalQuery, LocalRows
 from raftsql_driver.conninfo import (
     ConnInfo,
     ConsistencyLevel,
@@ -40,6 +41,7 @@ _PERFORM: Final[dict[type[Step], Callable[[AsyncCluster, Any], Any]]] = {
     Pause: AsyncCluster.pause,
     Send: AsyncCluster.send,
     Wait: AsyncCluster.wait,
+    LocalQuery: lambda _, query: query.replica.read_async(query),
 }
 """Maps each kind of step to the method that performs it. All methods except `send` are
 coroutines."""
@@ -181,6 +183,7 @@ class AsyncConnection(BaseConnection["AsyncCursor[RowT]"], AsyncCallbackMethods,
                 await cluster.poll()
                 if not cluster.streams:
                     await cluster.connect()
+                connection._attach_replica()
                 return connection
             except BaseException:
                 connection._close_now()
@@ -209,6 +212,21 @@ class AsyncConnection(BaseConnection["AsyncCursor[RowT]"], AsyncCallbackMethods,
         except Error as error:
             hide_frames(error)
             raise
+
+    async def _read_locally(self, cursor: AsyncCursor[Any], *arguments: *ExecuteArguments) -> bool:
+        """Run a statement on the local replica. Return False if it must go to the cluster."""
+        if self._cluster.loop is not asyncio.get_running_loop() or self._lock.locked():
+            return False  # The regular path raises the error, or waits for the other task.
+        query = self._local_query(cursor, *arguments)
+        if query is None:
+            return False
+        result = await query.replica.read_async(query)
+        if type(result) is not LocalRows:
+            result = await self._run(self._retry_local(query, result), shared=True)
+            if result is None:
+                return False
+        self._store_local(cursor, query, result)
+        return True
 
     async def _execute_now(self, cursor: AsyncCursor[Any], *arguments: *ExecuteArguments) -> None:
         """Execute a statement, using the fast path if possible."""
@@ -327,6 +345,20 @@ class AsyncConnection(BaseConnection["AsyncCursor[RowT]"], AsyncCallbackMethods,
         """
         async with self.execute(sql, parameters) as cursor:
             return await cursor.fetchall()
+
+    async def read_barrier(self, *, timeout: float | None = None) -> None:
+        """Make later session reads see every write that was acknowledged before this call.
+
+        The call takes one round trip. With the `replica` option, the session reads that follow
+        normally need none.
+
+        Args:
+            timeout: Maximum duration of the call in seconds, including retries.
+
+        Raises:
+            Unavailable: No leader was available before the timeout.
+        """
+        await self._run(self._read_barrier(timeout), shared=True)
 
     async def interrupt(self) -> None:
         """Cancel the statement that another task has most recently started on this connection.
@@ -503,6 +535,8 @@ class AsyncCursor(BaseCursor[AsyncConnection[RowT]], Generic[RowT]):
         arguments = self, sql, parameters, consistency or self.consistency, timeout
         connection = self._connection
         try:
+            if connection._replica is not None and await connection._read_locally(*arguments):
+                return self
             if connection._traced or connection._cluster.loop is not asyncio.get_running_loop():
                 await connection._run(connection._execute(*arguments))
             elif connection._is_free:

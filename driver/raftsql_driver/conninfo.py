@@ -124,6 +124,7 @@ class AddressOptions(TypedDict, total=False):
     transaction_timeout: float | None
     idle_transaction_timeout: float | None
     max_staleness: float | None
+    replica: str | os.PathLike[str] | None
     autocommit: bool | None
     isolation_level: IsolationLevel | None
     application_name: str | None
@@ -167,6 +168,7 @@ class ConnInfo:
     For this option, `statement_timeout` and `transaction_timeout`, 0 selects the server's default.
     """
     max_staleness: float = 0.0
+    replica: str = ""
     autocommit: bool = False
     isolation_level: IsolationLevel = ""
     application_name: str = ""
@@ -295,6 +297,13 @@ def _timeout(value: Any) -> float:
     return _seconds(value) or 1.0
 
 
+def _directory(value: Any) -> str:
+    path = os.fspath(value) if isinstance(value, os.PathLike) else value
+    if not isinstance(path, str) or "\0" in path:
+        raise ValueError("the path of a node's data directory")
+    return path
+
+
 def _boolean(value: Any) -> bool:
     words = {"1": True, "true": True, "on": True, "yes": True}
     words |= {"0": False, "false": False, "off": False, "no": False}
@@ -363,6 +372,7 @@ _OPTIONS: Final[dict[str, Callable[[Any], Any]]] = {
     "transaction_timeout": _seconds,
     "idle_transaction_timeout": _seconds,
     "max_staleness": _seconds,
+    "replica": _directory,
     "autocommit": _autocommit,
     "isolation_level": isolation_level,
     "sslmode": _sslmode,

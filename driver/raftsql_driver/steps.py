@@ -14,6 +14,8 @@ from typing import Any, TypeAlias, TypeVar
 
 from msgspec import Struct
 
+from raftsql_driver._local_query import LocalQuery
+
 T = TypeVar("T")
 
 
@@ -77,7 +79,7 @@ class Lost:
     """Whether the leader had sent an `Executing` notice, which marks a long-running statement."""
 
 
-Step: TypeAlias = Request | Send | Wait | Pause
+Step: TypeAlias = Request | Send | Wait | Pause | LocalQuery
 
 Steps: TypeAlias = Generator[Step, Any, T]
 """A generator that yields steps, receives their outcomes, and returns a `T`."""

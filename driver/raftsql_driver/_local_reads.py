@@ -1,0 +1,203 @@
+"""Decides which reads run on the local replica, and what happens if the replica declines a read.
+
+Session and stale reads outside a transaction are tried locally first (`replica`). A declined read
+continues as follows:
+
+- If the node is behind, the driver asks the node to catch up, and tries once more. Sending the
+  query to the leader instead would advance the bookmark. Under constant writes, a follower would
+  then stay behind the bookmark forever.
+- If the query needs a Python function, no node can run it. The driver retries it until the timeout.
+- Any other query goes to the cluster.
+"""
+
+from __future__ import annotations
+
+from itertools import pairwise
+from typing import TYPE_CHECKING, Any, Final
+
+from raftsql_common.frames import Page, Run, Settings
+from raftsql_common.tokens import tokenize
+from raftsql_driver import conversion, generators, statements
+from raftsql_driver._cursor_base import AnyCursor
+from raftsql_driver._execution import ExecuteArguments, StatementExecution
+from raftsql_driver._local_query import Cause, Declined, LocalQuery, LocalRows
+from raftsql_driver.errors import Error, NotSupportedError, QueryCancelled, Unavailable
+from raftsql_driver.steps import Pause, Request, Steps
+
+if TYPE_CHECKING:
+    from raftsql_driver.replica import Replica
+
+PROMPT_SECONDS: Final = 0.5
+"""Maximum time to wait for the local node to catch up, before the driver uses another node."""
+
+AVOID_SECONDS: Final = 2.0
+"""Time for which the driver doesn't wait for the local node again, after waiting has failed."""
+
+RETRY_SECONDS: Final = 0.05
+"""Interval between the attempts of a query that can run only locally."""
+
+MAX_SQL_LENGTH: Final = 1 << 20
+"""Maximum length of a local query in characters. Nodes enforce the limits for longer queries."""
+
+_QUERY_KEYWORDS: Final = frozenset({"SELECT", "VALUES", "WITH"})
+
+_CASE_SENSITIVE_LIKE: Final = int(Settings.CASE_SENSITIVE_LIKE)
+
+_PROBE: Final = conversion.pack("SELECT 1", None)
+
+
+class LocalReads(StatementExecution):
+    """Adds local reads and the read barrier to a connection."""
+
+    _replica: Replica | None = None
+    _cluster_id = ""
+    """The ID of the cluster to which the replica must belong."""
+    local_reads: int = 0
+    """The number of reads that have run in this process, on the database of `replica`."""
+
+    def _attach_replica(self) -> None:
+        """Check and start using the directory of the `replica` option, if it is set."""
+        if self._address.replica:
+            from raftsql_driver.replica import shared_replica  # This import requires APSW.
+
+            replica = shared_replica(self._address.replica)
+            self._cluster_id = self._cluster.cluster_id
+            replica.check(self._cluster_id)
+            self._replica = replica
+
+    def _local_query(self, cursor: AnyCursor, *arguments: *ExecuteArguments) -> LocalQuery | None:
+        """Return the query for a statement, or None if the statement must go to the cluster."""
+        sql, parameters, consistency, timeout = arguments
+        level = consistency or self.consistency
+        if (
+            (level != "session" and level != "stale")
+            or self._transaction is not None
+            or self._queue is not None
+            or self._closed
+            or cursor._closed
+            or self._limits
+            or self._settings & _CASE_SENSITIVE_LIKE
+            or type(sql) is not str
+            or len(sql) > MAX_SQL_LENGTH
+        ):
+            return None
+        traits = statements.statement_traits(sql)
+        if not (traits.reads and traits.is_plain and traits.keyword in _QUERY_KEYWORDS):
+            return None
+        if cursor._is_used:
+            cursor._reset_result()
+        is_stale = level == "stale"
+        self._latest_local = query = LocalQuery(
+            self._replica,
+            self._cluster_id,
+            sql,
+            conversion.parameters(sql, parameters),
+            self._callbacks,
+            0 if is_stale else self._seen_index,
+            self._max_staleness_ms() / 1000 if is_stale and self.max_staleness else 0,
+            self._deadline(timeout),
+            0 if self._timeouts is None else self._timeouts.statement_ms,
+        )
+        return query
+
+    def _store_local(self, cursor: AnyCursor, query: LocalQuery, result: LocalRows) -> None:
+        if result.index > self._seen_index:
+            self._seen_index = result.index
+        self._node = result.node
+        self.local_reads += 1
+        cursor._set_local_result(result, self._last_rowid)
+        if self._trace is not None:
+            self._trace(query.sql)
+
+    def _retry_local(self, query: LocalQuery, outcome: Any) -> Steps[LocalRows | None]:
+        """Continue a declined read. Return None if the query must go to the cluster."""
+        while True:
+            if outcome.cause is Cause.BEHIND and (yield from self._catch_up(query)):
+                outcome = yield query
+            if type(outcome) is LocalRows:
+                return outcome
+            if query.is_cancelled:
+                raise QueryCancelled("the statement was canceled")
+            if not (callback := _needed_callback(query)):
+                if outcome.cause is not Cause.FAILED:
+                    self._avoid_local_node(query.replica.node_id)
+                return None
+            is_late = self._cluster.state.clock() + RETRY_SECONDS >= query.deadline
+            if outcome.cause is Cause.FAILED or is_late:
+                raise _only_local_error(callback, outcome)
+            yield Pause(RETRY_SECONDS)
+            if type(outcome := (yield query)) is LocalRows:
+                return outcome
+
+    def _avoid_local_node(self, node_id: int) -> None:
+        """Send session reads to the leader, if they currently go to the local node.
+
+        If that node is partitioned, a session read would wait there until its timeout.
+        """
+        routes = self._cluster.state.routes
+        if self._cluster.node_ids.get(routes.home) == node_id:
+            routes.home = routes.write_node(self._cluster.state.clock())
+
+    def _catch_up(self, query: LocalQuery) -> Steps[bool]:
+        """Wait until the local node has the data that a query needs. Return whether it has."""
+        run = self._make_run(_PROBE, "stale" if query.max_staleness else "session")
+        run.token = query.min_index
+        return (yield from self._ask_local_node(run, query.deadline)) is not None
+
+    def _ask_local_node(self, run: Run, deadline: float) -> Steps[Page | None]:
+        """Make one brief attempt to run a read on the local node. Return None if it fails."""
+        replica, clock = self._replica, self._cluster.state.clock
+        status = replica.serving_status(self._cluster_id) if replica is not None else None
+        now = clock()
+        if replica is None or status is None or now < replica.prompt_after:
+            return None
+        deadline = min(deadline, now + PROMPT_SECONDS)
+        run.id, run.timeout_ms = generators.next_id(), generators.budget_ms(deadline - now)
+        try:
+            outcome = yield Request(status.address, run, deadline)
+        except Error:  # The handshake has failed. Another node may accept it.
+            outcome = None
+        if type(outcome) is Page:
+            return outcome
+        replica.prompt_after = clock() + AVOID_SECONDS
+        return None
+
+    def _read_barrier(self, timeout: float | None) -> Steps[None]:
+        """Advance the bookmark to a linearizable read.
+
+        The read goes to the local node if possible, because that also makes the node catch up.
+        """
+        self._check_open()
+        deadline = self._deadline(timeout)
+        run = self._make_run(_PROBE, "quorum" if self.consistency == "quorum" else "linearizable")
+        page = yield from self._ask_local_node(run, deadline)
+        if page is not None:
+            index = page.index
+        else:
+            index = (yield from generators.read(self._cluster.state, run, deadline)).index
+        if index > self._seen_index:
+            self._seen_index = index
+
+
+def _needed_callback(query: LocalQuery) -> str:
+    """Describe a Python function or collation that a query uses, or return an empty string."""
+    if not query.callbacks:
+        return ""
+    keys = [token.key for token in tokenize(query.sql)]
+    pairs = set(pairwise(keys))
+    for kind, name, _ in query.callbacks:
+        if ((name, "(") if kind == "function" else ("COLLATE", name)) in pairs:
+            return f"{kind} {name.lower()!r}"
+    return ""
+
+
+def _only_local_error(callback: str, declined: Declined) -> Exception:
+    if declined.error is not None:
+        return declined.error
+    problem = f"the query needs the Python {callback}, so it can run only as a local read"
+    if declined.cause is Cause.FAILED:
+        return NotSupportedError(
+            f"{problem}, but that is impossible: {declined.reason}; change the query, or compute"
+            " the result in the application"
+        )
+    return Unavailable(f"{problem}, but {declined.reason}; check the node of the replica option")
