@@ -31,11 +31,12 @@ from django.utils.asyncio import async_unsafe
 from django.utils.dateparse import parse_date, parse_datetime, parse_time
 
 import raftsql_driver as Database
-from raftsql_common.frames import Begin, Run
+from raftsql_common.frames import Begin, Consistency, Run
+from raftsql_django.barrier import passed_barrier
 from raftsql_django.creation import DatabaseCreation
 from raftsql_django.features import DatabaseFeatures
 from raftsql_django.schema import DatabaseSchemaEditor
-from raftsql_driver.conninfo import IsolationLevel
+from raftsql_driver.conninfo import ConsistencyLevel, IsolationLevel
 from raftsql_driver.errors import OperationalError, TooStale, TransactionLost
 from raftsql_driver.generators import StatementResult
 from raftsql_driver.statements import Control, StatementTraits, statement_traits
@@ -85,6 +86,25 @@ class Connection(Database.Connection):
         if traits.reads:
             return super()._begins_before(traits, consistency)
         return self._begin_for_write
+
+    def _level_after_barrier(self, sql: str) -> ConsistencyLevel | None:
+        """Return "session" for a query that a `read_barrier()` block covers, or else None.
+
+        The block's first such query performs the barrier. A query that would begin a serializable
+        transaction is not covered, because a session read would run outside that transaction.
+        """
+        passed = passed_barrier.get()
+        if passed is None or self._transaction is not None or self._queue is not None:
+            return None
+        traits = statement_traits(self._check_sql(sql))
+        if not (traits.reads and traits.is_plain) or not (
+            self._autocommit or self._begins_before(traits, Consistency.LINEARIZABLE) is Begin.NO
+        ):
+            return None
+        if self not in passed:
+            self.read_barrier()
+            passed.add(self)
+        return "session"
 
     @property
     def _has_written(self) -> bool:
@@ -167,10 +187,14 @@ class Cursor(Database.Cursor):
     convert_query = sqlite.SQLiteCursorWrapper.convert_query
 
     def execute(self, query: str, params: Any = None) -> Cursor:  # type: ignore[override]
-        if params is None:
-            return super().execute(query)
-        names = list(params) if isinstance(params, Mapping) else None
-        return super().execute(self.convert_query(query, param_names=names), params)
+        if params is not None:
+            names = list(params) if isinstance(params, Mapping) else None
+            query = self.convert_query(query, param_names=names)
+        connection: Any = self._connection
+        level = None
+        if connection._replica is not None and self.consistency is None:
+            level = connection._level_after_barrier(query)
+        return super().execute(query, () if params is None else params, consistency=level)
 
     def executemany(self, query: str, param_list: Any) -> Cursor:  # type: ignore[override]
         rows = list(param_list)
