@@ -313,6 +313,14 @@ class Authenticator:
         """Return the encrypted password verifier that the cluster stores for a user."""
         return self.secret.encrypt(await self._thread.run(hash_password, password), name)
 
+    def users_to_reencrypt(self) -> list[User]:
+        """Return the users whose password verifier is not encrypted with the current secret.
+
+        The list is empty unless the secret is being rotated.
+        """
+        users = self.access().users.values() if self.secret.is_rotating else ()
+        return [user for user in users if not self.secret.is_current(user.secret, user.name)]
+
     # Authorization.
 
     def user_of(self, caller: Caller | None) -> User | None:

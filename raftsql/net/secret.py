@@ -47,6 +47,11 @@ class ClusterSecret:
         self._token_key = self._key("token")
         self._cipher = AESGCM(self._key("cipher"))
 
+    @property
+    def is_rotating(self) -> bool:
+        """Whether the secret file lists more than one secret."""
+        return bool(self._older)
+
     def _key(self, purpose: str) -> bytes:
         return hmac.digest(self._secret, f"raftsql {purpose}".encode(), "sha256")
 
@@ -98,6 +103,14 @@ class ClusterSecret:
                 with suppress(InvalidTag):
                     return secret._cipher.decrypt(nonce, ciphertext, user.encode())
         raise DecryptionError
+
+    def is_current(self, encrypted: bytes, user: str) -> bool:
+        """Return whether a password verifier was encrypted with the current secret."""
+        try:
+            self._cipher.decrypt(encrypted[:NONCE_BYTES], encrypted[NONCE_BYTES:], user.encode())
+        except (InvalidTag, ValueError):
+            return False
+        return True
 
 
 def new_secret() -> ClusterSecret:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import difflib
+from contextlib import suppress
 from typing import Final
 
 import grpc
@@ -20,13 +21,24 @@ from raftsql.net.calls import CALL, Call, Context
 from raftsql.net.dialer import Dialer
 from raftsql.net.leader_proxy import (
     LeaderService,
+    ProposalFailed,
     abort_transaction,
     catch_up,
     leader_address,
     propose,
 )
+from raftsql.net.secret import DecryptionError
 from raftsql.replica.loop import ReplicaLoop
-from raftsql.sql.access import AddUser, Grant, RemoveUser, Revoke, Role, SetSecret, fold_name
+from raftsql.sql.access import (
+    AddUser,
+    Grant,
+    Reencrypt,
+    RemoveUser,
+    Revoke,
+    Role,
+    SetSecret,
+    fold_name,
+)
 from raftsql.sql.access import Change as AnyChange
 from raftsql.sql.commands import CommandKind, Failed, Settings, decode_result, encode, of_user
 from raftsql_common.frames import decode_rows
@@ -38,6 +50,9 @@ CHANGE_SECONDS: Final = 10.0
 ABORT_AFTER_SECONDS: Final = 2.0
 """Maximum time that an open transaction may block a change to the users. The transaction is then
 rolled back, because it may belong to the user who is being removed."""
+
+REENCRYPT_POLL_SECONDS: Final = 1.0
+"""Interval at which the leader looks for passwords to encrypt with a new cluster secret."""
 
 MAX_SUGGESTION_TABLES: Final = 1000
 """Maximum number of table names that are searched for a spelling suggestion."""
@@ -71,6 +86,23 @@ class UsersService(LeaderService):
         """Enable changes. Call this once the node has joined a cluster."""
         self._replica_loop = replica_loop
         self._dialer = dialer
+
+    async def reencrypt_passwords(self) -> None:
+        """While this node leads, encrypt all password verifiers with the current secret.
+
+        The older secrets can then be removed without a password change. Runs until it is canceled.
+        """
+        replica_loop, secret = self.running, self._authenticator.secret
+        while True:
+            await asyncio.sleep(REENCRYPT_POLL_SECONDS)
+            if not replica_loop.replica.leads:
+                continue
+            for user in self._authenticator.users_to_reencrypt():
+                # After a failure, the user is still counted in the status, and is tried again.
+                with suppress(DecryptionError, ProposalFailed):
+                    verifier = secret.decrypt(user.secret, user.name)
+                    change = Reencrypt(user.name, user.secret, secret.encrypt(verifier, user.name))
+                    await propose(replica_loop, CommandKind.ACCESS, encode(change), CHANGE_SECONDS)
 
     # The gRPC methods.
 

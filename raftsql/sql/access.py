@@ -191,7 +191,19 @@ class Revoke(msgspec.Struct, array_like=True, frozen=True, tag=5):
     table: str = ""
 
 
-Change = AddUser | SetSecret | RemoveUser | Grant | Revoke
+class Reencrypt(msgspec.Struct, array_like=True, frozen=True, tag=6):
+    """Replace a password hash with the same hash, encrypted with a new cluster secret.
+
+    Only the leader makes this change. The change is ignored if the hash is no longer `before`,
+    because the password has then been changed in the meantime.
+    """
+
+    name: str
+    before: bytes
+    secret: bytes
+
+
+Change = AddUser | SetSecret | RemoveUser | Grant | Revoke | Reencrypt
 
 decode_access = msgspec.msgpack.Decoder(Access).decode
 
@@ -219,6 +231,9 @@ def apply_change(access: Access, change: Change, *, by: int, index: int) -> Acce
             del users[user.name]
         case SetSecret(_, secret):
             users[user.name] = msgspec.structs.replace(user, secret=secret, since=index)
+        case Reencrypt(_, before, secret):
+            if user.secret == before:
+                users[user.name] = msgspec.structs.replace(user, secret=secret)
         case Grant(_, role, ""):
             users[user.name] = msgspec.structs.replace(user, role=role)
         case Revoke(_, ""):
@@ -253,7 +268,7 @@ def _track_readable(before: User, after: User, index: int) -> User:
 
 def _check_requester(access: Access, change: Change, by: int) -> None:
     """Check that the requesting user is still allowed to make the change."""
-    if not access.is_enabled:
+    if not access.is_enabled or isinstance(change, Reencrypt):
         return
     requester = access.user_by_number(by)
     is_own_password = (

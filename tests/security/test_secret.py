@@ -39,24 +39,32 @@ def test_rotates_secret_with_rolling_restarts(tmp_path: Path) -> None:
     try:
         nodes = cluster.start_nodes(2, "--secret-file", str(secret))
 
-        def admin(password: str) -> str:
-            return cluster.url.replace("//", f"//root:{password}@")
+        admin = cluster.url.replace("//", "//root:password@")
 
-        def change_to(*lines: str, password: str) -> None:
+        def change_to(*lines: str) -> None:
             secret.write_text("\n".join(lines))
             for node in nodes:
                 node.stop()
                 node.start()
-                wait_until(
-                    lambda: status_of(admin(password)).get("leader"), "a leader for both nodes"
-                )
+                wait_until(lambda: status_of(admin).get("leader"), "a leader for both nodes")
 
-        raftsql("user", "add", "root", "--role", "admin", "--url", cluster.url, stdin="old word\n")
-        change_to(old, new, password="old%20word")
-        change_to(new, old, password="old%20word")
-        raftsql("user", "passwd", "root", "--url", admin("old%20word"), stdin="new word\n")
-        change_to(new, password="new%20word")
-        assert len(status_of(admin("new%20word"))["members"]) == 2
+        raftsql("user", "add", "root", "--role", "admin", "--url", cluster.url, stdin="password\n")
+        change_to(old, new)
+        change_to(new, old)
+        for node in nodes:
+            own = f"raftsql://root:password@{node.address}/"
+            wait_until(
+                lambda own=own: status_of(own).get("passwords_to_reencrypt") == 0,  # type: ignore[misc]
+                "the password to be encrypted with the new secret",
+            )
+        change_to(new)
+        assert len(status_of(admin)["members"]) == 2
+
+        stolen = tmp_path / "stolen"
+        stolen.write_text(old)
+        intruder = cluster.node("--join", nodes[0].address, "--secret-file", str(stolen)).start()
+        assert intruder.wait_for_exit() != 0
+        assert "different cluster secret" in intruder.output()
     finally:
         cluster.close()
 
