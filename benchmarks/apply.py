@@ -30,6 +30,7 @@ import apsw
 from msgspec import Raw
 
 from raftsql.engine.apply import StateMachine
+from raftsql.engine.fingerprint import build_id
 from raftsql.engine.headers import HEADER_BYTES, decode_pair
 from raftsql.raft.messages import Entry, EntryKind
 from raftsql.sql import commands
@@ -61,7 +62,7 @@ def entry(
     logged = commands.LoggedStatement(work, Raw(encode(body)), clock_ms, index, digest)
     payload = commands.encode_command(
         CommandKind.WRITE,
-        encode(commands.WriteBody([logged])),
+        encode(commands.WriteBody([logged], build=build_id())),
         clock_ms=clock_ms,
         seed=0,
         session=1,

@@ -46,7 +46,6 @@ DB_CONFIG: Final[dict[int, int]] = {
     apsw.SQLITE_DBCONFIG_LEGACY_FILE_FORMAT: 0,
     apsw.SQLITE_DBCONFIG_REVERSE_SCANORDER: 0,
     apsw.SQLITE_DBCONFIG_ENABLE_COMMENTS: 1,
-    apsw.SQLITE_DBCONFIG_FP_DIGITS: 17,
     # Query plans must not depend on bound values, or a cached plan would depend on its first use.
     apsw.SQLITE_DBCONFIG_ENABLE_QPSG: 1,
     apsw.SQLITE_DBCONFIG_ENABLE_FKEY: 1,

@@ -41,7 +41,7 @@ class StatusRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class StatusResponse(_message.Message):
-    __slots__ = ("node_id", "address", "cluster", "version", "fingerprint", "pid", "role", "term", "leader", "leader_address", "first_index", "last_index", "stored_index", "commit_index", "applied_index", "applying_seconds", "lease_valid", "transferring_to", "age_ms", "pending_writes", "pending_reads", "transactions_open", "transactions_waiting", "write_lock_holder", "database_bytes", "wal_bytes", "journal_bytes", "sessions", "compactions", "waiting_for", "repair_reason", "failure", "members", "removed", "alive", "ready", "unready_reason", "uptime_seconds", "http", "console", "memory_bytes", "statements", "certificates_valid_until", "archive", "last_verify")
+    __slots__ = ("node_id", "address", "cluster", "version", "fingerprint", "pid", "role", "term", "leader", "leader_address", "first_index", "last_index", "stored_index", "commit_index", "applied_index", "applying_seconds", "lease_valid", "transferring_to", "age_ms", "pending_writes", "pending_reads", "transactions_open", "transactions_waiting", "write_lock_holder", "database_bytes", "wal_bytes", "journal_bytes", "sessions", "compactions", "waiting_for", "repair_reason", "failure", "members", "removed", "alive", "ready", "unready_reason", "uptime_seconds", "http", "console", "memory_bytes", "statements", "certificates_valid_until", "archive", "last_verify", "cluster_version", "mixed_builds", "passwords_to_reencrypt")
     class CertificatesValidUntilEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -94,6 +94,9 @@ class StatusResponse(_message.Message):
     CERTIFICATES_VALID_UNTIL_FIELD_NUMBER: _ClassVar[int]
     ARCHIVE_FIELD_NUMBER: _ClassVar[int]
     LAST_VERIFY_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_VERSION_FIELD_NUMBER: _ClassVar[int]
+    MIXED_BUILDS_FIELD_NUMBER: _ClassVar[int]
+    PASSWORDS_TO_REENCRYPT_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     address: str
     cluster: str
@@ -139,10 +142,13 @@ class StatusResponse(_message.Message):
     certificates_valid_until: _containers.MessageMap[str, _timestamp_pb2.Timestamp]
     archive: ArchiveStatus
     last_verify: VerifySummary
-    def __init__(self, node_id: _Optional[int] = ..., address: _Optional[str] = ..., cluster: _Optional[str] = ..., version: _Optional[str] = ..., fingerprint: _Optional[str] = ..., pid: _Optional[int] = ..., role: _Optional[_Union[NodeRole, str]] = ..., term: _Optional[int] = ..., leader: _Optional[int] = ..., leader_address: _Optional[str] = ..., first_index: _Optional[int] = ..., last_index: _Optional[int] = ..., stored_index: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., applying_seconds: _Optional[float] = ..., lease_valid: bool = ..., transferring_to: _Optional[int] = ..., age_ms: _Optional[int] = ..., pending_writes: _Optional[int] = ..., pending_reads: _Optional[int] = ..., transactions_open: _Optional[int] = ..., transactions_waiting: _Optional[int] = ..., write_lock_holder: _Optional[_Union[WriteLockHolder, _Mapping]] = ..., database_bytes: _Optional[int] = ..., wal_bytes: _Optional[int] = ..., journal_bytes: _Optional[int] = ..., sessions: _Optional[int] = ..., compactions: _Optional[int] = ..., waiting_for: _Optional[str] = ..., repair_reason: _Optional[str] = ..., failure: _Optional[str] = ..., members: _Optional[_Iterable[_Union[MemberStatus, _Mapping]]] = ..., removed: _Optional[_Iterable[int]] = ..., alive: bool = ..., ready: bool = ..., unready_reason: _Optional[str] = ..., uptime_seconds: _Optional[int] = ..., http: _Optional[str] = ..., console: _Optional[str] = ..., memory_bytes: _Optional[int] = ..., statements: _Optional[_Union[StatementCounts, _Mapping]] = ..., certificates_valid_until: _Optional[_Mapping[str, _timestamp_pb2.Timestamp]] = ..., archive: _Optional[_Union[ArchiveStatus, _Mapping]] = ..., last_verify: _Optional[_Union[VerifySummary, _Mapping]] = ...) -> None: ...
+    cluster_version: int
+    mixed_builds: bool
+    passwords_to_reencrypt: int
+    def __init__(self, node_id: _Optional[int] = ..., address: _Optional[str] = ..., cluster: _Optional[str] = ..., version: _Optional[str] = ..., fingerprint: _Optional[str] = ..., pid: _Optional[int] = ..., role: _Optional[_Union[NodeRole, str]] = ..., term: _Optional[int] = ..., leader: _Optional[int] = ..., leader_address: _Optional[str] = ..., first_index: _Optional[int] = ..., last_index: _Optional[int] = ..., stored_index: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., applying_seconds: _Optional[float] = ..., lease_valid: bool = ..., transferring_to: _Optional[int] = ..., age_ms: _Optional[int] = ..., pending_writes: _Optional[int] = ..., pending_reads: _Optional[int] = ..., transactions_open: _Optional[int] = ..., transactions_waiting: _Optional[int] = ..., write_lock_holder: _Optional[_Union[WriteLockHolder, _Mapping]] = ..., database_bytes: _Optional[int] = ..., wal_bytes: _Optional[int] = ..., journal_bytes: _Optional[int] = ..., sessions: _Optional[int] = ..., compactions: _Optional[int] = ..., waiting_for: _Optional[str] = ..., repair_reason: _Optional[str] = ..., failure: _Optional[str] = ..., members: _Optional[_Iterable[_Union[MemberStatus, _Mapping]]] = ..., removed: _Optional[_Iterable[int]] = ..., alive: bool = ..., ready: bool = ..., unready_reason: _Optional[str] = ..., uptime_seconds: _Optional[int] = ..., http: _Optional[str] = ..., console: _Optional[str] = ..., memory_bytes: _Optional[int] = ..., statements: _Optional[_Union[StatementCounts, _Mapping]] = ..., certificates_valid_until: _Optional[_Mapping[str, _timestamp_pb2.Timestamp]] = ..., archive: _Optional[_Union[ArchiveStatus, _Mapping]] = ..., last_verify: _Optional[_Union[VerifySummary, _Mapping]] = ..., cluster_version: _Optional[int] = ..., mixed_builds: bool = ..., passwords_to_reencrypt: _Optional[int] = ...) -> None: ...
 
 class MemberStatus(_message.Message):
-    __slots__ = ("node_id", "address", "voter", "priority", "leader", "match_index", "replication_state", "last_contact_ms", "version")
+    __slots__ = ("node_id", "address", "voter", "priority", "leader", "match_index", "replication_state", "last_contact_ms", "version", "fingerprint", "max_cluster_version")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     VOTER_FIELD_NUMBER: _ClassVar[int]
@@ -152,6 +158,8 @@ class MemberStatus(_message.Message):
     REPLICATION_STATE_FIELD_NUMBER: _ClassVar[int]
     LAST_CONTACT_MS_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
+    FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
+    MAX_CLUSTER_VERSION_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     address: str
     voter: bool
@@ -161,7 +169,9 @@ class MemberStatus(_message.Message):
     replication_state: ReplicationState
     last_contact_ms: int
     version: str
-    def __init__(self, node_id: _Optional[int] = ..., address: _Optional[str] = ..., voter: bool = ..., priority: _Optional[int] = ..., leader: bool = ..., match_index: _Optional[int] = ..., replication_state: _Optional[_Union[ReplicationState, str]] = ..., last_contact_ms: _Optional[int] = ..., version: _Optional[str] = ...) -> None: ...
+    fingerprint: str
+    max_cluster_version: int
+    def __init__(self, node_id: _Optional[int] = ..., address: _Optional[str] = ..., voter: bool = ..., priority: _Optional[int] = ..., leader: bool = ..., match_index: _Optional[int] = ..., replication_state: _Optional[_Union[ReplicationState, str]] = ..., last_contact_ms: _Optional[int] = ..., version: _Optional[str] = ..., fingerprint: _Optional[str] = ..., max_cluster_version: _Optional[int] = ...) -> None: ...
 
 class WriteLockHolder(_message.Message):
     __slots__ = ("transaction", "user", "client", "held_seconds", "blocked_writers", "blocked_seconds", "statement")

@@ -8,7 +8,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class PeerHello(_message.Message):
-    __slots__ = ("protocol", "cluster", "node", "identity", "fingerprint", "address", "target", "version", "clock_ms", "max_lease_ms")
+    __slots__ = ("protocol", "cluster", "node", "identity", "fingerprint", "address", "target", "version", "clock_ms", "max_lease_ms", "max_cluster_version")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     NODE_FIELD_NUMBER: _ClassVar[int]
@@ -19,6 +19,7 @@ class PeerHello(_message.Message):
     VERSION_FIELD_NUMBER: _ClassVar[int]
     CLOCK_MS_FIELD_NUMBER: _ClassVar[int]
     MAX_LEASE_MS_FIELD_NUMBER: _ClassVar[int]
+    MAX_CLUSTER_VERSION_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     cluster: int
     node: int
@@ -29,7 +30,8 @@ class PeerHello(_message.Message):
     version: str
     clock_ms: int
     max_lease_ms: int
-    def __init__(self, protocol: _Optional[int] = ..., cluster: _Optional[int] = ..., node: _Optional[int] = ..., identity: _Optional[str] = ..., fingerprint: _Optional[str] = ..., address: _Optional[str] = ..., target: _Optional[int] = ..., version: _Optional[str] = ..., clock_ms: _Optional[int] = ..., max_lease_ms: _Optional[int] = ...) -> None: ...
+    max_cluster_version: int
+    def __init__(self, protocol: _Optional[int] = ..., cluster: _Optional[int] = ..., node: _Optional[int] = ..., identity: _Optional[str] = ..., fingerprint: _Optional[str] = ..., address: _Optional[str] = ..., target: _Optional[int] = ..., version: _Optional[str] = ..., clock_ms: _Optional[int] = ..., max_lease_ms: _Optional[int] = ..., max_cluster_version: _Optional[int] = ...) -> None: ...
 
 class StreamStatus(_message.Message):
     __slots__ = ("accepted", "reason", "identity", "removed")

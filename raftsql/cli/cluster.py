@@ -116,14 +116,18 @@ def _format(value: Any) -> str:
 
 def _members(response: dict[str, Any]) -> Output:
     members = response["members"]
-    lines = [f"{'node':>6}  {'address':24}{'role':10}{'match':>12}  {'version':10}last contact"]
+    lines = [
+        f"{'node':>6}  {'address':24}{'role':10}{'match':>12}  {'version':10}{'build':10}"
+        "last contact"
+    ]
     for member in members:
         role, match_index = member_role(member), _format(member["match_index"])
         contact_ms = member["last_contact_ms"]
         contact = "-" if contact_ms is None else f"{contact_ms} ms ago"
+        build = (member.get("fingerprint") or "-").split()[-1]
         lines.append(
             f"{member['node_id']:>6}  {member['address']:24}{role:10}{match_index:>12}"
-            f"  {member.get('version') or '-':10}{contact}"
+            f"  {member.get('version') or '-':10}{build:10}{contact}"
         )
     return members, "\n".join(lines)
 

@@ -66,6 +66,7 @@ from raftsql.sql.commands import (
     Failed,
     Settings,
     decode_chunked_write,
+    decode_cluster_state,
     decode_number,
     decode_open_session,
     decode_write,
@@ -92,6 +93,9 @@ class StateMachine(Writer):
         super().__init__(path, vfs)
         self.pipeline = Pipeline(self)
         self._staged: StagedChunks | None = None
+        self.adopted_term = 0
+        """The term of writes that no voter can reproduce, or 0. This node applies those writes
+        without comparing them, and the other nodes copy the result (see `replica/repair.py`)."""
 
     @classmethod
     def open(cls, path: Path, *, vfs: str = "") -> StateMachine:
@@ -219,6 +223,10 @@ class StateMachine(Writer):
         last = self.received.index
         assert entry.index == last + 1, f"entry {entry.index} cannot follow entry {last}"
 
+    def _compares(self, entry: Entry) -> bool:
+        """Return whether a replay of `entry` must have the same results as on the leader."""
+        return entry.term != self.outvoted.term and entry.term != self.adopted_term
+
     def _stage(self, entry: Entry) -> None:
         self._check_next(entry)
         if self._staged is None:
@@ -237,7 +245,7 @@ class StateMachine(Writer):
             if staged.membership is None and (results := self.pipeline.commit([entry])):
                 return results[0]
             self._begin_after(staged)
-            header, compare = header_of(entry.payload), entry.term != self.outvoted.term
+            header, compare = header_of(entry.payload), self._compares(entry)
             result = replay(
                 self, entry.index, header, body.write, staged=staged, compare_results=compare
             )
@@ -275,7 +283,7 @@ class StateMachine(Writer):
             body = decode_write(memoryview(entry.payload)[HEADER_BYTES:])
             if body.interactive and self.statements.state.wrote_virtual:
                 break  # The leader began this transaction with no buffered virtual table state.
-            compare = entry.term != self.outvoted.term
+            compare = self._compares(entry)
             try:
                 results.append(replay(self, index, header, body, compare_results=compare))
             except Diverged:
@@ -336,7 +344,7 @@ class StateMachine(Writer):
         return result
 
     def _change_state(self, entry: Entry, header: Header) -> bytes:
-        """Apply a command that changes sessions, users, the change feed or the clock."""
+        """Apply a command that changes sessions, users, the change feed or cluster-wide state."""
         sessions, body = self.sessions, memoryview(entry.payload)[HEADER_BYTES:]
         match CommandKind(header.kind):
             case CommandKind.OPEN_SESSION:
@@ -349,6 +357,8 @@ class StateMachine(Writer):
                 self.watched = extend_watch(
                     self.connection, entry.index, self.clock_ms, header.seed
                 )
+            case CommandKind.CLUSTER_STATE:
+                self.set_cluster_state(decode_cluster_state(body))
             case CommandKind.RECOVERED:
                 self.end_history(entry.index, header.seed)
             case CommandKind.SET_CLOCK:

@@ -60,9 +60,12 @@ the number of distinct statements."""
 
 _DISK_HINT: Final = "Free disk space, or split the work into several transactions"
 
-_RECORD: Final = struct.Struct("<BqQI?")
+_RECORD: Final = struct.Struct("<BqQI?qq")
 """The fixed-size fields of a `LoggedStatement` in a spool. The statement's body follows these
 fields."""
+
+_NONE: Final = -1
+"""The value in a record that stands for None."""
 
 
 def needs_chunks(body: bytes) -> bool:
@@ -129,6 +132,8 @@ class StatementLog:
                 statement.seed,
                 statement.digest,
                 statement.failed,
+                _NONE if statement.settings is None else statement.settings,
+                _NONE if statement.row_digest is None else statement.row_digest,
             )
             self.spool.append(fields, memoryview(statement.body))
             for sql, times in texts_in(statement.work, statement.body):
@@ -201,9 +206,12 @@ def is_chunk(entry: Entry) -> bool:
 
 def _statements_in(spool: Spool) -> Iterator[LoggedStatement]:
     for record in spool:
-        work, clock_ms, seed, digest, failed = _RECORD.unpack_from(record)
+        work, clock_ms, seed, digest, failed, settings, rows = _RECORD.unpack_from(record)
         body = Raw(memoryview(record)[_RECORD.size :])
-        yield LoggedStatement(Work(work), body, clock_ms, seed, digest, failed)
+        yield LoggedStatement(
+            Work(work), body, clock_ms, seed, digest, failed,
+            None if settings == _NONE else settings, None if rows == _NONE else rows,
+        )  # fmt: skip
 
 
 def _too_large() -> Failed:

@@ -76,6 +76,21 @@ class Diverged(StateMachineStopped):
     """A replayed statement has a different result here than on the leader."""
 
 
+class BuildMismatch(Diverged):
+    """This node can't show that it reproduces a write that a different build has executed."""
+
+
+class UnsupportedVersion(StateMachineStopped):
+    """The cluster version is newer than this release supports."""
+
+    def __init__(self, path: Path, version: int, supported: int) -> None:
+        super().__init__(
+            f"{path} belongs to a cluster with cluster version {version}, but this release of"
+            f" raftsql supports only versions up to {supported}. Install the release that the"
+            " cluster was upgraded to, and start the node again"
+        )
+
+
 _ENVIRONMENT_CODES: Final = frozenset(
     {
         apsw.SQLITE_PERM,

@@ -1,8 +1,10 @@
-"""Computes the fingerprint that a node must match in order to join a cluster.
+"""Computes the fingerprint of a build: everything in an installation that can affect SQL results.
 
-The fingerprint covers SQLite's version and build options, raftsql's limits, and floating-point
-results. Functions such as `sin`, `exp` and `pow` differ in the last bit between C libraries, and a
-log entry cannot pin their results. A node with a different fingerprint therefore cannot join.
+The fingerprint covers SQLite's version and build options, raftsql's limits, the time zone database,
+the extensions, and floating-point results. Functions such as `sin`, `exp` and `pow` differ in the
+last bit between C libraries, and a log entry cannot pin their results. Each write therefore names
+the build that executed it, and a node with another build must check the rows that it stores (see
+`row_digest.py`).
 
 The floating-point check is a sample, not a proof. The sample uses arguments for which
 implementations are known to differ.
@@ -26,14 +28,16 @@ from raftsql.engine.connection import CHECKSUM_BYTES, FORMAT_VERSION
 from raftsql_common.sqlite_config import DB_CONFIG, LIMITS, PRAGMAS
 
 
-@cache
 def fingerprint() -> str:
     """Return a fingerprint of the build properties and limits that can affect results."""
-    return f"raftsql {FORMAT_VERSION}, SQLite {apsw.sqlite_lib_version()} {_build_digest()}"
+    return f"SQLite {apsw.sqlite_lib_version()}, build {build_id():08x}"
 
 
-def _build_digest() -> str:
+@cache
+def build_id() -> int:
+    """Return the 32-bit number in the fingerprint, which identifies the build in the log."""
     parts = [
+        f"format {FORMAT_VERSION}",
         apsw.sqlite3_sourceid(),
         *(option for option in sorted(apsw.compile_options) if not option.startswith("COMPILER=")),
         repr(sorted(LIMITS.items())),
@@ -46,7 +50,7 @@ def _build_digest() -> str:
         f"sqlite-vec {metadata.version('sqlite-vec')}",
         probe(),
     ]
-    return hashlib.sha256("\n".join(parts).encode()).hexdigest()[:16]
+    return int.from_bytes(hashlib.sha256("\n".join(parts).encode()).digest()[:4])
 
 
 _UNARY_FUNCTIONS: Final = (

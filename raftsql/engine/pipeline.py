@@ -148,6 +148,9 @@ class Pipeline:
             writer.pinned.set(clock_ms, seed)
             is_cheap = self.is_cheap_request(write.work, write.body, write.settings)
             request = AutocommitWrite(write.work, write.body)
+            rows = writer.row_digest
+            if rows is not None:
+                rows.start()
             result, has_effect = self._run(request, write.counters, check, is_cheap=is_cheap)
             if result is ABANDONED:
                 return None
@@ -157,11 +160,15 @@ class Pipeline:
                     self.open()  # There is nothing to replay, so later writes may join.
                 return self.append(write, WriteBody([], result=packed), packed, clock_ms, count)
             digest, failed = result_digest(result, packed), isinstance(result, Failed)
-            logged = LoggedStatement(write.work, Raw(request.body), clock_ms, seed, digest, failed)
+            logged = LoggedStatement(
+                write.work, Raw(request.body), clock_ms, seed, digest, failed,
+                row_digest=None if rows is None else rows.finish(),
+            )  # fmt: skip
             counters = None if write.counters == ZERO_COUNTERS else write.counters
             if needs_chunks(request.body):
                 return self._append_large(write, logged, counters, packed)
-            return self.append(write, WriteBody([logged], counters), packed, clock_ms, count)
+            body = WriteBody([logged], counters, build=writer.build)
+            return self.append(write, body, packed, clock_ms, count)
 
     def _append_large(
         self, write: WriteRequest, logged: LoggedStatement, counters: Counters | None, result: bytes
@@ -174,7 +181,8 @@ class Pipeline:
             self.unwind()
             result = encode(failed)
             return self.append(write, WriteBody([], result=result), result, clock_ms, None)
-        return self.append(write, WriteBody([], counters), result, clock_ms, None, chunks)
+        body = WriteBody([], counters, build=self.writer.build)
+        return self.append(write, body, result, clock_ms, None, chunks)
 
     def _run(
         self, write: AutocommitWrite, counters: Counters, check: Check, *, is_cheap: bool

@@ -4,6 +4,9 @@ The leader has already executed every statement in the log, so a replay needs no
 has to undo anything. A replay restores the statement's clock and seed, and executes the statement
 with the same function as the leader (`run`). The digest of the result is then compared with the
 leader's digest. A different result means that the data of this node or of the leader is corrupt.
+
+If a different build has executed a write, an equal result is not enough, because that build may
+have stored different values. Such a write must also have an equal row digest (`row_digest.py`).
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ from typing import Final, TypeVar
 
 from msgspec import Raw
 
-from raftsql.engine.errors import Diverged, stop_if_exhausted
+from raftsql.engine.errors import BuildMismatch, Diverged, stop_if_exhausted
 from raftsql.engine.headers import Header, decode_pair
 from raftsql.engine.interrupt import no_limit
 from raftsql.engine.statements import COMMAND_ERRORS, Statements
@@ -120,6 +123,8 @@ def replay(
         compare_results: If false, only the success or failure of each statement is compared.
 
     Raises:
+        BuildMismatch: A different build executed the command, and this node can't show that it
+            has stored the same rows.
         Diverged: The command has a different outcome than on the leader.
     """
     sessions, session, sequence = writer.sessions, header.session, header.sequence
@@ -136,14 +141,24 @@ def replay(
     if logged:
         counters = body.counters or ZERO_COUNTERS
         writer.start_write(header.settings, counters if body.interactive else None, index)
-        last = replay_statements(
-            writer, logged, None if body.interactive else counters, compare_results
-        )
-        if writer.statements.deferred_key_error() is not None:
-            raise Diverged(
-                f"the write in entry {index} succeeded on the leader, but violates a deferred"
-                " foreign key on this node"
-            )
+        is_foreign = body.build != writer.build
+        try:
+            last = replay_statements(
+                writer, logged, None if body.interactive else counters, compare_results,
+                compare_rows=is_foreign and compare_results,
+            )  # fmt: skip
+            if writer.statements.deferred_key_error() is not None:
+                raise Diverged(
+                    f"the write in entry {index} succeeded on the leader, but violates a deferred"
+                    " foreign key on this node"
+                )
+        except Diverged as error:
+            if not is_foreign:
+                raise
+            raise BuildMismatch(
+                f"entry {index} was executed by build {body.build:08x}, and can't be replayed by"
+                f" build {writer.build:08x}, because {error}"
+            ) from error
         result = result or last
     if session:
         sessions.record(index, session, sequence, header.acknowledged, result)
@@ -155,19 +170,27 @@ def replay_statements(
     logged: Iterable[LoggedStatement],
     counters: Counters | None = None,
     compare_results: bool = True,
+    *,
+    compare_rows: bool = False,
 ) -> bytes:
     """Replay statements, and compare their results with the leader's.
 
     For an autocommit write, `counters` holds the client's counters, and the return value is the
     packed result. For an interactive transaction, `counters` is None and the return value is empty.
+    If `compare_rows` is true, each statement must also have the leader's row digest.
     """
     statements, packed = writer.statements, b""
+    rows = writer.row_digest if compare_rows else None
     result: Done | Failed
     for statement in logged:
         if statement.settings is not None:
             writer.use_settings(statement.settings)
             continue
         work, body = statement.work, statement.body
+        if compare_rows:
+            if rows is None or statement.row_digest is None:
+                raise Diverged(f"a statement has no row digest to compare: {_shown(statement)}")
+            rows.start()
         writer.pinned.set(statement.clock_ms, statement.seed)
         writer.interrupter.start(no_limit)
         try:
@@ -191,13 +214,21 @@ def replay_statements(
             or (failed and not writer.connection.in_transaction)
         ):
             raise _diverged(statement, result)
+        if rows is not None and rows.finish() != statement.row_digest:
+            raise Diverged(
+                f"a statement writes different rows than on the leader: {_shown(statement)}"
+            )
     return packed
 
 
 def _diverged(statement: LoggedStatement, result: Done | Failed) -> Diverged:
-    sql = "; ".join(text for text, _ in texts_in(statement.work, statement.body))
     outcome = result.message if isinstance(result, Failed) else f"row count {result.changes}"
     return Diverged(
-        f"a statement has a different result than on the leader ({outcome}):"
-        f" {sql[:SHOWN_CHARACTERS]}"
+        f"a statement has a different result than on the leader ({outcome}): {_shown(statement)}"
     )
+
+
+def _shown(statement: LoggedStatement) -> str:
+    """Return the SQL of a statement for an error message."""
+    sql = "; ".join(text for text, _ in texts_in(statement.work, statement.body))
+    return sql[:SHOWN_CHARACTERS]

@@ -11,15 +11,17 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any, Final
 
 import apsw
 import msgspec
 
 from raftsql.engine.connection import FORMAT_VERSION
-from raftsql.engine.errors import StateMachineStopped
+from raftsql.engine.errors import StateMachineStopped, UnsupportedVersion
 from raftsql.raft.messages import Position
 from raftsql.sql.access import NO_USERS, Access, decode_access
+from raftsql.sql.commands import MAX_CLUSTER_VERSION, ClusterState, decode_cluster_state
 
 TABLES: Final = """
 CREATE TABLE sqlite_raftsql_position(
@@ -73,17 +75,21 @@ AGE: Final = "age"
 WATCHED: Final = "watched"
 """The key in the facts table for the state of the change feed (`changes.Watched`)."""
 
+CLUSTER: Final = "cluster"
+"""The key in the facts table for the `ClusterState`."""
+
 ACCESS: Final = "access"
 """The key in the facts table for the users and grants (`raftsql.sql.access.Access`)."""
 
 
 def create(connection: apsw.Connection) -> None:
-    """Create the system tables if they are missing. Reject a file with another format version."""
+    """Create the system tables if they are missing. Reject a file from another release."""
     if connection.table_exists("main", "sqlite_raftsql_position"):
-        value = get_fact(connection, FORMAT)
-        if value != b"%d" % FORMAT_VERSION:
+        check_supported(connection, cluster_state(connection))
+        value = (get_fact(connection, FORMAT) or b"").decode(errors="replace")
+        if value != str(FORMAT_VERSION):
             raise StateMachineStopped(
-                f"database {connection.filename} has format version {value!r}, but this release"
+                f"database {connection.filename} has format version {value}, but this release"
                 f" needs version {FORMAT_VERSION}; use the release of raftsql that created it"
             )
         if connection.execute(_ANY_LISTED).fetchall():  # A crash has interrupted a VACUUM.
@@ -164,6 +170,17 @@ class OutvotedLeader(msgspec.Struct, array_like=True, frozen=True):
 def outvoted_leader(connection: apsw.Connection) -> OutvotedLeader:
     value = get_fact(connection, OUTVOTED)
     return msgspec.msgpack.decode(value, type=OutvotedLeader) if value else OutvotedLeader()
+
+
+def cluster_state(connection: apsw.Connection) -> ClusterState:
+    value = get_fact(connection, CLUSTER)
+    return ClusterState() if value is None else decode_cluster_state(value)
+
+
+def check_supported(connection: apsw.Connection, state: ClusterState) -> None:
+    """Raise UnsupportedVersion if this release is too old for the cluster version in `state`."""
+    if state.version > MAX_CLUSTER_VERSION:
+        raise UnsupportedVersion(Path(connection.filename), state.version, MAX_CLUSTER_VERSION)
 
 
 def access(connection: apsw.Connection) -> Access:

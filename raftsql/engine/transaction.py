@@ -156,6 +156,8 @@ class OpenTransaction:
                 statement.sql, self.settings
             ):
                 self._release_savepoint()
+            if writer.row_digest is not None:
+                writer.row_digest.start()
             writer.pinned.set(self._clock_ms, seed)
             writer.interrupter.start(check)
             result, must_abort = self._run(statement)
@@ -241,7 +243,11 @@ class OpenTransaction:
             is_cheap = self._pipeline.is_cheap_statement(statement.sql, self.settings)
         digest = digest_in_transaction(statements, result)
         self._all_cheap &= is_cheap
-        logged = LoggedStatement(work, Raw(body), self._clock_ms, seed, digest, failed)
+        rows = self._writer.row_digest
+        logged = LoggedStatement(
+            work, Raw(body), self._clock_ms, seed, digest, failed,
+            row_digest=None if rows is None else rows.finish(),
+        )  # fmt: skip
         return self.logged.append(logged)
 
     def find_changed_read(
@@ -297,7 +303,8 @@ class OpenTransaction:
             else:
                 self._release_savepoint()
                 pipeline.transaction = None
-                body, result = WriteBody(self.logged.inline, self._counters, True, DONE), DONE
+                body = WriteBody(self.logged.inline, self._counters, True, DONE, writer.build)
+                result = DONE
                 count = len(self.logged) if self.is_cheap else None
                 chunks = self.logged if self.logged.chunk_count else None
             self._command = pipeline.append(request, body, result, clock_ms, count, chunks)

@@ -11,12 +11,15 @@ from pathlib import Path
 from typing import Final
 
 import apsw
+from msgspec.structs import replace
 
 from raftsql.engine import system_tables
 from raftsql.engine.changes import JOIN, Recorder, begin_history, watched
 from raftsql.engine.connection import open_writer
 from raftsql.engine.errors import DatabaseLocked, Interrupted, StateMachineStopped, fatal_error_for
+from raftsql.engine.fingerprint import build_id
 from raftsql.engine.interrupt import PROGRESS_STEPS, Interrupter
+from raftsql.engine.row_digest import RowDigest
 from raftsql.engine.sessions import MAX_UNSAVED_BYTES, Sessions
 from raftsql.engine.statements import Statements
 from raftsql.engine.system_tables import OutvotedLeader
@@ -26,6 +29,7 @@ from raftsql.sql.commands import (
     PRAGMA_SETTINGS,
     STATEMENT_SETTINGS,
     USER_SHIFT,
+    ClusterState,
     Counters,
     Settings,
     encode,
@@ -78,6 +82,7 @@ class Writer:
     def __init__(self, path: Path, vfs: str) -> None:
         self.path = path
         self._vfs = vfs
+        self.build = build_id()
         self.guard = Guard(self)
         self.is_stopped = False
         """Whether the connection is closed, by `close` or after an error."""
@@ -114,6 +119,11 @@ class Writer:
         """The change recorder, or None if no client is watching."""
         if self.watched.until_ms:
             self.recorder = Recorder(self.statements, self.pinned)
+        self.cluster = system_tables.cluster_state(self.connection)
+        self.row_digest: RowDigest | None = None
+        """The source of row digests, or None if all members run the same build."""
+        if self.cluster.has_mixed_builds:
+            self.row_digest = RowDigest(self.statements, self.authorizer)
 
     def _on_busy(self, tries: int) -> bool:
         if self.interrupter.is_shutting_down:
@@ -236,6 +246,16 @@ class Writer:
             self.sessions.close_of(before.users[change.name].number)
         self.statements.compiler.set_access(self.access)
 
+    def set_cluster_state(self, state: ClusterState) -> None:
+        """Store `state` in the open transaction, except that the version never decreases.
+
+        Raises:
+            UnsupportedVersion: This release is too old for the new cluster version.
+        """
+        system_tables.check_supported(self.connection, state)
+        self.cluster = replace(state, version=max(state.version, self.cluster.version))
+        system_tables.set_fact(self.connection, system_tables.CLUSTER, encode(self.cluster))
+
     def end_history(self, index: int, seed: int) -> None:
         """Invalidate change feed positions before `index`, because entries may have been lost."""
         begin_history(self.connection, index, self.clock_ms, seed)
@@ -253,7 +273,8 @@ class Writer:
         self.applied = Position(index=last.index, term=last.term)
         self._committed = (self.clock_ms, self.membership, self.access, self.watched)
         self.statements.state.end_transaction()
-        if bool(self.watched.until_ms) != (self.recorder is not None):
+        hooks = (self.recorder is not None, self.row_digest is not None)
+        if hooks != (bool(self.watched.until_ms), self.cluster.has_mixed_builds):
             self.reconnect()  # SQLite compiles statements differently with a preupdate hook.
         self._restore_like()
 

@@ -1,9 +1,9 @@
 """The handshake between nodes.
 
 Every stream and call begins with the caller's `PeerHello`, which the receiver validates before it
-reads anything else. The receiver rejects a node that has a different cluster ID, protocol version
-or SQLite build, and a node that has lost its data directory. A node that doesn't belong to a
-cluster yet uses `introduce` and `join` to find a cluster.
+reads anything else. The receiver rejects a node that has a different cluster ID or protocol
+version, a node that is too old for the cluster version, and a node that has lost its data
+directory. A node that doesn't belong to a cluster yet uses `introduce` and `join` to find one.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from typing import Any
 from raftsql.net.dialer import Dialer, SecretRejected, Unreachable
 from raftsql.raft.membership import Membership
 from raftsql.raft.messages import NodeId
+from raftsql.sql.commands import MAX_CLUSTER_VERSION
 from raftsql_proto import peers_pb2 as wire
 
 PROTOCOL = 1
@@ -37,6 +38,7 @@ class NodeInfo:
     address: str
     version: str = ""
     """The raftsql release, for error messages."""
+    max_cluster_version: int = MAX_CLUSTER_VERSION
     max_lease_ms: int = 0
     """The maximum lease duration, in milliseconds, that a leader may rely on after receiving a
     response from this node."""
@@ -57,6 +59,7 @@ class NodeInfo:
             version=self.version,
             clock_ms=time.time_ns() // 1_000_000,
             max_lease_ms=self.max_lease_ms,
+            max_cluster_version=self.max_cluster_version,
         )
 
 
@@ -85,7 +88,7 @@ def removed_message(node: NodeId) -> str:
 
 
 def check_member(
-    me: NodeInfo, hello: wire.PeerHello, membership: Membership, allow_fingerprint: str
+    me: NodeInfo, hello: wire.PeerHello, membership: Membership, cluster_version: int
 ) -> None:
     """Raise HandshakeRejected unless the caller is a peer of this node.
 
@@ -111,13 +114,13 @@ def check_member(
     member = membership.members.get(hello.node)
     if member is not None and member.identity != hello.identity:
         raise HandshakeRejected(wrong_directory_message(hello.node))
-    _check_fingerprint(me, hello, allow_fingerprint)
+    _check_cluster_version(hello, cluster_version)
 
 
-def check_joiner(me: NodeInfo, hello: wire.PeerHello, allow_fingerprint: str) -> None:
+def check_joiner(me: NodeInfo, hello: wire.PeerHello, cluster_version: int) -> None:
     """Raise HandshakeRejected unless the caller could become a peer of this node."""
     _check_protocol(me, hello)
-    _check_fingerprint(me, hello, allow_fingerprint)
+    _check_cluster_version(hello, cluster_version)
 
 
 def _check_protocol(me: NodeInfo, hello: wire.PeerHello) -> None:
@@ -128,13 +131,12 @@ def _check_protocol(me: NodeInfo, hello: wire.PeerHello) -> None:
         )
 
 
-def _check_fingerprint(me: NodeInfo, hello: wire.PeerHello, allow_fingerprint: str) -> None:
-    if hello.fingerprint not in (me.fingerprint, allow_fingerprint):
-        release = f" ({hello.version})" if hello.version else ""
+def _check_cluster_version(hello: wire.PeerHello, cluster_version: int) -> None:
+    if hello.max_cluster_version < cluster_version:
         raise HandshakeRejected(
-            f"node {hello.node}{release} has SQL fingerprint {hello.fingerprint!r}, but node"
-            f" {me.node} has {me.fingerprint!r}, so their data could diverge; install the same"
-            " versions, or set allow_fingerprint on both nodes during an upgrade"
+            f"the node at {hello.address} runs raftsql {hello.version}, which supports cluster"
+            f" versions up to {hello.max_cluster_version}, but the cluster version is"
+            f" {cluster_version}; install the release that the other nodes run"
         )
 
 

@@ -44,6 +44,9 @@ class PeerEvents(Protocol):
         """Return the committed membership. An uncommitted change must not cause a peer to be
         rejected."""
 
+    def cluster_version(self) -> int:
+        """Return the cluster version in this node's database."""
+
     def deliver(self, source: NodeId, messages: Sequence[Message]) -> bool:
         """Pass a peer's messages to the Raft core, in order. Return False if the peer has been
         removed."""
@@ -76,14 +79,7 @@ def _checked(method: str, response_type: Callable[..., Any]) -> Callable[..., Aw
 class PeerService:
     """The Peers service. The node's identity, `me`, is replaced when the node joins a cluster."""
 
-    def __init__(
-        self,
-        me: NodeInfo,
-        events: PeerEvents,
-        directory: Path = Path(),
-        *,
-        allow_fingerprint: str = "",
-    ) -> None:
+    def __init__(self, me: NodeInfo, events: PeerEvents, directory: Path = Path()) -> None:
         """Create the service. `directory` is the path of the data directory, which is used only in
         an error message."""
         self.me = me
@@ -92,8 +88,6 @@ class PeerService:
         self._events = events
         self._readers: set[asyncio.Task[None]] = set()
         """The tasks that read peers' streams."""
-        self.allow_fingerprint = allow_fingerprint
-        """An additional SQL fingerprint that is accepted during a rolling upgrade."""
         self._directory = directory.absolute()
         self._warning = ""
         self._foreign_call_at = 0.0
@@ -148,7 +142,7 @@ class PeerService:
             if self.foreign_cluster_warning and not self._is_logged:
                 self._is_logged = True
                 log.error("clients may read the wrong data from this node: %s", self._warning)
-        check_member(self.me, hello, self._events.membership(), self.allow_fingerprint)
+        check_member(self.me, hello, self._events.membership(), self._events.cluster_version())
 
     @property
     def foreign_cluster_warning(self) -> str:
@@ -189,7 +183,7 @@ class PeerService:
 
     async def Join(self, request: wire.JoinRequest, context: Context) -> wire.JoinResponse:
         try:
-            check_joiner(self.me, request.hello, self.allow_fingerprint)
+            check_joiner(self.me, request.hello, self._events.cluster_version())
         except HandshakeRejected as error:
             return wire.JoinResponse(accepted=False, reason=str(error))
         return await self._events.join(request)

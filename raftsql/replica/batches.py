@@ -26,7 +26,7 @@ from raftsql.engine.cost import MAX_CHEAP_BYTES, MAX_CHEAP_STATEMENTS
 from raftsql.engine.pipeline import Executed
 from raftsql.raft.ready import DropReason, ProposalDropped
 from raftsql.replica.requests import StatementCheck, Write, is_abandoned, not_leader, out_of_time
-from raftsql.sql.commands import CommandKind, ErrorCode, encode_command
+from raftsql.sql.commands import REQUIRED_CLUSTER_VERSION, CommandKind, ErrorCode, encode_command
 
 if TYPE_CHECKING:
     from raftsql.replica.replica import Replica
@@ -150,7 +150,8 @@ class WriteBatcher:
         remaining = commands[::-1]
         for number, write in enumerate(batch):
             if write.kind is not CommandKind.WRITE:
-                others.append(write)
+                if self._is_enabled(write):
+                    others.append(write)
             elif not remaining:
                 self._replica.writes.put_back(batch[number:])
                 break
@@ -163,6 +164,17 @@ class WriteBatcher:
         if writes or others:
             self._propose(writes, others, payloads + [self._command(other) for other in others])
         self._finish()
+
+    def _is_enabled(self, write: Write) -> bool:
+        """Return whether every member can apply a command. Otherwise, reject the command."""
+        required, current = REQUIRED_CLUSTER_VERSION[write.kind], self._io.machine.cluster.version
+        if required > current:
+            write.reply.rejected(
+                ErrorCode.BAD_REQUEST,
+                f"{write.kind.name} requires cluster version {required}, but the cluster version is"
+                f" {current}; upgrade and start every node that `raftsql members` lists",
+            )
+        return required <= current
 
     def _command(self, write: Write) -> bytes:
         return encode_command(

@@ -15,6 +15,10 @@ There are four kinds of fault:
   fetches a snapshot from one of them.
 * `Divergence`: an entry produced a different result here than on its leader. Either node can be the
   corrupt one, so the voters decide.
+* `ForeignWrite`: a different build executed an entry, and this node can't show that it gets the
+  same rows. The leader's rows are correct, because clients may have read them, so there is no vote.
+  The node fetches a snapshot from any node that has applied the entry. If all voters have stopped
+  at the entry, the voter with the lowest ID applies the entry anyway, and the others copy its data.
 
 In a divergence, a node that stopped at the entry votes with the checksum of its data. A node that
 has applied the entry votes for the leader's data, because it got the leader's result.
@@ -30,7 +34,7 @@ In the last case, the nodes of the majority store their agreed checksum in the d
 (`OutvotedLeader`), and keep voting with that checksum. Otherwise, a voter that reaches the entry
 later would see that they have applied it, and count them as agreeing with the leader.
 
-See docs/decisions/0015-divergence.md.
+See docs/decisions/0015-divergence.md and docs/decisions/0030-rolling-upgrades.md.
 """
 
 from __future__ import annotations
@@ -42,7 +46,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 from msgspec import Struct
 
-from raftsql.engine.errors import Diverged, is_repairable
+from raftsql.engine.errors import BuildMismatch, Diverged, is_repairable
 from raftsql.engine.system_tables import OutvotedLeader
 from raftsql.raft.membership import decode
 from raftsql.raft.messages import NodeId
@@ -78,6 +82,11 @@ NO_MAJORITY: Final = (
 CONFLICT: Final = (
     "entry {index} was committed by a corrupt leader, and can't be applied to the majority's data."
     " Decide which data to keep (docs/operations/runbooks/divergence.md)"
+)
+
+NO_SOURCE: Final = (
+    "no reachable node has applied entry {index}. Start any voter that is down, or restart this"
+    " node with the build that executed the entry (docs/operations/upgrade.md)"
 )
 
 
@@ -126,7 +135,13 @@ class StuckReader(Struct, frozen=True):
     )
 
 
-Fault: TypeAlias = StuckReader | ApplyFailed | Outvoted | Divergence
+class ForeignWrite(Struct, frozen=True):
+    reason: str
+    index: int
+    term: int
+
+
+Fault: TypeAlias = StuckReader | ApplyFailed | Outvoted | Divergence | ForeignWrite
 
 
 # Actions.
@@ -153,12 +168,14 @@ class Reopen(Struct, frozen=True):
     """Reopen the database.
 
     If `outvoted` is set, also record in the database that a majority found the data of the leader
-    `outvoted` to be corrupt.
+    `outvoted` to be corrupt. If `adopted_term` is set, apply the writes of that term without
+    comparing their results.
     """
 
     outvoted: OutvotedLeader | None = None
     evicts_readers: bool = False
     """Whether to invalidate the read snapshots of other processes."""
+    adopted_term: int = 0
 
 
 Action: TypeAlias = Wait | ComputeChecksum | Fetch | Reopen
@@ -225,6 +242,8 @@ class Repair:
         vote = None
         if isinstance(fault, Divergence) and fault.index == index:
             vote = fault.checksum
+        elif isinstance(fault, ForeignWrite) and fault.index == index:
+            vote = b"node %d" % self._node.id  # This node has stopped, but agrees with no other.
         elif machine.applied.index >= index and not isinstance(fault, Outvoted):
             vote = machine.outvoted.checksum
         return RepairStatus(self._node.id, machine.applied.index, vote)
@@ -238,13 +257,16 @@ class Repair:
         # repair is waiting, and that repair must still finish.
         former = decode(machine.membership).voters if machine.membership else ()
         has_peers = bool({*node.membership.voters, *former} - {node.id})
-        if self.fault is not None or not has_peers or not is_repairable(error):
+        is_foreign = isinstance(error, BuildMismatch)
+        if self.fault is not None or not (is_foreign or (has_peers and is_repairable(error))):
             return None
         applied = machine.applied.index
         if not isinstance(error, Diverged):
             return ApplyFailed(str(error), max(node.applying_index, applied))
         term = node.log.term(applied + 1)
         assert term is not None, "the entry being applied must be in the log"
+        if is_foreign:
+            return ForeignWrite(str(error), applied + 1, term)
         fault = Divergence(str(error), applied + 1, term)
         if fault.term == machine.outvoted.term:
             fault.checksum = machine.outvoted.checksum
@@ -269,10 +291,16 @@ class Repair:
     def begin(self, fault: Fault, now_ms: int) -> None:
         """Stop applying entries and serving requests."""
         is_consecutive = self.count and now_ms - self._finished_ms < CONSECUTIVE_MS
-        self._consecutive = self._consecutive + 1 if is_consecutive else 1
         self._not_before_ms = now_ms
-        if is_consecutive:
-            self._not_before_ms += min(BACKOFF_MS << (self._consecutive - 2), MAX_BACKOFF_MS)
+        if isinstance(fault, ForeignWrite):
+            # The delay must not grow, because this node takes over when the leader is upgraded.
+            self._consecutive = 0
+            if is_consecutive:
+                self._not_before_ms = self._finished_ms + BACKOFF_MS
+        else:
+            self._consecutive = self._consecutive + 1 if is_consecutive else 1
+            if self._consecutive > 1:
+                self._not_before_ms += min(BACKOFF_MS << (self._consecutive - 2), MAX_BACKOFF_MS)
         self.count += 1
         self.fault, self._waits_for = fault, ""
         self._replica.suspend(self.reason, is_outvoted=isinstance(fault, Outvoted))
@@ -282,10 +310,12 @@ class Repair:
 
         The list is empty if `next_action` needs no statuses.
         """
-        if not isinstance(self.fault, Divergence) or self.fault.checksum is None:
+        fault, me, membership = self.fault, self._node.id, self._node.membership
+        if isinstance(fault, ForeignWrite):
+            return fault.index, [node for node in membership.members if node != me]
+        if not isinstance(fault, Divergence) or fault.checksum is None:
             return 0, []
-        me = self._node.id
-        return self.fault.index, [node for node in self._node.membership.voters if node != me]
+        return fault.index, [node for node in membership.voters if node != me]
 
     def next_action(self, statuses: Collection[RepairStatus], now_ms: int) -> Action:
         """Return the next action, given the statuses of the polled nodes that responded."""
@@ -300,6 +330,8 @@ class Repair:
         match fault:
             case Divergence():
                 return self._resolve(fault, [self.status(fault.index), *statuses])
+            case ForeignWrite():
+                return self._find_source(fault, [self.status(fault.index), *statuses])
             case Outvoted():
                 # The snapshot must contain every write that this node may have acknowledged.
                 return Fetch(fault.majority, self._replica.io.machine.applied.index)
@@ -308,6 +340,25 @@ class Repair:
                 return Fetch(sorted(others, key=lambda other: other != node.leader), fault.index)
             case _:
                 return Reopen()
+
+    def _find_source(self, fault: ForeignWrite, statuses: Collection[RepairStatus]) -> Action:
+        """Choose the node whose result of a foreign write this node takes."""
+        node, voters = self._node, self._node.membership.voters
+        reached = [status for status in statuses if status.vote is not None]
+        if ahead := [status for status in reached if status.applied >= fault.index]:
+            ahead.sort(key=lambda status: (status.node != node.leader, -status.applied))
+            return Fetch([status.node for status in ahead], fault.index)
+        # If this node has adopted the term already, the write has failed on this build.
+        may_adopt = node.id == min(voters) and fault.term != self._replica.io.machine.adopted_term
+        if not (may_adopt and {status.node for status in reached} >= set(voters)):
+            return self.wait_for(NO_SOURCE.format(index=fault.index))
+        log.warning(
+            "no voter can reproduce entry %d: this node applies the remaining writes of term %d"
+            " with its own build, and their results can differ from those that clients received",
+            fault.index, fault.term,
+        )  # fmt: skip
+        self.differed_at = max(self.differed_at, fault.index)
+        return Reopen(adopted_term=fault.term)
 
     def _resolve(self, fault: Divergence, statuses: Collection[RepairStatus]) -> Action:
         voters = self._node.membership.voters

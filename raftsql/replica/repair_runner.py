@@ -22,6 +22,7 @@ from raftsql.replica.repair import (
     ComputeChecksum,
     Fault,
     Fetch,
+    ForeignWrite,
     Outvoted,
     Reopen,
     Repair,
@@ -89,7 +90,10 @@ class RepairRunner:
         if isinstance(fault, Outvoted):
             self._installer.jobs.cancel()  # No backup or snapshot may be made of corrupt data.
         self._repair.begin(fault, self._now_ms())
-        log.error("%s", self._repair.reason, exc_info=error)
+        if isinstance(fault, ForeignWrite):
+            log.warning("%s", self._repair.reason)  # This is expected during an upgrade.
+        else:
+            log.error("%s", self._repair.reason, exc_info=error)
         self._task = asyncio.create_task(self._run())
         self._wake()
         return True
@@ -159,6 +163,7 @@ class RepairRunner:
         if not self._stores.machine.is_stopped:
             return  # A snapshot from the leader was installed first.
         self._installer.reopen_database(evicts_readers=action.evicts_readers)
+        self._stores.machine.adopted_term = action.adopted_term
         if action.outvoted is not None:
             self._stores.machine.record_outvoted(action.outvoted)
 

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from raftsql.raft.messages import Envelope, NodeId
 from raftsql.raft.ready import RoleChange
@@ -44,11 +44,19 @@ class PeerFiles(Protocol):
         """
 
 
+class Release(NamedTuple):
+    """The software that a node runs."""
+
+    version: str
+    fingerprint: str
+    max_cluster_version: int
+
+
 class Transport(Protocol):
     """The connections to the other nodes. The replica does not use them before it is started."""
 
-    versions: dict[NodeId, str]
-    """The raftsql version of each peer, as of its last handshake."""
+    releases: dict[NodeId, Release]
+    """The release of each node, including this one. A peer's entry is from its last handshake."""
 
     @property
     def files(self) -> PeerFiles: ...

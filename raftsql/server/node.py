@@ -51,6 +51,7 @@ from raftsql.server.logs import ExitContext, LogContext
 from raftsql.server.peers import Peers
 from raftsql.server.settings import ServeSettings, group_id, is_loopback, requires_login
 from raftsql.server.status import describe
+from raftsql.server.upgrades import track_releases
 from raftsql.sql.classify import Mode
 from raftsql.storage.datadir import DataDir
 from raftsql.storage.files import Files
@@ -117,12 +118,7 @@ class NodeServer:
         self.database = DatabaseService(self.clients, self.idempotency_keys)
         self.users = UsersService(self.authenticator)
         self.peers = Peers(settings, bootstrap, self.clients, self._spawn)
-        self.peer_service = PeerService(
-            bootstrap.me,
-            self.peers,
-            settings.data_dir,
-            allow_fingerprint=settings.allow_fingerprint,
-        )
+        self.peer_service = PeerService(bootstrap.me, self.peers, settings.data_dir)
         self.started_at = time.time()
         self._tasks: set[asyncio.Task[None]] = set()
         self.archiver: Archiver | None = None
@@ -208,6 +204,9 @@ class NodeServer:
             self._spawn(LocalReads(stores.shared, replica_loop).run())
         self._restart_archiver(replica_loop)
         self._spawn(self._verify_periodically(replica_loop))
+        self._spawn(track_releases(replica_loop, lambda: self._spawn(self._verify_upgrade())))
+        if me.dialer.secret.is_rotating:
+            self._spawn(self.users.reencrypt_passwords())
         if me.dialer.certificates is None and not is_loopback(settings.listen):
             self._spawn(self._warn_of_plain_text())
         return replica_loop
@@ -257,6 +256,18 @@ class NodeServer:
             if report["equal"] and report["complete"]:
                 equal_at, attempts = report["index"], 0
 
+    async def _verify_upgrade(self) -> None:
+        """Compare the checksums of all nodes, which run the same build again."""
+        try:
+            report = await self.admin.verify(VERIFY_TIMEOUT_SECONDS, throttled=True)
+        except ProposalFailed as error:
+            log.warning("cannot verify the replicas after the upgrade: %s", error)
+            return
+        if report["equal"] and report["complete"]:
+            log.info("verified the replicas after the upgrade: all nodes are equal")
+        else:
+            log.warning("cannot confirm that the replicas are equal; run `raftsql verify`")
+
     def reconfigure(self, settings: ServeSettings) -> None:
         """Apply the reloadable settings to the running node."""
         before, self.settings = self.settings, settings
@@ -265,7 +276,6 @@ class NodeServer:
         except OSError as error:
             log.error("cannot open the new audit log, so the old one stays in use: %s", error)
         self.clients.request_metrics.set_slow_ms(settings.slow_statement_ms)
-        self.peer_service.allow_fingerprint = settings.allow_fingerprint
         if self.replica_loop is None:
             return
         self._configure(self.replica_loop)

@@ -28,6 +28,7 @@ from raftsql.raft.membership import AddMember, Member, Membership, UpdateMember
 from raftsql.raft.messages import Envelope, NodeId, Removed
 from raftsql.raft.ready import ProposalDropped, RoleChange, RoleName
 from raftsql.replica.loop import ReplicaLoop, wall_ms
+from raftsql.replica.transport import Release
 from raftsql.server.bootstrap import Bootstrap
 from raftsql.server.settings import ServeSettings
 from raftsql_proto import peers_pb2 as wire
@@ -58,7 +59,7 @@ class ServerObserver(Protocol):
 class Peers:
     """This node's connections to the other members of the cluster.
 
-    Before `start`, only `membership`, `introduce` and `join` may be used to serve requests.
+    Before `start`, requests may use only `membership`, `cluster_version`, `introduce` and `join`.
     """
 
     def __init__(
@@ -75,8 +76,8 @@ class Peers:
         self._spawn = spawn
         self._is_started = False
         self.observers: list[ServerObserver] = []
-        self.versions: dict[NodeId, str] = {}
-        """The release of each other node, as of its last handshake."""
+        self.releases: dict[NodeId, Release] = {}
+        """The release of this node, and of each other node as of its last handshake."""
         self._unlisted: dict[NodeId, Member] = {}
         """Peers that have connected but are not yet members according to this node's log."""
         self._moved: dict[NodeId, tuple[str, Member]] = {}
@@ -93,7 +94,8 @@ class Peers:
     def start(self, replica_loop: ReplicaLoop, files: FileTransfer) -> None:
         self.files = files
         self._is_started = True
-        self._me = self._bootstrap.me
+        me = self._me = self._bootstrap.me
+        self.releases[me.node] = Release(me.version, me.fingerprint, me.max_cluster_version)
         self._replica_loop = replica_loop
         self._node = replica_loop.node
         self.links = PeerLinks(self._me, self)
@@ -262,10 +264,15 @@ class Peers:
     def membership(self) -> Membership:
         return self._node.committed_membership if self._is_started else Membership()
 
+    def cluster_version(self) -> int:
+        return self._replica_loop.machine.cluster.version if self._is_started else 0
+
     def peer_connected(self, hello: wire.PeerHello) -> None:
         """Record that a peer is alive, and connect to the peer even if it is not a member yet."""
         self._node.report_max_lease(hello.node, hello.max_lease_ms)
-        self.versions[hello.node] = hello.version
+        self.releases[hello.node] = Release(
+            hello.version, hello.fingerprint, hello.max_cluster_version
+        )
         self._replica_loop.clock.observe(hello.node, hello.clock_ms)
         self._record_address(hello.node, Member(hello.address, hello.identity))
         self.links.reconnect(hello.node)

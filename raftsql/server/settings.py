@@ -276,9 +276,6 @@ class ServeSettings:
     max_ready_lag_entries: int = _reloadable(
         1_000, ENTRIES, "Maximum number of committed but unapplied entries before /readyz fails"
     )
-    allow_fingerprint: str = _reloadable(
-        "", TEXT, "Additional SQL fingerprint to accept from peers during a rolling upgrade"
-    )
     tls_cert: str = _setting(
         "", FILE, "TLS certificate file of this node, including intermediate certificates"
     )

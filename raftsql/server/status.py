@@ -48,6 +48,8 @@ class MemberStatus(Struct):
     replication_state: str | None
     last_contact_ms: int | None
     version: str | None
+    fingerprint: str | None
+    max_cluster_version: int | None
 
 
 class WriteLockHolder(Struct):
@@ -114,6 +116,9 @@ class NodeStatus(Struct, kw_only=True):
     certificates_valid_until: dict[str, datetime] = {}
     archive: dict[str, Any] | None = None
     last_verify: dict[str, Any] | None = None
+    cluster_version: int = 0
+    mixed_builds: bool = False
+    passwords_to_reencrypt: int = 0
 
 
 def describe(server: NodeServer) -> NodeStatus:
@@ -134,6 +139,7 @@ def describe(server: NodeServer) -> NodeStatus:
     status.certificates_valid_until = server.tls.valid_until()
     status.archive = server.archiver.status() if server.archiver is not None else None
     status.last_verify = server.admin.verified
+    status.passwords_to_reencrypt = len(server.authenticator.users_to_reencrypt())
     return status
 
 
@@ -174,15 +180,17 @@ def replica_status(replica_loop: ReplicaLoop, address: str) -> NodeStatus:
         failure=str(replica_loop.failure) if replica_loop.failure else None,
         members=member_statuses(replica_loop, status),
         removed=list(status.membership.removed),
+        cluster_version=stores.machine.cluster.version,
+        mixed_builds=stores.machine.cluster.has_mixed_builds,
     )
 
 
 def member_statuses(replica_loop: ReplicaLoop, status: Status) -> list[MemberStatus]:
     """Return the members and their versions. On the leader, include their replication progress."""
     members = []
-    versions = {**replica_loop.transport.versions, status.node: raftsql.__version__}
     for node, member in sorted(status.membership.members.items()):
         peer, is_self = status.peers.get(node), node == status.node
+        release = replica_loop.transport.releases.get(node)
         members.append(
             MemberStatus(
                 node_id=node,
@@ -193,7 +201,9 @@ def member_statuses(replica_loop: ReplicaLoop, status: Status) -> list[MemberSta
                 match_index=status.last.index if is_self else peer and peer.match,
                 replication_state=peer and str(peer.state),
                 last_contact_ms=0 if is_self else peer and peer.last_contact_ms,
-                version=versions.get(node) or None,
+                version=release and release.version,
+                fingerprint=release and release.fingerprint,
+                max_cluster_version=release and release.max_cluster_version,
             )
         )
     return members

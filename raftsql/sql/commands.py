@@ -78,6 +78,30 @@ class CommandKind(IntEnum):
     """A WRITE whose statements are in the preceding chunks. The body is a `ChunkedWrite`."""
     DISCARD_CHUNKS = 15
     """Follows the chunks of a write that was rolled back. There is no body."""
+    CLUSTER_STATE = 16
+    """Raises the cluster version, or records whether builds are mixed. The body is a
+    `ClusterState`."""
+
+
+MAX_CLUSTER_VERSION: Final = 1
+"""The highest cluster version that this release supports.
+
+A release that adds replicated behavior increments this number, and enables the behavior only if
+`ClusterState.version` has reached the new number. See docs/decisions/0030-rolling-upgrades.md.
+"""
+
+REQUIRED_CLUSTER_VERSION: Final = dict.fromkeys(CommandKind, 1)
+"""The cluster version that introduced each kind of command. The leader rejects a command until the
+cluster has reached that version."""
+
+
+class ClusterState(msgspec.Struct, array_like=True, frozen=True):
+    """What the members' releases have in common. The leader keeps this state up to date."""
+
+    version: int = 1
+    """The cluster version, which every member supports. The version never decreases."""
+    has_mixed_builds: bool = False
+    """Whether members have different fingerprints. If so, writes carry row digests."""
 
 
 THROTTLED: Final = b"gently"
@@ -122,6 +146,9 @@ class LoggedStatement(msgspec.Struct, array_like=True, frozen=True):
     """The new settings for the rest of the transaction, or None for an ordinary statement. If this
     field is set, `body` is not executed. The body then contains the equivalent PRAGMAs, for display
     to operators."""
+    row_digest: int | None = None
+    """The digest of the rows that the statement wrote on the leader, or None if the leader computed
+    none. See `raftsql.engine.row_digest`."""
 
 
 class Counters(msgspec.Struct, array_like=True, frozen=True):
@@ -150,6 +177,8 @@ class WriteBody(msgspec.Struct, array_like=True, frozen=True):
     result: bytes = b""
     """The encoded result for the client. The field is empty for an autocommit write that nodes
     replay, because each node computes the result during the replay."""
+    build: int = 0
+    """The build ID of the leader that executed the statements. See `raftsql.engine.fingerprint`."""
 
 
 class ChunkedWrite(msgspec.Struct, array_like=True, frozen=True):
@@ -207,6 +236,8 @@ decode_chunked_write = msgspec.msgpack.Decoder(ChunkedWrite).decode
 decode_open_session = msgspec.msgpack.Decoder(OpenSession).decode
 
 decode_restore = msgspec.msgpack.Decoder(Restore).decode
+
+decode_cluster_state = msgspec.msgpack.Decoder(ClusterState).decode
 
 decode_number = msgspec.msgpack.Decoder(int).decode
 

@@ -130,11 +130,9 @@ def test_oversized_randomblob_fails_only_its_command(harness: Any) -> None:
 def test_fingerprint_depends_on_floating_point_probe(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    here = compute_fingerprint()
+    here = fingerprint.build_id()
     monkeypatch.setattr(fingerprint, "probe", lambda: "another library's")
-    compute_fingerprint.cache_clear()
-    assert compute_fingerprint() != here
-    compute_fingerprint.cache_clear()
+    assert fingerprint.build_id.__wrapped__() != here
 
 
 @pytest.fixture

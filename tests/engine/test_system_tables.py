@@ -102,5 +102,5 @@ def test_rejects_other_format_version(harness: Any) -> None:
     connection = apsw.Connection(str(path))
     system_tables.set_fact(connection, system_tables.FORMAT, b"99")
     connection.close()
-    with pytest.raises(StateMachineStopped, match="format version b'99'"):
+    with pytest.raises(StateMachineStopped, match="format version 99"):
         StateMachine.open(path)

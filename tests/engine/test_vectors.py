@@ -192,9 +192,9 @@ def test_virtual_tables_and_extension_loading_are_unavailable(connection: apsw.C
 
 
 def test_fingerprint_covers_sqlite_vec(monkeypatch: pytest.MonkeyPatch) -> None:
-    before, version = fingerprint.fingerprint(), metadata.version
+    before, version = fingerprint.build_id(), metadata.version
     monkeypatch.setattr(metadata, "version", lambda name: "0" if "vec" in name else version(name))
-    assert fingerprint.fingerprint.__wrapped__() != before
+    assert fingerprint.build_id.__wrapped__() != before
 
 
 @pytest.mark.e2e

@@ -46,6 +46,9 @@ def me(node: int, *, cluster: int = 1, address: str = "h:1") -> NodeInfo:
 class FakeEvents:
     """The only part of `PeerEvents` that file transfers use."""
 
+    def cluster_version(self) -> int:
+        return 1
+
     def membership(self) -> Membership:
         return Membership()
 

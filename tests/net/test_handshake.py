@@ -47,7 +47,7 @@ async def rejection(one: Node) -> tuple[str, bool]:
     [
         pytest.param({"cluster": 0xBAD}, "cluster bad", id="different cluster"),
         pytest.param({"identity": "new disk"}, "data directory", id="different data directory"),
-        pytest.param({"fingerprint": "sqlite-2"}, "allow_fingerprint", id="different SQLite"),
+        pytest.param({"max_cluster_version": 0}, "cluster version", id="old release"),
     ],
 )
 async def test_rejects_caller_with_mismatched_identity(
@@ -129,10 +129,9 @@ async def test_does_not_send_to_node_with_different_data_directory() -> None:
     await two.stop()
 
 
-async def test_accepts_allowed_fingerprint() -> None:
+async def test_accepts_different_fingerprint() -> None:
     one, two = pair()
     set_identity(one, fingerprint="sqlite-2")
-    two.allow_fingerprint = "sqlite-2"
     await two.start()
     links = one.links()
     links.send(to_node_2(m.Heartbeat(1, 0, 1)))
@@ -223,14 +222,14 @@ async def test_join_returns_assigned_node_id(nodes: tuple[Node, Node]) -> None:
     assert two.events == [("join", request)]
 
 
-async def test_rejects_join_with_different_fingerprint(nodes: tuple[Node, Node]) -> None:
+async def test_rejects_join_of_release_older_than_cluster_version(nodes: tuple[Node, Node]) -> None:
     one, two = nodes
-    set_identity(one, cluster=0, node=0, fingerprint="sqlite-2")
+    set_identity(one, cluster=0, node=0)
+    two.version = 2
     response = await handshake.join(two.me.address, one.me, seconds=5.0)
     assert response is not None
     assert not response.accepted
-    assert "'sqlite-2'" in response.reason
-    assert "'sqlite-1'" in response.reason
+    assert "cluster version" in response.reason
     assert two.events == []
 
 

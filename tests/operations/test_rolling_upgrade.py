@@ -1,14 +1,13 @@
 """Rolling upgrades under load, following docs/operations/upgrade.md.
 
-The new release is a copy of this source tree with a different version number. Some tests also
-change its SQL fingerprint, to simulate a new version of SQLite.
+The new release is a modified copy of this source tree. It has a different fingerprint, computes a
+different result for `sin`, and supports cluster version 2, which it requires for VACUUM.
 """
 
 from __future__ import annotations
 
-import os
+import math
 import shutil
-import signal
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -25,7 +24,12 @@ pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(180)]
 
 NEXT = "9.9.9"
 UPGRADE = "upgrade.md"
-EXAMPLE_FINGERPRINT = "raftsql 1, SQLite 3.54.1 0123456789abcdef"
+NEXT_SINE = 1.5
+
+NEXT_COMMANDS = """
+MAX_CLUSTER_VERSION = 2
+REQUIRED_CLUSTER_VERSION[CommandKind.VACUUM] = 2
+"""
 
 
 def replace_in_file(path: Path, old: str, new: str) -> None:
@@ -34,17 +38,25 @@ def replace_in_file(path: Path, old: str, new: str) -> None:
     path.write_text(text.replace(old, new))
 
 
-def next_release(directory: Path, *, another_sqlite: bool) -> Path:
-    """Copy the source tree, and change its version and optionally its SQL fingerprint."""
+@pytest.fixture(scope="module")
+def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return the source tree of the new release."""
+    directory = tmp_path_factory.mktemp("next")
     for name in ("raftsql", "driver", "shell", "proto"):
         # Copy the bytecode too, except for temporary files that another process is writing.
         being_written = shutil.ignore_patterns("*.pyc.*")
         shutil.copytree(ROOT / name, directory / name, ignore=being_written)
-    init = directory / "raftsql" / "__init__.py"
-    replace_in_file(init, f'__version__ = "{driver.__version__}"', f'__version__ = "{NEXT}"')
-    if another_sqlite:
-        fingerprint = directory / "raftsql" / "engine" / "fingerprint.py"
-        replace_in_file(fingerprint, "        probe(),\n", '        probe(),\n        "next",\n')
+    package = directory / "raftsql"
+    replace_in_file(package / "__init__.py", f'= "{driver.__version__}"', f'= "{NEXT}"')
+    replace_in_file(package / "engine" / "fingerprint.py", " probe(),\n", ' probe(), "next",\n')
+    replace_in_file(
+        package / "engine" / "connection.py",
+        "    pinned.install(connection)\n",
+        "    pinned.install(connection)\n"
+        f"    connection.create_scalar_function('sin', lambda _: {NEXT_SINE}, 1)\n",
+    )
+    with (package / "sql" / "commands.py").open("a") as file:
+        file.write(NEXT_COMMANDS)
     return directory
 
 
@@ -65,33 +77,23 @@ class Machine(Node):
         self.process = launch(self.command(), self.log, environment(self.release), self.release)
         return self
 
-    def operator(self, **values: str) -> Operator:
-        """Return an `Operator` that uses the installed release.
-
-        The keyword `fingerprint` replaces the example fingerprint in the documented commands.
-        """
+    def operator(self) -> Operator:
+        """Return an `Operator` for this machine."""
         number = len(list(self.directory.parent.glob("operator*")))
-        return Operator(
-            self.directory.parent / f"operator{number}",
-            {
-                "/etc/raftsql/node.toml": str(self.config),
-                "10.0.0.1:4001": self.address,
-                EXAMPLE_FINGERPRINT: values.get("fingerprint", "unused"),
-            },
-            self._systemctl,
-            self.release,
-        )
+        directory = self.directory.parent / f"operator{number}"
+        return Operator(directory, {"10.0.0.1:4001": self.address}, self._systemctl)
 
     def _systemctl(self, verb: str) -> None:
-        if verb == "reload":
-            assert self.process is not None
-            reloads = self.output().count("reloaded the settings")
-            os.kill(self.process.pid, signal.SIGHUP)
-            wait_until(lambda: self.output().count("reloaded the settings") > reloads, "the reload")
-        else:
-            assert verb == "restart"
-            assert self.stop() == 0
-            self.start()
+        assert verb == "restart"
+        assert self.stop() == 0
+        self.start()
+
+    def data_files(self) -> dict[Path, bytes]:
+        """Return the contents of the data directory, without the lock and SQLite's WAL index."""
+        files = (path for path in self.directory.rglob("*") if path.is_file())
+        return {
+            path: path.read_bytes() for path in files if not path.name.endswith(("lock", "-shm"))
+        }
 
     def versions(self) -> list[str]:
         return [member["version"] for member in self.status().get("members", [])]
@@ -144,61 +146,84 @@ def upgrade(machine: Machine, release: Path) -> None:
     )
 
 
-def fingerprint_of(release: Path, directory: Path) -> str:
-    operator = Operator(directory, {}, lambda _: None, release)
-    (result,) = operator.run_all(block(UPGRADE, "raftsql version"))
-    name, _, fingerprint = result.stdout.splitlines()[1].partition(": ")
-    assert name == "fingerprint"
-    return fingerprint
+def assert_sines(machines: list[Machine], expected: list[float]) -> None:
+    """Wait until every node has as many sines as expected, and check the stored values."""
+    for machine in machines:
+        own = f"raftsql://{machine.address}/"
+
+        def sines(own: str = own) -> list[float]:
+            try:
+                with driver.connect(own, autocommit=True, consistency="stale") as connection:
+                    return [x for (x,) in connection.execute("SELECT x FROM sine ORDER BY rowid")]
+            except driver.OperationalError:
+                return []
+
+        wait_until(lambda: len(sines()) == len(expected), "the node to have the rows")
+        wait_until(lambda it=machine: it.status()["ready"], "the node to become ready")  # type: ignore[misc]
+        assert sines() == expected
 
 
-def test_rolling_upgrade_fails_no_request(machines: list[Machine], tmp_path: Path) -> None:
-    release = next_release(tmp_path / "next", another_sqlite=False)
-    with Load(url(machines)) as load:
+def assert_verified(machine: Machine) -> None:
+    (compared,) = machine.operator().run_all(block(UPGRADE, "raftsql verify"))
+    assert "all nodes are equal" in compared.stdout
+
+
+def test_rolling_upgrade(machines: list[Machine], release: Path) -> None:
+    first, second, last = leader_last(machines)
+    sine = "INSERT INTO sine VALUES (sin(1))"
+    with Load(url(machines)) as load, driver.connect(url(machines), autocommit=True) as connection:
+        connection.execute("CREATE TABLE sine(x)")
+        upgrade(first, release)
+        wait_until(lambda: last.status()["mixed_builds"], "row digests")
+        upgrade(second, release)
+        wait_until_known(machines, [driver.__version__, NEXT, NEXT])
         load.wait_for_progress(wait_until)
-        for count, machine in enumerate(leader_last(machines), 1):
-            upgrade(machine, release)
-            load.wait_for_progress(wait_until)
-            wait_until_known(machines, [driver.__version__] * (3 - count) + [NEXT] * count)
-            output = machine.operator().run_all(block(UPGRADE, "raftsql members"))[0].stdout
-            assert output.count(NEXT) == count
-            assert output.count(driver.__version__) == 3 - count
+
+        # The majority computes a different value, but must keep the value of the old leader.
+        assert last.is_leader()
+        connection.execute(sine)
+        assert_sines(machines, [math.sin(1)])
+
+        # A new leader must not use new behavior while an old node is a member.
+        last.operator().run_all([f"raftsql transfer --url {last.address}"])
+        connection.execute(sine)
+        assert_sines(machines, [math.sin(1), NEXT_SINE])
+        with pytest.raises(driver.Error, match="cluster version 2"):
+            connection.execute("VACUUM")
+
+        upgrade(last, release)
+        wait_until(lambda: last.status()["cluster_version"] == 2, "the new cluster version")
+        assert not last.status()["mixed_builds"]
+        connection.execute("VACUUM")
+        load.wait_for_progress(wait_until)
     with driver.connect(url(machines)) as connection:
         load.assert_complete(connection)
+    wait_until(lambda: any("verified the replicas" in m.output() for m in machines), "verify")
+    assert_verified(first)
+
+    # The old release must reject the data directory now.
+    assert last.stop() == 0
+    before, last.release = last.data_files(), ROOT
+    assert last.start().wait_for_exit() != 0
+    assert "cluster version 2" in last.output().splitlines()[-1]
+    assert last.data_files() == before
 
 
-def test_rolling_upgrade_to_new_sql_fingerprint(machines: list[Machine], tmp_path: Path) -> None:
-    release = next_release(tmp_path / "next", another_sqlite=True)
-    old = machines[0].status()["fingerprint"]
-    new = fingerprint_of(release, tmp_path / "look")
-    assert old != new
-    allow, forget = block(UPGRADE, "echo"), block(UPGRADE, "sed")
-    with Load(url(machines)) as load:
-        load.wait_for_progress(wait_until)
-        for machine in machines:
-            machine.operator(fingerprint=new).run_all(allow)
-        for machine in leader_last(machines):
-            machine.operator(fingerprint=old).run_all([forget[0], allow[0]])
-            upgrade(machine, release)
-            load.wait_for_progress(wait_until)
-        for machine in machines:
-            machine.operator().run_all(forget)
-            assert "allow_fingerprint" not in machine.config.read_text()
-        (compared,) = machines[0].operator().run_all(block(UPGRADE, "raftsql verify"))
-        assert "all nodes are equal" in compared.stdout
-    with driver.connect(url(machines)) as connection:
-        load.assert_complete(connection)
-    assert {machine.status()["fingerprint"] for machine in machines} == {new}
-
-
-def test_rejects_node_with_fingerprint_that_was_not_allowed(
-    machines: list[Machine], tmp_path: Path
+def test_upgrade_of_stopped_cluster_with_unapplied_writes(
+    machines: list[Machine], release: Path
 ) -> None:
-    release = next_release(tmp_path / "next", another_sqlite=True)
-    machine = leader_last(machines)[0]
-    machine.stop()
-    machine.release = release
-    machine.start()
-    wait_until(lambda: "install the same versions" in machine.output(), "the rejection")
-    assert NEXT in "".join(peer.output() for peer in machines)
-    assert not machine.status()["ready"]
+    """No node can reproduce the writes, so one node applies them and the others copy its data."""
+    with driver.connect(url(machines), autocommit=True) as connection:
+        connection.execute("CREATE TABLE sine(x)")
+        connection.execute("INSERT INTO sine VALUES (sin(1))")
+    assert_sines(machines, [math.sin(1)])
+    for machine in machines:
+        machine.kill()
+    for machine in machines:
+        for path in machine.directory.glob("database.db*"):  # The journal still has every write.
+            path.unlink()
+        machine.release = release
+        machine.start()
+    assert_sines(machines, [NEXT_SINE])
+    assert sum("no voter can reproduce" in machine.output() for machine in machines) == 1
+    assert_verified(machines[0])

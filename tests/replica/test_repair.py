@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import apsw
 import pytest
 
-from raftsql.engine.errors import Diverged, StateMachineStopped, is_repairable
+from raftsql.engine.errors import BuildMismatch, Diverged, StateMachineStopped, is_repairable
 from raftsql.engine.system_tables import OutvotedLeader
 from raftsql.raft.membership import Member, Membership
 from raftsql.raft.messages import Position
@@ -38,7 +38,10 @@ def replica_at_entry_9(voters: int = 3, outvoted: OutvotedLeader | None = None) 
     node.membership = Membership({n: Member(f"n{n}", f"d{n}") for n in range(1, voters + 1)})
     node.log.term.return_value = TERM
     replica.io.machine = SimpleNamespace(
-        applied=Position(9, TERM), membership=b"", outvoted=outvoted or OutvotedLeader()
+        applied=Position(9, TERM),
+        membership=b"",
+        outvoted=outvoted or OutvotedLeader(),
+        adopted_term=0,
     )
     return replica
 
@@ -121,6 +124,38 @@ def test_outvoted_leader_needs_all_its_writes_and_ends_its_term() -> None:
     repair.finish(0, was_replaced=True)
     replica.node.step_down.assert_called_once()
     assert repair.fault_of_report(5, [2, 3]) is None
+
+
+def stopped_at_foreign_write(replica: Any) -> Repair:
+    repair = Repair(replica)
+    begin(repair, BuildMismatch("injected"))
+    return repair
+
+
+def test_majority_copies_foreign_write_instead_of_outvoting_leader() -> None:
+    repair = stopped_at_foreign_write(replica_at_entry_9())
+    statuses = [Status(2, 9, b"node 2"), Status(3, 12, LEADERS)]
+    assert repair.next_action(statuses, 0) == Fetch([3], 10)
+
+
+@pytest.mark.parametrize("third", [[], [Status(3, 9, None)]], ids=["down", "still replaying"])
+def test_waits_for_voter_that_may_reproduce_foreign_write(third: list[Status]) -> None:
+    repair = stopped_at_foreign_write(replica_at_entry_9())
+    assert repair.next_action([Status(2, 9, b"node 2"), *third], 10**9) == Wait(POLL_MS)
+
+
+def test_only_first_voter_adopts_write_that_no_voter_reproduces() -> None:
+    replica = replica_at_entry_9()
+    repair, third = stopped_at_foreign_write(replica), Status(3, 9, b"node 3")
+    assert repair.next_action([Status(2, 9, b"node 2"), third], 0) == Reopen(adopted_term=TERM)
+    replica.node.id = 2
+    assert repair.next_action([Status(1, 9, b"node 1"), third], 0) == Wait(POLL_MS)
+
+
+def test_waits_for_operator_if_adopted_write_fails() -> None:
+    replica = replica_at_entry_9(voters=1)
+    replica.io.machine.adopted_term = TERM
+    assert stopped_at_foreign_write(replica).next_action([], 0) == Wait(POLL_MS)
 
 
 def test_failed_entry_is_retried_before_fetching_snapshot() -> None:

@@ -224,7 +224,7 @@ def peer_service(members: int) -> PeerService:
     """Return the peer service of node 1 in a cluster with `members` nodes."""
     known = {n: Member(f"127.0.0.1:{n}", f"id{n}") for n in range(1, members + 1)}
     node = Node(me(1, 5001), Membership(known))
-    return PeerService(node.me, node, Path("/data"), allow_fingerprint="")
+    return PeerService(node.me, node, Path("/data"))
 
 
 def warning_after_handshake(service: PeerService, cluster: int) -> str:

@@ -181,7 +181,7 @@ async def test_blocked_membership_change_fails_before_caller_deadline(
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
-        ({"fingerprint": "other"}, "install the same versions"),
+        ({"max_cluster_version": 0}, "cluster version"),
         ({"cluster": 77}, "belongs to cluster 4d"),
         ({"node": 1}, "different data directory"),
     ],
@@ -197,8 +197,8 @@ async def test_rejects_incompatible_node_with_reason(
         assert list(server.peers.membership().members) == [1]
 
 
-async def test_accepts_allowed_fingerprint(tmp_path: Path) -> None:
-    async with running(tmp_path, "--allow-fingerprint", "other") as server:
+async def test_accepts_node_with_different_fingerprint(tmp_path: Path) -> None:
+    async with running(tmp_path) as server:
         await wait_until_leader(server)
         request = join_request(fingerprint="other")
         assert (await server.peer_service.Join(request, None)).accepted  # type: ignore[arg-type]

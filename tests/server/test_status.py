@@ -58,7 +58,10 @@ def test_status_survives_round_trip(role: RoleName) -> None:
         role=str(role),
         applied_index=2**63 + 1,
         age_ms=0,
-        members=[MemberStatus(2, "n2:1", True, -1, False, 0, state, None, "1") for state in states],
+        members=[
+            MemberStatus(2, "n2:1", True, -1, False, 0, state, None, "1", "f", 1)
+            for state in states
+        ],
         write_lock_holder=WriteLockHolder(3, None, "", 0.1, 2, 7.3, "DELETE FROM t"),
         statements={"writes": 3, "reads": 0, "write_buckets": [0, 3]},
         certificates_valid_until={"client": datetime(2051, 1, 2, 3, 4, 5, tzinfo=UTC)},

@@ -17,6 +17,7 @@ import msgspec
 from raftsql.engine import system_tables
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.connection import ConnectionKind, open_connection
+from raftsql.engine.fingerprint import build_id
 from raftsql.engine.interrupt import Check
 from raftsql.engine.pipeline import Executed
 from raftsql.engine.transaction import OpenTransaction
@@ -56,7 +57,8 @@ def logged_write(sql: str, result: Done, *, clock_ms: int, **header: Any) -> byt
     """Return the log payload for a statement that had the given result on the leader."""
     body = msgspec.Raw(commands.encode(Statement(sql)))
     digest = commands.digest_of(commands.encode(result))
-    write = commands.WriteBody([commands.LoggedStatement(Work.EXECUTE, body, clock_ms, 1, digest)])
+    logged = commands.LoggedStatement(Work.EXECUTE, body, clock_ms, 1, digest)
+    write = commands.WriteBody([logged], build=build_id())
     return commands.encode_command(
         CommandKind.WRITE, commands.encode(write), clock_ms=clock_ms, seed=0, **header
     )

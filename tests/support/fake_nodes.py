@@ -74,7 +74,8 @@ class Node:
 
     me: NodeInfo
     members: Membership
-    allow_fingerprint: str = ""
+    version: int = 1
+    """The cluster version."""
     received: list[m.Message] = field(default_factory=list)
     events: list[tuple[object, ...]] = field(default_factory=list)
     _changed: asyncio.Condition = field(default_factory=asyncio.Condition)
@@ -84,6 +85,9 @@ class Node:
 
     def membership(self) -> Membership:
         return self.members
+
+    def cluster_version(self) -> int:
+        return self.version
 
     def deliver(self, source: int, messages: Sequence[m.Message]) -> bool:
         if source in self.members.removed:
@@ -133,7 +137,7 @@ class Node:
         await self.until(lambda: any(seen[: len(event)] == event for seen in self.events))
 
     async def start(self) -> None:
-        service = PeerService(self.me, self, allow_fingerprint=self.allow_fingerprint)
+        service = PeerService(self.me, self)
         await self.serve(partial(add_PeersServicer_to_server, service))
 
     async def serve(self, add_services: Callable[[grpc.aio.Server], None]) -> None:

@@ -15,6 +15,7 @@ from raftsql.replica.compaction import LogLimits
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.replica.requests import Read, RequestError, Write
 from raftsql.replica.stores import Stores, bootstrap_cluster, open_stores
+from raftsql.replica.transport import Release
 from raftsql.sql.commands import (
     CommandKind,
     Consistency,
@@ -61,7 +62,7 @@ class Transport:
     """A transport for a cluster without peers."""
 
     def __init__(self) -> None:
-        self.versions: dict[int, str] = {}
+        self.releases: dict[int, Release] = {}
 
     def send(self, messages: Any) -> None:
         assert not messages, "a single node must not send messages"

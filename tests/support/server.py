@@ -64,7 +64,7 @@ async def running(directory: Path, *flags: str) -> AsyncIterator[NodeServer]:
 
 def join_request(*, learner: bool = True, priority: int = 0, **changes: Any) -> wire.JoinRequest:
     hello = {"identity": "new", "address": "127.0.0.1:9", "fingerprint": "same"} | changes
-    hello |= {"protocol": PROTOCOL}
+    hello = {"protocol": PROTOCOL, "max_cluster_version": 1} | hello
     return wire.JoinRequest(hello=wire.PeerHello(**hello), learner=learner, priority=priority)
 
 

@@ -17,6 +17,7 @@ from raftsql.replica.install import FetchedSnapshot, FileMissing
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.replica.requests import Read, Write
 from raftsql.replica.stores import bootstrap_cluster, open_stores
+from raftsql.replica.transport import Release
 from raftsql.sql.commands import CommandKind, Restore, Statement, decode_result, encode
 from raftsql.storage.datadir import DataDir, Identity, is_data_dir
 from raftsql.storage.files import Files
@@ -42,7 +43,7 @@ class SingleNode:
             bootstrap_cluster(stores, Membership({1: Member("127.0.0.1:1", "solo")}))
         self.replica_loop = ReplicaLoop(Config(node=1, cluster=1), stores, self)
         self.files = self
-        self.versions: dict[int, str] = {}
+        self.releases: dict[int, Release] = {}
         if disk is not None:
             self.replica_loop.installer.disk = disk
         self.fetch_result: Path | FetchedSnapshot | None = None
