@@ -186,6 +186,7 @@ class PointInTime(NamedTuple):
     """A restorable state: the database just after log entry `entry`, at time `clock_ms`."""
 
     entry: int
+    term: int
     clock_ms: int
     segment: Segment | None
     """The segment that contains the entry, or None if a base backup has exactly this state."""
@@ -393,13 +394,13 @@ class Archive:
             )
         for base in reversed(self.bases):
             if base.last == entry:
-                return PointInTime(entry, base.clock_ms, None)
+                return PointInTime(entry, base.term, base.clock_ms, None)
         raise ArchiveError(self._missing(entry))
 
     def point_at_time(self, at_ms: int) -> PointInTime:
         """Return the latest restorable point that is not after `at_ms`. Raises ArchiveError."""
         bases = [base for base in self.bases if base.clock_ms <= at_ms]
-        result, term = PointInTime(0, 0, None), 0
+        result = PointInTime(0, 0, 0, None)
         try:
             earlier = self._entries_until(at_ms)
         except DecryptionError:
@@ -409,13 +410,12 @@ class Archive:
                 raise
             earlier = None
         if earlier:
-            segment, entries = earlier
-            result, term = self._point_after(segment, entries), entries[-1].term
-        if bases and (bases[-1].term, bases[-1].last) > (term, result.entry):
-            result, term = PointInTime(bases[-1].last, bases[-1].clock_ms, None), bases[-1].term
+            result = self._point_after(*earlier)
+        if bases and (bases[-1].term, bases[-1].last) > (result.term, result.entry):
+            result = PointInTime(bases[-1].last, bases[-1].term, bases[-1].clock_ms, None)
         if not result.entry:
             raise ArchiveError(f"{self._begins()}, which is later than {format_time(at_ms)}")
-        following = result.entry + 1
+        following, term = result.entry + 1, result.term
         later = [p.first for p in self.segments if p.last >= following and p.term >= term]
         later += [b.last for b in self.bases if b.last >= following and b.term >= term]
         if later and min(later) > following:
@@ -455,7 +455,8 @@ class Archive:
 
     def _point_after(self, segment: Segment, entries: list[Entry]) -> PointInTime:
         clocks = [clock for entry in entries if (clock := clock_of(entry)) is not None]
-        return PointInTime(entries[-1].index, max(clocks, default=segment.clock_ms), segment)
+        last = entries[-1]
+        return PointInTime(last.index, last.term, max(clocks, default=segment.clock_ms), segment)
 
     def describe_range(self) -> str:
         """Describe the range of restorable points. Raises ArchiveError if there are none."""
@@ -495,7 +496,7 @@ class Archive:
         """
         segments = [] if point.segment is None else self.chain(point.segment)
         start = segments[0].first - 1 if segments else point.entry
-        terms = {segment.last: segment.term for segment in segments}
+        terms = {segment.last: segment.term for segment in segments} | {point.entry: point.term}
         bases = [
             base
             for base in self.bases

@@ -37,6 +37,9 @@ SIGNATURE_PATTERN: Final = r"-([0-9a-f]{8})-([0-9a-f]{64})-[0-9a-f]{32}"
 
 _SIGNED_NAME: Final = re.compile(r"(.*)-([0-9a-f]{32})(\.[a-z.]+)")
 
+_SECRET: Final = re.compile(r"AGE-SECRET-KEY-|^[0-9a-f]{64}")
+"""A pattern for a key that was passed instead of a path, which an error must not repeat."""
+
 
 class ArchiveKeyError(Exception):
     """The archive key file is missing, unreadable or invalid."""
@@ -48,6 +51,10 @@ class ArchiveKey:
     def __init__(self, key: bytes, *older: bytes) -> None:
         self._keys = (key, *older)
 
+    def differs_from(self, file: str | Path) -> bool:
+        """Return whether a key file now contains other keys. Raises ArchiveKeyError."""
+        return self.read(file)._keys != self._keys
+
     @classmethod
     def read(cls, file: str | Path) -> ArchiveKey:
         """Read a key file, which has the current key on its first line and older keys below it.
@@ -58,8 +65,9 @@ class ArchiveKey:
             with Path(file).open("rb") as source:
                 content = source.read(MAX_KEY_FILE_BYTES)
         except OSError as error:
+            name = "(a key instead of a path)" if _SECRET.search(str(file)) else file
             raise ArchiveKeyError(
-                f"cannot read the archive key file {file}: {error.strerror}; use a copy of the"
+                f"cannot read the archive key file {name}: {error.strerror}; use a copy of the"
                 f" cluster's key file, or create the key for a new archive with `{CREATE_KEY}`"
             ) from None
         if b"AGE-SECRET-KEY-" in content:
@@ -68,6 +76,12 @@ class ArchiveKey:
                 " as archive_key_file, and keep identities off the nodes"
             )
         keys = content.split()
+        if any(key.startswith(b"age1") for key in keys):
+            raise ArchiveKeyError(
+                f"{file} contains a public age key, but the archive key must be secret; use a copy"
+                f" of the cluster's key file, or create the key for a new archive with"
+                f" `{CREATE_KEY}`"
+            )
         if not keys or min(map(len, keys)) < MIN_KEY_CHARACTERS:
             raise ArchiveKeyError(
                 f"invalid archive key file: {file}; expected one key of at least"

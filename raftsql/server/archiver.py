@@ -104,7 +104,7 @@ class Archiver:
         self._replica_loop = replica_loop
         self._backups = backups
         self._destination = to
-        self._key = key
+        self.key = key
         self._recipients = recipients
         self._profile = key.profile(fingerprint(), recipients)
         self._every_seconds = every_seconds
@@ -190,6 +190,12 @@ class Archiver:
         # Hold back compaction first, so that no entries are lost if the destination is slow.
         self._replica_loop.log_compaction.archived = node.log.base.index
         archive = await self.list_archive()
+        newest = archive.segments[-1:] or archive.bases[-1:]
+        if newest and newest[0].name.endswith(ENCRYPTED_EXTENSION) and not self._recipients:
+            log.warning(
+                "the archive was encrypted until now, but this node will upload unencrypted files;"
+                " set archive_recipients on every node"
+            )
         known = [segment for segment in archive.segments if node.log.contains(segment.end)]
         bases = [base for base in archive.bases if node.log.contains(base.end)]
         chain: list[Segment] = []
@@ -225,7 +231,7 @@ class Archiver:
     def _list_archive(self) -> Archive:
         files = archive_files(self._destination.list_files())
         ours = [file for file in files if file.cluster == self._cluster]
-        authentic = [file for file in ours if self._key.has_signed(file.name)]
+        authentic = [file for file in ours if self.key.has_signed(file.name)]
         if len(authentic) < len(ours):
             log.warning(
                 "ignoring %d archive files that the archive key did not sign; check that"
@@ -245,7 +251,7 @@ class Archiver:
                     encrypt(source, encrypted, self._recipients)
                 encrypted.flush()
                 path, extension = Path(encrypted.name), extension + ENCRYPTED_EXTENSION
-            name = self._key.signed_name(description, self._profile, path, extension)
+            name = self.key.signed_name(description, self._profile, path, extension)
             self._destination.put(path, name)
 
     def _temporary_file(self) -> IO[bytes]:
@@ -359,6 +365,8 @@ class Archiver:
         old = [base for base in archive.bases if base.clock_ms <= horizon_ms]
         if not old:
             return
+        # After a key change on an idle cluster, several base backups have the same position.
+        old.sort(key=lambda base: (base.term, base.last, base.profile == self._profile))
         for base in old[:-1]:
             await run_in_daemon(self._destination.delete, base.name)
         for segment in archive.segments:

@@ -21,7 +21,7 @@ import tempfile
 import time
 import zlib
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple, cast
 from urllib.parse import unquote, urlsplit
@@ -73,11 +73,20 @@ class Directory:
     def put(self, file: Path, name: str) -> None:
         Files().make_directory(self.path)
         for leftover in self.path.glob(f"{TEMPORARY_PREFIX}*"):
-            if time.time() - leftover.stat().st_mtime > ABANDONED_SECONDS:
-                leftover.unlink(missing_ok=True)
-        with temporary_file(self.path) as copy:
-            shutil.copyfile(file, copy)
-            publish(copy, self.path / name)
+            with suppress(OSError):  # For example, another upload has just renamed its file.
+                if time.time() - leftover.stat().st_mtime > ABANDONED_SECONDS:
+                    leftover.unlink()
+        # Never reopen the copy by name. Other users may be able to replace it with a symlink.
+        descriptor, copy = tempfile.mkstemp(prefix=TEMPORARY_PREFIX, dir=self.path)
+        try:
+            with os.fdopen(descriptor, "wb") as target, file.open("rb") as source:
+                shutil.copyfileobj(source, target, PART_BYTES)
+                target.flush()
+                platform.sync(descriptor)
+            Path(copy).replace(self.path / name)
+        finally:
+            Path(copy).unlink(missing_ok=True)
+        Files().sync_directory(self.path)
 
     def get(self, name: str, file: Path) -> None:
         shutil.copyfile(self.path / name, file)

@@ -279,7 +279,9 @@ class NodeServer:
         if self.replica_loop is None:
             return
         self._configure(self.replica_loop)
-        if _archive_settings(settings) != _archive_settings(before):
+        if _archive_settings(settings) != _archive_settings(before) or (
+            self.archiver is not None and self.archiver.key.differs_from(settings.archive_key_file)
+        ):
             self._restart_archiver(self.replica_loop)
 
     def _configure(self, replica_loop: ReplicaLoop) -> None:

@@ -36,7 +36,7 @@ from raftsql.server import archive, archiver
 from raftsql.server.archive import Archive, ArchiveError, archive_files, newest_writes
 from raftsql.server.archive_signing import ArchiveKey, digest_of
 from raftsql.server.archiver import Archiver
-from raftsql.server.backup_files import Directory, StoredFile
+from raftsql.server.backup_files import TEMPORARY_PREFIX, Directory, StoredFile
 from raftsql.server.encryption import DecryptionError, IdentityRequired
 from raftsql.sql.access import AddUser, Role
 from raftsql.sql.commands import (
@@ -332,6 +332,76 @@ async def test_new_recipient_restores_without_old_identity(archived: ArchivedClu
     assert checksum_of(path) == archived.checksums[last]
     last = (await fill(archived, segments=1))[-1]
     assert archived.rebuilt(last) == archived.checksums[last]
+
+
+@pytest.mark.parametrize("keys", [(KEY, b"n" * 32), (b"n" * 32, KEY)], ids=["forward", "back"])
+async def test_retention_keeps_new_base_backup_of_idle_cluster(
+    archived: ArchivedCluster, keys: tuple[bytes, bytes]
+) -> None:
+    """After a key change on an idle cluster, two expired base backups have the same position."""
+    old, new = keys
+    for key in ArchiveKey(old), ArchiveKey(new, old):
+        archived.archiver = archived.leader(key=key, keep_seconds=0)
+        await archived.send()
+    (base,) = archived.files("*.base")
+    assert ArchiveKey(new).has_signed(base.name)
+
+
+async def test_does_not_fall_back_to_base_backup_of_another_history(
+    archived: ArchivedCluster,
+) -> None:
+    """After `raftsql recover`, base backups with different data may have the same index."""
+    await archived.send()
+    (file,), (lost,) = archived.files("*.base"), archived.archive().bases
+    end = Position(lost.last, lost.term + 1)
+    archived.archiver._upload(
+        file, archive.describe_base(lost.cluster, end, lost.clock_ms), ".base"
+    )
+    (archived.location / archived.archive().bases[-1].name).write_bytes(b"modified")
+    with pytest.raises(ArchiveError):
+        archived.rebuilt(lost.last)
+
+
+def test_upload_does_not_follow_symlink_in_destination(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Someone who can write to the archive must not be able to overwrite a node's files."""
+    victim, segment, location = tmp_path / "victim", tmp_path / "segment", tmp_path / "archive"
+    victim.write_bytes(b"intact")
+    segment.write_bytes(b"segment")
+    open_file = os.open
+
+    def open_and_replace(path: Any, flags: int, *arguments: Any, **options: Any) -> int:
+        descriptor = open_file(path, flags, *arguments, **options)
+        if flags & os.O_EXCL:
+            Path(path).unlink()
+            Path(path).symlink_to(victim)
+        return descriptor
+
+    monkeypatch.setattr(os, "open", open_and_replace)
+    Directory(location).put(segment, "name")
+    assert victim.read_bytes() == b"intact"
+
+
+def test_upload_ignores_leftovers_that_it_cannot_delete(tmp_path: Path) -> None:
+    segment, location = tmp_path / "segment", tmp_path / "archive"
+    segment.write_bytes(b"segment")
+    directory = location / f"{TEMPORARY_PREFIX}directory"
+    directory.mkdir(parents=True)
+    os.utime(directory, (0, 0))
+    (location / f"{TEMPORARY_PREFIX}link").symlink_to("missing")
+    Directory(location).put(segment, "name")
+    assert (location / "name").read_bytes() == b"segment"
+
+
+async def test_warns_if_new_leader_has_no_recipients(
+    archived: ArchivedCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    recipients = public_keys(Identity.generate())
+    for configured in recipients, recipients, []:
+        archived.archiver = archived.leader(recipients=configured)
+        await archived.send()
+        assert ("archive_recipients" in caplog.text) == (not configured)
 
 
 async def test_encrypting_base_backup_keeps_disk_reserve(

@@ -21,7 +21,7 @@ from raftsql.server.settings import (
     merge_reloaded,
     table,
 )
-from tests.support.archive import write_key_file
+from tests.support.archive import KEY, write_key_file
 from tests.support.server import parse_configuration, parse_settings, settings_error
 
 ROOT = Path(__file__).parent.parent.parent
@@ -64,9 +64,14 @@ def test_archive_requires_valid_key_file(tmp_path: Path) -> None:
     archive, file = ("--archive-to", str(tmp_path)), tmp_path / "key"
     assert "archive_key_file" in settings_error(*archive)
     assert str(file) in settings_error(*archive, "--archive-key-file", str(file))
-    for content in "", "too short", str(Identity.generate()):
+    for content in "", "too short", str(Identity.generate()), str(Identity.generate().to_public()):
         file.write_text(content)
         assert str(file) in settings_error(*archive, "--archive-key-file", str(file))
+
+
+def test_error_does_not_repeat_key_that_was_given_as_path(tmp_path: Path) -> None:
+    for key in KEY.decode(), str(Identity.generate()):
+        assert key not in settings_error("--archive-to", str(tmp_path), "--archive-key-file", key)
 
 
 def test_archive_recipients_must_be_public_keys() -> None:

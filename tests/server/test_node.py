@@ -18,7 +18,7 @@ from raftsql.server.peers import membership_changes
 from raftsql.sql.commands import ErrorCode
 from raftsql_proto import admin_pb2
 from raftsql_proto import peers_pb2 as wire
-from tests.support.archive import archive_flags
+from tests.support.archive import archive_flags, write_key_file
 from tests.support.grpc_calls import call_method
 from tests.support.server import (
     create_server,
@@ -220,7 +220,13 @@ async def test_reconfigure_updates_compaction_and_archiver(tmp_path: Path) -> No
         changes = parse_settings("--max-log-entries", "77", *archive_flags(tmp_path))
         server.reconfigure(changes)
         assert server.replica_loop.log_compaction.limits.max_entries == 77
-        assert server.archiver is not None
+        archiver = server.archiver
+        assert archiver is not None
+        server.reconfigure(changes)
+        assert server.archiver is archiver, "an upload in progress continues"
+        write_key_file(tmp_path, b"n" * 32)
+        server.reconfigure(changes)
+        assert server.archiver not in (archiver, None), "the new key takes effect"
         server.reconfigure(parse_settings())
         assert server.archiver is None
 

@@ -7,10 +7,10 @@ from pathlib import Path
 KEY = b"0123456789abcdef" * 4
 
 
-def write_key_file(directory: Path) -> str:
+def write_key_file(directory: Path, key: bytes = KEY) -> str:
     """Write the archive key to a file in `directory`, and return the file's path."""
     path = directory / "archive-key"
-    path.write_bytes(KEY + b"\n")
+    path.write_bytes(key + b"\n")
     return str(path)
 
 
