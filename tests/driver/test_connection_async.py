@@ -270,6 +270,7 @@ def test_closed_event_loops_are_not_retained(server: FakeServer) -> None:
 
 
 @pytest.mark.e2e
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_session_is_shared_across_event_loops_but_not_forks(
     server: FakeServer,
 ) -> None:

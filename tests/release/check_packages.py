@@ -21,7 +21,7 @@ from tests.support.nodes import WAIT_TIMEOUT_SECONDS, Nodes
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 
 DIST = Path(__file__).parents[2] / "dist"
-OLDEST, NEWEST = 11, 14
+OLDEST, NEWEST = 11, 15
 """The range of Python 3 minor versions to test."""
 CLIENT = {"msgspec", "raftsql"}
 PROGRAM = """

@@ -80,6 +80,7 @@ class SlowConnection(FakeConnection):
 
 
 @pytest.mark.e2e
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_child_forked_during_checkin_can_return_connection() -> None:
     bookmark, slow = Bookmark(), SlowConnection()
     thread = threading.Thread(target=bookmark.on_checkin, args=(object(), Record(slow)))
