@@ -19,6 +19,7 @@ EXTRA_PAGES = {
     "CONTRIBUTING.md": "contributing.md",
     "tests/README.md": "testing.md",
     "CHANGELOG.md": "changelog.md",
+    "SECURITY.md": "security-policy.md",
     "examples/README.md": "examples.md",
 }
 """The site path of each page that is outside docs/."""

@@ -25,7 +25,8 @@ _LINK = re.compile(r"(?<!!)\[(?:[^\]\[]|\[[^\]]*\])*\]\((?P<target>[^)\s]+)\)")
 
 def pages() -> list[Path]:
     """Return all documentation pages except the decision records."""
-    top = [ROOT / name for name in ("README.md", "ARCHITECTURE.md", "CONTRIBUTING.md")]
+    names = "README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "SECURITY.md"
+    top = [ROOT / name for name in names]
     docs = sorted((ROOT / "docs").rglob("*.md"))
     return [*top, *(page for page in docs if page.parent.name != "decisions")]
 

@@ -1,0 +1,103 @@
+name: Test
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  workflow_call:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: test-${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: true
+
+jobs:
+  lint:
+    runs-on: ubuntu-latest
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v5
+      - uses: astral-sh/setup-uv@v7
+      - run: make lint typecheck docs PYTHON=3.11
+
+  test:
+    name: Python ${{ matrix.python }}
+    runs-on: ubuntu-latest
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
+    steps:
+      - uses: actions/checkout@v5
+      - uses: astral-sh/setup-uv@v7
+      - run: make test PYTHON=${{ matrix.python }}
+
+  suites:
+    name: Fuzzers, floods, SQLAlchemy and Django
+    runs-on: ubuntu-latest
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+      - uses: astral-sh/setup-uv@v7
+      - run: make --keep-going fuzz test-floods test-sqlalchemy test-django ROUNDS=--ci PYTHON=3.13
+
+  # Much of the test suite needs Linux, for example to read /proc or to create network namespaces.
+  macos:
+    name: macOS nodes and clients
+    runs-on: macos-latest
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+      - uses: astral-sh/setup-uv@v7
+      - run: make .venv/.stamp PYTHON=3.13
+      - run: .venv/bin/pytest -q -n 3 -m "not e2e and not slow" tests/platforms tests/storage tests/engine tests/driver
+      - name: Use a three-node cluster
+        run: |
+          .venv/bin/raftsql up > url.txt &
+          until [ -s url.txt ]; do kill -0 $!; sleep 1; done
+          .venv/bin/python tests/platforms/clients.py "$(head -n 1 url.txt)"
+          kill $!
+          wait $!
+
+  windows:
+    name: Windows clients
+    runs-on: windows-latest
+    timeout-minutes: 30
+    defaults:
+      run:
+        shell: bash
+    env:
+      MSYS_NO_PATHCONV: "1" # Otherwise Git Bash rewrites the Linux paths.
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - run: pip install --constraint constraints.txt '.[shell]'
+      - name: Install the server in WSL
+        run: |
+          wsl --install Ubuntu-24.04 --no-launch
+          wsl -d Ubuntu-24.04 -u root -- sh -ec '
+            apt-get update && apt-get install -y python3-venv
+            python3 -m venv /opt/raftsql
+            /opt/raftsql/bin/pip install --constraint constraints.txt ".[server]"'
+      - name: Use a three-node cluster
+        run: |
+          wsl -d Ubuntu-24.04 -u root --cd /root -- /opt/raftsql/bin/raftsql up > url.txt &
+          until [ -s url.txt ]; do kill -0 $!; sleep 1; done
+          python tests/platforms/clients.py "$(head -n 1 url.txt)"
+          wsl --shutdown
+
+  container:
+    runs-on: ubuntu-latest
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - run: pip install --constraint constraints.txt '.[all]'
+      - run: deploy/smoke-test.sh
