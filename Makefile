@@ -188,4 +188,4 @@ release: $(STAMP) ## Build the packages and test them in clean environments (REP
 	$(BIN)/twine check --strict dist/*
 	$(BIN)/python -m pytest -q tests/release/check_packages.py
 	@version=v$$($(BIN)/python -c "import raftsql; print(raftsql.__version__)") && echo "To publish the release, run:" && \
-		echo "  git tag $$version && git push origin $$version && $(BIN)/twine upload dist/*"
+		echo "  git tag $$version && git push origin $$version"

@@ -116,6 +116,7 @@ nav:
       - SQL support: reference/sql.md
       - Errors: reference/errors.md
       - Limits: reference/limits.md
+      - Platforms: reference/platforms.md
       - Metrics: reference/metrics.md
       - Status fields: reference/status.md
       - Benchmarks: reference/benchmarks.md
@@ -123,6 +124,7 @@ nav:
   - Internals:
       - Architecture: architecture.md
       - Contributing: contributing.md
+      - Security policy: security-policy.md
       - Testing: testing.md
       - Driver protocol: internals/driver-protocol.md
       - Raft pitfalls: internals/raft-pitfalls.md

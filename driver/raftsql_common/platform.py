@@ -148,10 +148,10 @@ def describe_error(number: int) -> str:
 # Processes.
 
 
-def after_fork_in_child(callback: Callable[[], None]) -> None:
-    """Run `callback` in the child process after every fork. Windows has no fork."""
+def register_at_fork(**callbacks: Callable[[], None]) -> None:
+    """Call `os.register_at_fork`, except on Windows, which has no fork."""
     if hasattr(os, "register_at_fork"):
-        os.register_at_fork(after_in_child=callback)
+        os.register_at_fork(**callbacks)
 
 
 def split_words(line: str) -> list[str]:

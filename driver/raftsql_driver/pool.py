@@ -211,7 +211,7 @@ def _after_fork_in_child() -> None:
         pool._after_fork_in_child()
 
 
-platform.after_fork_in_child(_after_fork_in_child)
+platform.register_at_fork(after_in_child=_after_fork_in_child)
 
 
 class ConnectionPool(_Pool[Connection, None]):

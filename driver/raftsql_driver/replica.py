@@ -36,6 +36,7 @@ from weakref import WeakSet
 
 import msgspec
 
+from raftsql_common import platform
 from raftsql_common.frames import Column
 from raftsql_common.replica_status import (
     DATABASE_FILE,
@@ -597,9 +598,8 @@ def _after_fork(*, in_child: bool) -> None:
         replica.after_fork(in_child=in_child)
 
 
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(
-        before=_before_fork,
-        after_in_parent=partial(_after_fork, in_child=False),
-        after_in_child=partial(_after_fork, in_child=True),
-    )
+platform.register_at_fork(
+    before=_before_fork,
+    after_in_parent=partial(_after_fork, in_child=False),
+    after_in_child=partial(_after_fork, in_child=True),
+)

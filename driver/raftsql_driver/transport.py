@@ -603,7 +603,7 @@ def _after_fork_in_child() -> None:
     _clusters.clear()
 
 
-platform.after_fork_in_child(_after_fork_in_child)
+platform.register_at_fork(after_in_child=_after_fork_in_child)
 
 
 @atexit.register

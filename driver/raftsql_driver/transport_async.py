@@ -452,4 +452,4 @@ def _after_fork_in_child() -> None:
     _sessions.clear()
 
 
-platform.after_fork_in_child(_after_fork_in_child)
+platform.register_at_fork(after_in_child=_after_fork_in_child)

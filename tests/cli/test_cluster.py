@@ -6,6 +6,7 @@ import gzip
 import os
 import socket
 import sqlite3
+import sys
 import threading
 from contextlib import closing
 from io import BytesIO
@@ -14,7 +15,6 @@ from types import SimpleNamespace
 from typing import IO
 
 import pytest
-from backports import zstd
 
 from raftsql.cli import backup
 from raftsql.cli.cluster import UNREACHABLE
@@ -25,6 +25,11 @@ from raftsql_shell.admin import AdminClient, NodeStatus, Unreachable
 from raftsql_shell.backup import format_progress, receive
 from raftsql_shell.output import Progress
 from tests.support.ports import free_ports
+
+if sys.version_info >= (3, 14):
+    from compression import zstd
+else:
+    from backports import zstd
 
 
 @pytest.fixture

@@ -13,7 +13,6 @@ from io import BytesIO
 from pathlib import Path
 
 import pytest
-from backports import zstd
 
 from raftsql.server import backup_files
 from raftsql.server.backup_files import (
@@ -31,6 +30,11 @@ from raftsql.server.backup_files import (
 )
 from tests.support.admin_cluster import AdminCluster, corrupt_table
 from tests.support.object_store import object_store
+
+if sys.version_info >= (3, 14):
+    from compression import zstd
+else:
+    from backports import zstd
 
 
 @pytest.fixture

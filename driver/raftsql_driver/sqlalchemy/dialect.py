@@ -282,7 +282,7 @@ def _after_fork_in_child() -> None:
     Bookmark._lock = RLock()
 
 
-platform.after_fork_in_child(_after_fork_in_child)
+platform.register_at_fork(after_in_child=_after_fork_in_child)
 
 
 def _replace_closed(connection: Any, record: Any, proxy: Any) -> None:

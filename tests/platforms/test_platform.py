@@ -1,0 +1,102 @@
+"""The fallbacks in `raftsql_common.platform`."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import socket
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from raftsql.engine.connection import ConnectionKind, open_connection
+from raftsql_common import platform
+from raftsql_common.platform import POLLIN, POLLOUT, SelectPoller
+from tests.support.nodes import wait_until
+
+
+@pytest.fixture
+def descriptor(tmp_path: Path) -> Iterator[int]:
+    with (tmp_path / "file").open("w+b") as file:
+        yield file.fileno()
+
+
+def record_syncs(monkeypatch: pytest.MonkeyPatch, error: int) -> list[str]:
+    """Add an F_FULLFSYNC that fails with `error`, unless that is 0. Return the list of calls."""
+    calls = []
+
+    def full_sync(descriptor: int, command: int) -> None:
+        assert command == 51
+        calls.append("full")
+        if error:
+            raise OSError(error, os.strerror(error))
+
+    monkeypatch.setattr(fcntl, "F_FULLFSYNC", 51, raising=False)
+    monkeypatch.setattr(fcntl, "fcntl", full_sync)
+    monkeypatch.setattr(os, "fsync", lambda _: calls.append("fsync"))
+    monkeypatch.delattr(os, "fdatasync", raising=False)
+    return calls
+
+
+@pytest.mark.parametrize("sync", [platform.sync, platform.sync_data])
+@pytest.mark.parametrize(("error", "expected"), [(0, ["full"]), (errno.ENOTSUP, ["full", "fsync"])])
+def test_sync_uses_fsync_only_without_full_sync(
+    monkeypatch: pytest.MonkeyPatch, sync: Callable[[int], None], error: int, expected: list[str]
+) -> None:
+    calls = record_syncs(monkeypatch, error)
+    sync(0)
+    assert calls == expected
+
+
+def test_failed_full_sync_is_not_retried(monkeypatch: pytest.MonkeyPatch) -> None:
+    calls = record_syncs(monkeypatch, errno.EIO)
+    with pytest.raises(OSError, match="Input/output"):
+        platform.sync_data(0)
+    assert calls == ["full"]
+
+
+def test_sqlite_uses_full_sync(tmp_path: Path) -> None:
+    with closing(open_connection(tmp_path / "database", ConnectionKind.WRITER)) as connection:
+        assert connection.pragma("fullfsync") == 1
+
+
+def test_preallocate_fallback_extends_but_never_truncates(
+    monkeypatch: pytest.MonkeyPatch, descriptor: int
+) -> None:
+    monkeypatch.delattr(os, "posix_fallocate", raising=False)
+    os.write(descriptor, b"ab")
+    platform.preallocate(descriptor, 4)
+    platform.preallocate(descriptor, 1)
+    assert os.pread(descriptor, 10, 0) == b"ab\0\0"
+
+
+def test_select_poller_reports_ready_and_closed_sockets() -> None:
+    poller = SelectPoller()
+    assert poller.poll(1) == []
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        poller.register(ours.fileno(), POLLIN)
+        assert poller.poll(1) == []
+        theirs.send(b"x")
+        assert poller.poll(10_000) == [(ours.fileno(), POLLIN)]
+        poller.register(ours.fileno(), POLLOUT)
+        assert poller.poll(10_000) == [(ours.fileno(), POLLOUT)]
+    assert poller.poll(10_000)
+
+
+def test_sent_socket_is_closed_after_delay(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(platform, "SENT_SOCKET_SECONDS", 0.01)
+    sock = socket.socket()
+    platform.close_sent_socket(sock)
+    wait_until(lambda: sock.fileno() == -1, "the socket to close")
+
+
+@pytest.mark.parametrize(("is_windows", "path"), [(True, r"C:\new#1"), (False, "C:new#1")])
+def test_backslash_is_an_escape_except_on_windows(
+    monkeypatch: pytest.MonkeyPatch, is_windows: bool, path: str
+) -> None:
+    monkeypatch.setattr(platform, "IS_WINDOWS", is_windows)
+    assert platform.split_words(r'C:\new#1 "a b"') == [path, "a b"]
