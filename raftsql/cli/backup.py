@@ -160,7 +160,7 @@ def _backup(admin: AdminClient, options: argparse.Namespace) -> int:
         print(json.dumps(result | {"seconds": round(seconds, 3)}))
     else:
         amount = _size_and_time(size, seconds)
-        print(f"{options.file}: backed up through entry {index}, {amount}, SHA-256 {digest}")
+        print(f"{options.file}: backed up through entry {index}, {amount}, BLAKE3 {digest}")
     return 0
 
 

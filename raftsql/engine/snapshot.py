@@ -7,13 +7,12 @@ therefore the log position, the membership and the sessions.
 
 from __future__ import annotations
 
-import hashlib
 import os
 import struct
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import apsw
 
@@ -24,9 +23,6 @@ from raftsql.engine.functions import add_functions
 from raftsql.raft.messages import SnapshotMeta
 from raftsql_common import platform
 
-if TYPE_CHECKING:
-    from hashlib import _Hash
-
 LOCK_BYTE: Final = 1 << 30
 """The offset of SQLite's lock bytes. SQLite never stores data in the page at this offset."""
 
@@ -36,9 +32,6 @@ PAGES_PER_STEP: Final = 1_000
 PAGES_BETWEEN_SYNCS: Final = 4_000
 """The number of pages to copy between syncs (16 MB). A single sync of a 0.5 GB copy delays the
 journal's syncs by 275 ms. Periodic syncs keep that delay below 30 ms."""
-
-READ_BYTES: Final = 1 << 20
-"""The read size for computing the digest of a file."""
 
 
 def live_bytes(path: Path) -> int:
@@ -162,14 +155,6 @@ def open_immutable(path: Path) -> apsw.Connection:
     uri = f"{path.absolute().as_uri()}?immutable=1"
     flags = apsw.SQLITE_OPEN_READONLY | apsw.SQLITE_OPEN_URI
     return add_functions(apsw.Connection(uri, flags=flags))
-
-
-def new_digest() -> _Hash:
-    """Return a new hash object for file digests.
-
-    SHA-256 has hardware support, which makes it twice as fast as BLAKE2b.
-    """
-    return hashlib.sha256()
 
 
 # SQLite reads pages beyond the end of a file as zeros and does not verify their checksums, so a

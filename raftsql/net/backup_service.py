@@ -19,11 +19,11 @@ from pathlib import Path
 from typing import IO, Any, Final, NamedTuple
 
 import apsw
+from blake3 import blake3
 
 from raftsql.engine.backup import CHUNK_BYTES, remove_internals
 from raftsql.engine.checksum import Checksum, compare
 from raftsql.engine.errors import DatabaseCorrupted
-from raftsql.engine.snapshot import new_digest
 from raftsql.net.auth import CallRejected
 from raftsql.net.dialer import Unreachable
 from raftsql.net.file_transfer import FileTransfer, PeerCorrupted, checksum_at
@@ -81,7 +81,7 @@ class Backups:
             finally:
                 copying.cancel()
             file, size = copying.result()
-            digest = new_digest()
+            digest = blake3()
             while data := await job.thread.run(file.read, CHUNK_BYTES):
                 digest.update(data)
                 yield admin_pb2.BackupPart(data=data, size_bytes=size)

@@ -1,9 +1,9 @@
 """Content-addressed storage for files that will replace the database: restores and snapshots.
 
-Each file is named by its digest. A node can therefore fetch a file from any other node and verify
-it, even before it has the log entry that refers to the file. An incomplete file has the suffix
-`.part`, and is renamed once it is complete, verified and durable. When the entry is applied, the
-file is moved into place as the database, without another copy.
+Each file is named by its BLAKE3 digest. A node can therefore fetch a file from any other node and
+verify it, even before it has the log entry that refers to the file. An incomplete file has the
+suffix `.part`, and is renamed once it is complete, verified and durable. When the entry is applied,
+the file is moved into place as the database, without another copy.
 """
 
 from __future__ import annotations
@@ -15,14 +15,13 @@ import time
 from concurrent.futures import Future
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from raftsql.engine.snapshot import READ_BYTES, Disk, new_digest
+from blake3 import blake3
+
+from raftsql.engine.snapshot import Disk
 from raftsql.replica.executor import JobThread
 from raftsql.sql.commands import Restore
-
-if TYPE_CHECKING:
-    from hashlib import _Hash
 
 log = logging.getLogger("raftsql.replica")
 
@@ -47,6 +46,9 @@ SYNC_BYTES: Final = 16 << 20
 
 A single large fsync at the end would delay journal writes.
 """
+
+READ_BYTES: Final = 1 << 20
+"""The read size for computing the digest of a file."""
 
 SNAPSHOT_UNUSED_SECONDS: Final = 60.0
 """Time after which an unused snapshot is deleted. A new snapshot can be created at any time."""
@@ -118,9 +120,9 @@ class FileStore:
             self._checked[path] = path.stat().st_mtime_ns
             return path
 
-    def digest_of(self, path: Path) -> _Hash:
+    def digest_of(self, path: Path) -> blake3:
         """Compute a file's digest. Raise `StoppedEarly` if the node shuts down meanwhile."""
-        digest = new_digest()
+        digest = blake3()
         with path.open("rb") as file:
             while chunk := file.read(READ_BYTES):
                 if self.stopped:
@@ -265,7 +267,7 @@ class PartialFile:
         self._file_store = file_store
         self.path = path
         self._durable = durable
-        self._digest = file_store.digest_of(path) if received_bytes else new_digest()
+        self._digest = file_store.digest_of(path) if received_bytes else blake3()
         self._check_at = 0
         self.received_bytes = received_bytes
         self._file = path.open("ab")

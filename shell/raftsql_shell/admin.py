@@ -9,7 +9,6 @@ Importing this module loads grpcio. The shell imports the module only when it ne
 
 from __future__ import annotations
 
-import hashlib
 import sys
 import time
 from collections.abc import Iterator
@@ -21,6 +20,7 @@ from threading import Lock
 from typing import TYPE_CHECKING, Any, Final
 
 import grpc
+from blake3 import blake3
 from google.protobuf.message_factory import GetMessageClass
 
 from raftsql_driver.protocol import Login
@@ -314,7 +314,7 @@ class _Upload:
         grpcio would only log it."""
 
     def requests(self) -> Iterator[admin_pb2.RestorePart]:
-        digest = hashlib.sha256()
+        digest = blake3()
         try:
             for chunk in self._chunks:
                 digest.update(chunk)

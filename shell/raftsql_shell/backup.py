@@ -6,13 +6,14 @@ the requested name is therefore always a complete backup.
 
 from __future__ import annotations
 
-import hashlib
 import os
 import re
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final
+
+from blake3 import blake3
 
 from raftsql_common import platform
 from raftsql_common.exact_rows import exact_rows
@@ -49,9 +50,9 @@ def backup(admin: AdminClient, path: Path, *, force: bool) -> Any:
 def receive(parts: Iterable[Any], file: IO[bytes]) -> Any:
     """Write a backup stream to a file, showing progress, and verify its digest.
 
-    Return the final part, which carries the log index, size and SHA-256 digest of the backup.
+    Return the final part, which carries the log index, size and BLAKE3 digest of the backup.
     """
-    digest, size_bytes, received = hashlib.sha256(), 0, None
+    digest, size_bytes, received = blake3(), 0, None
     with Progress() as progress:
         for part in parts:
             file.write(part.data)

@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from blake3 import blake3
 
 from raftsql.engine import snapshot
 from raftsql.engine.checksum import Checksum, TableChecksum
-from raftsql.engine.snapshot import new_digest
 from raftsql.net import backup_service
 from raftsql.net.backup_service import BackupError, Backups, NodeChecksum, comparison_report
 from tests.support.admin_cluster import query_file
@@ -42,7 +42,7 @@ async def until_copies_removed(solo: SingleNode) -> None:
 async def test_streams_file_followed_by_its_digest(solo: SingleNode, tmp_path: Path) -> None:
     parts = [part async for part in Backups(solo.replica_loop).stream(stale=False)]
     content = b"".join(part.data for part in parts)
-    digest = new_digest()
+    digest = blake3()
     digest.update(content)
     assert parts[-1].digest == digest.digest()
     assert parts[-1].size_bytes == len(content)

@@ -6,8 +6,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+from blake3 import blake3
 
-from raftsql.engine.snapshot import Disk, new_digest
+from raftsql.engine.snapshot import Disk
 from raftsql.replica import file_store as replica_file_store
 from raftsql.replica.file_store import (
     FileStore,
@@ -25,9 +26,7 @@ def file_store(tmp_path: Path) -> FileStore:
 
 
 def named(content: bytes) -> Restore:
-    digest = new_digest()
-    digest.update(content)
-    return Restore(digest.digest(), len(content))
+    return Restore(blake3(content).digest(), len(content))
 
 
 def receive(file_store: FileStore, content: bytes) -> Restore:

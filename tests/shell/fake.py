@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
 from collections.abc import Callable
 from typing import Any
 
 import grpc
+from blake3 import blake3
 
 from raftsql.net.messages import to_message
 from raftsql_common import frames
@@ -129,7 +129,7 @@ class Admin(AdminServicer):
         return admin_pb2.VerifyResponse(**report)
 
     async def Backup(self, _: Any, context: Any) -> Any:
-        digest = hashlib.sha256(b"a copy").digest()
+        digest = blake3(b"a copy").digest()
         if self._server.corrupt_backup:
             digest = b"another"
         yield admin_pb2.BackupPart(copied_percent=50)
@@ -140,7 +140,7 @@ class Admin(AdminServicer):
         data, is_complete = b"", False
         async for part in parts:
             data += part.data
-            if part.last and hashlib.sha256(data).digest() != part.digest:
+            if part.last and blake3(data).digest() != part.digest:
                 yield admin_pb2.RestoreProgress(problems=["the upload was corrupted"])
                 return
             is_complete = part.last

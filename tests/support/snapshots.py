@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-import hashlib
 import struct
 from pathlib import Path
+
+from blake3 import blake3
 
 from raftsql.engine.backup import remove_internals
 from raftsql.engine.connection import CHECKSUM_BYTES
@@ -23,9 +24,8 @@ def take_backup(path: Path, target: Path, disk: Disk) -> Position:
 
 
 def digest(path: Path) -> bytes:
-    """Return the SHA-256 digest that nodes use to identify a file."""
-    with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").digest()
+    """Return the digest that nodes use to identify a file."""
+    return blake3(path.read_bytes()).digest()
 
 
 def validate_snapshot(path: Path) -> SnapshotMeta:
