@@ -29,8 +29,9 @@ from raftsql.cli.cluster import report_errors
 from raftsql.engine.authorizer import INTERNAL_PREFIX
 from raftsql.engine.backup import checksum_of, dump, remove_internals
 from raftsql.engine.restore import describe_corruption, header_problem
-from raftsql.engine.snapshot import FILE_HEADER_BYTES, open_immutable
+from raftsql.engine.snapshot import FILE_HEADER_BYTES, Disk, open_immutable
 from raftsql.net.metrics import shortened
+from raftsql.replica.file_store import IncrementalSync
 from raftsql.replica.stores import bootstrap_branch
 from raftsql.server import backup_files as files
 from raftsql.server import encryption
@@ -139,7 +140,7 @@ def _backup(admin: AdminClient, options: argparse.Namespace) -> int:
     # The target directory of an encrypted backup must never contain plaintext.
     with files.temporary_file(Path(gettempdir()) if options.encrypt_to else directory) as copy:
         with copy.open("wb") as file:
-            received = receive(admin.backup(node), file)
+            received = receive(_syncing(admin.backup(node), copy), file)
         if not options.unchecked:
             _check_integrity(copy, received.node_id)
         if store is None:
@@ -162,6 +163,14 @@ def _backup(admin: AdminClient, options: argparse.Namespace) -> int:
         amount = _size_and_time(size, seconds)
         print(f"{options.file}: backed up through entry {index}, {amount}, BLAKE3 {digest}")
     return 0
+
+
+def _syncing(parts: Iterator[Any], path: Path) -> Iterator[Any]:
+    """Yield the parts of a backup, and sync the file at `path` while the caller writes them."""
+    with IncrementalSync(Disk(), path) as syncer:
+        for part in parts:
+            yield part
+            syncer.sync_if_due()
 
 
 def _size_and_time(size_bytes: int, seconds: float) -> str:

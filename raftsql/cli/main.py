@@ -73,6 +73,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     open_missing_streams()
     for name, value in _GRPC_ENVIRONMENT.items():
         os.environ.setdefault(name, value)
+    _reuse_large_buffers()
     try:
         return _main(arguments)
     except KeyboardInterrupt:
@@ -95,6 +96,16 @@ def main(argv: Sequence[str] | None = None) -> int:
         discard_unwritten_output()
     print(f"raftsql{command and ' '}{command}: {problem}", file=sys.stderr)
     return 1
+
+
+def _reuse_large_buffers() -> None:
+    """Make glibc reuse the memory of large messages instead of returning it to the kernel.
+
+    A file transfer allocates several buffers for every chunk. By default, glibc releases them each
+    time, and the resulting page faults take a third of the sender's CPU time. Freeing one larger
+    block raises glibc's thresholds: see M_MMAP_THRESHOLD in mallopt(3).
+    """
+    bytes(8 << 20)
 
 
 def _command_first(arguments: list[str]) -> list[str]:

@@ -23,9 +23,8 @@ from raftsql.engine.schema import PLAIN, stored_columns, tables_with_prefix
 from raftsql_common.exact_rows import exact_rows
 from raftsql_common.tokens import WORD, literal, quoted, terminated, tokenize
 
-CHUNK_BYTES: Final = 512 * 1024
-"""The size in bytes of the chunks in which a backup is transferred. gRPC has its highest throughput
-at this size."""
+CHUNK_BYTES: Final = 1 << 20
+"""The size in bytes of the chunks in which a backup is transferred."""
 
 
 def checksum_of(path: Path) -> Checksum:

@@ -29,10 +29,6 @@ LOCK_BYTE: Final = 1 << 30
 PAGES_PER_STEP: Final = 1_000
 """The number of pages to copy between progress reports: 4 MB, which takes about 3 ms."""
 
-PAGES_BETWEEN_SYNCS: Final = 4_000
-"""The number of pages to copy between syncs (16 MB). A single sync of a 0.5 GB copy delays the
-journal's syncs by 275 ms. Periodic syncs keep that delay below 30 ms."""
-
 
 def live_bytes(path: Path) -> int:
     """Return the size that VACUUM would give the database."""
@@ -52,7 +48,8 @@ def copy(
     """Copy a database to `target`, a new file, and return its position and membership.
 
     `on_progress` is called with a percentage between steps, and may raise an exception to stop the
-    copy. After any error, the partial file is removed.
+    copy. After any error, the partial file is removed. The file is synced only at the end, so the
+    caller of a large copy should also sync it between steps.
 
     Raises:
         DatabaseCorrupted: The source has a corrupted page.
@@ -72,12 +69,7 @@ def copy(
             _enable_checksums(source, destination)
             backup = destination.backup("main", source, "main")
             opened.callback(backup.close, True)
-            unsynced_pages = 0
             while not backup.step(PAGES_PER_STEP):
-                unsynced_pages += PAGES_PER_STEP
-                if unsynced_pages >= PAGES_BETWEEN_SYNCS:
-                    unsynced_pages = 0
-                    disk.sync_file(target)
                 on_progress(100 * (backup.page_count - backup.remaining) // backup.page_count)
         detach_wal(target)
         disk.sync_file(target)

@@ -31,6 +31,7 @@ from raftsql.net.leader_proxy import ProposalFailed, catch_up, propose
 from raftsql.raft.messages import NodeId
 from raftsql.replica.background_jobs import JobCancelled, NoChecksum
 from raftsql.replica.executor import JobThread
+from raftsql.replica.file_store import shrink
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.sql.commands import THROTTLED, CommandKind
 from raftsql_proto import admin_pb2
@@ -82,8 +83,13 @@ class Backups:
                 copying.cancel()
             file, size = copying.result()
             digest = blake3()
-            while data := await job.thread.run(file.read, CHUNK_BYTES):
+
+            def read() -> bytes:
+                data = file.read(CHUNK_BYTES)
                 digest.update(data)
+                return data
+
+            while data := await job.thread.run(read):
                 yield admin_pb2.BackupPart(data=data, size_bytes=size)
             yield admin_pb2.BackupPart(
                 index=job.last_index,
@@ -151,14 +157,15 @@ class _Job:
         size."""
         self.copy()
         remove_internals(self.target)
-        self._file = self.target.open("rb")
+        self._file = self.target.open("r+b")
         size = self.target.stat().st_size
         self.target.unlink()
         return self._file, size
 
     def _clean_up(self) -> None:
         if self._file is not None:
-            self._file.close()
+            with self._file:
+                shrink(self._file)
         self.target.unlink(missing_ok=True)
 
     def close(self) -> None:

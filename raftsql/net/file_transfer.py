@@ -54,7 +54,7 @@ INSTALL_SECONDS: Final = 24 * 3600.0
 """Timeout for a follower to fetch a snapshot, which can be slow if bandwidth is limited. Keepalives
 detect a dead follower much sooner."""
 
-MAX_CHUNK_BYTES: Final = 512 << 10
+MAX_CHUNK_BYTES: Final = 1 << 20
 
 MIN_CHUNK_BYTES: Final = 16 << 10
 
@@ -126,22 +126,12 @@ class FileTransfer:
     """Serves files and checksums to other nodes, and fetches files and checksums from them."""
 
     def __init__(
-        self,
-        me: NodeInfo,
-        replica_loop: ReplicaLoop,
-        *,
-        restore_bytes_per_second: int = 0,
-        snapshot_bytes_per_second: int = 0,
+        self, me: NodeInfo, replica_loop: ReplicaLoop, *, bytes_per_second: int = 0
     ) -> None:
-        """Set up file transfers with the given bandwidth limits (0 means unlimited).
-
-        Restores and snapshots have separate limits, because a client is waiting for a restore,
-        while a snapshot is sent in the background.
-        """
+        """Set up file transfers that send at most `bytes_per_second` in total (0 is unlimited)."""
         self._me = me
         self._replica_loop = replica_loop
-        self._restores = Bandwidth(restore_bytes_per_second)
-        self._snapshots = Bandwidth(snapshot_bytes_per_second)
+        self._bandwidth = Bandwidth(bytes_per_second)
         self._fetching = asyncio.Lock()
         self._disk = JobThread("fetch")
         self._reports: set[asyncio.Task[None]] = set()
@@ -487,10 +477,9 @@ class FileTransfer:
 
     async def Fetch(self, request: wire.FetchRequest) -> AsyncIterator[wire.FetchPart]:
         file, replica_loop = Restore(request.digest, request.size_bytes), self._replica_loop
-        file_store, bandwidth = replica_loop.installer.file_store, self._restores
-        is_snapshot = replica_loop.installer.snapshots.held(file) is not None
-        if is_snapshot:
-            file_store, bandwidth = replica_loop.installer.snapshots, self._snapshots
+        installer, bandwidth = replica_loop.installer, self._bandwidth
+        is_snapshot = installer.snapshots.held(file) is not None
+        file_store = installer.snapshots if is_snapshot else installer.file_store
         offset = request.offset
         while offset < file.size_bytes:
             data = await asyncio.to_thread(

@@ -63,6 +63,8 @@ CLIENT_OPTIONS: Final[Options] = (
     # By default, grpcio buffers 4 MiB or more for every call until its request is read.
     ("grpc.http2.bdp_probe", 0),
     ("grpc.http2.lookahead_bytes", CLIENT_WINDOW_BYTES),
+    # A `Quota` charges for each frame, which would slow an upload in the default 16 KiB frames.
+    ("grpc.http2.max_frame_size", 256 << 10),
 )
 """The grpcio options for the server that handles clients."""
 

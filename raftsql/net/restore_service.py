@@ -30,7 +30,7 @@ from raftsql.net.file_transfer import FileTransfer, wait_until_applied
 from raftsql.net.leader_proxy import ProposalFailed, abort_transaction, propose
 from raftsql.raft.messages import NodeId
 from raftsql.replica.executor import JobThread
-from raftsql.replica.file_store import SYNC_BYTES, FileStore, PartialFile
+from raftsql.replica.file_store import FileStore, IncrementalSync, PartialFile, free
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.sql.classify import Mode
 from raftsql.sql.commands import CommandKind, ErrorCode, Restore, encode
@@ -141,13 +141,18 @@ class Restores:
     async def _receive(
         self, parts: AsyncIterator[Any], upload: RestoreUpload
     ) -> AsyncIterator[int]:
+        """Write each part while the next part arrives, and yield the number of bytes received."""
         received = reported = 0
+        writing: Future[None] = Future()
+        writing.set_result(None)
         while True:
             part = await self._next(parts)
-            if part.data:
-                await self._thread.run(upload.write, part.data)
-                received += len(part.data)
+            await asyncio.wrap_future(writing)
+            if data := part.data:
+                writing = self._thread.submit(upload.write, data)
+                received += len(data)
             if part.last:
+                await asyncio.wrap_future(writing)
                 digest = await self._thread.run(upload.end)
                 if part.digest and part.digest != digest:
                     raise RestoreRejected(
@@ -347,32 +352,23 @@ class RestoreUpload:
             except BaseException:
                 self._is_rejected = True
                 raise
-        path.unlink()
+        free(path)
         return conversion[0].result()
 
     def _copy_with_checksums(self, source: Path) -> Restore:
         target = self._file_store.place("laid-out")
-        syncing, synced_bytes = self._file_store.incremental_sync(target), 0
+        syncer = IncrementalSync(self._file_store.disk, target)
 
-        def expired() -> bool:
-            """Return whether the conversion should stop.
-
-            The conversion calls this function periodically, so the function also syncs the growing
-            output file to disk.
-            """
-            nonlocal synced_bytes
-            size = target.stat().st_size if target.exists() else 0
-            if size - synced_bytes >= SYNC_BYTES:
-                synced_bytes = size
-                syncing.sync()
+        def between_steps() -> bool:
+            """Sync the growing output file, and return whether the conversion should stop."""
+            syncer.sync_if_due()
             return self._is_rejected or self._expired()
 
         try:
-            restore.copy_with_checksums(source, target, expired=expired)
-            syncing.finish()
+            with syncer:
+                restore.copy_with_checksums(source, target, expired=between_steps)
             return self._file_store.adopt(target)
         except BaseException:
-            syncing.close()
             target.unlink(missing_ok=True)
             raise
 

@@ -9,13 +9,14 @@ the file is moved into place as the database, without another copy.
 from __future__ import annotations
 
 import logging
+import os
 import shutil
 import threading
 import time
 from concurrent.futures import Future
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import IO, Final, Self
 
 from blake3 import blake3
 
@@ -42,7 +43,7 @@ quarter of this time for the other nodes to fetch the file.
 """
 
 SYNC_BYTES: Final = 16 << 20
-"""Number of bytes received between two syncs of an incoming file.
+"""Number of bytes written to a large file between two syncs.
 
 A single large fsync at the end would delay journal writes.
 """
@@ -75,7 +76,7 @@ class FileStore:
         self, directory: Path, disk: Disk, *, unused_seconds: float = UNUSED_SECONDS
     ) -> None:
         self._directory = directory
-        self._disk = disk
+        self.disk = disk
         self._unused_seconds = unused_seconds
         self.stopped = False
         """Whether the node is shutting down, in which case long operations raise `StoppedEarly`."""
@@ -142,7 +143,7 @@ class FileStore:
     def place(self, name: str) -> Path:
         """Return the path for a new partial file, deleting any previous file at that path."""
         self._directory.mkdir(exist_ok=True)
-        self._disk.sync_directory(self._directory.parent)
+        self.disk.sync_directory(self._directory.parent)
         path = self._directory / f"{name}.part"
         path.unlink(missing_ok=True)
         return path
@@ -188,18 +189,10 @@ class FileStore:
                 f"{(size_bytes + SPARE_BYTES) >> 20} MiB are needed"
             )
 
-    def incremental_sync(self, path: Path) -> IncrementalSync:
-        """Return an `IncrementalSync` for a file that is being written.
-
-        Each sync releases this process's POSIX locks on the file. If SQLite is writing the file, no
-        other connection may have the file open.
-        """
-        return IncrementalSync(self._disk, path)
-
     def adopt(self, path: Path) -> Restore:
         """Sync a locally created file, and add it to the store under its digest."""
         actual = Restore(self.digest_of(path).digest(), _size(path))
-        self._disk.sync_file(path)
+        self.disk.sync_file(path)
         self.settle(path, actual)
         return actual
 
@@ -210,8 +203,8 @@ class FileStore:
         """
         complete = self.named(restore)
         self.used(complete.stem)
-        self._disk.rename(path, complete)
-        self._disk.sync_directory(self._directory)
+        self.disk.rename(path, complete)
+        self.disk.sync_directory(self._directory)
         self._checked[complete] = complete.stat().st_mtime_ns
         held = sorted(self._directory.glob("*.db"), key=lambda p: p.stat().st_mtime_ns)
         for old in held[:-MAX_FILES]:
@@ -219,17 +212,20 @@ class FileStore:
 
     def take(self, restore: Restore, target: Path) -> None:
         """Move a complete file out of the store. Raise `OSError` if the file is missing."""
-        self._disk.rename(self.named(restore), target)
+        self.disk.rename(self.named(restore), target)
 
     def drop(self, restore: Restore) -> None:
         self.named(restore).unlink(missing_ok=True)
 
 
 class IncrementalSync:
-    """Syncs a growing file incrementally in a background thread.
+    """Syncs a growing file in a background thread, once for every `SYNC_BYTES`.
 
     One large fsync at the end would delay the journal, and waiting for each small fsync would slow
-    down the writer. Each call therefore waits only for the previous fsync.
+    down the writer. The writer therefore waits only for the previous fsync.
+
+    Each sync releases this process's POSIX locks on the file. If SQLite is writing the file, no
+    other connection may have the file open.
     """
 
     def __init__(self, disk: Disk, path: Path) -> None:
@@ -237,9 +233,22 @@ class IncrementalSync:
         self._path = path
         self._thread = JobThread("sync")
         self._in_flight: Future[None] | None = None
+        self._due_at_bytes = 0
 
-    def sync(self) -> None:
-        """Start a sync. Raise `OSError` if the previous sync failed."""
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        if error_type is None:
+            self.finish()
+        else:
+            self.close()
+
+    def sync_if_due(self) -> None:
+        """Start a sync if the file has grown enough. Raise `OSError` if the last sync failed."""
+        if not self._path.exists() or (size := _size(self._path)) < self._due_at_bytes:
+            return
+        self._due_at_bytes = size + SYNC_BYTES
         if self._in_flight is not None:
             self._in_flight.result()
         self._in_flight = self._thread.submit(self._disk.sync_file, self._path)
@@ -249,9 +258,9 @@ class IncrementalSync:
 
         Later writes are not synced.
         """
+        self.close()
         if self._in_flight is not None:
             self._in_flight.result()
-        self.close()
 
     def close(self) -> None:
         """Wait for the last sync, and ignore its error."""
@@ -271,15 +280,14 @@ class PartialFile:
         self._check_at = 0
         self.received_bytes = received_bytes
         self._file = path.open("ab")
-        self._syncer = file_store.incremental_sync(path)
+        self._syncer = IncrementalSync(file_store.disk, path)
 
     def write(self, data: bytes) -> None:
         if self.received_bytes >= self._check_at:
             self._check_at = self.received_bytes + SYNC_BYTES
             self._file_store.need(self._extra_bytes + 2 * SYNC_BYTES)
-            if self._durable:
-                self._file.flush()
-                self._syncer.sync()
+        if self._durable:
+            self._syncer.sync_if_due()
         self._file_store.used(self.path.stem)
         self._file.write(data)
         self._digest.update(data)
@@ -304,7 +312,7 @@ class PartialFile:
             self.path.unlink()
             raise OSError("the received file does not match the expected digest")
         try:
-            self._file_store._disk.sync_file(self.path)
+            self._file_store.disk.sync_file(self.path)
         except OSError:
             self.path.unlink()  # A retry would report success although the data is lost.
             raise
@@ -329,20 +337,25 @@ class PartialFile:
 
 
 def free(path: Path) -> None:
-    """Delete a large file by truncating it in steps. No thread may be reading the file.
-
-    Freeing a gigabyte in one call stalls every fsync on the disk for about 64 ms. Freeing it in
-    steps limits the stall to about 5 ms.
-    """
+    """Delete a large file without delaying the journal. No thread may be reading the file."""
     renamed = path.with_name(f"{path.name}.gone")
     with suppress(FileNotFoundError):
         path.rename(renamed)  # From now on, no other thread can install it as the database.
     if not renamed.exists():
         return
     with renamed.open("r+b") as file:
-        for size in range(_size(renamed) - FREE_BYTES, 0, -FREE_BYTES):
-            file.truncate(size)
+        shrink(file)
     renamed.unlink()
+
+
+def shrink(file: IO[bytes]) -> None:
+    """Truncate a file in steps, until at most `FREE_BYTES` remain.
+
+    Freeing a gigabyte in one call stalls every fsync on the disk for about 64 ms. Freeing it in
+    steps limits the stall to about 5 ms.
+    """
+    for size in range(file.seek(0, os.SEEK_END) - FREE_BYTES, 0, -FREE_BYTES):
+        file.truncate(size)
 
 
 def _size(path: Path) -> int:

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -32,7 +31,13 @@ from raftsql.replica.background_jobs import BackgroundJobs, Checksums, JobCancel
 from raftsql.replica.compaction import Checkpoints
 from raftsql.replica.database_file import open_machine
 from raftsql.replica.executor import SerialExecutor
-from raftsql.replica.file_store import SNAPSHOT_UNUSED_SECONDS, FileStore, StoppedEarly, free
+from raftsql.replica.file_store import (
+    SNAPSHOT_UNUSED_SECONDS,
+    FileStore,
+    IncrementalSync,
+    StoppedEarly,
+    free,
+)
 from raftsql.replica.stores import Stores, open_readers
 from raftsql.sql.commands import THROTTLED, Restore, decode_restore, encode
 from raftsql.storage.datadir import DataDir
@@ -47,9 +52,6 @@ FETCH_PAUSE_SECONDS: Final = 1.0
 
 CLEAN_SECONDS: Final = 15.0
 """Interval between searches for unused files."""
-
-COPY_PAUSE: Final = 1.0
-"""Ratio of sleep time to work time for a background copy. The pauses let journal writes proceed."""
 
 _TAKEN: Final = "-restoring-"
 """The infix that marks a restore file as being installed.
@@ -248,12 +250,11 @@ class DatabaseInstaller:
     # Snapshots, and replacing the database file.
 
     def copy_database(
-        self, target: Path, progress: Callable[[int], None] | None = None
+        self, target: Path, on_progress: Callable[[int], None] = lambda percent: None
     ) -> SnapshotMeta:
         """Copy the whole database to `target`. This method blocks and must run in a thread.
 
-        If `progress` is given, it is called with the completed percentage. Otherwise no client is
-        waiting, and the copy is throttled.
+        `on_progress` is called with the completed percentage.
 
         Raises:
             JobCancelled: The database is being replaced.
@@ -261,19 +262,19 @@ class DatabaseInstaller:
         """
         target.unlink(missing_ok=True)
         self.file_store.need(self._stores.database.stat().st_size)
-        began = time.perf_counter()
+        syncer = IncrementalSync(self.disk, target)
 
         def between_steps(percent: int) -> None:
-            nonlocal began
             self.jobs.check()
-            if progress is not None:
-                progress(percent)
-            else:
-                time.sleep(COPY_PAUSE * (time.perf_counter() - began))
-            began = time.perf_counter()
+            syncer.sync_if_due()
+            on_progress(percent)
 
-        with self.jobs.run():
-            return copy(self._stores.database, target, Disk(), between_steps)
+        try:
+            with syncer, self.jobs.run():
+                return copy(self._stores.database, target, self.disk, between_steps)
+        except OSError:  # The last background sync can fail after `copy` has returned.
+            target.unlink(missing_ok=True)
+            raise
 
     def live_bytes(self) -> int:
         """Return the size that the database would have after VACUUM, or 0 if it is unreadable."""

@@ -185,8 +185,7 @@ class NodeServer:
         self.file_transfer = self.peer_service.file_transfer = FileTransfer(
             me,
             replica_loop,
-            restore_bytes_per_second=settings.restore_bytes_per_second,
-            snapshot_bytes_per_second=settings.snapshot_bytes_per_second,
+            bytes_per_second=settings.transfer_bytes_per_second,
         )
         self.peers.start(replica_loop, self.file_transfer)
         self.admin.attach(replica_loop, self.file_transfer, Mode(settings.mode))

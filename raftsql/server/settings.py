@@ -242,13 +242,11 @@ class ServeSettings:
         BYTES,
         "Compact the Raft log when it exceeds this size in bytes, keeping at most a quarter",
     )
-    snapshot_bytes_per_second: int = _setting(
-        64 << 20, BYTES, "Maximum rate in bytes per second for sending a snapshot"
-    )
-    restore_bytes_per_second: int = _setting(
+    transfer_bytes_per_second: int = _setting(
         0,
         integer("bytes", minimum=0),
-        "Maximum rate in bytes per second for sending a restored file to peers, or 0 for no limit",
+        "Maximum rate in bytes per second for sending snapshots and restored files to other nodes,"
+        " or 0 for no limit",
     )
     archive_to: str = _reloadable(
         "", LOCATION, "Directory or object store URL of the archive for point-in-time recovery"

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from raftsql_driver import Connection
     from raftsql_shell.admin import AdminClient
 
-PART_BYTES: Final = 512 << 10
+PART_BYTES: Final = 1 << 20
 
 
 def backup(admin: AdminClient, path: Path, *, force: bool) -> Any:
@@ -55,15 +55,16 @@ def receive(parts: Iterable[Any], file: IO[bytes]) -> Any:
     digest, size_bytes, received = blake3(), 0, None
     with Progress() as progress:
         for part in parts:
-            file.write(part.data)
-            digest.update(part.data)
-            size_bytes += len(part.data)
+            data = part.data  # Protobuf copies the bytes on every access.
+            file.write(data)
+            digest.update(data)
+            size_bytes += len(data)
             if part.digest:
                 if part.digest != digest.digest() or part.size_bytes != size_bytes:
                     raise CommandError("the backup was corrupted in transit; try again")
                 # Keep reading until the stream ends, so that the node sees a completed call.
                 received = part
-            if part.data:
+            if data:
                 progress.show(f"backing up: {format_progress(size_bytes, part.size_bytes)}")
             else:
                 progress.show(f"copying the database on the node: {part.copied_percent}%")

@@ -110,35 +110,11 @@ def test_file_digest_detects_corrupted_page(tmp_path: Path, writer: apsw.Connect
     assert digest(tmp_path / "copy") != whole
 
 
-def test_copy_syncs_periodically(
-    tmp_path: Path, writer: apsw.Connection, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    class CountingDisk(Disk):
-        syncs = 0
-
-        def sync_file(self, path: Path) -> None:
-            self.syncs += 1
-            super().sync_file(path)
-
-    disk, syncs = CountingDisk(), list[int]()
-    monkeypatch.setattr(snapshot, "PAGES_PER_STEP", 50)
-    monkeypatch.setattr(snapshot, "PAGES_BETWEEN_SYNCS", 100)
-    snapshot.copy(
-        tmp_path / "database", tmp_path / "copy", disk, lambda _: syncs.append(disk.syncs)
-    )
-    assert syncs[:5] == [0, 1, 1, 2, 2]
-    assert disk.syncs == syncs[-1] + 1
-
-
-def test_full_disk_fails_only_copy(
-    tmp_path: Path, writer: apsw.Connection, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_full_disk_fails_only_copy(tmp_path: Path, writer: apsw.Connection) -> None:
     class FullDisk(Disk):
         def sync_file(self, path: Path) -> None:
             raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(snapshot, "PAGES_PER_STEP", 50)
-    monkeypatch.setattr(snapshot, "PAGES_BETWEEN_SYNCS", 50)
     with pytest.raises(OSError, match="cannot copy"):
         snapshot.copy(tmp_path / "database", tmp_path / "copy", FullDisk())
     assert not list(tmp_path.glob("copy*"))

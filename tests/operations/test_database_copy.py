@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from itertools import count
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
 from raftsql.engine import snapshot
-from raftsql.replica import install
+from raftsql.engine.snapshot import Disk
+from raftsql.replica import file_store
 from raftsql.replica.background_jobs import JobCancelled
 from tests.support.admin_cluster import query_file
 from tests.support.single_node import SingleNode
@@ -28,20 +27,28 @@ async def test_copy_reflects_applied_index_at_start(tmp_path: Path) -> None:
         assert query_file(target, "SELECT count(*) FROM t") == [(0,)]
 
 
-async def test_copy_pauses_between_steps_unless_client_is_waiting(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+class FailingInBackground(Disk):
+    """A disk whose syncs fail in every thread except the one that created the disk."""
+
+    def __init__(self) -> None:
+        self._owner = threading.current_thread()
+
+    def sync_file(self, path: Path) -> None:
+        if threading.current_thread() is not self._owner:
+            raise OSError("the disk lost a write")
+
+
+@pytest.mark.parametrize("sync_bytes", [0, 1 << 30], ids=["during the copy", "after the copy"])
+async def test_failed_background_sync_discards_copy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sync_bytes: int
 ) -> None:
+    monkeypatch.setattr(snapshot, "PAGES_PER_STEP", 1)
+    monkeypatch.setattr(file_store, "SYNC_BYTES", sync_bytes)
     async with SingleNode(tmp_path / "data") as node:
-        await node.sql("CREATE TABLE t(a)")
-        await node.sql("INSERT INTO t VALUES (zeroblob(5000000))")
-        ticks, pauses = count(step=0.25), list[float]()
-        clock = SimpleNamespace(perf_counter=lambda: next(ticks), sleep=pauses.append)
-        monkeypatch.setattr(install, "time", clock)
-        node.replica_loop.installer.copy_database(tmp_path / "copy", lambda _: None)
-        assert pauses == []
-        node.replica_loop.installer.copy_database(tmp_path / "copy")
-        assert pauses == [install.COPY_PAUSE * 0.25], "there must be no pause after the last step"
-        monkeypatch.undo()
+        node.replica_loop.installer.disk = FailingInBackground()
+        with pytest.raises(OSError, match="lost a write"):
+            node.replica_loop.installer.copy_database(tmp_path / "copy")
+    assert not (tmp_path / "copy").exists()
 
 
 async def test_rejects_copy_while_database_is_being_replaced(tmp_path: Path) -> None:
@@ -59,11 +66,8 @@ async def test_shutdown_cancels_copy(tmp_path: Path, monkeypatch: pytest.MonkeyP
     started = threading.Event()
     monkeypatch.setattr(snapshot, "PAGES_PER_STEP", 0)  # The copy never finishes.
     async with SingleNode(tmp_path / "data") as node:
-        clock = SimpleNamespace(perf_counter=lambda: 0.0, sleep=lambda _: started.set())
-        monkeypatch.setattr(install, "time", clock)
-        copying = asyncio.create_task(
-            asyncio.to_thread(node.replica_loop.installer.copy_database, tmp_path / "data" / "copy")
-        )
+        copy, target = node.replica_loop.installer.copy_database, tmp_path / "data" / "copy"
+        copying = asyncio.create_task(asyncio.to_thread(copy, target, lambda _: started.set()))
         await asyncio.to_thread(started.wait)
     with pytest.raises(JobCancelled):
         async with asyncio.timeout(10):

@@ -73,7 +73,7 @@ def test_follower_killed_during_file_transfer_catches_up(
 ) -> None:
     path = create_database(tmp_path / "f.db", 4000, "new")
     # At this rate, sending the file to both followers takes two seconds.
-    with AdminCluster(tmp_path / "nodes", 3, "--restore-bytes-per-second", "4000000") as nodes:
+    with AdminCluster(tmp_path / "nodes", 3, "--transfer-bytes-per-second", "4000000") as nodes:
         nodes.connect().execute("CREATE TABLE old(a)")
         follower = nodes.follower()
         process = start_restore(nodes, path)
@@ -133,7 +133,7 @@ def test_learner_is_not_promoted_before_it_has_restored_data(tmp_path: Path) -> 
     have the only copies of the data.
     """
     path = create_database(tmp_path / "f.db", 3_000, "new")
-    with AdminCluster(tmp_path / "nodes", 1, "--snapshot-bytes-per-second", "1000000") as nodes:
+    with AdminCluster(tmp_path / "nodes", 1, "--transfer-bytes-per-second", "1000000") as nodes:
         assert wait_for_result(start_restore(nodes, path))[0] == 0
         late = nodes.add_node()
 

@@ -218,15 +218,21 @@ class SlowDisk(Disk):
         self.synced.append(path)
 
 
-def test_incremental_sync_overlaps_with_writes(tmp_path: Path) -> None:
-    disk = SlowDisk()
-    syncer = IncrementalSync(disk, tmp_path / "file")
-    syncer.sync()
-    assert disk.synced == []
-    disk.unblocked.set()
-    syncer.sync()
-    syncer.finish()
-    assert disk.synced == [tmp_path / "file"] * 2
+def test_incremental_sync_overlaps_with_writes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(replica_file_store, "SYNC_BYTES", 100)
+    disk, path = SlowDisk(), tmp_path / "file"
+    with IncrementalSync(disk, path) as syncer:
+        for size in (1, 50, 100):  # Only the first size is due.
+            path.write_bytes(bytes(size))
+            syncer.sync_if_due()
+        assert disk.synced == []
+        disk.unblocked.set()
+        path.write_bytes(bytes(101))
+        syncer.sync_if_due()
+        assert disk.synced, "a sync must wait for the previous sync"
+    assert disk.synced == [path] * 2
 
 
 class BrokenDisk(Disk):

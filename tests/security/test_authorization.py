@@ -98,7 +98,7 @@ def test_node_without_a_cluster_rejects_anonymous_clients(cluster: Cluster) -> N
 
 
 def test_node_waiting_for_its_snapshot_rejects_anonymous_clients(cluster: Cluster) -> None:
-    slow = ("--snapshot-bytes-per-second", "1000000", "--max-log-entries", "200")
+    slow = ("--transfer-bytes-per-second", "1000000", "--max-log-entries", "200")
     leader = node_with_data(cluster, 30, *slow, "--log-tail-entries", "10")
     with driver.connect(as_root(leader), autocommit=True) as root:
         for _ in range(50):
