@@ -30,8 +30,8 @@ from raftsql.sql.allowlist import (
 from raftsql_common.sqlite_config import CHECKSUM_VFS, DB_CONFIG, LIMITS, PRAGMAS, load_checksum_vfs
 
 FORMAT_VERSION: Final = 5
-"""The version of the database format. Increment the version when the system tables or the effects
-of a log entry change."""
+"""The version of the database format. A release can't open a database of another format, so a
+change that must support rolling upgrades uses the cluster version instead (`sql/commands.py`)."""
 
 UNIX_EPOCH_JULIAN_MS: Final = 210_866_760_000_000
 """The Unix epoch in SQLite's time scale: milliseconds since noon on November 24, 4714 BC."""

@@ -56,8 +56,19 @@ class DatabaseCorrupted(StateMachineStopped):
         )
 
 
+_UNKNOWN_SCHEMA: Final = "malformed database schema"
+"""The start of SQLite's error for a schema that it can't parse, such as a newer version's."""
+
+
 def fatal_error_for(path: Path, error: apsw.Error) -> StateMachineStopped:
     """Return the exception that stops the node after a local SQLite failure."""
+    if str(error).startswith(_UNKNOWN_SCHEMA):
+        # The pages have passed their checksums, so SQLite has written this schema itself.
+        return StateMachineStopped(
+            f"SQLite {apsw.sqlite_lib_version()} cannot read the schema of {path}: {error}. If the"
+            " cluster has been upgraded, install the new release on this node. Otherwise, replace"
+            " the node (docs/operations/runbooks/corrupted-node.md)"
+        )
     if is_corruption(error):
         return DatabaseCorrupted(path, error)
     return StateMachineStopped(f"database {path} failed: {error} (SQLite code {code_of(error)})")

@@ -5,7 +5,7 @@ entries, but it applies nothing and serves no requests until the fault is resolv
 that state. Its driver repeatedly collects the voters' statuses, passes them to `next_action`, and
 carries out the result. The driver is `repair_runner.py` in production, and the simulator in tests.
 
-There are four kinds of fault:
+There are five kinds of fault:
 
 * `StuckReader`: another process keeps the WAL from restarting. The data is correct, so the node
   only reopens its database (see `server/local_reads.py`).

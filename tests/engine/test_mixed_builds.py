@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import apsw
 import pytest
 
 from raftsql.engine import chunks, system_tables
-from raftsql.engine.errors import BuildMismatch, Diverged, UnsupportedVersion
+from raftsql.engine.errors import BuildMismatch, Diverged, StateMachineStopped, UnsupportedVersion
 from raftsql.sql.commands import (
     HEADER,
     ClusterState,
@@ -94,7 +95,10 @@ def mixed(uniform: Builds) -> Builds:
     return uniform
 
 
-def test_replays_writes_that_store_equal_rows(mixed: Builds) -> None:
+@pytest.mark.parametrize("is_watched", [False, True])
+def test_replays_writes_that_store_equal_rows(mixed: Builds, is_watched: bool) -> None:
+    if is_watched:  # The change feed installs a second preupdate hook.
+        mixed.leader.apply(mixed.leader.log.append(CommandKind.WATCH, None))
     for sql in [*WRITES, "CREATE TABLE IF NOT EXISTS plain(x)", "DELETE FROM source"]:
         assert isinstance(mixed.leader.sql(sql), Done)
     mixed.leader.many("INSERT INTO plain(x) VALUES (?)", [[1], [2.5], ["a"], [b"b"]])
@@ -193,6 +197,17 @@ def test_old_release_stops_before_newer_cluster_version(uniform: Builds) -> None
         uniform.set_state(ClusterState(version=2))
     uniform.leader.reopen()
     assert uniform.leader.machine.applied == applied
+
+
+def test_schema_of_newer_sqlite_is_not_reported_as_corruption(uniform: Builds) -> None:
+    uniform.leader.machine.close()
+    with closing(apsw.Connection(str(uniform.leader.path))) as connection:
+        connection.execute(
+            "PRAGMA writable_schema = ON;"
+            "UPDATE sqlite_schema SET sql = sql || ' NEW SYNTAX' WHERE name = 'plain'"
+        )
+    with pytest.raises(StateMachineStopped, match="new release"):
+        uniform.leader.reopen()
 
 
 def test_cluster_version_never_decreases(uniform: Builds, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import grpc
 import pytest
 
+import raftsql as driver
 from raftsql_proto import peers_pb2
+from tests.operations.load import Load
 from tests.support.nodes import Cluster, raftsql, status_of, wait_until
 from tests.support.secure_cluster import OFFSET, Secured
 
@@ -31,34 +34,39 @@ def test_node_with_different_secret_cannot_join(tmp_path: Path) -> None:
         cluster.close()
 
 
-def test_rotates_secret_with_rolling_restarts(tmp_path: Path) -> None:
+@pytest.mark.slow
+def test_rotates_secret_under_load(tmp_path: Path) -> None:
     old, new = "the first secret, which is long enough", "the next secret, which is long enough"
     secret = tmp_path / "secret"
     secret.write_text(old)
     cluster = Cluster(tmp_path)
     try:
-        nodes = cluster.start_nodes(2, "--secret-file", str(secret))
+        nodes = cluster.start_nodes(3, "--secret-file", str(secret))
 
         admin = cluster.url.replace("//", "//root:password@")
+
+        def statuses() -> list[dict[str, Any]]:
+            return [status_of(f"raftsql://root:password@{node.address}/") for node in nodes]
 
         def change_to(*lines: str) -> None:
             secret.write_text("\n".join(lines))
             for node in nodes:
                 node.stop()
                 node.start()
-                wait_until(lambda: status_of(admin).get("leader"), "a leader for both nodes")
+                wait_until(lambda: all(s.get("ready") for s in statuses()), "all nodes to be ready")
 
         raftsql("user", "add", "root", "--role", "admin", "--url", cluster.url, stdin="password\n")
-        change_to(old, new)
-        change_to(new, old)
-        for node in nodes:
-            own = f"raftsql://root:password@{node.address}/"
+        with Load(admin) as load:
+            change_to(old, new)
+            change_to(new, old)
             wait_until(
-                lambda own=own: status_of(own).get("passwords_to_reencrypt") == 0,  # type: ignore[misc]
+                lambda: all(s.get("passwords_to_reencrypt") == 0 for s in statuses()),
                 "the password to be encrypted with the new secret",
             )
-        change_to(new)
-        assert len(status_of(admin)["members"]) == 2
+            change_to(new)
+            load.wait_for_progress(wait_until)
+        with driver.connect(admin) as connection:
+            load.assert_complete(connection)
 
         stolen = tmp_path / "stolen"
         stolen.write_text(old)

@@ -15,6 +15,7 @@ from raftsql.sql.access import (
     Change,
     Grant,
     InvalidAccessChange,
+    Reencrypt,
     RemoveUser,
     Revoke,
     Role,
@@ -162,3 +163,11 @@ def test_repr_hides_password_hash() -> None:
 def test_access_state_round_trips() -> None:
     state = after(ROOT, ANN, Grant("ann", Role.READ, "orders"))
     assert access.decode_access(encode(state)) == state
+
+
+def test_reencryption_keeps_logins_and_never_undoes_password_change() -> None:
+    access = apply_change(NO_USERS, AddUser("ann", b"old", Role.ADMIN), by=0, index=1)
+    user = apply_change(access, Reencrypt("ann", b"old", b"new"), by=0, index=2).users["ann"]
+    assert (user.secret, user.since) == (b"new", 1)
+    access = apply_change(access, SetSecret("ann", b"changed"), by=1, index=2)
+    assert apply_change(access, Reencrypt("ann", b"old", b"new"), by=0, index=3) == access
