@@ -73,12 +73,16 @@ lint: $(STAMP) ## Check formatting, lint rules, import layers and the generated 
 	PYTHONPATH=.:driver:shell:proto $(BIN)/lint-imports --no-cache
 	$(BIN)/python tools/genproto.py --check
 
-# Each platform has its own cache, because the runs would invalidate each other's. Windows runs only
-# the clients.
-typecheck: $(STAMP) ## Run mypy for Linux, macOS and Windows
+# The runs for macOS and Windows look only for missing parts of the standard library. Skipping the
+# installed packages makes them much faster, but the checks that need those types must be off.
+PLATFORM_MYPY := $(BIN)/mypy --no-site-packages --ignore-missing-imports --follow-imports silent \
+	--allow-subclassing-any --allow-untyped-decorators --no-warn-return-any --no-warn-unused-ignores \
+	--disable-error-code call-arg --disable-error-code has-type --disable-error-code misc
+
+typecheck: $(STAMP) ## Run mypy for Linux and macOS, and on the clients for Windows
 	$(BIN)/mypy --platform linux
-	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin raftsql driver shell
-	$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32 driver shell raftsql/cli/cluster.py
+	$(PLATFORM_MYPY) --platform darwin --cache-dir .mypy_cache/darwin
+	$(PLATFORM_MYPY) --platform win32 --cache-dir .mypy_cache/win32 driver shell raftsql/cli/cluster.py
 
 clean: ## Remove the virtual environment, the built site and the caches
 	rm -rf $(VENV) site .mypy_cache .ruff_cache .pytest_cache .hypothesis
