@@ -21,7 +21,9 @@ from tests.support.console import served, until
 def local_status(leader: int = 2) -> NodeStatus:
     """Return the status of the local node, which is node 1 of three."""
     members = [
-        MemberStatus(node, f"127.0.0.1:{node}", node != 3, 0, node == leader, None, None, None, "1")
+        MemberStatus(
+            node, f"127.0.0.1:{node}", node != 3, 0, node == leader, None, None, None, "1", "f", 1
+        )
         for node in (1, 2, 3)
     ]
     return NodeStatus(
