@@ -65,6 +65,7 @@ nav:
       - FastAPI: guides/fastapi.md
       - Django: guides/django.md
       - Choosing a transaction mode: guides/transaction-modes.md
+      - Local reads: guides/local-reads.md
       - SQL over HTTP: guides/http.md
       - SQL over gRPC: guides/grpc.md
       - Watching tables: guides/watch.md

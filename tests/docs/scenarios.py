@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shutil
 import signal
@@ -35,6 +36,17 @@ def create_library(session: Session) -> None:
     session.run(f'raftsql -c "{BOOKS}"')
     (session.directory / "schema.sql").write_text("CREATE TABLE shelf(a);")
     (session.directory / "data.sql").write_text("INSERT INTO shelf VALUES(1);")
+
+
+def local_node(session: Session) -> None:
+    """Resolve the node's group and directory, because the page's code doesn't run in a shell."""
+    session.substitutions["node1"] = str(session.directory / "node1")
+
+    def serve(session: Session, line: str) -> None:
+        session.serve(line.replace("$(id -gn)", str(os.getgid())))
+        wait_until(lambda: session.status("raftsql://127.0.0.1:4001/").get("leader"), "a leader")
+
+    session.hooks["raftsql serve"] = serve
 
 
 class Machines:
@@ -372,6 +384,7 @@ SETUP: dict[str, Callable[[Session], object]] = {
     "docs/guides/fastapi.md": run_uvicorn_in_background,
     "docs/guides/from-postgresql.md": create_csv_export,
     "docs/guides/from-sqlite3.md": create_sqlite_file,
+    "docs/guides/local-reads.md": local_node,
     "docs/guides/shell.md": create_library,
     "docs/operations/deployment.md": Machines,
     "docs/operations/monitoring.md": shared_machines,

@@ -20,6 +20,7 @@ SKIPPED: Final[dict[tuple[str, str], str]] = {
     ("docs/internals/raft-scenarios.md", "# A voter grants"): "run by tests/raft",
     (f"{OPERATIONS}/certificates.md", "mv /etc/raftsql/new"): "run by tests/operations",
     (f"{OPERATIONS}/certificates.md", "cat /etc/raftsql/new"): "run by tests/operations",
+    (f"{OPERATIONS}/security.md", "groupadd "): "needs root",
     (f"{OPERATIONS}/backup.md", "(umask 077"): "the test's nodes already have an archive key",
     (f"{OPERATIONS}/encryption.md", "age"): "age is not a dependency; covered by tests/operations",
     (f"{OPERATIONS}/encryption.md", "cryptsetup "): "needs root and a block device",

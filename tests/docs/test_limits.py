@@ -35,6 +35,12 @@ CONSTANTS = {
         "raftsql.net.client_limits.PARTIAL_TIMEOUT_SECONDS"
     ),
     "Time that `raftsql verify` waits for a node": "raftsql.net.backup_service.VERIFY_SECONDS",
+    "Size of a local result": "raftsql_driver.replica.MAX_RESULT_BYTES",
+    "Length of a local query": "raftsql_driver._local_reads.MAX_SQL_LENGTH",
+    "Time since the local node": "raftsql_driver.replica.MAX_AGE_SECONDS",
+    "Time to wait for the local node": "raftsql_driver._local_reads.CATCH_UP_MS",
+    "Size of the WAL during local reads": "raftsql.server.local_reads.PAUSE_WAL_BYTES",
+    "WAL restarts that a reader": "raftsql.server.local_reads.MAX_BLOCKED_RESTARTS",
     "Size of a string": "raftsql.sql.admission.MAX_LENGTH",
     "Length of a statement": "raftsql.sql.admission.MAX_STATEMENT_CHARACTERS",
     "Tokens per statement": "raftsql_common.tokens.MAX_TOKENS",
