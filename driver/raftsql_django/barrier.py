@@ -17,9 +17,9 @@ passed_barrier: Final[ContextVar[set[Any] | None]] = ContextVar("passed_barrier"
 def read_barrier() -> Iterator[None]:
     """Run the block's queries as local reads that see every write acknowledged before the block.
 
-    The block applies to every database whose `OPTIONS` include `replica`. The first query on each
-    database waits for one round trip. Queries also see the block's own writes. A query that belongs
-    to a transaction on the cluster still runs there.
+    The block applies to every database whose `OPTIONS` include `replica`, unless its `consistency`
+    is `"stale"`. The first query on each database waits for one round trip. Queries also see the
+    block's own writes. A query that belongs to a transaction on the cluster still runs there.
 
     Returns:
         A context manager, which also works as a function decorator.

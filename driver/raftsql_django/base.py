@@ -94,7 +94,9 @@ class Connection(Database.Connection):
         transaction is not covered, because a session read would run outside that transaction.
         """
         passed = passed_barrier.get()
-        if passed is None or self._transaction is not None or self._queue is not None:
+        if passed is None or self.consistency == "stale":
+            return None
+        if self._transaction is not None or self._queue is not None:
             return None
         traits = statement_traits(self._check_sql(sql))
         if not (traits.reads and traits.is_plain) or not (

@@ -67,6 +67,7 @@ class DatabaseCreation(BaseDatabaseCreation):
         return url
 
     def _create_test_db(self, verbosity: int, autoclobber: bool, keepdb: bool = False) -> str:
+        self._disable_local_reads()
         url = self._get_test_db_name()
         with closing(self._connect(url)) as connection:
             (application_id,) = connection.execute("PRAGMA application_id").fetchone()
@@ -81,6 +82,14 @@ class DatabaseCreation(BaseDatabaseCreation):
             elif not keepdb:
                 clean(connection)
         return url
+
+    def set_as_test_mirror(self, primary_settings_dict: dict[str, Any]) -> None:
+        self._disable_local_reads()
+        super().set_as_test_mirror(primary_settings_dict)
+
+    def _disable_local_reads(self) -> None:
+        """Remove the `replica` option, whose directory doesn't belong to the test cluster."""
+        self.connection.settings_dict["OPTIONS"].pop("replica", None)
 
     def _destroy_test_db(self, test_database_name: str, verbosity: int) -> None:
         cluster = self._clusters.pop(test_database_name, None)
