@@ -142,7 +142,7 @@ class FileStore:
 
     def place(self, name: str) -> Path:
         """Return the path for a new partial file, deleting any previous file at that path."""
-        self._directory.mkdir(exist_ok=True)
+        self._directory.mkdir(mode=0o700, exist_ok=True)
         self.disk.sync_directory(self._directory.parent)
         path = self._directory / f"{name}.part"
         path.unlink(missing_ok=True)
