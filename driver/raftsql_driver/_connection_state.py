@@ -202,7 +202,12 @@ class ConnectionState:
         welcome = self._cluster.welcome
         if cluster and welcome is not None and welcome.cluster != cluster:
             raise ProgrammingError("the bookmark belongs to another cluster")
-        self._seen_index = max(self._seen_index, int(index))
+        self._advance_bookmark(int(index))
+
+    def _advance_bookmark(self, index: int) -> None:
+        # With max(), another thread could run before the assignment, and its index could be lost.
+        if index > self._seen_index:
+            self._seen_index = index
 
     def _check_open(self) -> None:
         if self._closed:  # This lookup also raises if `__init__` wasn't called.

@@ -151,7 +151,7 @@ class StatementExecution(TransactionControl):
             result = yield from steps
         except Error as error:
             # An error such as a constraint violation also reveals the state of the database.
-            self._seen_index = max(self._seen_index, error.index)
+            self._advance_bookmark(error.index)
             if isinstance(error, IntegrityError):
                 self._changes = 0  # SQLite resets changes() when it undoes a statement.
                 if error._has_ended and not (self._is_in_block or self._is_managed):

@@ -27,7 +27,7 @@ from raftsql_driver.steps import Pause, Request, Steps
 if TYPE_CHECKING:
     from raftsql_driver.replica import Replica
 
-PROMPT_SECONDS: Final = 0.5
+CATCH_UP_MS: Final = 500
 """Maximum time to wait for the local node to catch up, before the driver uses another node."""
 
 AVOID_SECONDS: Final = 2.0
@@ -101,8 +101,7 @@ class LocalReads(StatementExecution):
         return query
 
     def _store_local(self, cursor: AnyCursor, query: LocalQuery, result: LocalRows) -> None:
-        if result.index > self._seen_index:
-            self._seen_index = result.index
+        self._advance_bookmark(result.index)
         self._node = result.node
         self.local_reads += 1
         cursor._set_local_result(result, self._last_rowid)
@@ -149,9 +148,9 @@ class LocalReads(StatementExecution):
         replica, clock = self._replica, self._cluster.state.clock
         status = replica.serving_status(self._cluster_id) if replica is not None else None
         now = clock()
-        if replica is None or status is None or now < replica.prompt_after:
+        if replica is None or status is None or now < replica.avoided_until:
             return None
-        deadline = min(deadline, now + PROMPT_SECONDS)
+        deadline = min(deadline, now + CATCH_UP_MS / 1000)
         run.id, run.timeout_ms = generators.next_id(), generators.budget_ms(deadline - now)
         try:
             outcome = yield Request(status.address, run, deadline)
@@ -159,7 +158,7 @@ class LocalReads(StatementExecution):
             outcome = None
         if type(outcome) is Page:
             return outcome
-        replica.prompt_after = clock() + AVOID_SECONDS
+        replica.avoided_until = clock() + AVOID_SECONDS
         return None
 
     def _read_barrier(self, timeout: float | None) -> Steps[None]:
@@ -172,11 +171,10 @@ class LocalReads(StatementExecution):
         run = self._make_run(_PROBE, "quorum" if self.consistency == "quorum" else "linearizable")
         page = yield from self._ask_local_node(run, deadline)
         if page is not None:
-            index = page.index
+            self._advance_bookmark(page.index)
         else:
-            index = (yield from generators.read(self._cluster.state, run, deadline)).index
-        if index > self._seen_index:
-            self._seen_index = index
+            result = yield from generators.read(self._cluster.state, run, deadline)
+            self._advance_bookmark(result.index)
 
 
 def _needed_callback(query: LocalQuery) -> str:

@@ -166,7 +166,7 @@ class TransactionControl(Sqlite3Compat):
             self._forget_transaction()
             self._abandon(current)
             raise
-        self._seen_index = max(self._seen_index, index)
+        self._advance_bookmark(index)
         self._forget_transaction()
 
     def _rollback(self) -> Steps[None]:

@@ -163,7 +163,7 @@ class Replica:
         """The readers that other threads were using during a fork. They can never be closed."""
         self._quick: set[str] = set()
         """The statements that were fast enough for an event loop when they last ran."""
-        self.prompt_after = 0.0
+        self.avoided_until = 0.0
         """The monotonic time before which the node is not asked to catch up, after a failure."""
 
     def check(self, cluster: str) -> None:
@@ -308,7 +308,7 @@ class Replica:
     # The readers.
 
     def _take_reader(self, generation: int, inline: bool) -> Reader | Declined:
-        if not self._lock.acquire(blocking=not inline):
+        if not self._lock.acquire(not inline):
             return _BLOCKING
         try:
             while self._idle:
@@ -491,8 +491,9 @@ class Reader:
         if query is None:
             return False
         status = self._read_status()
-        is_paused = status is not None and status.current_at is None
-        return is_paused or query.is_cancelled or time.monotonic() > self._stop_at
+        if status and (status.current_at is None or status.generation != self.generation):
+            return True
+        return query.is_cancelled or time.monotonic() > self._stop_at
 
     def _interrupted(self, query: LocalQuery, timeout: float, inline: bool) -> Declined:
         if query.is_cancelled:

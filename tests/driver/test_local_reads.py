@@ -416,22 +416,23 @@ async def test_long_query_does_not_block_event_loop(nodes, options, local):
 # Integrations.
 
 
-def test_sqlalchemy_recipe_reads_locally(nodes, options, local):
+async def test_sqlalchemy_asyncio_recipe_reads_locally(nodes, options, local):
     sqlalchemy = pytest.importorskip("sqlalchemy")
-    engine = sqlalchemy.create_engine(
-        f"raftsql://{nodes.addresses[0]}/?replica={options['replica']}&consistency=session"
-    )
+    from sqlalchemy.ext.asyncio import create_async_engine
 
-    @sqlalchemy.event.listens_for(engine, "checkout")
-    def read_barrier(connection, record, proxy):
-        connection.read_barrier()
+    engine = create_async_engine(f"raftsql://{nodes.addresses[0]}/?replica={options['replica']}")
+    local_engine = engine.execution_options(consistency="session")
+
+    @sqlalchemy.event.listens_for(local_engine.sync_engine, "begin")
+    def read_barrier(connection):
+        connection.connection.dbapi_connection.read_barrier()
 
     for number in range(2, 12):
         local.execute("INSERT INTO t VALUES (?)", (number,))
-        with engine.connect() as connection:
-            assert connection.scalar(sqlalchemy.text("SELECT max(a) FROM t")) == number
-            count = connection.connection.driver_connection.local_reads
-    engine.dispose()
+        async with local_engine.connect() as connection:
+            assert await connection.scalar(sqlalchemy.text("SELECT max(a) FROM t")) == number
+            count = (await connection.get_raw_connection()).driver_connection.local_reads
+    await engine.dispose()
     assert count
 
 

@@ -56,6 +56,10 @@ class AdaptedConnection(AsyncAdapt_terminate, AsyncAdapt_dbapi_connection):
         """Forward the call to the driver's connection, like SQLAlchemy's aiosqlite adapter."""
         await_only(self._connection.create_function(*args, **options))
 
+    def read_barrier(self) -> None:
+        """Forward the call to the driver's connection, for use in an event listener."""
+        await_only(self._connection.read_barrier())
+
     async def _terminate_graceful_close(self) -> None:
         await self._connection.close()
 
