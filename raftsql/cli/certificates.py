@@ -1,8 +1,9 @@
-"""Certificates for `raftsql up --tls`, which are valid only for this machine."""
+"""Creates the X.509 certificates for `raftsql cert` and `raftsql up --tls`."""
 
 from __future__ import annotations
 
 import tempfile
+from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
 from pathlib import Path
@@ -11,24 +12,22 @@ from typing import Final, NamedTuple
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from raftsql.net.tls import valid_until
 
 LIFETIME: Final = timedelta(days=365)
+"""Validity of the certificates of `raftsql up`."""
 
 RENEW_BEFORE: Final = timedelta(days=30)
-"""Certificates that expire within this time are replaced at the next start."""
+"""`raftsql up` replaces certificates that expire within this time."""
 
 _BACKDATE: Final = timedelta(days=1)
 """Time by which new certificates are backdated, in case the system clock is set back."""
 
-_LOCAL_NAMES: Final = (
-    x509.DNSName("localhost"),
-    x509.IPAddress(ip_address("127.0.0.1")),
-    x509.IPAddress(ip_address("::1")),
-)
+LOCAL_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
 
 
 class KeyPair(NamedTuple):
@@ -38,7 +37,7 @@ class KeyPair(NamedTuple):
     key: ec.EllipticCurvePrivateKey
 
     def write_certificate(self, path: Path) -> None:
-        path.write_bytes(self.certificate.public_bytes(Encoding.PEM))
+        write_certificate(self.certificate, path)
 
     def write_key(self, path: Path) -> None:
         """Write the key to a new file that only its owner can read."""
@@ -46,11 +45,15 @@ class KeyPair(NamedTuple):
         path.write_bytes(self.key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
 
 
+def write_certificate(certificate: x509.Certificate, path: Path) -> None:
+    path.write_bytes(certificate.public_bytes(Encoding.PEM))
+
+
 def create_authority(name: str, expires: datetime) -> KeyPair:
     """Return a new self-signed certificate authority."""
     key = ec.generate_private_key(ec.SECP256R1())
     certificate = (
-        _builder(name, key, expires)
+        _builder(name, key.public_key(), expires)
         .issuer_name(_common_name(name))
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(_key_usage(is_authority=True), critical=True)
@@ -59,36 +62,59 @@ def create_authority(name: str, expires: datetime) -> KeyPair:
     return KeyPair(certificate, key)
 
 
-def issue_for_localhost(authority: KeyPair, name: str, expires: datetime) -> KeyPair:
-    """Return a new certificate for servers and clients on the loopback addresses."""
+def issue(authority: KeyPair, hosts: Iterable[str], expires: datetime) -> KeyPair:
+    """Return a new key, and a certificate for the IP addresses and host names in `hosts`."""
     key = ec.generate_private_key(ec.SECP256R1())
+    names = x509.SubjectAlternativeName(map(_general_name, hosts))
+    return KeyPair(_sign(authority, key.public_key(), names, expires), key)
+
+
+def renew(authority: KeyPair, current: x509.Certificate, expires: datetime) -> x509.Certificate:
+    """Return a new certificate with the key and names of `current`."""
+    names = current.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    return _sign(authority, current.public_key(), names, expires)
+
+
+def _sign(
+    authority: KeyPair,
+    key: CertificatePublicKeyTypes,
+    names: x509.SubjectAlternativeName,
+    expires: datetime,
+) -> x509.Certificate:
+    # Nodes connect to each other, so each node is both a server and a client.
     purposes = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
     signer = x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.key.public_key())
-    certificate = (
-        _builder(name, key, expires)
+    return (
+        _builder("raftsql node", key, expires)
         .issuer_name(authority.certificate.subject)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_key_usage(is_authority=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
-        .add_extension(x509.SubjectAlternativeName(_LOCAL_NAMES), critical=False)
+        .add_extension(names, critical=False)
         .add_extension(signer, critical=False)
         .sign(authority.key, hashes.SHA256())
     )
-    return KeyPair(certificate, key)
 
 
 def _builder(
-    name: str, key: ec.EllipticCurvePrivateKey, expires: datetime
+    name: str, key: CertificatePublicKeyTypes, expires: datetime
 ) -> x509.CertificateBuilder:
     return (
         x509.CertificateBuilder()
         .subject_name(_common_name(name))
-        .public_key(key.public_key())
+        .public_key(key)
         .serial_number(x509.random_serial_number())
         .not_valid_before(min(datetime.now(UTC), expires) - _BACKDATE)
         .not_valid_after(expires)
-        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
     )
+
+
+def _general_name(host: str) -> x509.GeneralName:
+    try:
+        return x509.IPAddress(ip_address(host))
+    except ValueError:
+        return x509.DNSName(host)
 
 
 def _common_name(name: str) -> x509.Name:
@@ -130,7 +156,7 @@ def certificates_in(directory: Path) -> DevelopmentCertificates:
         return files
     expires = datetime.now(UTC) + LIFETIME
     authority = create_authority("raftsql up CA", expires)
-    node = issue_for_localhost(authority, "raftsql up", expires)
+    node = issue(authority, LOCAL_HOSTS, expires)
     directory.mkdir(parents=True, exist_ok=True)
     directory.chmod(0o700)
     with tempfile.TemporaryDirectory(dir=directory) as scratch:

@@ -39,6 +39,7 @@ COMMANDS = {
     "verify": "Check that all nodes have identical data",
     "watch": "Stream committed changes as JSON, one line per transaction",
     "user": "Manage users and permissions",
+    "cert": "Create and renew TLS certificates",
     "version": "Show the version and the SQL fingerprint",
     "recover": "Rebuild the cluster from one surviving node after losing quorum",
 }
@@ -46,7 +47,18 @@ COMMANDS = {
 
 
 _SERVER_COMMANDS: Final = frozenset(
-    {"serve", "up", "backup", "restore", "history", "branch", "verify", "version", "recover"}
+    {
+        "serve",
+        "up",
+        "backup",
+        "restore",
+        "history",
+        "branch",
+        "verify",
+        "version",
+        "recover",
+        "cert",
+    }
 )
 """The commands that require `raftsql[server]`. Other commands require only `raftsql[shell]`."""
 
@@ -188,6 +200,8 @@ def _command(arguments: list[str]) -> int:
             return 0
         case "up":
             from raftsql.cli.up import run
+        case "cert":
+            from raftsql.cli.cert import run
         case "recover":
             from raftsql.cli.recover import run
         case "backup" | "restore" | "history" | "branch" | "verify":

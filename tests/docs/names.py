@@ -65,9 +65,10 @@ def flags() -> list[PublicName]:
     """Return the flags of all commands except `serve`, whose flags are settings."""
     result = []
     calls: list[tuple[str, ...]] = [
-        (name,) for name in cli_main.COMMANDS if name not in ("serve", "user")
+        (name,) for name in cli_main.COMMANDS if name not in ("serve", "user", "cert")
     ]
     calls += [("user", subcommand) for subcommand in SUBCOMMANDS]
+    calls += [("cert", subcommand) for subcommand in ("create-ca", "create-node", "renew")]
     for call in calls:
         for flag in help_flags(*call):
             name = f"{' '.join(call)} {flag}"

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from raftsql.cli.certificates import create_authority, issue_for_localhost
+from raftsql.cli.certificates import LOCAL_HOSTS, create_authority, issue
 
 
 class Authority:
@@ -18,15 +19,17 @@ class Authority:
         self._pair = create_authority(name, _in_days(30))
         self._pair.write_certificate(self.certificate)
 
-    def sign(self, name: str, days: int = 30) -> tuple[Path, Path]:
-        """Issue a certificate for localhost, and return the paths of the certificate and its key.
+    def sign(
+        self, name: str, days: int = 30, hosts: Sequence[str] = LOCAL_HOSTS
+    ) -> tuple[Path, Path]:
+        """Issue a certificate for `hosts`, and return the paths of the certificate and its key.
 
         Existing files with the same name are replaced. A negative `days` gives an expired
         certificate.
         """
         certificate, key = self.directory / f"{name}.crt", self.directory / f"{name}.key"
         new_certificate, new_key = certificate.with_suffix(".new-crt"), key.with_suffix(".new-key")
-        pair = issue_for_localhost(self._pair, name, _in_days(days))
+        pair = issue(self._pair, hosts, _in_days(days))
         pair.write_certificate(new_certificate)
         pair.write_key(new_key)
         new_key.replace(key)
