@@ -134,6 +134,11 @@ class Dialer:
                 raise CertificateRejected(
                     f"cannot verify the certificate of the node at {address}: {details}"
                 ) from error
+            if "hostname verification" in details.lower():
+                raise CertificateRejected(
+                    f"the certificate of the node at {address} is for other hosts; use an address"
+                    " that the certificate lists, or give that node a new certificate"
+                ) from error
             raise Unreachable(details) from error
         except TimeoutError as error:
             raise Unreachable("timed out") from error
@@ -204,9 +209,13 @@ class Unreachable(Exception):
     """A call to another node failed or could not be started."""
 
 
-class SecretRejected(Unreachable):
+class UntrustedPeer(Unreachable):
+    """The nodes cannot authenticate each other until the operator corrects their configuration."""
+
+
+class SecretRejected(UntrustedPeer):
     """The other node has a different cluster secret."""
 
 
-class CertificateRejected(Unreachable):
-    """The other node's certificate has expired or was issued by an unknown authority."""
+class CertificateRejected(UntrustedPeer):
+    """The other node's certificate has expired, is for another host, or has an unknown issuer."""

@@ -12,7 +12,7 @@ import time
 from dataclasses import dataclass, field
 from typing import Any
 
-from raftsql.net.dialer import Dialer, SecretRejected, Unreachable
+from raftsql.net.dialer import Dialer, Unreachable, UntrustedPeer
 from raftsql.raft.membership import Membership
 from raftsql.raft.messages import NodeId
 from raftsql.sql.commands import MAX_CLUSTER_VERSION
@@ -142,7 +142,7 @@ def _check_cluster_version(hello: wire.PeerHello, cluster_version: int) -> None:
 
 async def introduce(address: str, me: NodeInfo) -> wire.Introduction | None:
     """Return the identity of the node at an address, or None if it doesn't respond. Raises
-    SecretRejected."""
+    UntrustedPeer."""
     return await _call(me, address, "Introduce", me.hello(0), INTRODUCE_SECONDS)
 
 
@@ -150,7 +150,7 @@ async def join(
     address: str, me: NodeInfo, *, seconds: float, learner: bool = False, priority: int = 0
 ) -> wire.JoinResponse | None:
     """Ask to join the cluster of the node at an address. Return None if the node doesn't respond.
-    Raises SecretRejected."""
+    Raises UntrustedPeer."""
     request = wire.JoinRequest(hello=me.hello(0), learner=learner, priority=priority)
     return await _call(me, address, "Join", request, seconds)
 
@@ -160,7 +160,7 @@ async def _call(
 ) -> Any | None:
     try:
         return await me.dialer.call(address, method, request, seconds)
-    except SecretRejected:
+    except UntrustedPeer:
         raise
     except Unreachable:
         return None

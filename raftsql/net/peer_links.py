@@ -17,7 +17,7 @@ from typing import Any, Protocol, TypeAlias
 
 import grpc
 
-from raftsql.net.dialer import CertificateRejected, Probe, SecretRejected, Unreachable, probe
+from raftsql.net.dialer import Probe, Unreachable, UntrustedPeer, probe
 from raftsql.net.handshake import NodeInfo, wrong_directory_message
 from raftsql.net.peer_codec import encode_message
 from raftsql.raft.membership import Member, Membership
@@ -347,7 +347,7 @@ class PeerLink:
                     with contextlib.suppress(asyncio.InvalidStateError, grpc.aio.AioRpcError):
                         await stream.write(hello.SerializeToString())
                     status = await stream.read()
-        except (SecretRejected, CertificateRejected) as error:
+        except UntrustedPeer as error:
             self._report_rejection(str(error), removed=False)
             return False
         except Unreachable:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import ssl
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final, TypeVar
@@ -37,17 +38,25 @@ class Certificates:
     a connection."""
 
     def __init__(
-        self, certificate: Path, key: Path, authority: Path | None = None, protocol: str = HTTP2
+        self,
+        certificate: Path,
+        key: Path,
+        authority: Path | None = None,
+        protocol: str = HTTP2,
+        *,
+        host: str | None = None,
     ) -> None:
         """Load the certificate, key and CA files.
 
         If `authority` is None, clients need no certificate, and servers are verified against the
-        system's trust store. Raises CertificateFileError if a file is unreadable or invalid.
+        system's trust store. If `host` is given, the certificate must be valid for that host.
+        Raises CertificateFileError if a file is unreadable or invalid.
         """
         self._certificate = certificate
         self._key = key
         self._authority = authority
         self._protocol = protocol
+        self._host = host
         self._stamp = self._current_stamp()
         self._server, self._client, self._credentials, self.valid_until = self._read()
         self._last_tried: _Stamp | None = None
@@ -105,6 +114,13 @@ class Certificates:
             server.verify_mode = ssl.CERT_REQUIRED
             for context in (server, client):
                 _load_authority(context, self._authority)
+        if self._host is not None and _is_wrong_host(server, client, self._host):
+            raise CertificateFileError(
+                f"the certificate in {self._certificate} is not valid for {self._host}, which is"
+                f" this node's advertised host. It is valid for {_hosts_in(self._certificate)}."
+                f" Install the output of `raftsql cert create-node {self._host}`, or set"
+                " --advertise to a host that the certificate lists"
+            )
         until = valid_until(_of_file(self._certificate, Path.read_bytes))
         problem = expiry_warning(until, datetime.now(UTC))
         if problem:
@@ -133,6 +149,37 @@ def _load_authority(context: ssl.SSLContext, path: Path) -> None:
         context.load_verify_locations(cadata=content.decode("ascii"))
     except (ssl.SSLError, ValueError) as error:
         raise CertificateFileError(f"invalid CA certificate in {path}: {error}") from error
+
+
+_HOST_MISMATCH_CODES: Final = (62, 64)
+"""OpenSSL's X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDRESS_MISMATCH."""
+
+
+def _is_wrong_host(server: ssl.SSLContext, client: ssl.SSLContext, host: str) -> bool:
+    """Return whether `client` would reject the certificate of `server` because it lacks `host`.
+
+    A handshake in memory applies the same matching rules as a real connection.
+    """
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    connecting = client.wrap_bio(to_client, to_server, server_hostname=host)
+    accepting = server.wrap_bio(to_server, to_client, server_side=True)
+    try:
+        for side in (connecting, accepting, connecting):
+            with suppress(ssl.SSLWantReadError):
+                side.do_handshake()
+    except ssl.SSLCertVerificationError as error:
+        return error.verify_code in _HOST_MISMATCH_CODES
+    return False
+
+
+def _hosts_in(path: Path) -> str:
+    """Return the host names and IP addresses that a certificate lists, for an error message."""
+    extensions = x509.load_pem_x509_certificate(_of_file(path, Path.read_bytes)).extensions
+    try:
+        names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except x509.ExtensionNotFound:
+        return "no host, because it has no subjectAltName"
+    return ", ".join(str(name.value) for name in names)
 
 
 def _of_file(path: Path, read: Callable[[Path], T]) -> T:

@@ -15,7 +15,7 @@ from dataclasses import replace
 from typing import Any
 
 import raftsql
-from raftsql.net.dialer import Dialer, SecretRejected
+from raftsql.net.dialer import Dialer, UntrustedPeer
 from raftsql.net.handshake import NodeInfo, introduce, join
 from raftsql.raft.membership import Member, Membership
 from raftsql.raft.messages import NodeId
@@ -118,7 +118,7 @@ class Bootstrap:
             return
         reachable = None
         if recorded_address:
-            with suppress(SecretRejected):
+            with suppress(UntrustedPeer):
                 reachable = await introduce(recorded_address, self.me)
         # This node itself may respond at the old address, but then it reports its new address.
         original = (self.me.identity, recorded_address)
@@ -173,7 +173,7 @@ class Bootstrap:
         while True:
             try:
                 peers = await asyncio.gather(*(introduce(address, self.me) for address in others))
-            except SecretRejected as error:
+            except UntrustedPeer as error:
                 raise JoinError(str(error)) from error
             reachable = [peer for peer in peers if peer is not None]
             for peer in reachable:

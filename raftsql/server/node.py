@@ -27,7 +27,7 @@ from raftsql.net.admin_service import AdminService
 from raftsql.net.auth import Audit, Authenticator
 from raftsql.net.client_service import ClientService
 from raftsql.net.database_service import DatabaseService
-from raftsql.net.dialer import Dialer
+from raftsql.net.dialer import Dialer, host_and_port
 from raftsql.net.file_transfer import FileTransfer
 from raftsql.net.grpc_server import CLIENT_OPTIONS, NODE_OPTIONS, GrpcServer
 from raftsql.net.idempotency import IdempotencyKeys
@@ -436,6 +436,7 @@ def load_tls(settings: ServeSettings, secret: ClusterSecret) -> Tls:
         Path(settings.tls_peer_cert or settings.tls_cert),
         Path(settings.tls_peer_key or settings.tls_key),
         authority,
+        host=host_and_port(settings.advertise)[0],
     )
     client_ca = settings.tls_client_ca
     if client_ca and Path(client_ca).read_bytes() == authority.read_bytes():

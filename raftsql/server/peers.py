@@ -19,7 +19,7 @@ import msgspec
 
 from raftsql.net.admin_service import best_successor, change_membership
 from raftsql.net.client_service import ClientService
-from raftsql.net.dialer import SecretRejected
+from raftsql.net.dialer import UntrustedPeer
 from raftsql.net.file_transfer import FileTransfer
 from raftsql.net.handshake import introduce, join
 from raftsql.net.leader_proxy import transfer_leadership, wait_until_no_quorum
@@ -334,10 +334,10 @@ class Peers:
 
 
 async def _unless_rejected(call: Awaitable[T | None]) -> T | None:
-    """Return a node's response, or None if the node is unreachable or has a different secret."""
+    """Return a node's response, or None if the node is unreachable or untrusted."""
     try:
         return await call
-    except SecretRejected as error:
+    except UntrustedPeer as error:
         log.warning("%s", error)
         return None
 

@@ -118,7 +118,7 @@ def settings_of(tmp_path: Path, **overrides: Any) -> ServeSettings:
     nodes = Authority(tmp_path, "nodes")
     certificate, key = nodes.sign("node")
     files = {"tls_cert": str(certificate), "tls_key": str(key), "tls_ca": str(nodes.certificate)}
-    return ServeSettings(**(files | {"advertise": "10.0.0.1:4001"} | overrides))
+    return ServeSettings(**(files | {"advertise": "127.0.0.1:4001"} | overrides))
 
 
 def test_clients_and_peers_cannot_share_ca(tmp_path: Path) -> None:
