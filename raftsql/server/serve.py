@@ -23,6 +23,7 @@ from grpc_health.v1 import health, health_pb2
 from raftsql.engine.errors import StateMachineStopped
 from raftsql.engine.fingerprint import fingerprint
 from raftsql.net.secret import SecretFileError, read_secret
+from raftsql.net.tls import CertificateFileError
 from raftsql.replica.stores import DatabaseBehind
 from raftsql.server import logs, tracing
 from raftsql.server.bootstrap import Bootstrap, JoinError
@@ -63,7 +64,7 @@ def run(configuration: Configuration, read: Callable[[], Configuration]) -> int:
     try:
         with asyncio.Runner(loop_factory=_loop_factory()) as runner:
             outcome = runner.run(_serve(settings, read))
-    except (SettingsError, SecretFileError) as error:
+    except (SettingsError, SecretFileError, CertificateFileError) as error:
         print(f"raftsql serve: {error}", file=sys.stderr)
         return 2
     except STARTUP_ERRORS as error:
@@ -115,7 +116,7 @@ async def _serve(settings: ServeSettings, read: Callable[[], Configuration]) -> 
     health_service = health.aio.HealthServicer()
     await health_service.set("", health_pb2.HealthCheckResponse.NOT_SERVING)
     await server.listen(health_service)
-    web = _start_web(server) if settings.http else None
+    http_servers = _start_http_servers(server)
     systemd = Systemd(os.environ)
     systemd.notify("READY=1", f"MAINPID={os.getpid()}")
     systemd.feed_watchdog()
@@ -146,8 +147,8 @@ async def _serve(settings: ServeSettings, read: Callable[[], Configuration]) -> 
         systemd.close()
         await server.drain_clients(GRACE_SECONDS)
         await server.stop_listening(GRACE_SECONDS)
-        if web is not None:
-            await web.close()
+        for http_server in reversed(http_servers):
+            await http_server.close()
         await server.close()
         if spans is not None:
             tracing.close(spans)
@@ -177,13 +178,21 @@ def _report_failure(failure: BaseException, context: ExitContext) -> int:
     return exit_code(failure)
 
 
-def _start_web(server: NodeServer) -> HttpServer:
+def _start_http_servers(server: NodeServer) -> list[HttpServer]:
+    settings = server.settings
+    if not (settings.http or settings.monitoring_http):
+        return []
     from raftsql.server.web import HttpServer  # Imported here because most nodes do not serve HTTP.
 
-    web = HttpServer(server, server.settings.http)
-    web.start()
-    log.info("serving metrics and health checks on http://%s", server.settings.http)
-    return web
+    http_servers = []
+    if settings.http:
+        http_servers.append(HttpServer(server, settings.http))
+    if settings.monitoring_http:
+        http_servers.append(HttpServer(server, settings.monitoring_http, monitoring_only=True))
+    for http_server in http_servers:
+        http_server.start()
+        log.info("serving metrics and health checks on %s", http_server.url)
+    return http_servers
 
 
 async def _unless_stopped(work: Awaitable[T], stop: asyncio.Event) -> T | None:

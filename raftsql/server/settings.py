@@ -182,6 +182,11 @@ class ServeSettings:
         "", ADDRESS, "Address that clients and peers use to reach this node (default: --listen)"
     )
     http: str = _setting("", ADDRESS, "Address of the HTTP server for /metrics, /livez and /readyz")
+    monitoring_http: str = _setting(
+        "",
+        ADDRESS,
+        "Address of a second HTTP server for /metrics, /livez and /readyz, which never uses TLS",
+    )
     http_sql: bool = _setting(False, SWITCH, "Serve SQL over HTTP on the --http address")
     console: bool = _setting(False, SWITCH, "Serve the web console on the --http address")
     console_idle_timeout_seconds: int = _setting(
@@ -376,6 +381,10 @@ def check(settings: ServeSettings) -> None:
         group_id(settings.local_reads_group)
     if settings.http == settings.listen:
         raise SettingsError("--http and --listen must use different addresses")
+    if settings.monitoring_http and settings.monitoring_http in (settings.listen, settings.http):
+        raise SettingsError(
+            "--monitoring-http must use a different address than --listen and --http"
+        )
     _check_http(settings)
     _check_addresses(settings)
     _check_tls(settings)

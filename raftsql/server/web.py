@@ -98,8 +98,11 @@ def _health_response(problem: str, healthy: str) -> Response:
 class HttpServer:
     """The HTTP server of a node, from `start` to `close`."""
 
-    def __init__(self, node: NodeServer, address: str) -> None:
-        """Bind the port. Raises OSError."""
+    def __init__(self, node: NodeServer, address: str, *, monitoring_only: bool = False) -> None:
+        """Bind the port. Raises OSError.
+
+        With `monitoring_only`, the server omits the console and SQL, and therefore needs no TLS.
+        """
         name, _, port = address.rpartition(":")
         try:
             self._socket = socket.create_server(
@@ -108,11 +111,12 @@ class HttpServer:
             )
         except OSError as error:
             raise OSError(error.errno, f"cannot listen on {address}: {error.strerror}") from None
-        self.console, self.sql = _services(node)
+        self.console, self.sql = (None, None) if monitoring_only else _services(node)
         self._services = [service for service in (self.console, self.sql) if service is not None]
         tls = None
         if self._services and node.settings.tls_cert:
             tls = client_certificates(node.settings, HTTP1).server_context
+        self.url = f"{'http' if tls is None else 'https'}://{address}"
         max_connections = MAX_CLIENT_CONNECTIONS if self._services else MAX_PROBE_CONNECTIONS
         self._connections = HttpConnections(max_connections, tls)
         app = self._connections.middleware(application(node, self.console, self.sql))
@@ -122,13 +126,13 @@ class HttpServer:
     def start(self) -> None:
         for service in self._services:
             service.start()
-        self._task = asyncio.create_task(self._serve())
+        handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
+        self._task = asyncio.create_task(self._serve(handlers))
 
-    async def _serve(self) -> None:
+    async def _serve(self, handlers: dict[signal.Signals, Any]) -> None:
         """Run uvicorn. An error in the HTTP server is logged and does not stop the node."""
         # `serve` begins by replacing the signal handlers. The node must keep them, because it
         # serves HTTP until its clients have finished.
-        handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
         asyncio.get_running_loop().call_soon(_restore_signal_handlers, handlers)
         try:
             await self._server.serve(sockets=[self._socket])
