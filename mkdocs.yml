@@ -83,13 +83,14 @@ nav:
       - Comparison: concepts/comparison.md
   - Operations:
       - Deployment: operations/deployment.md
+      - Docker and Kubernetes: operations/containers.md
       - Security: operations/security.md
       - Backup and restore: operations/backup.md
       - Encryption at rest: operations/encryption.md
       - Monitoring: operations/monitoring.md
       - Tracing: operations/tracing.md
       - Restarts and upgrades: operations/upgrade.md
-      - Certificate rotation: operations/certificates.md
+      - Certificates: operations/certificates.md
       - Inspecting a database file: operations/database-file.md
       - Runbooks:
           - Overview: operations/runbooks/README.md

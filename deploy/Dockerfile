@@ -1,25 +1,31 @@
-# docker build -f deploy/Dockerfile -t raftsql .
+# Build from the top of the repository. docs/operations/containers.md explains how to run the image.
+#
+#   docker build -f deploy/Dockerfile -t raftsql .
 FROM python:3.12-slim AS build
 WORKDIR /source
 COPY . .
-RUN python -m venv /opt/raftsql && /opt/raftsql/bin/pip install --no-cache-dir ".[all,objectstore]"
+RUN python -m venv /opt/raftsql \
+    && /opt/raftsql/bin/pip install --no-cache-dir -c constraints.txt ".[all,objectstore,zstd]"
 
 FROM python:3.12-slim
 # The cluster secret is stored in .raftsql. Mount a shared volume there to give it to all nodes.
-RUN useradd --system --uid 4001 --home-dir /var/lib/raftsql --create-home raftsql \
-    && install -d -o raftsql -m 700 /var/lib/raftsql/.raftsql
+RUN groupadd --gid 4001 raftsql \
+    && useradd --uid 4001 --gid 4001 --home-dir /var/lib/raftsql --shell /usr/sbin/nologin raftsql \
+    && install -d -o raftsql -g raftsql -m 750 /var/lib/raftsql \
+    && install -d -o raftsql -g raftsql -m 700 /var/lib/raftsql/.raftsql
 COPY --from=build /opt/raftsql /opt/raftsql
 ENV PATH=/opt/raftsql/bin:$PATH \
     RAFTSQL_DATA_DIR=/var/lib/raftsql/data \
     RAFTSQL_LISTEN=0.0.0.0:4001 \
-    RAFTSQL_HTTP=0.0.0.0:4080 \
+    RAFTSQL_MONITORING_HTTP=0.0.0.0:4090 \
     RAFTSQL_LOG_FORMAT=json
-USER raftsql
+USER 4001:4001
+WORKDIR /var/lib/raftsql
 VOLUME /var/lib/raftsql
-EXPOSE 4001 4080
-# On SIGTERM, the node transfers leadership and exits within ten seconds.
-STOPSIGNAL SIGTERM
+# The ports for clients, for other nodes if TLS is enabled, and for monitoring.
+EXPOSE 4001 5001 4090
+# The monitoring port never uses TLS, so this check works with any TLS settings.
 HEALTHCHECK --interval=5s --timeout=3s --start-period=30s \
-    CMD ["python", "-c", "import urllib.request as u; u.urlopen('http://127.0.0.1:4080/livez', timeout=2)"]
+    CMD ["python", "-c", "import http.client as h; c = h.HTTPConnection('127.0.0.1', 4090); c.request('GET', '/readyz'); r = c.getresponse(); print(r.read().decode()); raise SystemExit(r.status != 200)"]
 ENTRYPOINT ["raftsql"]
 CMD ["serve"]

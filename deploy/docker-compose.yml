@@ -1,15 +1,17 @@
 # A three-node cluster on one machine, for development:
 #
-#   docker compose -f deploy/docker-compose.yml up
+#   docker compose -f deploy/docker-compose.yml up --build --wait
 #
 # A node that listens on 0.0.0.0 requires TLS and users unless RAFTSQL_INSECURE is set. That is
 # acceptable here, because the ports below are published only on the host's loopback address.
+name: raftsql
+
 x-node: &node
-  image: raftsql
   build:
     context: ..
     dockerfile: deploy/Dockerfile
   restart: on-failure
+  # On SIGTERM, a node transfers leadership and exits within 10 seconds.
   stop_grace_period: 15s
 
 x-settings: &settings
@@ -23,21 +25,21 @@ services:
     environment:
       <<: *settings
       RAFTSQL_ADVERTISE: n1:4001
-    ports: ["127.0.0.1:4001:4001", "127.0.0.1:4081:4080"]
+    ports: ["127.0.0.1:4001:4001", "127.0.0.1:4091:4090"]
     volumes: ["n1:/var/lib/raftsql", "secret:/var/lib/raftsql/.raftsql"]
   n2:
     <<: *node
     environment:
       <<: *settings
       RAFTSQL_ADVERTISE: n2:4001
-    ports: ["127.0.0.1:4002:4001", "127.0.0.1:4082:4080"]
+    ports: ["127.0.0.1:4002:4001", "127.0.0.1:4092:4090"]
     volumes: ["n2:/var/lib/raftsql", "secret:/var/lib/raftsql/.raftsql"]
   n3:
     <<: *node
     environment:
       <<: *settings
       RAFTSQL_ADVERTISE: n3:4001
-    ports: ["127.0.0.1:4003:4001", "127.0.0.1:4083:4080"]
+    ports: ["127.0.0.1:4003:4001", "127.0.0.1:4093:4090"]
     volumes: ["n3:/var/lib/raftsql", "secret:/var/lib/raftsql/.raftsql"]
 
 volumes:

@@ -1,8 +1,4 @@
-"""Run the Docker and Kubernetes configuration with local processes on loopback ports.
-
-The tests use the environment of the compose file, the image's health check, and the pod's preStop
-hook, without needing Docker or Kubernetes.
-"""
+"""Runs the Compose file's settings and the image's health check with local processes."""
 
 from __future__ import annotations
 
@@ -12,7 +8,8 @@ import shlex
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
@@ -20,9 +17,9 @@ import pytest
 import yaml
 
 import raftsql
-from tests.operations.page import environment
-from tests.support.nodes import Cluster, install_launcher, shell_command, status_of, wait_until
 from tests.support.ports import free_ports
+from tests.support.nodes import status_of, wait_until
+from tests.support.secure_cluster import Secured
 
 pytestmark = pytest.mark.e2e
 
@@ -58,7 +55,7 @@ class ComposeCluster:
             **variables,
             "RAFTSQL_DATA_DIR": str(self._directory / name),
             "RAFTSQL_LISTEN": self.sql[name],
-            "RAFTSQL_HTTP": f"127.0.0.1:{self.http[name]}",
+            "RAFTSQL_MONITORING_HTTP": f"127.0.0.1:{self.http[name]}",
         }
 
     def start(self, name: str) -> subprocess.Popen[bytes]:
@@ -102,84 +99,37 @@ def test_compose_nodes_form_one_cluster(composed: ComposeCluster) -> None:
         connection.commit()
 
 
-def test_health_check_passes_only_for_running_node(composed: ComposeCluster) -> None:
+def health_check(port: int) -> int:
+    """Run the image's health check against a port, and return its exit code."""
     text = (DEPLOY / "Dockerfile").read_text().replace("\\\n", " ")
     (line,) = [line for line in text.splitlines() if line.startswith("HEALTHCHECK")]
-    command = json.loads(line.partition("CMD")[2])
-    for port, code in ((composed.http["n1"], 0), (1, 1)):
-        words = [word.replace(":4080", f":{port}") for word in command]
-        assert words[0] == "python"
-        result = subprocess.run(
-            [sys.executable, *words[1:]], capture_output=True, timeout=30, check=False
-        )
-        assert result.returncode == code
+    documented = image_environment()["RAFTSQL_MONITORING_HTTP"].rpartition(":")[2]
+    program, *arguments = json.loads(line.partition("CMD")[2].replace(documented, str(port)))
+    assert program == "python"
+    command = [sys.executable, *arguments]
+    return subprocess.run(command, capture_output=True, timeout=30, check=False).returncode
 
 
-class Pod:
-    """The preStop hook of the Kubernetes pod, adapted to run against a local node."""
-
-    def __init__(self, directory: Path) -> None:
-        documents = yaml.safe_load_all((DEPLOY / "kubernetes" / "raftsql.yaml").read_text())
-        (stateful,) = [document for document in documents if document["kind"] == "StatefulSet"]
-        (container,) = stateful["spec"]["template"]["spec"]["containers"]
-        self._command = container["lifecycle"]["preStop"]["exec"]["command"]
-        self.secret = directory / "url"
-        programs = directory / "bin"
-        install_launcher(programs)
-        self._environment = {**environment(), "PATH": f"{programs}:{os.environ['PATH']}"}
-
-    def run_prestop(self, address: str) -> subprocess.CompletedProcess[str]:
-        script = [
-            word.replace("/etc/raftsql/operator/url", str(self.secret))
-            .replace("127.0.0.1:4001", address)
-            for word in self._command
-        ]  # fmt: skip
-        return subprocess.run(
-            script, env=self._environment, capture_output=True, text=True, timeout=30, check=False
-        )
+def test_health_check_passes_only_for_running_node(composed: ComposeCluster) -> None:
+    assert health_check(composed.http["n1"]) == 0
+    assert health_check(1) == 1
 
 
-def test_prestop_hook_transfers_leadership(composed: ComposeCluster, tmp_path: Path) -> None:
-    pod = Pod(tmp_path)
-
-    def leader() -> str:
-        return wait_until(
-            lambda: next((n for n in composed.sql if composed.status(n)["role"] == "leader"), ""),
-            "a leader",
-        )
-
-    before = leader()
-    result = pod.run_prestop(composed.sql[before])
-    assert result.returncode == 0, result.stderr
-    assert leader() != before
-    again = pod.run_prestop(composed.sql[before])
-    assert again.returncode == 0, "the hook must succeed on a follower"
-
-
-def test_prestop_hook_logs_in_with_mounted_url(tmp_path: Path) -> None:
-    pod, cluster = Pod(tmp_path), Cluster(tmp_path)
+def test_health_check_works_with_console_and_client_certificates(tmp_path: Path) -> None:
+    secured, (console, monitoring) = Secured(tmp_path), free_ports(2)
+    (node,) = secured.nodes
+    node.flags += [
+        "--console", "--http", f"127.0.0.1:{console}",
+        "--monitoring-http", f"127.0.0.1:{monitoring}",
+        "--tls-client-ca", str(secured.clients.certificate),
+    ]  # fmt: skip
     try:
-        nodes = cluster.start_nodes(3)
-        added = subprocess.run(
-            [*shell_command(), "user", "add", "operator", "--role", "admin", "--url", cluster.url],
-            input="an admin password\n", capture_output=True, text=True, timeout=60, check=False,
-        )  # fmt: skip
-        assert added.returncode == 0, added.stderr
-        login = f"raftsql://operator:an%20admin%20password@{cluster.nodes[0].address}/"
-
-        def leads(number: int) -> bool:
-            url = login.replace(nodes[0].address, nodes[number].address)
-            return status_of(url).get("role") == "leader"
-
-        wait_until(lambda: any(leads(number) for number in range(3)), "a leader")
-        (before,) = [number for number in range(3) if leads(number)]
-        rejected = pod.run_prestop(nodes[before].address)
-        assert rejected.returncode == 1
-        assert "authentication required" in rejected.stderr
-        pod.secret.write_text(login.replace(nodes[0].address, nodes[before].address) + "\n")
-        result = pod.run_prestop(nodes[before].address)
-        assert result.returncode == 0, result.stderr
-        wait_until(lambda: any(leads(n) for n in range(3) if n != before), "another leader")
-        assert "an admin password" not in result.stdout + result.stderr
+        node.start()
+        wait_until(lambda: health_check(monitoring) == 0, "the health check to pass")
+        assert health_check(console) == 1
+        with closing(HTTPConnection("127.0.0.1", monitoring, timeout=30)) as connection:
+            connection.request("GET", "/")
+            assert connection.getresponse().status == 404, "the console must require TLS"
+        assert node.stop() == 0
     finally:
-        cluster.close()
+        secured.stop()

@@ -13,7 +13,8 @@ from typing import Any
 import pytest
 import yaml
 
-from raftsql.cli import add_arguments, cluster, main
+from raftsql.cli import main
+from raftsql.net.dialer import host_and_port
 from raftsql.server.logs import NEEDS_REPLACEMENT
 from raftsql.server.metrics import HISTOGRAM, METRICS
 from raftsql.server.settings import OTHER_VARIABLES, SETTINGS, ServeSettings, add_flags, resolve
@@ -33,6 +34,16 @@ def parse_settings(environment: dict[str, str], *flags: str) -> ServeSettings:
     parser = argparse.ArgumentParser()
     add_flags(parser)
     return resolve(parser.parse_args(flags), environment).settings
+
+
+def ports_of(settings: ServeSettings) -> list[int]:
+    """Return a container's ports for clients, peers and monitoring."""
+    clients = host_and_port(settings.listen)[1]
+    return [
+        clients,
+        clients + settings.peer_port_offset,
+        host_and_port(settings.monitoring_http)[1],
+    ]
 
 
 def metrics_in(text: str) -> set[str]:
@@ -58,7 +69,8 @@ def test_every_variable_is_a_setting(path: Path) -> None:
 def test_all_expected_files_exist() -> None:
     assert {path.name for path in files()} == {
         "Dockerfile", "Dockerfile.dockerignore", "docker-compose.yml", "raftsql.yaml",
-        "raftsql.service", "node.toml", "alerts.yml", "raftsql.json",
+        "raftsql.service", "node.toml", "alerts.yml", "prometheus.yml", "raftsql.json",
+        "smoke-test.sh",
     }  # fmt: skip
 
 
@@ -69,17 +81,14 @@ def test_image_runs_as_non_root_user_with_health_check() -> None:
     lines = (DEPLOY / "Dockerfile").read_text().replace("\\\n", " ").splitlines()
     steps = [line.split(maxsplit=1) for line in lines if line and not line.startswith("#")]
     last = dict(steps)
-    assert last["USER"] == "raftsql"
+    assert last["USER"] == "4001:4001"
     assert json.loads(last["ENTRYPOINT"]) == ["raftsql"]
     assert json.loads(last["CMD"]) == ["serve"]
-    assert "/livez" in last["HEALTHCHECK"]
     environment = dict(pair.split("=", 1) for pair in shlex.split(last["ENV"]))
     settings = parse_settings(
         {**environment, "RAFTSQL_INSECURE": "1", "RAFTSQL_ADVERTISE": "n1:4001"}
     )
-    assert last["EXPOSE"].split() == [
-        settings.listen.rpartition(":")[2], settings.http.rpartition(":")[2],
-    ]  # fmt: skip
+    assert last["EXPOSE"].split() == [str(port) for port in ports_of(settings)]
     assert str(settings.data_dir).startswith(last["VOLUME"])
 
 
@@ -112,6 +121,11 @@ def container() -> Any:
     return matches
 
 
+def pod_settings() -> ServeSettings:
+    values = {item["name"]: item.get("value", "") for item in container()["env"]}
+    return parse_settings({k: v.replace("$(POD_NAME)", "raftsql-0") for k, v in values.items()})
+
+
 def test_pods_resolve_each_other_before_they_are_ready() -> None:
     matches = objects()
     peers, stateful = matches["Service", "raftsql-nodes"]["spec"], matches["StatefulSet", "raftsql"]
@@ -119,11 +133,7 @@ def test_pods_resolve_each_other_before_they_are_ready() -> None:
     assert peers["publishNotReadyAddresses"] is True
     assert stateful["spec"]["serviceName"] == "raftsql-nodes"
     assert stateful["spec"]["podManagementPolicy"] == "Parallel"
-    environment = {item["name"]: item.get("value", "raftsql-0") for item in container()["env"]}
-    environment = {
-        name: value.replace("$(POD_NAME)", "raftsql-0") for name, value in environment.items()
-    }
-    settings = parse_settings(environment)
+    settings = pod_settings()
     replicas = stateful["spec"]["replicas"]
     assert settings.join == tuple(f"raftsql-{n}.raftsql-nodes:4001" for n in range(replicas))
     assert settings.advertise in settings.join
@@ -141,38 +151,25 @@ def test_probes_use_health_endpoints() -> None:
     assert container()["args"] == ["serve"]
 
 
-def test_pod_transfers_leadership_before_stopping() -> None:
-    shell, flag, script = container()["lifecycle"]["preStop"]["exec"]["command"]
-    assert (shell, flag) == ("sh", "-c")
-    (last,) = re.findall(r"^exec raftsql transfer (.*)$", script, re.MULTILINE)
-    parser = argparse.ArgumentParser()
-    add_arguments(parser, cluster.COMMANDS["transfer"][0])
-    assert parser.parse_args(last.split()).away
+def test_probes_use_port_without_tls() -> None:
+    ports = {port["name"]: port["containerPort"] for port in container()["ports"]}
+    assert list(ports.values()) == ports_of(pod_settings())
+    for name in ("startupProbe", "livenessProbe", "readinessProbe"):
+        port = ports[container()[name]["httpGet"]["port"]]
+        assert pod_settings().monitoring_http == f"0.0.0.0:{port}"
+
+
+def test_pods_read_keys_from_documented_secret() -> None:
+    settings = pod_settings()
+    assert not settings.insecure
     pod = objects()["StatefulSet", "raftsql"]["spec"]["template"]["spec"]
-    assert pod["terminationGracePeriodSeconds"] >= 20
-    assert objects()["PodDisruptionBudget", "raftsql"]["spec"]["maxUnavailable"] == 1
-
-
-def test_operator_url_is_optional_secret() -> None:
-    script = container()["lifecycle"]["preStop"]["exec"]["command"][2]
-    mounts = {mount["name"]: mount for mount in container()["volumeMounts"]}
-    assert f"{mounts['operator']['mountPath']}/url" in script
-    assert mounts["operator"]["readOnly"]
-    pod = objects()["StatefulSet", "raftsql"]["spec"]["template"]["spec"]
-    volume = next(item for item in pod["volumes"] if item["name"] == "operator")
-    assert volume["secret"]["optional"] is True
-    page = (ROOT / "docs/operations/deployment.md").read_text()
-    assert f"kubectl create secret generic {volume['secret']['secretName']} --from-file=url" in page
-
-
-def test_pods_share_a_secret() -> None:
-    environment = {item["name"]: item.get("value", "") for item in container()["env"]}
-    mounts = {mount["name"]: mount["mountPath"] for mount in container()["volumeMounts"]}
-    assert environment["RAFTSQL_SECRET_FILE"] == f"{mounts['cluster']}/secret"
-    pod = objects()["StatefulSet", "raftsql"]["spec"]["template"]["spec"]
-    volume = next(item for item in pod["volumes"] if item["name"] == "cluster")
-    text = (DEPLOY / "kubernetes" / "raftsql.yaml").read_text()
-    assert f"create secret generic {volume['secret']['secretName']} --from-literal=secret=" in text
+    (volume,) = [item for item in pod["volumes"] if "secret" in item]
+    (mount,) = [item for item in container()["volumeMounts"] if item["name"] == volume["name"]]
+    assert [settings.secret_file, settings.tls_cert, settings.tls_key, settings.tls_ca] == [
+        f"{mount['mountPath']}/{name}" for name in ("secret", "node.crt", "node.key", "ca.crt")
+    ]
+    page = (ROOT / "docs/operations/containers.md").read_text()
+    assert f"kubectl create secret generic {volume['secret']['secretName']} " in page
 
 
 # systemd.
@@ -195,11 +192,29 @@ def test_unit_supports_notify_and_reload_and_does_not_restart_on_fatal_errors() 
     parser.parse_args(words[2:])
 
 
-def test_example_settings_bootstrap_cluster() -> None:
-    settings = parse_settings({}, "--config", str(DEPLOY / "systemd" / "node.toml"))
+def test_example_settings_bootstrap_secure_cluster(tmp_path: Path) -> None:
+    template = (DEPLOY / "systemd" / "node.toml").read_text()
+    (tmp_path / "node.toml").write_text(template.replace("ADDRESS", "10.0.0.1"))
+    settings = parse_settings({}, "--config", str(tmp_path / "node.toml"))
     assert settings.listen in settings.join
     assert settings.bootstrap_expect == len(settings.join)
-    assert str(settings.data_dir).startswith("/var/lib/raftsql")
+    assert str(settings.data_dir).startswith("/var/lib/raftsql/")
+    assert not settings.insecure
+    (job,) = yaml.safe_load((DEPLOY / "prometheus" / "prometheus.yml").read_text())[
+        "scrape_configs"
+    ]
+    assert settings.http in job["static_configs"][0]["targets"]
+
+
+def test_guide_installs_every_file_that_the_service_uses() -> None:
+    guide = (ROOT / "docs/operations/deployment.md").read_text()
+    unit = (DEPLOY / "systemd" / "raftsql.service").read_text()
+    template = (DEPLOY / "systemd" / "node.toml").read_text()
+    used = set(re.findall(r"/etc/raftsql/([\w.-]*\w)", guide + unit + template))
+    commands = re.findall(r"install -m \d+ (?:-[og] \w+ )*(.+) /etc/raftsql$", guide, re.MULTILINE)
+    assert set(" ".join(commands).split()) == used
+    (environment,) = re.findall(r"^ExecStart=(\S+)/bin/raftsql ", unit, re.MULTILINE)
+    assert f"python3 -m venv {environment}\n" in guide
 
 
 # Prometheus and Grafana.

@@ -75,12 +75,10 @@ class Machines:
             f'archive_to = "{session.directory}/bucket/archive"\narchive_interval_seconds = 1\n'
         )
         session.environment["RAFTSQL_ARCHIVE_KEY_FILE"] = write_key_file(session.directory)
-        session.substitutions["/etc/raftsql/secret"] = str(session.directory / "secret")
         url = session.to_actual("raftsql://10.0.0.1:4001,10.0.0.2:4001,10.0.0.3:4001/")
         session.environment |= {"RAFTSQL_URL": url, "PRODUCTION": url}
         session.hooks |= {
             "raftsql serve --data-dir /var/lib/raftsql/data": self.serve,
-            "systemctl enable": self.bootstrap_from_file,
             "systemctl restart": self.restart,
             "systemctl reload": self.reload,
             "systemctl start": self.start_service,
@@ -111,16 +109,6 @@ class Machines:
         elif "--join" in line:
             self.start(int(match[1]), line, empty=True)
             self.until_voters(3)
-
-    def bootstrap_from_file(self, *_: object) -> None:
-        """Simulate `systemctl enable --now` on every host, with the page's settings file."""
-        for number in (1, 2, 3):
-            self.start(
-                number,
-                "raftsql serve --config node.toml --data-dir /var/lib/raftsql/data "
-                f"--listen 10.0.0.{number}:4001 --http 10.0.0.{number}:4080 --node-id {number}",
-            )
-        self.until_voters(3)
 
     def start(self, number: int, line: str, *, empty: bool = False) -> None:
         """Start a host's node, in a new data directory if `empty` is true."""
@@ -224,6 +212,12 @@ def running_machines(session: Session) -> Machines:
     return machines
 
 
+def replaced_machine(session: Session) -> None:
+    """Start a cluster. Host 3 stops when it is removed, so `systemctl stop` does nothing."""
+    running_machines(session)
+    session.hooks["systemctl stop"] = lambda *_: None
+
+
 def deleted_accounts(session: Session) -> None:
     """Start a cluster, and delete rows by mistake just before the page runs `raftsql history`."""
     machines = running_machines(session)
@@ -306,11 +300,11 @@ class SecureMachines:
 
     def __init__(self, session: Session) -> None:
         self.session = session
-        session.substitutions["IP:10.0.0.1"] = "IP:127.0.0.1"
         session.substitutions["/etc/ca.crt"] = str(session.directory / "ca.crt")
         for number, port in enumerate(consecutive_free_ports(3, offset=PEER_PORT_OFFSET), start=1):
             session.substitutions[f"10.0.0.{number}:4001"] = f"127.0.0.1:{port}"
         session.hooks |= {
+            "raftsql cert create-node": lambda _, line: f"{line} 127.0.0.1 && cp certs/*/* .",
             "raftsql serve": self.serve,
             "raftsql user add": lambda _, line: f"echo {PASSWORD} | {line}",
             "raftsql 'raftsql://root": self.open_shell,
@@ -333,6 +327,11 @@ class SecureMachines:
         url = f"raftsql://root:{PASSWORD}@10.0.0.1:4001/?sslrootcert=ca.crt"
         session.run(f"raftsql user add ann --role read --url '{url}'")
         session.finish(f"{line.replace('PASSWORD', PASSWORD)}; raftsql -c 'SELECT 1'")
+
+
+def create_certificates(session: Session) -> None:
+    """Create the CA and the certificate that the page renews."""
+    session.run("raftsql cert create-ca && raftsql cert create-node 10.0.0.1")
 
 
 def copy_proto_file(session: Session) -> None:
@@ -369,7 +368,7 @@ def run_uvicorn_in_background(session: Session) -> None:
 
 
 STARTS_OWN_NODES = (
-    Machines,
+    replaced_machine,
     running_machines,
     deleted_accounts,
     deleted_customers,
@@ -386,7 +385,7 @@ SETUP: dict[str, Callable[[Session], object]] = {
     "docs/guides/from-sqlite3.md": create_sqlite_file,
     "docs/guides/local-reads.md": local_node,
     "docs/guides/shell.md": create_library,
-    "docs/operations/deployment.md": Machines,
+    "docs/operations/certificates.md": create_certificates,
     "docs/operations/monitoring.md": shared_machines,
     "docs/operations/runbooks/disk-full.md": shared_machines,
     "docs/operations/runbooks/blocked-writes.md": blocking_transaction,
@@ -394,7 +393,7 @@ SETUP: dict[str, Callable[[Session], object]] = {
     "docs/operations/backup.md": deleted_accounts,
     "docs/operations/encryption.md": encrypted_archive,
     "docs/operations/runbooks/deleted-rows.md": deleted_customers,
-    "docs/operations/runbooks/replace-node.md": running_machines,
+    "docs/operations/runbooks/replace-node.md": replaced_machine,
     "docs/operations/runbooks/corrupted-node.md": running_machines,
     "docs/operations/runbooks/lost-quorum.md": running_machines,
     "docs/guides/grpc.md": copy_proto_file,

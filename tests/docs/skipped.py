@@ -24,9 +24,9 @@ SKIPPED: Final[dict[tuple[str, str], str]] = {
     (f"{OPERATIONS}/backup.md", "(umask 077"): "the test's nodes already have an archive key",
     (f"{OPERATIONS}/encryption.md", "age"): "age is not a dependency; covered by tests/operations",
     (f"{OPERATIONS}/encryption.md", "cryptsetup "): "needs root and a block device",
-    (f"{OPERATIONS}/deployment.md", "useradd "): "needs root, and installs packages",
-    (f"{OPERATIONS}/deployment.md", "chown "): "needs root",
-    (f"{OPERATIONS}/deployment.md", "kubectl "): "needs Kubernetes",
+    (f"{OPERATIONS}/certificates.md", "scp "): "needs a server",
+    (f"{OPERATIONS}/containers.md", ""): "needs Docker or Kubernetes; see deploy/smoke-test.sh",
+    (f"{OPERATIONS}/deployment.md", ""): "needs three servers; tests/deploy checks the paths",
 }
 """The reason why each block is skipped.
 

@@ -51,7 +51,6 @@ class Operator:
         substitutions: Mapping[str, str],
         systemctl: Callable[[str], None],
         release: Path = ROOT,
-        serve: Callable[[list[str]], None] | None = None,
     ) -> None:
         """Create a shell.
 
@@ -60,11 +59,9 @@ class Operator:
             substitutions: Maps documented addresses and paths to those of the test cluster.
             systemctl: Simulates `systemctl VERB raftsql`. Receives the verb.
             release: The source tree that provides the `raftsql` command.
-            serve: Starts a node in the background. Receives the arguments of `raftsql serve`.
         """
         self._substitutions = dict(substitutions)
         self._systemctl = systemctl
-        self._serve = serve
         self._directory = directory
         programs = directory / "bin"
         install_launcher(programs, forked=release == ROOT)
@@ -80,9 +77,6 @@ class Operator:
             return subprocess.CompletedProcess(words, 0, "", "")
         for documented, actual in self._substitutions.items():
             command = command.replace(documented, actual)
-        if command.startswith("raftsql serve ") and self._serve is not None:
-            self._serve(command.split()[2:])
-            return subprocess.CompletedProcess(words, 0, "", "")
         return subprocess.run(
             ["bash", "-c", command], env=self._environment, cwd=self._directory, text=True,
             capture_output=True, timeout=COMMAND_SECONDS, check=False, stdin=subprocess.DEVNULL,

@@ -10,7 +10,6 @@ import pytest
 import raftsql
 from tests.operations.documented import documented, voters
 from tests.operations.page import Operator, block
-from tests.support.admin_cluster import FAST
 from tests.support.nodes import Cluster, Node, wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(180)]
@@ -35,19 +34,12 @@ def operator_on(cluster: Cluster, node: Node, substitutions: dict[str, str]) -> 
     def systemctl(verb: str) -> None:
         if verb == "start":
             node.start()
-        else:
+        elif node.process is not None:
             assert node.stop() == 0
-
-    def serve(arguments: list[str]) -> None:
-        """Start the node with the documented flags and short timeouts."""
-        assert arguments[:2] == ["--data-dir", str(node.directory)]
-        assert arguments[2:4] == ["--listen", node.address]
-        node.flags = [*arguments[4:], *FAST]
-        node.start()
 
     directory = cluster.directory / f"operator{len(list(cluster.directory.glob('operator*')))}"
     data_dir = {"/var/lib/raftsql/data": str(node.directory)}
-    return Operator(directory, substitutions | data_dir, systemctl, serve=serve)
+    return Operator(directory, substitutions | data_dir, systemctl)
 
 
 def assert_complete_and_writable(cluster: Cluster) -> None:
@@ -92,18 +84,15 @@ def test_recovers_from_lost_quorum_with_one_survivor(cluster: Cluster) -> None:
 
 
 def test_replaces_node_after_machine_is_lost(cluster: Cluster) -> None:
-    first, second, lost = cluster.nodes
+    first, _, lost = cluster.nodes
     node_id = lost.status()["node_id"]
     lost.kill()
-    lost.directory.rename(cluster.directory / "lost-machine")
     substitutions = {
-        "remove 3": f"remove {node_id}",
-        "10.0.0.1:4001": first.address,
-        "10.0.0.2:4001": second.address,
-        "10.0.0.3:4001": lost.address,
+        "remove 3": f"remove {node_id} --url {first.address}",
+        "members": f"members --url {first.address}",
     }
     operator = operator_on(cluster, lost, substitutions)
-    for prefix in ("raftsql members", "raftsql remove", "raftsql serve"):
+    for prefix in ("raftsql members", "raftsql remove", "systemctl stop"):
         operator.run_all(block(REPLACE_NODE, prefix))
     wait_until(lambda: len(voters(first)) == 3, "the new node to become a voter")
     assert node_id not in voters(first)
@@ -113,7 +102,7 @@ def test_replaces_node_after_machine_is_lost(cluster: Cluster) -> None:
 def test_removed_node_reports_removal_and_is_not_ready(cluster: Cluster) -> None:
     first, _, removed = cluster.nodes
     node_id = removed.status()["node_id"]
-    substitutions = {"remove 3": f"remove {node_id}", "10.0.0.1:4001": first.address}
+    substitutions = {"remove 3": f"remove {node_id} --url {first.address}"}
     operator_on(cluster, first, substitutions).run_all(block(REPLACE_NODE, "raftsql remove"))
     wait_until(
         lambda: "removed from the cluster" in removed.output(), "the node to log its removal"
