@@ -17,8 +17,8 @@ clean_up() {
         compose logs --tail 50 || true
         docker logs --tail 50 "$name" || true
     fi
-    compose down --volumes --rmi local || true
     docker rm --force "$name" >/dev/null 2>&1 || true
+    compose down --volumes --rmi local || true
     docker volume rm --force "$name" >/dev/null || true
     rm -rf "$scratch"
 }

@@ -17,8 +17,8 @@ import pytest
 import yaml
 
 import raftsql
-from tests.support.ports import free_ports
 from tests.support.nodes import status_of, wait_until
+from tests.support.ports import free_ports
 from tests.support.secure_cluster import Secured
 
 pytestmark = pytest.mark.e2e
