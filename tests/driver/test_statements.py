@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import sqlite3
 from contextlib import closing, suppress
 from sqlite3 import complete_statement
 from time import process_time
 
+import apsw
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
@@ -133,6 +133,8 @@ def test_settings_change_independently() -> None:
         "+1",
         "-1",
         "256",
+        "2147483647",
+        "2147483648",
         "1.5",
         "on",
         "ON",
@@ -145,7 +147,7 @@ def test_settings_change_independently() -> None:
 )
 def test_boolean_settings_parse_like_sqlite(value: str) -> None:
     sql = f"PRAGMA foreign_keys = {value}"
-    with closing(sqlite3.connect(":memory:")) as sqlite:
+    with closing(apsw.Connection(":memory:")) as sqlite:  # Older versions of SQLite differ.
         for before in (0, 1):
             sqlite.execute(f"PRAGMA foreign_keys = {before}")
             sqlite.execute(sql)
