@@ -37,9 +37,9 @@ def test_exceptions_print_and_pickle_under_their_public_name() -> None:
 
 
 def test_attribute_error_during_driver_import_is_not_masked() -> None:
-    code = "import os, random, threading, raftsql; del os.register_at_fork; raftsql.connect"
+    code = "import atexit, raftsql; del atexit.register; raftsql.connect"
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
-    assert "register_at_fork" in result.stderr.splitlines()[-1]
+    assert "'register'" in result.stderr.splitlines()[-1]
 
 
 @pytest.mark.parametrize("module", ["raftsql.sqlalchemy", "raftsql.django.base"])

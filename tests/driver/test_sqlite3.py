@@ -25,6 +25,7 @@ from tests.support.nodes import Nodes, wait_until
 
 def test_constants_match_sqlite3() -> None:
     shared = [name for name in dir(sqlite3) if name.startswith("SQLITE_") and name[7:10] != "DBC"]
+    shared = [name for name in shared if isinstance(getattr(sqlite3, name), int)]
     assert len(shared) > 100
     for name in shared:
         assert getattr(raftsql, name) == getattr(sqlite3, name)

@@ -6,7 +6,7 @@ import asyncio
 import sqlite3
 import threading
 from collections.abc import AsyncIterator, Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -127,6 +127,8 @@ async def test_restores_every_file_format_and_allows_writes(
     path = tmp_path / "shaped.db"
     with closing(sqlite3.connect(path)) as connection:
         connection.executescript(script)
+        with suppress(sqlite3.OperationalError):  # Only some builds of SQLite create this table.
+            connection.execute("DELETE FROM sqlite_stat4")  # A restore discards the samples.
         connection.commit()
     expected = checksum_of(path)
     assert (await run(restores(solo), parts_of(path))).index, "the restore was rejected"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 import threading
 from io import BytesIO
 from pathlib import Path
@@ -159,7 +160,8 @@ def test_jsonl_maps_keys_to_columns(
 def test_reports_line_of_unusable_json_object(
     server: ShellServer, shell: CapturingShell, tmp_path: Path
 ) -> None:
-    for depth in (980, 100_000):
+    # Since Python 3.12, the recursion limit doesn't apply to JSON, so only the stack's size does.
+    for depth in (980, 1_000_000) if sys.version_info < (3, 12) else (1_000_000,):
         content = '{"a": 1}\n{"a": ' + "[" * depth + "]" * depth + "}\n"
         output = load(shell, tmp_path / "t.jsonl", content)
         assert "t.jsonl, line 2: the JSON is nested too deeply" in output
