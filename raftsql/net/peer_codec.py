@@ -5,6 +5,7 @@ The core has its own message classes, so that it depends on no wire format.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, assert_never
 
 from raftsql.engine.checksum import Checksum, TableChecksum
@@ -25,12 +26,22 @@ def encode_message(message: PeerMessage) -> bytes:
     batch of all the messages. A message for several followers is therefore serialized only once.
     """
     batch = wire.RaftBatch()
-    batch.messages.add(term=message.term, **_kind_of(message))
+    encoded = batch.messages.add(term=message.term, **_kind_of(message))
+    if isinstance(message, raft.Append):
+        _add_entries(encoded.append_entries, message.entries)
     return batch.SerializeToString()
 
 
+def _add_entries(append: wire.AppendEntries, entries: Sequence[raft.Entry]) -> None:
+    """Add entries in place. Passing them to constructors would copy them and take twice as long."""
+    for entry in entries:
+        encoded: Any = append.entries.add()
+        encoded.term, encoded.index = entry.term, entry.index
+        encoded.kind, encoded.payload = entry.kind, entry.payload
+
+
 def _kind_of(message: PeerMessage) -> dict[str, Any]:
-    """Return the field of `RaftMessage.kind` for a message."""
+    """Return the field of `RaftMessage.kind` for a message, without the entries of an append."""
     match message:
         case raft.Append():
             append = wire.AppendEntries(
@@ -39,9 +50,6 @@ def _kind_of(message: PeerMessage) -> dict[str, Any]:
                 leader_commit=message.commit,
                 read_sequence=message.read_sequence,
             )
-            add: Any = append.entries.add
-            for entry in message.entries:
-                add(term=entry.term, index=entry.index, kind=entry.kind, payload=entry.payload)
             return {"append_entries": append}
         case raft.AppendAccepted():
             accepted = wire.AppendEntriesAccepted(
