@@ -294,12 +294,8 @@ class ClientConnection(asyncio.Protocol):
             return self._wait_for(partial(stream.take, batch))
         stream.identity.check()
         stream.receive(batch)
-        reads = service.replica_loop.replica.reads
-        has_frames = bool(self._frames or self._encoded)
-        if reads.has_new and not has_frames:
-            reads.begin()
         service.replica_loop.wake_if_due()
-        return has_frames or self._reader.buffered > 0 or self._become_idle()
+        return bool(self._frames or self._encoded or self._reader.buffered) or self._become_idle()
 
     def _decode_portion(self) -> None:
         size = 0

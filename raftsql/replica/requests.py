@@ -476,7 +476,8 @@ class PendingReads:
     def begin(self) -> None:
         """Run the reads that are ready, and request read indexes for the queued reads.
 
-        The replica calls this method after each client message and in each turn.
+        The replica calls this method in each turn. The reads of all clients whose messages have
+        arrived since the previous turn therefore share a read index and a SQLite snapshot.
         """
         self.has_new = False
         if self.ready:
