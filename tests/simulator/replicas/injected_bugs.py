@@ -229,7 +229,8 @@ KNOWN_SEEDS: dict[str, int] = {
     "a write with an unknown outcome is reported as failed": 21,
     "a COMMIT is acknowledged before a majority has it": 8,
     "a write is acknowledged before it is committed": 3,
-    "a new leader executes before it has applied its log": 8,
+    "a deposed leader does not roll back": 15,
+    "a new leader executes before it has applied its log": 15,
     "the stored position advances over staged chunks": 1,
     "the chunks of a deposed leader are applied": 33,
 }
