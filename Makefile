@@ -9,11 +9,12 @@ VENV ?= .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.stamp
 RUN_STAMP := $(VENV)/.run-stamp
+BENCH_STAMP := $(VENV)/.bench-stamp
 SEEDS ?= 300
 MINUTES ?= 60
 SOAK_MINUTES ?= 30
 DJANGO ?= 5.2.20
-DEPENDENCY_GROUPS := dev release
+DEPENDENCY_GROUPS := bench dev release
 FLOODS := tests/security/test_frame_floods.py tests/security/test_grpc_floods.py
 
 # Without cached bytecode, a node takes three times as long to start.
@@ -22,7 +23,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: help run check format lint typecheck test test-quick test-floods test-sqlalchemy \
 	test-sqlalchemy-sync test-sqlalchemy-async test-django django-source test-quickstarts \
 	simulate mutants fuzz fuzz-replicas fuzz-permissions fuzz-concurrent fuzz-cluster \
-	exactly-once faults faults-mutants soak bench bench-transactions bench-core proto generate \
+	exactly-once faults faults-mutants soak bench bench-docs proto generate \
 	constraints screenshots docs release clean
 .DEFAULT_GOAL := check
 .DELETE_ON_ERROR:
@@ -152,24 +153,24 @@ soak: $(STAMP) ## Check for resource leaks under steady load (SOAK_MINUTES=30)
 
 ##@ Benchmarks
 
-bench: $(STAMP) $(if $(ONLY),,bench-transactions) ## Benchmark raftsql and other installed databases (RQLITED=path, ONLY=writes,reads)
-	$(BIN)/python -m benchmarks $(if $(ONLY),--only $(ONLY)) $(if $(RQLITED),--rqlited $(RQLITED)) \
-		--json benchmarks/results/bench.json --plots benchmarks/results
+$(BENCH_STAMP): $(STAMP)
+	$(INSTALL) --group bench
+	@touch $@
 
-bench-transactions: $(STAMP) ## Benchmark interactive transactions next to PostgreSQL (POSTGRES=directory)
-	$(BIN)/python -m benchmarks.transactions $(if $(POSTGRES),--postgres $(POSTGRES))
+bench: $(BENCH_STAMP) ## Benchmark raftsql and the installed peers, and update the docs (ONLY="ycsb large")
+	$(BIN)/python -m benchmarks $(if $(ONLY),--only $(ONLY)); status=$$?; \
+		[ $$status -gt 1 ] || $(BIN)/python -m benchmarks.report && exit $$status
 
-bench-core: $(STAMP) ## Benchmark the Raft core in memory
-	$(BIN)/python -m benchmarks.core
+bench-docs: $(BENCH_STAMP) ## Regenerate the docs' tables and charts from benchmarks/results.json
+	$(BIN)/python -m benchmarks.report
 
 ##@ Generated files and releases
 
 proto: $(STAMP) ## Regenerate the protobuf and gRPC code in proto/raftsql_proto
 	$(BIN)/python tools/genproto.py
 
-generate: $(STAMP) ## Regenerate the documentation's settings, metrics and comparison tables
+generate: $(STAMP) ## Regenerate the documentation's tables of settings and metrics
 	PYTHONPATH=. $(BIN)/python tools/genconfig.py
-	PYTHONPATH=. $(BIN)/python tools/gencomparison.py
 
 constraints: ## Update constraints.txt after changing a dependency (needs uv; UPGRADE=1 for the newest versions)
 	uv pip compile --quiet pyproject.toml --all-extras $(DEPENDENCY_GROUPS:%=--group %) --universal \

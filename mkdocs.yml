@@ -87,6 +87,7 @@ nav:
       - Security: operations/security.md
       - Backup and restore: operations/backup.md
       - Encryption at rest: operations/encryption.md
+      - Capacity planning: operations/capacity.md
       - Monitoring: operations/monitoring.md
       - Tracing: operations/tracing.md
       - Restarts and upgrades: operations/upgrade.md

@@ -1,1 +1,10 @@
-"""Reproducible benchmarks. Run `python -m benchmarks`, or one module such as `benchmarks.core`."""
+"""The benchmark suite. docs/reference/benchmarks.md describes the method.
+
+- `plan` lists the scenarios. A scenario is a workload, a number of clients and a set of systems.
+- `workloads` defines the data, the operations and the consistency checks.
+- `systems` starts each database, and adapts its Python client to the workloads.
+- `runner` measures the systems in alternating turns, using the client processes in `workers`.
+- `network` delays packets.
+- `operations` times failover, backup, restore and joining a node.
+- `results` stores the measurements, which `report` and `charts` turn into documentation.
+"""

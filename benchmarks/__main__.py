@@ -1,137 +1,196 @@
-"""Compare raftsql with other databases under the same workloads.
+"""Measure raftsql and the other databases that are installed.
 
-    python -m benchmarks [--only writes,reads] [--without database-size] [--seconds 2]
-                         [--nodes 3 1 5] [--rqlited PATH] [--peers etcd,sqlite3]
-                         [--json FILE] [--markdown FILE] [--plots DIR]
-
-docs/reference/benchmarks.md describes the workloads. Everything runs on loopback in temporary
-directories. A database that is not installed is skipped with a note.
+The results are merged into a JSON file after every scenario. To update the documentation from that
+file, run `python -m benchmarks.report`. docs/reference/benchmarks.md describes the method.
 """
 
 from __future__ import annotations
 
 import argparse
+import os
+import platform
+import signal
+import statistics
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterable
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 
-from benchmarks import goals
-from benchmarks.machine import described
-from benchmarks.plots import Points, chart
-from benchmarks.results import OURS, Report
-from benchmarks.run import OWN_GROUPS, PEERS, run
-from benchmarks.workloads import GROUPS
+from benchmarks import network, operations, plan, systems
+from benchmarks.results import PUBLISHED, RAFTSQL, ROOT
+from benchmarks.runner import Runner
+from benchmarks.systems.base import System, output_of
 
-RATE, SERVERS, CLIENT, MEMORY = (
-    ("rate", "a second"),
-    ("servers_cpu", "server CPU seconds per 1,000"),
-    ("client_us", "clients' processor, µs each"),
-    ("memory_mb", "MB of the largest server"),
-)
-BY_SIZE = ("insert by size", "read by size")
-PLOTS = (
-    ("clients-inserts", "Single-row inserts", "clients", ("insert",), RATE),
-    ("clients-reads", "Point reads", "clients", ("linearizable read", "stale read"), RATE),
-    ("clients-mixed", "Nine reads per write", "clients", ("90 % reads",), RATE),
-    ("processes", "Inserts by process count", "processes", ("insert",), RATE),
-    ("row-size", "Inserts with 8 clients", "bytes", (), RATE),
-    ("database-size", "64 clients while the database grows", "megabytes", BY_SIZE, RATE),
-    ("cost-clients-inserts", "CPU cost of an insert", "clients", ("insert",), SERVERS),
-    ("cost-clients-reads", "CPU cost of a read", "clients", ("linearizable read",), SERVERS),
-    ("cost-driver", "CPU cost of the driver", "clients", ("insert", "linearizable read"), CLIENT),
-    ("cost-row-size", "CPU cost of an insert with 8 clients", "bytes", (), SERVERS),
-    ("cost-database-size", "CPU cost while the database grows", "megabytes", BY_SIZE, SERVERS),
-    ("memory-database-size", "Memory while the database grows", "megabytes", BY_SIZE, MEMORY),
-)
-"""The charts to draw.
-
-Each item holds the file name, the title, the x-axis tag, the workloads (empty for all) and the
-metric.
-"""
-CLUSTER_SIZE = ("cluster-size", "raftsql cluster sizes")
+SMOKE_SHRINK = 200
+OPT_IN = "large"
 
 
-def parse_arguments(arguments: list[str] | None = None) -> argparse.Namespace:
-    """Parse the command line."""
-    parser = argparse.ArgumentParser(
-        prog="python -m benchmarks", description=__doc__,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )  # fmt: skip
-    groups = (*GROUPS, *OWN_GROUPS)
-    parser.add_argument("--only", type=partial(_words, groups), help=f"of {', '.join(groups)}")
-    parser.add_argument(
-        "--without", type=partial(_words, groups), default=[], help="Groups to skip"
+def steps(shrink: int) -> dict[str, Callable[[Runner], None]]:
+    """Return the steps of a run by name."""
+
+    def scale_clients(runner: Runner) -> None:
+        runner.stop_clusters()
+        for tasks in plan.TASK_COUNTS:
+            for scenario in plan.client_scaling(tasks, shrink):
+                runner.measure(scenario)
+
+    def scale_size(runner: Runner) -> None:
+        runner.stop_clusters()
+        for megabytes in plan.DATABASE_SIZES_MB:
+            operations.measure_size(runner, megabytes, shrink)
+
+    def scale_cluster(runner: Runner) -> None:
+        def set_up(size: str, scenario: plan.Scenario, system: System) -> None:
+            voters, learners = plan.CLUSTER_SIZES[size]
+            runner.stop_clusters()
+            runner.cluster(system, size=voters, learners=learners)
+            runner.load(system, scenario)
+
+        for size in plan.CLUSTER_SIZES:
+            for scenario in plan.cluster_scaling(size):
+                runner.measure(scenario, partial(set_up, size, scenario))
+
+    def large(runner: Runner) -> None:
+        runner.stop_clusters()
+        operations.measure_large(runner, shrink)
+
+    return {
+        # Failover comes first, because a node restarts fastest while its database is empty.
+        **{name: partial(operations.measure_failover, name=name) for name in operations.FAILURES},
+        **{each.name: partial(Runner.measure, scenario=each) for each in plan.comparisons(shrink)},
+        "scale-clients": scale_clients,
+        "scale-size": scale_size,
+        "scale-nodes": scale_cluster,
+        OPT_IN: large,
+    }
+
+
+def describe_conditions(
+    options: argparse.Namespace, installed: Iterable[System], networks: list[str], directory: Path
+) -> dict[str, str]:
+    """Return the versions, the settings and the measured properties of the machine."""
+    commit = "unknown"
+    with suppress(OSError, RuntimeError):
+        commit = output_of("git", "-C", ROOT, "rev-parse", "--short", "HEAD")
+    cpuinfo = Path("/proc/cpuinfo").read_text().splitlines()
+    model = next((line.split(": ")[1] for line in cpuinfo if line.startswith("model name")), "")
+    memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    conditions = {
+        "Commit": commit,
+        "Cores": str(os.cpu_count()),
+        "Machine": f"{model or platform.machine()}, {memory / 2**30:.0f} GiB of memory",
+        "Software": f"Linux {platform.release()}, Python {platform.python_version()}",
+        "Load average at the start": f"{os.getloadavg()[0]:.2f}",
+        "Median time to write and sync 4 KiB": f"{_sync_seconds(directory) * 1000:.2f} ms",
+        "Turns": f"{options.turns} of {options.seconds} s",
+    }
+    if options.smoke:
+        conditions["Data"] = "Smoke test with tiny data sets"
+    for name in networks:
+        with network.use(name):
+            seconds = statistics.median(network.round_trips(options.seconds))
+        conditions[f"Idle round trip, {name}"] = f"{seconds * 1000:.2f} ms"
+    return conditions | dict(
+        cluster.describe() for cluster in dict.fromkeys(system.cluster for system in installed)
     )
-    parser.add_argument("--seconds", type=float, default=3.0, help="Seconds per workload")
-    parser.add_argument(
-        "--nodes", type=int, nargs="+", default=[3, 1, 5],
-        help="Cluster sizes. The first runs all workloads, and the others only inserts and reads",
-    )  # fmt: skip
-    parser.add_argument("--peers", type=partial(_words, PEERS), default=list(PEERS))
-    parser.add_argument("--rqlited", type=Path, help="Path of the rqlited binary")
-    parser.add_argument(
-        "--size-mb", type=int, default=50, help="Database size in MB for interference tests"
+
+
+def _sync_seconds(directory: Path) -> float:
+    times = []
+    with tempfile.TemporaryFile(dir=directory) as file:
+        for _ in range(50):
+            started = time.monotonic()
+            os.pwrite(file.fileno(), os.urandom(4096), 0)
+            os.fdatasync(file.fileno())
+            times.append(time.monotonic() - started)
+    return statistics.median(times)
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
+    names = list(steps(shrink=1))
+    add = parser.add_argument
+    add(
+        "--only",
+        nargs="+",
+        metavar="NAME",
+        default=[name for name in names if name != OPT_IN],
+        help=f"Steps to run, by name or prefix (default: all except {OPT_IN}): {', '.join(names)}",
     )
-    parser.add_argument("--sizes-mb", type=int, nargs="+", default=[10, 100])
-    parser.add_argument("--times", type=int, default=3, help="Number of leader failures to measure")
-    parser.add_argument("--json", type=Path, metavar="FILE")
-    parser.add_argument(
-        "--markdown", type=Path, metavar="FILE", help="Write the results as Markdown"
+    add("--seconds", type=float, help="Measured time of each turn in seconds (default: 0.6)")
+    add("--turns", type=int, help="Number of turns for each system (default: 3)")
+    add("--smoke", action="store_true", help="Check that the suite works, using tiny data sets")
+    add("--no-peers", action="store_true", help="Measure only raftsql")
+    add("--no-delay", action="store_true", help="Measure only on loopback")
+    add(
+        "--directory",
+        type=Path,
+        default=ROOT / "build",
+        help="Directory on the disk to measure, for the nodes' data (default: build)",
     )
-    parser.add_argument("--plots", type=Path, metavar="DIR", help="Directory for SVG charts")
-    return parser.parse_args(arguments)
+    add("--output", type=Path, help="JSON file to update (default: benchmarks/results.json, or "
+        "build/smoke.json with --smoke)")  # fmt: skip
+    smoke = parser.parse_args().smoke
+    parser.set_defaults(
+        seconds=0.1 if smoke else 0.6,
+        turns=1 if smoke else 3,
+        output=ROOT / "build/smoke.json" if smoke else PUBLISHED,
+    )
+    options = parser.parse_args()
+    for prefix in options.only:
+        if not any(name.startswith(prefix) for name in names):
+            parser.error(f"unknown step: {prefix!r}; choose from {', '.join(names)}")
+    if options.seconds <= 0 or options.turns <= 0:
+        parser.error("--seconds and --turns must be positive")
+    return options
 
 
-def _words(known: tuple[str, ...], text: str) -> list[str]:
-    found = [word for word in text.split(",") if word]
-    unknown = ", ".join(word for word in found if word not in known)
-    if unknown:
-        raise argparse.ArgumentTypeError(f"{unknown}: choose from {', '.join(known)}")
-    return found
+def _interrupt(signal_number: int, _: object) -> None:
+    signal.signal(signal_number, signal.SIG_IGN)  # A second Ctrl-C must not abort the cleanup.
+    raise KeyboardInterrupt
 
 
-def write_plots(report: Report, directory: Path) -> None:
-    """Write each chart that has more than one point."""
-    directory.mkdir(parents=True, exist_ok=True)
-    for name, title, tag, workloads, (figure, y_label) in PLOTS:
-        series = report.series(tag, workloads, figure=figure)
-        if figure == CLIENT[0]:
-            series = {name: line for name, line in series.items() if name.startswith(OURS)}
-        _write(directory, name, title, tag, y_label, series)
-    for figure, y_label in (RATE, SERVERS):
-        name, title = CLUSTER_SIZE
-        name = name if figure == RATE[0] else f"cost-{name}"
-        _write(directory, name, title, "nodes", y_label, report.by_nodes(figure))
-
-
-def _write(
-    directory: Path, name: str, title: str, x_label: str, y_label: str, series: dict[str, Points]
-) -> None:
-    if any(len(points) > 1 for points in series.values()):
-        (directory / f"{name}.svg").write_text(chart(title, x_label, y_label, series))
-
-
-def main() -> None:
-    """Run the benchmarks and write the results."""
+def main() -> int:
+    """Run the selected steps. Return 1 if any cell failed."""
     options = parse_arguments()
-    machine = described()
-    report = Report(partial(print, flush=True))
-    report.note(", ".join(f"{name} {value}" for name, value in machine.items()))
-    report.begin()
-    run(options, report)
-    report.compare(options.nodes[0])
-    nodes = options.nodes[0]
-    print(f"\n{report.table()}\n\n{goals.table(report.rows, nodes)}\n")
-    for note in report.notes:
-        print(f"-- {note}")
-    if options.json:
-        options.json.parent.mkdir(parents=True, exist_ok=True)
-        options.json.write_text(report.json(machine, goals.to_json(report.rows, nodes)))
-    if options.markdown:
-        texts = (goals.markdown(report.rows, nodes), report.markdown(), report.costs())
-        options.markdown.write_text("\n".join(texts))
-    if options.plots:
-        write_plots(report, options.plots)
+    if not options.no_delay:
+        network.enter_namespace()
+    for signal_number in signal.SIGINT, signal.SIGTERM, signal.SIGHUP:
+        signal.signal(signal_number, _interrupt)
+    selected = {
+        name: step
+        for name, step in steps(SMOKE_SHRINK if options.smoke else 1).items()
+        if name.startswith(tuple(options.only))
+    }
+    options.directory.mkdir(parents=True, exist_ok=True)
+    with (
+        network.available_networks() as networks,
+        tempfile.TemporaryDirectory(prefix="bench-", dir=options.directory.resolve()) as temporary,
+    ):
+        installed = systems.installed()
+        if options.no_peers:
+            installed = {name: each for name, each in installed.items() if RAFTSQL in name}
+        directory = Path(temporary)
+        conditions = describe_conditions(options, installed.values(), networks, directory)
+        runner = Runner(
+            installed, networks, conditions, output=options.output, directory=directory,
+            seconds=options.seconds, turns=options.turns,
+        )  # fmt: skip
+        with closing(runner):
+            for number, (name, step) in enumerate(selected.items(), 1):
+                print(f"[{number}/{len(selected)}] {name}", flush=True)
+                step(runner)
+    failed = [cell for cell in runner.results.cells if cell.error and cell.run == runner.run]
+    print(f"Saved the results in {options.output}. Failed cells: {len(failed)}.")
+    return 1 if failed else 0
 
 
 if __name__ == "__main__":
-    main()
+    try:
+        sys.exit(main())
+    except KeyboardInterrupt:
+        print("Interrupted. The completed scenarios were saved.", file=sys.stderr)
+        sys.exit(130)

@@ -1,4 +1,4 @@
-"""Checks that the documentation covers every public name and has up-to-date benchmark ratios."""
+"""Checks that the documentation covers every public name."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import re
 from raftsql_driver.errors import Error
 from raftsql_shell.commands import registry
 from tests.docs.names import Category, categories, named, undocumented, word
-from tools import gencomparison
 
 
 def test_every_public_name_is_documented() -> None:
@@ -36,7 +35,3 @@ def test_collects_names_in_every_category() -> None:
     assert {item.__name__ for item in Error.__subclasses__()} <= names["Errors"]
     assert {"backup --sql", "user grant --on", "up --shell"} <= names["Command flags"]
     assert "/readyz" in names["HTTP endpoints"]
-
-
-def test_comparison_ratios_are_up_to_date() -> None:
-    assert gencomparison.render() == gencomparison.PAGE.read_text(encoding="utf-8")

@@ -11,7 +11,6 @@ import asyncio
 import itertools
 import sqlite3
 import threading
-import time
 from collections import Counter
 from contextlib import closing, suppress
 from typing import Any
@@ -619,17 +618,3 @@ class FakeServer:
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join(5)
         self._loop.close()
-
-
-def main() -> None:
-    """Run the fake cluster until the process is killed, for use by benchmarks in another
-    process.
-    """
-    server = FakeServer().start()
-    print(server.url, flush=True)
-    while True:
-        time.sleep(3600)
-
-
-if __name__ == "__main__":
-    main()

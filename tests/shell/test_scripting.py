@@ -261,7 +261,7 @@ MAX_MODULES = 330
 
 def test_single_statement_imports_few_modules(server: ShellServer) -> None:
     """The test counts modules instead of measuring time, because the count doesn't depend on the
-    machine. benchmarks/shell.py measures the startup time.
+    machine.
     """
     program = (
         "import sys; from raftsql.cli.main import main; "

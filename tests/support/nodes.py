@@ -1,4 +1,4 @@
-"""Real node processes on loopback addresses, for tests and benchmarks.
+"""Real node processes on loopback addresses.
 
 There are two ways to run a cluster:
 
@@ -43,9 +43,9 @@ POLL_SECONDS: Final = 0.05
 PROGRAM: Final = (sys.executable, "-m", "raftsql")
 
 fork_server: ForkServer | None = None
-"""The fork server that starts nodes and commands in tests.
+"""The fork server that starts nodes and commands under pytest.
 
-Benchmarks leave this variable as None, and start processes with `subprocess`.
+Other programs leave this variable as None, and start processes with `subprocess`.
 """
 
 

@@ -6,16 +6,9 @@ All values are zero for a process that has exited.
 from __future__ import annotations
 
 import os
-import resource
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
-
-
-def own_cpu_seconds() -> float:
-    """Return the CPU time of this process in seconds."""
-    used = resource.getrusage(resource.RUSAGE_SELF)
-    return used.ru_utime + used.ru_stime
 
 
 def resident_mb(pid: int | str = "self") -> float:
@@ -45,23 +38,6 @@ def cpu_seconds(pid: int) -> float:
     """Return the CPU time in seconds of a process and its exited children."""
     fields = _read(Path(f"/proc/{pid}/stat")).rpartition(")")[2].split()
     return sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
-
-
-class Meter:
-    """Measures the resource usage of processes since the meter was created."""
-
-    def __init__(self, pids: Iterable[int]) -> None:
-        self._before = {pid: cpu_seconds(pid) for pid in pids}
-
-    def cpu_seconds(self, pids: Iterable[int]) -> float:
-        """Return the CPU seconds that the processes in `pids` have used since the meter was
-        created. Processes that started later are included.
-        """
-        return sum(cpu_seconds(pid) - self._before.get(pid, 0.0) for pid in pids)
-
-    def largest_mb(self, pids: Iterable[int]) -> float:
-        """Return the resident memory of the largest process in megabytes."""
-        return max((resident_mb(pid) for pid in pids), default=0.0)
 
 
 def family(pids: Iterable[int]) -> list[int]:

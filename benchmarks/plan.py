@@ -1,0 +1,108 @@
+"""The scenarios, in the order in which they run and appear in the documentation."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from benchmarks import results
+from benchmarks.results import CONCURRENT, ETCD, LOCAL, POSTGRESQL, RAFTSQL, RQLITE, SQLITE
+from benchmarks.systems.base import Table
+from benchmarks.workloads.base import Workload
+from benchmarks.workloads.page import Page
+from benchmarks.workloads.records import BulkLoad, Insert, ReadUpdate, Ycsb
+from benchmarks.workloads.tpcc import TpcC
+from benchmarks.workloads.transactions import Order, SlowClient, TpcB
+
+REPLICATED = (RAFTSQL, RQLITE, ETCD, POSTGRESQL)
+TRANSACTIONAL = (RAFTSQL, CONCURRENT, POSTGRESQL)
+FAILOVER = (RAFTSQL, RQLITE, ETCD)
+
+TASK_COUNTS = (1, 8, 64, 256)
+CLUSTER_SIZES = {
+    "1 voter": (1, 0),
+    "3 voters": (3, 0),
+    "5 voters": (5, 0),
+    "3 + 2 learners": (3, 2),
+}
+DATABASE_SIZES_MB = (5, 50, 500)
+LARGE_MB = 5000
+BIG_TABLE, BIG_RECORD_BYTES = Table("big", fields=1), 1000
+
+
+@dataclass(frozen=True)
+class Scenario:
+    name: str
+    title: str
+    workload: Workload
+    systems: Sequence[str] = (RAFTSQL,)
+    processes: int = 1
+    tasks: int = 0
+    """The number of asyncio clients in each process, or 0 for one blocking client."""
+    time_factor: int = 1
+    """The factor by which to lengthen each turn, which must be much longer than one operation."""
+
+
+def comparisons(shrink: int = 1) -> list[Scenario]:
+    """Return the scenarios that compare systems. `shrink` divides the sizes of the data sets."""
+    insert, read = Insert(), _read(shrink)
+    raw, weak = results.RQLITE_RAW, results.RQLITE_WEAK
+
+    def ycsb(letter: str, read_fraction: float) -> Scenario:
+        workload = Ycsb(Table("usertable", fields=10), 10_000 // shrink, read_fraction)
+        title = f"YCSB {letter}, 16 processes"
+        return Scenario(f"ycsb-{letter.lower()}", title, workload, REPLICATED, processes=16)
+
+    tpc_b = TpcB(branches=100, accounts_per_branch=1000 // shrink)
+    tpc_c = TpcC(warehouses=4, customers=max(6, 90 // shrink), items=5000 // shrink)
+    return [
+        Scenario("insert-1", "Inserts, 1 client", insert, (*REPLICATED, raw)),
+        Scenario("insert-tasks", "Inserts, 64 tasks", insert, REPLICATED, tasks=64),
+        Scenario("insert-processes", "Inserts, 16 processes", insert, (*REPLICATED, raw), 16),
+        Scenario("read-1", "Reads by key, 1 client", read,
+                 (*REPLICATED, LOCAL, results.QUORUM, weak, raw)),
+        Scenario("read-tasks", "Reads by key, 64 tasks", read, REPLICATED, tasks=64),
+        Scenario("read-processes", "Reads by key, 16 processes", read, (*REPLICATED, raw), 16),
+        ycsb("A", 0.5),
+        ycsb("B", 0.95),
+        ycsb("C", 1.0),
+        Scenario("bulk-load", "Bulk load, 1 client", BulkLoad(), REPLICATED),
+        Scenario("django", "Django page, 1 client", Page(), (RAFTSQL, LOCAL, POSTGRESQL, SQLITE)),
+        Scenario("tpc-b", "TPC-B (derived), 16 processes", tpc_b, TRANSACTIONAL, 16),
+        Scenario("tpc-c", "TPC-C (derived), 8 processes", tpc_c, TRANSACTIONAL, 8, time_factor=3),
+        Scenario("order", "ORM order, 16 processes", Order(10_000 // shrink), TRANSACTIONAL, 16),
+        Scenario("slow-client", "Inserts beside a slow transaction, 4 processes", SlowClient(),
+                 TRANSACTIONAL, processes=5),
+    ]  # fmt: skip
+
+
+def client_scaling(tasks: int, shrink: int = 1) -> list[Scenario]:
+    return [
+        Scenario(f"clients-insert-{tasks}", "Inserts", Insert(), tasks=tasks),
+        Scenario(f"clients-read-{tasks}", "Reads by key", _read(shrink), tasks=tasks),
+    ]
+
+
+def cluster_scaling(size: str) -> list[Scenario]:
+    voters, learners = CLUSTER_SIZES[size]
+    return [Scenario(f"nodes-{voters}-{learners}", "Inserts, 64 tasks", Insert(), tasks=64)]
+
+
+def size_scaling(megabytes: int, shrink: int = 1) -> list[Scenario]:
+    """Return the scenarios for a database that `operations.create_database` has created."""
+    read, update = (
+        ReadUpdate(BIG_TABLE, big_records(megabytes, shrink), fraction, BIG_RECORD_BYTES)
+        for fraction in (1.0, 0.0)
+    )
+    return [
+        Scenario(f"size-read-{megabytes}", "Reads by key, 64 tasks", read, tasks=64),
+        Scenario(f"size-update-{megabytes}", "Updates by key, 64 tasks", update, tasks=64),
+    ]
+
+
+def big_records(megabytes: int, shrink: int) -> int:
+    return megabytes * 1_000_000 // 1024 // shrink  # Four records fill a page of 4 KiB.
+
+
+def _read(shrink: int) -> Workload:
+    return ReadUpdate(Table("records", fields=1), 10_000 // shrink, read_fraction=1.0)

@@ -1,0 +1,332 @@
+"""Update the documentation's tables and charts from benchmarks/results.json.
+
+In a page, the text between `<!-- benchmark: NAME -->` and `<!-- end of benchmark -->` is replaced
+with the output of the function `BLOCKS[NAME]`.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+from benchmarks import plan
+from benchmarks.results import (
+    CONCURRENT,
+    DELAYED,
+    ETCD,
+    LOCAL,
+    LOOPBACK,
+    POSTGRESQL,
+    PUBLISHED,
+    RAFTSQL,
+    ROOT,
+    RQLITE,
+    RQLITE_RAW,
+    SQLITE,
+    Cell,
+    Results,
+)
+
+PAGES = [
+    "README.md",
+    "docs/concepts/performance.md",
+    "docs/guides/transaction-modes.md",
+    "docs/operations/capacity.md",
+    "docs/reference/benchmarks.md",
+]
+IMAGES = "docs/images/performance"
+BLOCK = re.compile(r"(<!-- benchmark: ([\w-]+) -->\n).*?(<!-- end of benchmark -->)", re.DOTALL)
+NOT_MEASURED = "Not measured yet."
+
+NETWORKS = (LOOPBACK, DELAYED)
+FAILOVERS = {
+    "failover-kill": "Failover, leader killed",
+    "failover-freeze": "Failover, leader frozen",
+}
+TITLES = {scenario.name: scenario.title for scenario in plan.comparisons()} | FAILOVERS
+TRANSACTIONS = [each.name for each in plan.comparisons() if CONCURRENT in each.systems]
+LARGE_OPERATIONS = {"backup": "Backup", "restore": "Restore", "join": "Joining a node"}
+
+
+class Target(NamedTuple):
+    """A minimum for the ratio between one system's median and another's."""
+
+    scenario: str
+    baseline: str
+    minimum: float
+    system: str = RAFTSQL
+    networks: Sequence[str] = NETWORKS
+
+
+TARGETS = [
+    Target("insert-tasks", RQLITE, 3),
+    Target("insert-processes", RQLITE, 1.3),
+    Target("insert-1", RQLITE, 1, networks=[DELAYED]),
+    *(Target(f"read-{clients}", RQLITE, 1.5) for clients in ("1", "tasks", "processes")),
+    *(Target(f"ycsb-{letter}", peer, 1) for letter in "ab" for peer in (RQLITE, ETCD)),
+    Target("read-1", RAFTSQL, 8, LOCAL, [LOOPBACK]),
+    Target("read-1", POSTGRESQL, 1, LOCAL, [LOOPBACK]),
+    Target("django", SQLITE, 1 / 1.5, LOCAL),
+]
+LARGE_TARGET_MB_PER_SECOND, LARGE_TARGET_FRACTION_OF_CP = 100, 0.5
+
+# Each dimension maps its labels to their scenarios.
+SCALING: dict[str, dict[str, list[plan.Scenario]]] = {
+    "Concurrent tasks": {str(tasks): plan.client_scaling(tasks) for tasks in plan.TASK_COUNTS},
+    "Database size": {
+        f"{size:,} MB": plan.size_scaling(size) for size in (*plan.DATABASE_SIZES_MB, plan.LARGE_MB)
+    },
+    "Cluster size": {size: plan.cluster_scaling(size) for size in plan.CLUSTER_SIZES},
+}
+SCALING_NAMES = dict(zip(("clients", "size", "nodes"), SCALING, strict=True))
+
+
+def number(value: float | None) -> str:
+    if value is None:
+        return ""
+    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
+
+
+def table(header: Sequence[str], rows: Iterable[Sequence[str]], labels: int = 1) -> str:
+    """Return a Markdown table. The columns after the first `labels` are aligned right."""
+    lines = [f"| {' | '.join(row)} |" for row in rows]
+    rule = "|" + "---|" * labels + "--:|" * (len(header) - labels)
+    return "\n".join([f"| {' | '.join(header)} |", rule, *lines]) if lines else NOT_MEASURED
+
+
+def _median(cell: Cell | None) -> str:
+    return "" if cell is None else "failed" if cell.error else number(cell.median)
+
+
+def _is_better(cell: Cell | None, ours: Cell | None) -> bool:
+    if cell is None or cell.error or ours is None:
+        return False
+    if ours.error:
+        return True
+    return cell.median < ours.median if cell.unit == "s" else cell.median > ours.median
+
+
+def _cells(results: Results, scenario: str) -> list[Cell]:
+    return [cell for cell in results.cells if cell.scenario == scenario]
+
+
+def conditions(results: Results) -> str:
+    """Return a paragraph with the conditions of the latest run that compared systems."""
+    keys = {cell.run for cell in results.cells if cell.scenario in TITLES}
+    if not keys:
+        return NOT_MEASURED
+    run = results.runs[max(keys)]
+    versions = [name for name in run if name.startswith((RAFTSQL, RQLITE, ETCD, POSTGRESQL))]
+    text = (
+        f"Measured on {max(keys).split()[0]} with {', '.join(versions)}. Each system ran three "
+        "nodes, and stored every write on two of them before acknowledging it. All nodes and "
+        f"Python clients shared one machine with {run['Cores']} cores and one disk. The data sets "
+        f"fit in memory. Each rate is the median of short turns ({run['Turns']})."
+    )
+    if round_trip := run.get(f"Idle round trip, {DELAYED}"):
+        text += f' The "1 ms" network delays client and peer links, and measured {round_trip} idle.'
+    return text
+
+
+def summary(results: Results) -> str:
+    """Return the main comparison. Every result that beats raftsql is bold."""
+
+    def text(scenario: str, system: str) -> str:
+        parts = []
+        for network in NETWORKS:
+            if cell := results.find(scenario, network, system):
+                is_loss = _is_better(cell, results.find(scenario, network, RAFTSQL))
+                is_peer = not system.startswith(RAFTSQL)
+                parts.append(f"**{_median(cell)}**" if is_loss and is_peer else _median(cell))
+        return " / ".join(parts)
+
+    rows = []
+    for scenario, title in TITLES.items():
+        if not (cells := _cells(results, scenario)):
+            continue
+        rows.append([f"{title} ({cells[0].unit})", *(text(scenario, s) for s in plan.REPLICATED)])
+        for system in dict.fromkeys(cell.system for cell in cells):
+            if system not in plan.REPLICATED:
+                family, _, variant = system.partition(", ")
+                values = [text(scenario, system) if s == family else "" for s in plan.REPLICATED]
+                if system == SQLITE:
+                    rows.append([f"↳ plain SQLite file: {text(scenario, system)}", *values])
+                else:
+                    rows.append([f"↳ {variant}", *values])
+    if not rows:
+        return NOT_MEASURED
+    legend = (
+        "Each cell shows **loopback / 1 ms round trip**. A result is bold if it beats raftsql's "
+        "default configuration. The TPC workloads are derived from the specifications, are not "
+        "audited, and are not comparable with published TPC results."
+    )
+    return "\n\n".join([conditions(results), legend, table(["Workload", *plan.REPLICATED], rows)])
+
+
+def targets(results: Results) -> str:
+    rows = []
+
+    def add(label: str, network: str, goal: str, measured: str, is_met: bool) -> None:
+        rows.append([label, network, goal, measured, "met" if is_met else "**missed**"])
+
+    for target in TARGETS:
+        # rqlite is represented by whichever of its clients was faster.
+        baselines = [RQLITE, RQLITE_RAW] if target.baseline == RQLITE else [target.baseline]
+        label = f"{TITLES[target.scenario]}: {target.system} vs. {target.baseline}"
+        goal = f"{target.minimum:.2f}x"
+        for network in target.networks:
+            if not any(cell.network == network for cell in _cells(results, target.scenario)):
+                continue
+            ours = results.median(target.scenario, network, target.system)
+            theirs = max(results.median(target.scenario, network, each) or 0 for each in baselines)
+            if ours is None or not theirs:
+                rows.append([label, network, goal, "", "**no result**"])
+            else:
+                add(label, network, goal, f"{ours / theirs:.2f}x", ours / theirs >= target.minimum)
+    if cp := results.median("large-cp", LOOPBACK, RAFTSQL):
+        minimum = min(LARGE_TARGET_MB_PER_SECOND, cp * LARGE_TARGET_FRACTION_OF_CP)
+        for name, title in LARGE_OPERATIONS.items():
+            rate = results.median(f"large-{name}", LOOPBACK, RAFTSQL)
+            measured = f"{number(rate)} MB/s" if rate else "failed"
+            label = f"{title}, {plan.LARGE_MB // 1000} GB"
+            add(label, LOOPBACK, f"{number(minimum)} MB/s", measured, (rate or 0) >= minimum)
+    return table(["Comparison", "Network", "Target", "Measured", "Result"], rows, labels=2)
+
+
+def transactions(results: Results) -> str:
+    rows = [
+        [
+            f"{TITLES[scenario]} ({cell.unit})", network,
+            _median(results.find(scenario, network, RAFTSQL)), _median(cell),
+            "" if cell.error else f"{cell.retried:.1%}",
+            _median(results.find(scenario, network, POSTGRESQL)),
+        ]
+        for scenario in TRANSACTIONS
+        for network in NETWORKS
+        if (cell := results.find(scenario, network, CONCURRENT))
+    ]  # fmt: skip
+    header = ["Workload", "Network", "Default mode", "`CONCURRENT`", "Retried", POSTGRESQL]
+    return table(header, rows, labels=2)
+
+
+def large(results: Results) -> str:
+    rows = []
+    for name, title in {"idle": "None", "cp": "`cp` and `sync`", **LARGE_OPERATIONS}.items():
+        if cell := results.find(f"large-{name}", LOOPBACK, RAFTSQL):
+            if cell.error:
+                speed = ["failed", ""]
+            elif name == "idle":
+                speed = ["", ""]
+            else:
+                speed = [number(plan.LARGE_MB / cell.median), number(cell.median)]
+            rows.append([title, *speed, number(cell.p50_ms), number(cell.p99_ms)])
+    header = ["Operation", "Seconds", "MB/s", "Median write (ms)", "p99 write (ms)"]
+    return table(header, rows)
+
+
+def _statistics(cell: Cell) -> list[str]:
+    if cell.error:
+        return ["**failed**", "", "", ""]
+    spread = f"{number(min(cell.values))} to {number(max(cell.values))}"
+    return [number(cell.median), spread, number(cell.p50_ms), number(cell.p99_ms)]
+
+
+def scaling(results: Results, dimension: str) -> str:
+    rows = [
+        [same_workload[0].title, network, label, *_statistics(cell)]
+        for same_workload in zip(*SCALING[dimension].values(), strict=True)
+        for network in NETWORKS
+        for label, scenario in zip(SCALING[dimension], same_workload, strict=True)
+        if (cell := results.find(scenario.name, network, RAFTSQL))
+    ]
+    header = ["Workload", "Network", dimension, "Median ops/s", "Range", "p50 (ms)", "p99 (ms)"]
+    return table(header, rows, labels=2)
+
+
+def details(results: Results) -> str:
+    sections = []
+    for scenario, title in TITLES.items():
+        if cells := _cells(results, scenario):
+            header = ["Network", "System", "Client", f"Median ({cells[0].unit})", "Range"]
+            header += ["p50 (ms)", "p99 (ms)", "Retried", "Round trip (ms)"]
+            rows = [
+                [cell.network, cell.system, cell.client, *_statistics(cell),
+                 f"{cell.retried:.1%}" if cell.retried else "", number(cell.round_trip_ms)]
+                for cell in cells
+            ]  # fmt: skip
+            sections.append(f"### {title}\n\n{table(header, rows, labels=3)}")
+    if errors := [cell for cell in results.cells if cell.error]:
+        lines = (f"- `{c.scenario}`, {c.network}, {c.system}: ``{c.error} ``" for c in errors)
+        sections.append("### Failures\n\n" + "\n".join(lines))
+    return "\n\n".join(sections) or NOT_MEASURED
+
+
+def runs(results: Results) -> str:
+    sections = []
+    for key, run in results.runs.items():
+        scenarios = dict.fromkeys(f"`{cell.scenario}`" for cell in results.cells if cell.run == key)
+        rows = [*run.items(), ("Scenarios", ", ".join(scenarios))]
+        sections.append(table(["Run", key], rows, labels=2))
+    return "\n\n".join(sections) or NOT_MEASURED
+
+
+def charted(results: Results) -> dict[str, str]:
+    """Return the name and description of each chart for which there are results."""
+    charts = {}
+    if any(cell.scenario in TITLES for cell in results.cells):
+        charts["comparison"] = "The median and range of each system in each workload"
+    for name, dimension in SCALING_NAMES.items():
+        if scaling(results, dimension) != NOT_MEASURED:
+            charts[name] = f"Operations per second by {dimension.lower()}"
+    return charts
+
+
+BLOCKS: dict[str, Callable[[Results], str]] = {
+    **{f.__name__: f for f in (conditions, summary, targets, transactions, large, details, runs)},
+    **{name: partial(scaling, dimension=each) for name, each in SCALING_NAMES.items()},
+}
+
+
+def render(page: str, results: Results) -> str:
+    """Return the text of a page with its blocks regenerated.
+
+    A block named `chart-NAME` contains the image of a chart.
+    """
+
+    def regenerate(match: re.Match[str]) -> str:
+        start, name, end = match.groups()
+        if name in BLOCKS:
+            return f"{start}\n{BLOCKS[name](results)}\n\n{end}"
+        chart = name.removeprefix("chart-")
+        path = os.path.relpath(f"{IMAGES}/{chart}.svg", Path(page).parent)
+        description = charted(results).get(chart)
+        return f"{start}\n![{description}]({path})\n\n{end}" if description else start + end
+
+    return BLOCK.sub(regenerate, (ROOT / page).read_text())
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.report", description=__doc__)
+    parser.add_argument("--input", type=Path, default=PUBLISHED, help="JSON file with the results")
+    parser.add_argument("--root", type=Path, default=ROOT, help="Directory to write the pages to")
+    options = parser.parse_args()
+    if not options.input.is_file():
+        parser.error(f"no such file: {options.input}; run `make bench` to create it")
+    results = Results.load(options.input)
+    for page in PAGES:
+        text = render(page, results)
+        (options.root / page).parent.mkdir(parents=True, exist_ok=True)
+        (options.root / page).write_text(text)
+
+    from benchmarks import charts  # The tests import this module without matplotlib.
+
+    charts.draw_all(results, options.root / IMAGES)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,123 @@
+"""raftsql, with its own driver."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import raftsql
+from benchmarks import results
+from benchmarks.systems import base
+from benchmarks.systems.base import HOST, Endpoint, Rows, System, Table
+from raftsql_driver.conninfo import parse
+from raftsql_shell.admin import AdminClient
+
+PROGRAM = [sys.executable, "-m", "raftsql"]
+
+
+def url_of(*ports: int) -> str:
+    return f"raftsql://{','.join(f'{HOST}:{port}' for port in ports)}/"
+
+
+class Cluster(base.Cluster):
+    def __init__(self, directory: Path, size: int = 3, learners: int = 0) -> None:
+        super().__init__(directory, size + learners)
+        self._learners = range(size, size + learners)
+
+    @classmethod
+    def describe(cls) -> tuple[str, str]:
+        return f"raftsql {raftsql.__version__}", "3 voters, `--local-reads-group`"
+
+    def command(self, node: int) -> list[str]:
+        return [
+            *PROGRAM, "serve", f"--data-dir={self.data(node)}",
+            f"--listen={HOST}:{self.ports[node]}", f"--local-reads-group={os.getgid()}",
+            *([f"--join={HOST}:{self.ports[0]}"] if node else []),
+            *(["--learner"] if node in self._learners else []),
+        ]  # fmt: skip
+
+    def status(self, port: int) -> dict[str, Any]:
+        return AdminClient(parse(url_of(port))).call("Status", seconds=5.0)
+
+    def find_leader(self) -> int | None:
+        statuses = {port: self.status(port) for port in self.ports}
+        for port, status in statuses.items():
+            voters = sum(member["voter"] for member in status["members"])
+            if status["role"] == "leader" and voters == len(self.ports) - len(self._learners):
+                return port if all(each["ready"] for each in statuses.values()) else None
+        return None
+
+
+class Client(base.Client):
+    library = f"raftsql {raftsql.__version__}"
+
+    def __init__(self, endpoint: Endpoint, **options: Any) -> None:
+        self._url = url_of(*endpoint.ports)
+        self.connection = raftsql.connect(self._url, autocommit=True, **options)
+
+    def close(self) -> None:
+        self.connection.close()
+
+    def execute(self, sql: str, *values: object) -> Rows:
+        return self.connection.execute(sql, values).fetchall()
+
+    def load(self, table: str, rows: Rows) -> None:
+        with self.connection.transaction():
+            self.connection.executemany(base.insert_statement(table, rows), rows)
+
+    def transaction(self, work: Callable[[], object]) -> None:
+        attempts = 0
+
+        def attempt(_: raftsql.Connection) -> None:
+            nonlocal attempts
+            attempts += 1
+            work()
+
+        self.connection.run_transaction(attempt)
+        self.retried += attempts > 1
+
+    def django_settings(self) -> dict[str, Any]:
+        return {"ENGINE": "raftsql.django", "NAME": self._url}
+
+
+class LocalClient(Client):
+    """A client that reads a node's database file in its own process."""
+
+    def __init__(self, endpoint: Endpoint) -> None:
+        self._replica = str(endpoint.directory)
+        super().__init__(endpoint, replica=self._replica, consistency="session")
+        self.connection.read_barrier()
+        base.wait_for(lambda: self.connection.execute("SELECT 1").is_local, "a local read")
+
+    def read(self, table: Table, key: int) -> object:
+        cursor = self.connection.execute(table.select, (key,))
+        self.retried += not cursor.is_local
+        return cursor.fetchall()[0]
+
+    def django_settings(self) -> dict[str, Any]:
+        return {**super().django_settings(), "OPTIONS": {"replica": self._replica}}
+
+
+class AsyncClient(base.AsyncClient):
+    library = f"{Client.library}, asyncio"
+
+    async def open(self, endpoint: Endpoint) -> None:
+        url = url_of(*endpoint.ports)
+        self._connection = await raftsql.AsyncConnection.connect(url, autocommit=True)
+
+    async def close(self) -> None:
+        await self._connection.close()
+
+    async def execute(self, sql: str, *values: object) -> Rows:
+        return await (await self._connection.execute(sql, values)).fetchall()
+
+
+SYSTEMS = [
+    System(results.RAFTSQL, Cluster, Client, AsyncClient),
+    System(results.CONCURRENT, Cluster, Client, options={"isolation_level": "CONCURRENT"}),
+    System(results.QUORUM, Cluster, Client, options={"consistency": "quorum"}),
+    System(results.LOCAL, Cluster, LocalClient),
+]

@@ -1,0 +1,1 @@
+"""The workloads. All SQL is valid in both SQLite and PostgreSQL."""

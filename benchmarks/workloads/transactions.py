@@ -1,0 +1,120 @@
+"""Short interactive transactions: TPC-B, an ORM's order, and inserts next to a slow client."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass
+from functools import partial
+from random import Random
+
+from benchmarks.systems.base import Client
+from benchmarks.workloads.base import Operation, Workload, create, fill, text
+from benchmarks.workloads.records import FIELD_BYTES, Insert
+
+TELLERS_PER_BRANCH = 10
+LOCAL_ACCOUNT_FRACTION = 0.85
+ITEMS_PER_ORDER = 3
+SLOW_TRANSACTION_SECONDS = 0.2
+
+
+@dataclass
+class TpcB(Workload):
+    """A workload derived from TPC-B, with fewer accounts per branch than the specification."""
+
+    branches: int
+    accounts_per_branch: int
+
+    data_set, unit, growing_table = "tpc-b", "tx/s", "b_history"
+    invariants = (
+        "(SELECT sum(balance) FROM b_account) = (SELECT sum(balance) FROM b_branch)",
+        "(SELECT coalesce(sum(delta), 0) FROM b_history) = (SELECT sum(balance) FROM b_branch)",
+        """NOT EXISTS (SELECT 1 FROM b_branch AS b
+            WHERE balance <> (SELECT sum(balance) FROM b_teller WHERE branch = b.id))""",
+    )
+
+    def set_up(self, client: Client) -> None:
+        rng = Random(0)
+        sizes = {"b_branch": 1, "b_teller": TELLERS_PER_BRANCH}
+        for table, per_branch in {**sizes, "b_account": self.accounts_per_branch}.items():
+            columns = "id INTEGER PRIMARY KEY, branch INT, balance BIGINT, filler TEXT"
+            create(client, f"CREATE TABLE {table} ({columns})")
+            keys = range(self.branches * per_branch)
+            fill(client, table, ((key, key // per_branch, 0, text(rng, 84)) for key in keys))
+        columns = "account INT, teller INT, branch INT, delta INT, at TIMESTAMP, filler TEXT"
+        create(client, f"CREATE TABLE b_history ({columns})", "ANALYZE")
+
+    def operation(self, client: Client, rng: Random, number: int) -> Operation:
+        def run() -> None:
+            teller = rng.randrange(self.branches * TELLERS_PER_BRANCH)
+            branch = home = teller // TELLERS_PER_BRANCH
+            if rng.random() >= LOCAL_ACCOUNT_FRACTION:
+                home = (branch + rng.randrange(1, self.branches)) % self.branches
+            account = home * self.accounts_per_branch + rng.randrange(self.accounts_per_branch)
+            delta = rng.randint(-999_999, 999_999)
+            client.transaction(partial(deposit, account, teller, branch, delta))
+
+        def deposit(account: int, teller: int, branch: int, delta: int) -> None:
+            execute = client.execute
+            execute("UPDATE b_account SET balance = balance + ? WHERE id = ?", delta, account)
+            execute("SELECT balance FROM b_account WHERE id = ?", account)
+            execute("UPDATE b_teller SET balance = balance + ? WHERE id = ?", delta, teller)
+            execute("UPDATE b_branch SET balance = balance + ? WHERE id = ?", delta, branch)
+            sql = "INSERT INTO b_history VALUES (?, ?, ?, ?, CURRENT_TIMESTAMP, ?)"
+            execute(sql, account, teller, branch, delta, text(rng, 22))
+
+        return run
+
+
+@dataclass
+class Order(Workload):
+    """A typical ORM transaction: load a customer, then insert an order and its items."""
+
+    customers: int
+
+    data_set, unit, growing_table = "order", "tx/s", "shop_order"
+    invariants = (
+        """NOT EXISTS (SELECT 1 FROM shop_order AS o WHERE total <>
+            (SELECT coalesce(sum(price), 0) FROM shop_item WHERE order_id = o.id))""",
+    )
+
+    def set_up(self, client: Client) -> None:
+        create(
+            client,
+            "CREATE TABLE shop_customer (id INTEGER PRIMARY KEY, name TEXT)",
+            "CREATE TABLE shop_order (id {key}, customer_id INT, total INT)",
+            "CREATE TABLE shop_item (id {key}, order_id BIGINT, price INT)",
+            "CREATE INDEX shop_order_by_customer ON shop_order (customer_id)",
+            "CREATE INDEX shop_item_by_order ON shop_item (order_id)",
+        )
+        rng = Random(0)
+        fill(client, "shop_customer", ((key, text(rng, 20)) for key in range(self.customers)))
+
+    def operation(self, client: Client, rng: Random, number: int) -> Operation:
+        def run() -> None:
+            prices = [rng.randint(100, 10_000) for _ in range(ITEMS_PER_ORDER)]
+            client.transaction(partial(place_order, rng.randrange(self.customers), prices))
+
+        def place_order(customer: int, prices: list[int]) -> None:
+            client.execute("SELECT id, name FROM shop_customer WHERE id = ? LIMIT 21", customer)
+            sql = "INSERT INTO shop_order (customer_id, total) VALUES (?, ?) RETURNING id"
+            ((order,),) = client.execute(sql, customer, sum(prices))
+            for price in prices:
+                sql = "INSERT INTO shop_item (order_id, price) VALUES (?, ?) RETURNING id"
+                client.execute(sql, order, price)
+
+        return run
+
+
+class SlowClient(Insert):
+    """Autocommit inserts, while client 0 keeps transactions open on the same table."""
+
+    background_clients = 1
+
+    def operation(self, client: Client, rng: Random, number: int) -> Operation:
+        def insert_and_wait() -> None:
+            client.insert(self.table, [text(rng, FIELD_BYTES)])
+            time.sleep(SLOW_TRANSACTION_SECONDS)
+
+        if number == 0:
+            return partial(client.transaction, insert_and_wait)
+        return super().operation(client, rng, number)

@@ -1,0 +1,59 @@
+"""The documentation matches the committed results, and shows losses and failures."""
+
+from __future__ import annotations
+
+import pytest
+
+from benchmarks import report
+from benchmarks.results import (
+    DELAYED,
+    ETCD,
+    LOOPBACK,
+    PUBLISHED,
+    RAFTSQL,
+    ROOT,
+    RQLITE,
+    RQLITE_RAW,
+    Cell,
+    Results,
+)
+
+RUNS = {"today": {"Cores": "2", "Turns": "3 of 1 s"}}
+
+
+def cell(scenario: str, system: str, *values: float, **fields: str) -> Cell:
+    return Cell(scenario, LOOPBACK, system, "today", values=list(values), **fields)
+
+
+@pytest.mark.parametrize("page", report.PAGES)
+def test_page_is_up_to_date(page: str) -> None:
+    expected = report.render(page, Results.load(PUBLISHED))
+    assert (ROOT / page).read_text() == expected, "run `make bench-docs`"
+
+
+def test_summary_marks_losses_and_failures() -> None:
+    cells = [
+        cell("ycsb-a", RAFTSQL, 100, 200, 900),
+        cell("ycsb-a", RQLITE, 300),
+        cell("ycsb-a", ETCD, error="timeout"),
+        cell("failover-kill", RAFTSQL, 2, unit="s"),
+        cell("failover-kill", RQLITE, 3, unit="s"),
+        cell("failover-kill", ETCD, 1, unit="s"),
+    ]
+    summary = report.summary(Results(RUNS, cells))
+    assert "| 200 | **300** | failed |" in summary
+    assert "| 2 | 3 | **1** |" in summary
+
+
+@pytest.mark.parametrize(("rate", "outcome"), [(100, "1.50x | met"), (300, "0.50x | **missed**")])
+def test_target_uses_faster_rqlite_client(rate: int, outcome: str) -> None:
+    rates = {RAFTSQL: 150, RQLITE: 10, RQLITE_RAW: rate}
+    cells = [cell("insert-processes", system, value) for system, value in rates.items()]
+    assert outcome in report.targets(Results(RUNS, cells))
+
+
+def test_rerun_replaces_only_its_own_cells() -> None:
+    kept = [cell("ycsb-b", RAFTSQL, 1), Cell("ycsb-a", DELAYED, RAFTSQL, "today")]
+    results = Results(RUNS, [cell("ycsb-a", RAFTSQL, 1), cell("ycsb-a", ETCD, 1), *kept])
+    results.replace([new := cell("ycsb-a", RAFTSQL, 2)])
+    assert results.cells == [*kept, new]

@@ -1,0 +1,24 @@
+"""The benchmark suite runs against real nodes."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from benchmarks.results import CONCURRENT, LOOPBACK, RAFTSQL, ROOT, Results
+
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
+
+
+def test_smoke_run_saves_results_and_removes_data(tmp_path: Path) -> None:
+    output = tmp_path / "results.json"
+    command = [sys.executable, "-m", "benchmarks", "--smoke", "--no-peers", "--no-delay"]
+    command += ["--only", "insert-tasks", "tpc-c", f"--directory={tmp_path}", f"--output={output}"]
+    subprocess.run(command, cwd=ROOT, check=True)
+    results = Results.load(output)
+    assert results.median("insert-tasks", LOOPBACK, RAFTSQL) is not None
+    assert results.median("tpc-c", LOOPBACK, CONCURRENT) is not None
+    assert list(tmp_path.iterdir()) == [output]
