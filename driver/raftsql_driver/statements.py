@@ -122,7 +122,7 @@ SETTINGS: Final = {str(setting.name).lower(): setting for setting in PRAGMA_SETT
 
 _ON: Final = frozenset({"on", "yes", "true"})
 
-_NUMBER: Final = re.compile(r"\+?0*(\d{1,10})(?!\d)")
+_NUMBER: Final = re.compile(r"\+?0*(\d{1,9})(?!\d)")
 
 MAX_CONTROL_TOKENS: Final = 20
 """An upper bound on the number of tokens in a transaction control statement or a setting."""
@@ -251,8 +251,7 @@ def with_setting(settings: int, name: str, value: str) -> int:
     if bits == Settings.FOREIGN_KEYS:
         bits |= Settings.EXPLICIT_FOREIGN_KEYS.value
     number = _NUMBER.match(value)
-    # SQLite reads a number that overflows a 32-bit integer as 0.
-    is_on = 0 < int(number[1]) < 1 << 31 if number else value in _ON
+    is_on = int(number[1]) != 0 if number else value in _ON
     return settings | bits if is_on else settings & ~bits
 
 

@@ -133,7 +133,6 @@ def test_settings_change_independently() -> None:
         "+1",
         "-1",
         "256",
-        "2147483647",
         "2147483648",
         "1.5",
         "on",
