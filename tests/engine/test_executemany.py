@@ -183,6 +183,9 @@ def run_in_sqlite3(case: Case, times: int) -> tuple[dict[str, list[Any]], bool]:
         try:
             if case.sql.startswith("CREATE"):
                 connection.execute(case.sql)
+            elif "RETURNING" in case.sql:  # In Python 3.15.1, executemany fails after one row.
+                for row in case.rows:
+                    connection.execute(case.sql, row).fetchall()
             else:
                 connection.executemany(case.sql, case.rows)
         except sqlite3.Error:
