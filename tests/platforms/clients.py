@@ -43,6 +43,7 @@ def use_driver(url: str) -> None:
 
         def insert(number: int) -> None:
             with pool.connection() as connection:
+                connection.autocommit = True  # The driver then retries the write after an election.
                 connection.execute("INSERT INTO t VALUES(?)", [number])
 
         list(threads.map(insert, range(20)))

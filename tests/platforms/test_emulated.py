@@ -46,8 +46,8 @@ def mac_nodes(tmp_path: Path) -> Iterator[Nodes]:
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_windows_clients_use_macos_cluster_across_crash(mac_nodes: Nodes) -> None:
-    done = run_on_windows(sys.executable, HERE / "clients.py", mac_nodes.url)
-    assert (done.returncode, done.stderr) == (0, "")
+    done = run_on_windows(sys.executable, HERE / "clients.py", mac_nodes.url + "?timeout=60")
+    assert (done.returncode, done.stderr) == (0, ""), done.stderr
 
     leader = mac_nodes.wait_for_leader()
     mac_nodes.kill(leader)
