@@ -19,7 +19,7 @@ import sys
 import time
 from collections import deque
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from benchmarks.results import DELAYED, LOOPBACK
@@ -46,6 +46,9 @@ def enter_namespace() -> None:
             flush=True,
         )
         return
+    # The delaying process inherits real-time priority, which can't be acquired in the namespace.
+    with suppress(PermissionError):
+        os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
     os.execvpe(UNSHARE[0], [*UNSHARE, *sys.orig_argv], {**os.environ, IN_NAMESPACE: "1"})
 
 
@@ -67,7 +70,9 @@ def available_networks() -> Iterator[list[str]]:
     _ip("rule add priority 1 iif lo table 100")
     process = multiprocessing.get_context("fork").Process(target=_delay_packets, args=[device])
     process.start()
-    os.nice(10)  # Servers and clients inherit this priority, so they rarely hold up a packet.
+    # Servers and clients inherit a lower priority, so that they rarely hold up a packet.
+    os.sched_setscheduler(0, os.SCHED_OTHER, os.sched_param(0))
+    os.nice(10)
     try:
         yield [LOOPBACK, DELAYED]
     finally:
