@@ -41,15 +41,16 @@ def parse_options() -> argparse.Namespace:
     add(
         "--mixed",
         action="store_true",
-        help="Vary the rounds by seed: every third has five nodes, every sixth uses proxies, and "
-        "every sixth checks quorum reads with clock drift beyond the limit",
+        help="Vary the rounds by seed: every third has five nodes, every sixth uses proxies, "
+        "every sixth checks local reads, and every sixth checks quorum reads with clock drift "
+        "beyond the limit",
     )
     add(
         "--workload",
         action="append",
         choices=list(WORKLOADS),
         default=[],
-        help="Workload to run, repeatable (default: all)",
+        help="Workload to run, repeatable (default: all except local-reads, which runs alone)",
     )
     add(
         "--level",
@@ -63,7 +64,8 @@ def parse_options() -> argparse.Namespace:
         action="append",
         choices=list(FAULTS),
         default=[],
-        help="Fault to inject, repeatable (default: all that respect the clock drift limit)",
+        help="Fault to inject, repeatable (default: all that respect the clock drift limit and "
+        "don't target the local node)",
     )
     add(
         "--network",
@@ -86,7 +88,11 @@ def parse_options() -> argparse.Namespace:
     add("--report", type=Path, metavar="DIR", help="Directory to write the reports to")
     add("--summary", type=Path, metavar="DIR", help="Summarize the reports in DIR, and exit")
     add("--into", type=Path, metavar="FILE", help="Also write the tables into this Markdown file")
-    return parser.parse_args()
+    options = parser.parse_args()
+    for name in options.workload:
+        if WORKLOADS[name].runs_alone and len(options.workload) > 1:
+            parser.error(f"the workload {name} can't run with other workloads; select only one")
+    return options
 
 
 def main() -> int:
@@ -165,11 +171,12 @@ def _run_round(seed: int, options: argparse.Namespace) -> Outcome:
     with network("proxies" if through_proxies else options.network) as net:
         if options.mixed and seed % 6 == 2:
             return beyond_drift_bound(seed, options.seconds, net, options.workload).run()
+        checks_local_reads = options.mixed and seed % 6 == 4 and not options.workload
         return Run(
             seed,
             options.seconds,
             network=net,
-            workloads=options.workload,
+            workloads=["local-reads"] if checks_local_reads else options.workload,
             faults=options.fault,
             levels=dict(pair.split("=", 1) for pair in options.level),
             nodes=5 if five_nodes else options.nodes,

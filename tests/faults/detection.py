@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from tests.faults.history import Violation
+from tests.faults.history import CoverageGap, Violation
 from tests.faults.injected_bugs import BUGS
 from tests.faults.networks import network
 from tests.faults.report import write
@@ -132,11 +132,9 @@ def _first_violation(
     name: str, description: str, runs: Iterable[Outcome], max_seeds: int
 ) -> Detection:
     for tried, outcome in enumerate(runs, 1):
-        if outcome.violations:
+        if found := [item for item in outcome.violations if not isinstance(item, CoverageGap)]:
             for log in outcome.logs.values():
                 assert_bug_is_current(name, log)
-            violations = [
-                violation for violation in outcome.violations if violation.witness
-            ] or outcome.violations
+            violations = [violation for violation in found if violation.witness] or found
             return Detection(name, description, outcome.seed, tried, violations[0], outcome)
     return Detection(name, description, None, max_seeds, None)

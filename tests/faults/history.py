@@ -72,6 +72,13 @@ class Violation:
         return "\n    ".join([self.message, *lines])
 
 
+class CoverageGap(Violation):
+    """A situation that a run was required to test but did not.
+
+    A gap fails the run, but doesn't count as the detection of an injected bug.
+    """
+
+
 class History:
     """The operations of one workload, in order of invocation."""
 

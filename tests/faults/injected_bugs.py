@@ -1,7 +1,8 @@
 """Bugs that are injected into real nodes to verify that the fault tests detect them.
 
 The entry point in `tests.faults.node` monkey-patches the bug into every node of a cluster, so the
-product needs no test switches. Simulator bugs that are visible to clients are reused here.
+product needs no test switches. A driver bug is also patched into the process that runs the clients.
+Simulator bugs that are visible to clients are reused here.
 """
 
 from __future__ import annotations
@@ -10,8 +11,8 @@ import os
 import secrets
 import threading
 import time
-from collections.abc import Callable
-from contextlib import AbstractContextManager, ExitStack, suppress
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -35,6 +36,7 @@ class InjectedBug:
     workloads: tuple[str, ...]
     faults: tuple[str, ...]
     levels: dict[str, str] = field(default_factory=dict)
+    in_driver: bool = False
 
 
 def _replace(owner: Any, name: str, value: Any) -> None:
@@ -172,6 +174,31 @@ def _new_leader_loses_changes() -> None:
     _replace(Writer, "commit", commit)
 
 
+def _local_read_skips_freshness() -> None:
+    from raftsql_driver.replica import Replica
+
+    _replace(Replica, "_is_fresh", lambda self, status, query: True)
+
+
+def _local_read_skips_bookmark() -> None:
+    from raftsql_driver.replica import Reader
+
+    _replace(Reader, "_has_reached", lambda self, index, query: True)
+
+
+def _barrier_keeps_bookmark() -> None:
+    from raftsql_driver._local_reads import LocalReads
+
+    original = LocalReads._read_barrier
+
+    def read_barrier(self: LocalReads, timeout: float | None) -> Any:
+        index = self._seen_index
+        yield from original(self, timeout)
+        self._seen_index = index
+
+    _replace(LocalReads, "_read_barrier", read_barrier)
+
+
 BUGS: Final = {
     "journal-skips-sync": InjectedBug(
         "the journal reports entries as durable before it syncs them",
@@ -256,9 +283,30 @@ BUGS: Final = {
         "the first changes after a leader change are not recorded",
         _new_leader_loses_changes, ("watches",), ("transfer",),
     ),
+    "local-read-skips-freshness": InjectedBug(
+        "a local read ignores max_staleness",
+        _local_read_skips_freshness, ("local-reads",), (), in_driver=True,
+    ),
+    "local-read-skips-bookmark": InjectedBug(
+        "a local read ignores the connection's bookmark",
+        _local_read_skips_bookmark, ("local-reads",), (), in_driver=True,
+    ),
+    "barrier-keeps-bookmark": InjectedBug(
+        "a read barrier doesn't advance the connection's bookmark",
+        _barrier_keeps_bookmark, ("local-reads",), (), in_driver=True,
+    ),
 }  # fmt: skip
 
 
 def inject(name: str) -> None:
     """Inject a bug into this process permanently."""
     BUGS[name].install()
+
+
+@contextmanager
+def injected_in_clients(name: str) -> Iterator[None]:
+    """If `name` is a driver bug, inject it into this process until the block exits."""
+    with _patches:
+        if name and BUGS[name].in_driver:
+            inject(name)
+        yield

@@ -36,6 +36,8 @@ class EventKind(Enum):
     """The node has taken any role other than leader."""
     VOTERS = "voters"
     """The node has a new set of voters."""
+    INSTALLED = "installed"
+    """The node has installed a snapshot from the leader."""
     PAUSED = "paused"
     RESUMED = "resumed"
     STOPPED = "stopped"

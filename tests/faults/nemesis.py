@@ -18,13 +18,17 @@ from raftsql_proto import admin_pb2
 from raftsql_shell.output import CommandError
 from tests.faults.network import Link, bridge, halves, one_way, ring
 from tests.faults.nodes import FaultyNodes
-from tests.support.nodes import call_admin
+from tests.support.nodes import call_admin, wait_until
 
 ADMIN_S: Final = 8.0
 SETTLE_S: Final = 6.0
 """Maximum time in seconds to wait for an election before a fault is healed anyway."""
 SUCCESSOR_S: Final = 1.5
 """Time in seconds for which a new leader accepts writes before the old leader can discover it."""
+LOCAL_NODE: Final = 2
+"""The node whose database file clients read directly, in the local-reads workload."""
+LOG_TAIL_ENTRIES: Final = 20
+"""The value of `--log-tail-entries` that the fault "snapshot local" needs."""
 
 
 @dataclass(slots=True)
@@ -71,18 +75,15 @@ class Fault:
     begin: Action
     end: Action
     weight: int = 2
-    breaks_leases: bool = False
-    """Whether the fault violates the lease's assumption about clock drift.
-
-    Such a fault is scheduled only if the user requests it by name.
-    """
+    on_request: bool = False
+    """Whether the fault is scheduled only if the user or a workload requests it by name."""
 
 
 FAULTS: dict[str, Fault] = {}
 
 
 def fault(
-    layer: str, description: str, end: Action, weight: int = 2, *, breaks_leases: bool = False
+    layer: str, description: str, end: Action, weight: int = 2, *, on_request: bool = False
 ) -> Callable[[Action], Action]:
     """Return a decorator that registers a fault under the name of the decorated function.
 
@@ -91,7 +92,7 @@ def fault(
 
     def register(begin: Action) -> Action:
         name = begin.__name__.strip("_").replace("_", " ")
-        FAULTS[name] = Fault(layer, description, begin, end, weight, breaks_leases)
+        FAULTS[name] = Fault(layer, description, begin, end, weight, on_request)
         return begin
 
     return register
@@ -332,9 +333,10 @@ def slow_leader_clock(context: FaultContext) -> None:
 
 @fault(
     "everything", "the leader is isolated while its clock is almost stopped",
-    _restore_after_election, weight=8, breaks_leases=True,
+    _restore_after_election, weight=8, on_request=True,
 )  # fmt: skip
 def stalled_leader_clock(context: FaultContext) -> None:
+    """Inject a fault that violates the lease's assumption about clock drift."""
     _isolate_slow_leader(context, -980_000)
 
 
@@ -391,3 +393,86 @@ def membership_churn(context: FaultContext) -> None:
 
 MAX_NODE_ID: Final = 8
 """Maximum node ID in a run. IDs are never reused, so every new node adds a data directory."""
+
+
+# The local node. Healing waits until the node has caught up, so that the next fault interrupts
+# local reads again.
+
+
+def _choose_local(context: FaultContext) -> int:
+    """Choose the local node as the victim, and sometimes make it the leader first."""
+    if context.rng.random() < 0.3:
+        _admin(context, "Transfer", admin_pb2.TransferRequest(node=LOCAL_NODE))
+    context.victims = [LOCAL_NODE]
+    is_leader = context.nodes.leader() == LOCAL_NODE
+    context.note = f"node {LOCAL_NODE}{' (leader)' if is_leader else ''}"
+    return LOCAL_NODE
+
+
+def _applied_index(context: FaultContext, number: int) -> int:
+    return int(context.nodes.status(number).get("applied_index", 0))
+
+
+def _highest_applied_index(context: FaultContext) -> int:
+    return max(_applied_index(context, number) for number in context.all)
+
+
+def _heal_local(context: FaultContext) -> None:
+    _resume(context)
+    _restart(context)
+    _heal_links(context)
+    index = _highest_applied_index(context)
+    wait_until(lambda: _applied_index(context, LOCAL_NODE) >= index, "the local node to catch up")
+
+
+def _compact(context: FaultContext, number: int) -> None:
+    with suppress(CommandError):
+        address = context.nodes.addresses[number - 1]
+        call_admin(address, "Compact", admin_pb2.CompactRequest(), ADMIN_S)
+
+
+def _heal_local_after_compaction(context: FaultContext) -> None:
+    """Discard the log entries that the local node needs, and then heal the partition."""
+    index = _highest_applied_index(context) + 2 * LOG_TAIL_ENTRIES
+    for number in set(context.all) - {LOCAL_NODE}:
+        wait_until(lambda n=number: _applied_index(context, n) > index, "more writes")
+        _compact(context, number)
+    _heal_local(context)
+
+
+@fault("everything", "the local node is killed with SIGKILL", _heal_local, on_request=True)
+def kill_local(context: FaultContext) -> None:
+    context.nodes.kill(_choose_local(context))
+
+
+@fault("everything", "the local node is paused with SIGSTOP", _heal_local, on_request=True)
+def pause_local(context: FaultContext) -> None:
+    context.nodes.pause(_choose_local(context))
+
+
+@fault("everything", "the local node is partitioned", _heal_local, on_request=True)
+def isolate_local(context: FaultContext) -> None:
+    local = _choose_local(context)
+    context.nodes.cut(halves([local, *(number for number in context.all if number != local)], 1))
+
+
+@fault(
+    "everything", "the local node is partitioned until it needs a snapshot",
+    _heal_local_after_compaction, on_request=True,
+)  # fmt: skip
+def snapshot_local(context: FaultContext) -> None:
+    # A leader keeps the entries after a follower's previous snapshot until the leader compacts its
+    # log while that follower is up to date.
+    for number in context.all:
+        _compact(context, number)
+    isolate_local(context)
+    # The leader keeps sending entries, and TCP may deliver them after the partition. A new leader
+    # sends no entries to a follower that has not responded.
+    leader = context.nodes.leader()
+    if leader not in (0, LOCAL_NODE):
+        successor = min(set(context.all) - {leader, LOCAL_NODE})
+        request = admin_pb2.TransferRequest(node=successor)
+        wait_until(
+            lambda: context.nodes.leader() == successor or _admin(context, "Transfer", request),
+            "a new leader",
+        )

@@ -43,13 +43,13 @@ def main(arguments: list[str]) -> int:
 
 
 def record_lifecycle(record: Callable[[EventKind, str], None]) -> None:
-    """Patch the replica to record its start, role changes, membership changes and fatal errors."""
+    """Patch the replica to record its start, roles, memberships, snapshots and fatal errors."""
     from raftsql.raft.ready import RoleName
     from raftsql.replica.applier import Applier
     from raftsql.replica.loop import ReplicaLoop
 
     start, role_changed = ReplicaLoop.start, ReplicaLoop.role_changed
-    applied, fail = Applier._applied, ReplicaLoop.fail
+    applied, installed, fail = Applier._applied, Applier._installed, ReplicaLoop.fail
     known: list[Any] = [None]
 
     def recording_start(self: Any) -> None:
@@ -67,6 +67,11 @@ def record_lifecycle(record: Callable[[EventKind, str], None]) -> None:
             known[0] = self._replica.node.membership
             record(EventKind.VOTERS, ",".join(map(str, sorted(known[0].voters))))
 
+    def recording_installed(self: Any, snapshot: Any, is_installed: bool) -> None:
+        installed(self, snapshot, is_installed)
+        if is_installed:
+            record(EventKind.INSTALLED, "")
+
     def recording_fail(self: Any, error: BaseException) -> None:
         record(EventKind.STOPPED, "")
         fail(self, error)
@@ -74,6 +79,7 @@ def record_lifecycle(record: Callable[[EventKind, str], None]) -> None:
     ReplicaLoop.start = recording_start  # type: ignore[method-assign]
     ReplicaLoop.role_changed = recording_role_changed  # type: ignore[method-assign]
     Applier._applied = recording_applied  # type: ignore[method-assign]
+    Applier._installed = recording_installed  # type: ignore[method-assign]
     ReplicaLoop.fail = recording_fail  # type: ignore[method-assign]
 
 

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from tests.faults import disks
 from tests.faults.knobs import Knobs
-from tests.faults.lifecycle import EventKind, EventLog
+from tests.faults.lifecycle import Event, EventKind, EventLog
 from tests.faults.network import Link, Network
 from tests.faults.node import EVENTS_FILE
 from tests.support.nodes import Nodes, launch
@@ -38,11 +38,16 @@ class FaultyNodes(Nodes):
     def __exit__(self, *reason: Any) -> None:
         for number in list(self.paused):
             self.resume(number)
-        for number in self.processes:
-            self.event_log.read(number, self.harness_directory(number) / EVENTS_FILE)
         super().__exit__(*reason)
         for knobs in self.knobs.values():
             knobs.close()
+
+    def events(self, started_at: float) -> list[Event]:
+        """Return the lifecycle events so far, with times relative to `started_at`."""
+        log = EventLog(started_at, list(self.event_log.events))
+        for number in self.processes:
+            log.read(number, self.harness_directory(number) / EVENTS_FILE)
+        return log.ordered()
 
     def harness_directory(self, number: int) -> Path:
         """Return the directory that holds a node's fault settings, undo log and lifecycle

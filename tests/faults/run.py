@@ -16,12 +16,13 @@ from typing import Any, Final
 import raftsql
 from raftsql_proto import admin_pb2
 from raftsql_shell.output import CommandError
-from tests.faults.history import Violation
+from tests.faults.history import CoverageGap, Violation
+from tests.faults.injected_bugs import injected_in_clients
 from tests.faults.lifecycle import Event
-from tests.faults.nemesis import FAULTS, Fault, FaultContext
+from tests.faults.nemesis import FAULTS, LOCAL_NODE, Fault, FaultContext
 from tests.faults.network import Network
 from tests.faults.nodes import FaultyNodes
-from tests.faults.schedule import ScheduledFault, plan
+from tests.faults.schedule import COOL_DOWN_S, ScheduledFault, plan, plan_in_turn
 from tests.faults.workloads import WORKLOADS
 from tests.faults.workloads.workload import Endpoints, Workload
 from tests.support.nodes import call_admin
@@ -31,6 +32,8 @@ END_S: Final = 90.0
 
 The limit exceeds the longest operation timeout.
 """
+COVERAGE_S: Final = 20.0
+"""Maximum time in seconds after the last fault for the workloads to close their coverage gaps."""
 VERIFY_S: Final = 30.0
 VERIFY_TRIES: Final = 3
 """Maximum attempts per node to compare the replicas.
@@ -96,29 +99,43 @@ class Run:
         bug: str = "",
         flags: tuple[str, ...] = (),
     ) -> None:
-        self.network, self._count, self._bug, self._flags = network, nodes, bug, flags
+        self.network, self._count, self._bug = network, nodes, bug
         levels = levels or {}
         selected = [
             WORKLOADS[name](seed, levels.get(name) or default_level(name, seed))
-            for name in workloads or WORKLOADS
+            for name in workloads or [name for name, cls in WORKLOADS.items() if not cls.runs_alone]
         ]
-        self.outcome = Outcome(
-            seed, network.name, seconds, plan(seed, seconds, faults), nodes, workloads=selected
-        )
+        self._flags = (*flags, *(flag for workload in selected for flag in workload.node_flags))
+        self._required = [fault for workload in selected for fault in workload.required_faults]
+        if self._required:
+            schedule = plan_in_turn(seed, seconds, [*self._required, *faults])
+        else:
+            schedule = plan(seed, seconds, faults)
+        self.outcome = Outcome(seed, network.name, seconds, schedule, nodes, workloads=selected)
         self._started_at = 0.0
         self._finished = False
 
     def run(self) -> Outcome:
         """Run the test, and return its outcome."""
         nodes = FaultyNodes(self.network, self._count, bug=self._bug, flags=self._flags)
-        with nodes:
+        with nodes, injected_in_clients(self._bug):
             asyncio.run(self._run(nodes))
-        nodes.event_log.started_at = self._started_at
-        self.outcome.events = nodes.event_log.ordered()
+            self.outcome.events = nodes.events(self._started_at)
+            self.outcome.violations += self._coverage_gaps(nodes)
         return self.outcome
 
+    def _coverage_gaps(self, nodes: FaultyNodes) -> list[CoverageGap]:
+        events = nodes.events(self._started_at)
+        gaps = [CoverageGap(f"the fault {f!r} was not injected") for f in self._missing_faults()]
+        return gaps + [gap for item in self.outcome.workloads for gap in item.coverage_gaps(events)]
+
+    def _missing_faults(self) -> list[str]:
+        """Return the required faults that have not been injected yet."""
+        injected = {record.fault for record in self.outcome.injected}
+        return [fault for fault in self._required if fault not in injected]
+
     async def _run(self, nodes: FaultyNodes) -> None:
-        outcome, endpoints = self.outcome, Endpoints(nodes.addresses)
+        outcome, endpoints = self.outcome, Endpoints(nodes.addresses, nodes.data(LOCAL_NODE))
         connection = await endpoints.connect(0)
         for workload in outcome.workloads:
             await workload.prepare(connection)
@@ -170,13 +187,14 @@ class Run:
 
         Some faults take a while to inject or heal. The rest of the schedule is postponed by the
         same amount, to prevent accidental overlaps. Faults that are postponed beyond the end of the
-        run are skipped.
+        run are skipped. If a workload requires faults, the run is extended until all of them have
+        been injected and healed.
         """
         active: list[tuple[float, Fault, FaultContext, FaultRecord]] = []
         schedule = list(self.outcome.plan)
         postponed = 0.0
         with healed(nodes, active):
-            while active or self._now() < self.outcome.seconds:
+            while active or self._missing_faults() or self._now() < self.outcome.seconds:
                 if self._finished or any(client.done() for client in clients):
                     return
                 now = self._now()
@@ -185,10 +203,17 @@ class Run:
                     _, fault, context, injected = entry
                     fault.end(context)
                     injected.end, injected.note = self._now(), context.note
-                if schedule and schedule[0].at + postponed <= now < self.outcome.seconds:
+                is_running = now < self.outcome.seconds or self._missing_faults()
+                if is_running and schedule and schedule[0].at + postponed <= now:
                     active.append(self._begin(nodes, schedule.pop(0)))
                 postponed += self._now() - now
                 time.sleep(0.02)
+        if self._required:
+            deadline = self._now() + COVERAGE_S
+            time.sleep(COOL_DOWN_S)  # Let the clients observe the effects of the last fault.
+            while self._coverage_gaps(nodes) and self._now() < deadline:
+                time.sleep(0.5)
+            self.outcome.seconds = self._now()
 
     def _begin(
         self, nodes: FaultyNodes, scheduled: ScheduledFault
@@ -198,7 +223,8 @@ class Run:
         FAULTS[scheduled.fault].begin(context)
         injected = FaultRecord(scheduled.fault, at, at + scheduled.duration, context.note)
         self.outcome.injected.append(injected)
-        return at + scheduled.duration, FAULTS[scheduled.fault], context, injected
+        # The duration excludes the time that the injection took.
+        return self._now() + scheduled.duration, FAULTS[scheduled.fault], context, injected
 
     def _now(self) -> float:
         return time.monotonic() - self._started_at

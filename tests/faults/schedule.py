@@ -22,6 +22,8 @@ COOL_DOWN_S: Final = 2.0
 A fault in this period would have no observable effect.
 """
 DURATION_S: Final = (0.5, 3.5)
+IN_TURN_DURATION_S: Final = (1.5, 3.5)
+"""The duration of a fault in `plan_in_turn`. The minimum leaves time for an election."""
 QUIET_S: Final = (0.8, 2.5)
 OVERLAP_PROBABILITY: Final = 0.3
 """Probability that a scheduled fault is accompanied by a second, overlapping fault."""
@@ -44,7 +46,7 @@ class ScheduledFault:
 def plan(seed: int, seconds: float, kinds: Sequence[str] = ()) -> list[ScheduledFault]:
     """Return the faults of a run, ordered by start time."""
     rng = random.Random(f"schedule {seed}")
-    names = list(kinds) or [name for name, fault in FAULTS.items() if not fault.breaks_leases]
+    names = list(kinds) or [name for name, fault in FAULTS.items() if not fault.on_request]
     weights = [FAULTS[name].weight for name in names]
     schedule, at = [], WARM_UP_S
     while at < seconds - COOL_DOWN_S:
@@ -60,6 +62,21 @@ def plan(seed: int, seconds: float, kinds: Sequence[str] = ()) -> list[Scheduled
             )
         at += duration + rng.uniform(*QUIET_S)
     return sorted(schedule, key=lambda scheduled: scheduled.at)
+
+
+def plan_in_turn(seed: int, seconds: float, kinds: Sequence[str]) -> list[ScheduledFault]:
+    """Return a schedule that repeats all `kinds` in random order, without overlaps.
+
+    Every kind occurs at least once, even if the schedule then exceeds `seconds`.
+    """
+    rng = random.Random(f"schedule {seed}")
+    schedule, at = list[ScheduledFault](), WARM_UP_S
+    while not schedule or at < seconds:
+        for fault in rng.sample(kinds, len(kinds)):
+            duration = rng.uniform(*IN_TURN_DURATION_S)
+            schedule.append(ScheduledFault(at, fault, duration, rng.getrandbits(32)))
+            at += duration + rng.uniform(*QUIET_S)
+    return schedule
 
 
 def _can_overlap(first: str, other: str) -> bool:

@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 from contextlib import ExitStack
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
 
 from raftsql.raft.leader import Leader
+from raftsql_driver.replica import Replica
 from tests.faults import detection
-from tests.faults.injected_bugs import BUGS, _disable_check_quorum
+from tests.faults.history import CoverageGap
+from tests.faults.injected_bugs import BUGS, _disable_check_quorum, injected_in_clients
 from tests.faults.nemesis import FAULTS
 from tests.faults.network import bridge, halves, one_way, ring
 from tests.faults.networks import network
 from tests.faults.report import text, write
-from tests.faults.run import Run
-from tests.faults.schedule import plan
+from tests.faults.run import Outcome, Run
+from tests.faults.schedule import plan, plan_in_turn
 from tests.faults.workloads import WORKLOADS
 from tests.raft.helpers import leading
 
@@ -37,6 +40,16 @@ def test_guarantees_hold_under_mixed_faults(tmp_path: Path) -> None:
     path = write(outcome, tmp_path)
     assert "no violations" in path.read_text()
     assert path.with_suffix(".html").read_text().count("<rect") > 50
+
+
+@pytest.mark.e2e
+@pytest.mark.slow
+@pytest.mark.timeout(240)
+def test_local_reads_keep_guarantees_while_local_node_fails() -> None:
+    # The run lasts until every required fault has happened, and reports gaps as violations.
+    with network() as net:
+        outcome = Run(1, 0.0, network=net, workloads=["local-reads"]).run()
+    assert outcome.violations == [], text(outcome)
 
 
 @pytest.mark.e2e
@@ -108,9 +121,30 @@ def test_schedules_only_requested_faults() -> None:
     }
 
 
+@pytest.mark.parametrize("seconds", [0.0, 60.0])
+def test_plan_in_turn_begins_with_every_fault(seconds: float) -> None:
+    kinds = ["isolate", "kill", "pause"]
+    schedule = plan_in_turn(1, seconds, kinds)
+    assert sorted(scheduled.fault for scheduled in schedule[:3]) == kinds
+    assert all(a.at + a.duration < b.at for a, b in pairwise(schedule))
+
+
+def test_driver_bug_is_removed_after_run() -> None:
+    original = Replica._is_fresh
+    with injected_in_clients("local-read-skips-freshness"):
+        assert Replica._is_fresh is not original
+    assert Replica._is_fresh is original
+
+
+def test_coverage_gap_does_not_count_as_detection() -> None:
+    outcome = Outcome(1, "proxies", SECONDS, [], violations=[CoverageGap("no restore")])
+    assert detection._first_violation("bug", "", [outcome], 1).violation is None
+
+
 def test_default_plan_stays_within_the_drift_bound() -> None:
     planned = {scheduled.fault for scheduled in plan(1, 3_600.0)}
-    assert set(FAULTS) - planned == {"stalled leader clock"}
+    local = WORKLOADS["local-reads"].required_faults
+    assert set(FAULTS) - planned == {"stalled leader clock", *local}
 
 
 def test_partitions_cut_expected_links() -> None:

@@ -5,14 +5,16 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
+from pathlib import Path
 from typing import Any, ClassVar, Final
 
 import raftsql
 from tests.driver.exactly_once.ledger import CommitStatus, commit_status_of
 from tests.driver.exactly_once.workers import LONG_TIMEOUT_S, SHORT_TIMEOUT_RANGE_S
-from tests.faults.history import History, Operation, Violation
+from tests.faults.history import CoverageGap, History, Operation, Violation
+from tests.faults.lifecycle import Event
 
 LONG_TIMEOUT_PROBABILITY: Final = 0.6
 """Probability that an operation has a long timeout.
@@ -29,8 +31,10 @@ class Endpoints:
     The list grows as nodes join, because all of the original nodes may eventually be removed.
     """
 
-    def __init__(self, addresses: list[str]) -> None:
+    def __init__(self, addresses: list[str], local_directory: Path | None = None) -> None:
         self.addresses = addresses
+        self.local_directory = local_directory
+        """The data directory for local reads."""
 
     @property
     def url(self) -> str:
@@ -70,6 +74,12 @@ class Workload:
     """
     guarantee: ClassVar[str]
     """A short description of the guarantee, for the report."""
+    runs_alone: ClassVar[bool] = False
+    """Whether the workload replaces the database, and so can't run with other workloads."""
+    node_flags: ClassVar[tuple[str, ...]] = ()
+    """The `raftsql serve` options that the workload needs."""
+    required_faults: ClassVar[tuple[str, ...]] = ()
+    """The faults that every run must inject, even if the run then takes longer than planned."""
 
     def __init__(self, seed: int, level: str = "linearizable") -> None:
         self.level = level
@@ -97,6 +107,10 @@ class Workload:
     def violations(self) -> list[Violation]:
         """Check the history, and return the violations."""
         raise NotImplementedError
+
+    def coverage_gaps(self, events: Sequence[Event]) -> list[CoverageGap]:
+        """Return the situations that the run should have tested but did not."""
+        return []
 
     @property
     def operations(self) -> int:
@@ -171,7 +185,7 @@ def is_write(operation: Operation) -> bool:
     """Return whether an operation may modify the database."""
     if operation.name == "transaction":
         return any(step[0] == "append" for step in operation.argument)
-    return operation.name != READ
+    return operation.name not in (READ, "barrier")
 
 
 def random_timeout(rng: random.Random) -> float:
