@@ -14,7 +14,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 import apsw
 import msgspec
@@ -142,6 +142,13 @@ HELD_SECONDS = 1.0
 """Delay before the next attempt to restart the WAL, after a read snapshot prevented it."""
 
 
+class CheckpointProgress(NamedTuple):
+    """How much of the WAL a checkpoint has copied. The oldest read snapshot limits this amount."""
+
+    copied_pages: int = 0
+    is_complete: bool = True
+
+
 class Checkpoints:
     """Syncs and checkpoints the WAL in a background thread."""
 
@@ -170,6 +177,8 @@ class Checkpoints:
         """The earliest time for the next attempt to restart the WAL."""
         self.blocked_restarts = 0
         """The number of WAL restarts that a read snapshot has prevented."""
+        self.blocked_at = CheckpointProgress()
+        """The progress of the checkpoint before the last blocked restart."""
 
     def stop(self) -> None:
         self._thread.shutdown(wait=True)
@@ -264,6 +273,7 @@ class Checkpoints:
                 machine.wal_bytes = self._synced = 0
                 self._held_until = 0.0
             else:
+                self.blocked_at = self._compactor.progress
                 self.blocked_restarts += 1
         finally:
             self._lock.release()
@@ -296,6 +306,8 @@ class Compactor:
         self._disk = disk
         self._connection = open_connection(path, ConnectionKind.SERVICE, vfs=vfs)
         self._directory_synced = False
+        self.progress = CheckpointProgress()
+        """The progress of the last call to `compact`."""
 
     @contextmanager
     def _errors_are_fatal(self) -> Iterator[None]:
@@ -319,6 +331,7 @@ class Compactor:
         with self._errors_are_fatal():
             durable, _ = system_tables.position(self._connection)
             pages, copied = self._connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_PASSIVE)
+            self.progress = CheckpointProgress(copied, copied == pages)
             if copied < pages:
                 self._disk.sync_file(self._wal)
             if not self._directory_synced:

@@ -198,9 +198,9 @@ class WorkerPool:
         return len(self._held)
 
     @property
-    def is_idle(self) -> bool:
-        """Whether no worker has a read snapshot."""
-        return not self._running and not self._held
+    def snapshots(self) -> set[ReadSnapshot]:
+        """The read snapshots that are open in workers."""
+        return {*self._held, *(job.snapshot for job in self._running.values())}
 
     @property
     def workers(self) -> int:

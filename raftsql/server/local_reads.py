@@ -20,8 +20,10 @@ import asyncio
 import time
 from typing import Final
 
+from raftsql.replica.compaction import CheckpointProgress
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.replica.shared_database import SharedDatabase
+from raftsql.replica.worker_pool import ReadSnapshot
 from raftsql_common.replica_status import Instant
 
 CHECK_SECONDS: Final = 0.1
@@ -45,6 +47,10 @@ class LocalReads:
         """The number of WAL restarts that other processes have blocked during this pause."""
         self._counted_restarts = 0
         """The value of `Checkpoints.blocked_restarts` at the last check."""
+        self._blocked_at = CheckpointProgress()
+        """The value of `Checkpoints.blocked_at` at the last check."""
+        self._own_snapshots: set[ReadSnapshot] = set()
+        """The node's own read snapshots that are old enough to be blocking the checkpoint."""
 
     async def run(self) -> None:
         """Keep the status file up to date, until the replica stops."""
@@ -77,13 +83,22 @@ class LocalReads:
         return Instant(monotonic - age, wall - age)
 
     def _check_for_stuck_reader(self, is_paused: bool) -> None:
+        """Evict the readers if the checkpoint is stalled, and the node itself is not the cause.
+
+        A busy node always has read snapshots of its own. However, a snapshot that was opened after
+        an incomplete checkpoint is too recent to stop later checkpoints at the same page.
+        """
         replica_loop = self._replica_loop
-        total = replica_loop.checkpoints.blocked_restarts
-        if not is_paused:
+        checkpoints, snapshots = replica_loop.checkpoints, replica_loop.read_executor.pool.snapshots
+        total, blocked_at = checkpoints.blocked_restarts, checkpoints.blocked_at
+        is_stalled = is_paused and blocked_at == self._blocked_at
+        if not is_stalled or blocked_at.is_complete:
+            self._own_snapshots = snapshots
+        if not is_stalled:
             self._blocked_restarts = 0
-        elif replica_loop.read_executor.pool.is_idle:  # Otherwise a read worker may be the cause.
+        elif self._own_snapshots.isdisjoint(snapshots):
             self._blocked_restarts += total - self._counted_restarts
-        self._counted_restarts = total
+        self._counted_restarts, self._blocked_at = total, blocked_at
         if self._blocked_restarts >= MAX_BLOCKED_RESTARTS:
             self._blocked_restarts = 0
             replica_loop.repair_runner.evict_readers()

@@ -11,7 +11,7 @@ import sys
 import tempfile
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
@@ -118,11 +118,22 @@ def test_node_evicts_stuck_reader(cluster):
         create_tables(writer)
         reader.create_function("hang", 0, lambda: started.set() or released.wait(100))
         query = threads.submit(reader.execute, "SELECT a, hang() FROM t")
+        busy = raftsql.connect(node.url, autocommit=True)
+
+        def is_evicted() -> bool:
+            """Also keep a read snapshot open on the node, as the clients of a busy node would."""
+            with suppress(raftsql.OperationalError):  # The eviction aborts the transaction.
+                busy.rollback()
+                busy.execute("BEGIN CONCURRENT")
+                busy.execute(QUERY).fetchall()
+            return "repair finished" in node.output()
+
         started.wait(30)
         try:
             for _ in range(4):
                 writer.execute(WAL_WRITE)
-            wait_until(lambda: "repair finished" in node.output(), "the eviction", 60)
+            wait_until(is_evicted, "the eviction", 60)
+            busy.close()
             writer.execute("UPDATE t SET a = 2")
             wait_until(lambda: wal_bytes(node) < PAUSE_WAL_BYTES, "a WAL restart")
             # A new SQLite connection would share the stuck connection's outdated WAL index.
