@@ -3,14 +3,44 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from typing import Any, Final
+from typing import Final
 
 from django.http import HttpRequest, HttpResponse
 
-passed_barrier: Final[ContextVar[set[Any] | None]] = ContextVar("passed_barrier", default=None)
-"""The connections that have passed their barrier in the current block, or None outside a block."""
+from raftsql_driver import Connection, ProgrammingError
+
+
+class BarrierBlock:
+    """The state of one `read_barrier()` block."""
+
+    def __init__(self) -> None:
+        self.is_open = True
+        """Whether the block is still running. An asyncio task inherits the block from the code that
+        created the task, and can outlive the block."""
+        self.used: set[Connection] = set()
+        """The connections that the block has used. Each database alias and thread has its own."""
+        self._passed: set[Connection] = set()
+        """The connections that have passed their barrier."""
+
+    def prepare_read(self, connection: Connection) -> None:
+        """Advance a connection's bookmark past all writes before the block and in the block."""
+        if connection not in self._passed:
+            connection.read_barrier()
+            self._passed.add(connection)
+        for other in self.used - {connection}:
+            with suppress(ProgrammingError):  # The other connection uses another cluster.
+                connection.bookmark = other.bookmark
+
+
+_block: Final[ContextVar[BarrierBlock | None]] = ContextVar("barrier_block", default=None)
+
+
+def current_block() -> BarrierBlock | None:
+    """Return the running `read_barrier()` block, or None outside a block."""
+    block = _block.get()
+    return block if block is not None and block.is_open else None
 
 
 @contextmanager
@@ -24,11 +54,13 @@ def read_barrier() -> Iterator[None]:
     Returns:
         A context manager, which also works as a function decorator.
     """
-    token = passed_barrier.set(set())
+    block = BarrierBlock()
+    token = _block.set(block)
     try:
         yield
     finally:
-        passed_barrier.reset(token)
+        block.is_open = False
+        _block.reset(token)
 
 
 class ReadBarrierMiddleware:

@@ -32,7 +32,7 @@ from django.utils.dateparse import parse_date, parse_datetime, parse_time
 
 import raftsql_driver as Database
 from raftsql_common.frames import Begin, Consistency, Run
-from raftsql_django.barrier import passed_barrier
+from raftsql_django.barrier import current_block
 from raftsql_django.creation import DatabaseCreation
 from raftsql_django.features import DatabaseFeatures
 from raftsql_django.schema import DatabaseSchemaEditor
@@ -93,8 +93,8 @@ class Connection(Database.Connection):
         The block's first such query performs the barrier. A query that would begin a serializable
         transaction is not covered, because a session read would run outside that transaction.
         """
-        passed = passed_barrier.get()
-        if passed is None or self.consistency == "stale":
+        block = current_block()
+        if block is None or self.consistency == "stale":
             return None
         if self._transaction is not None or self._queue is not None:
             return None
@@ -103,9 +103,7 @@ class Connection(Database.Connection):
             self._autocommit or self._begins_before(traits, Consistency.LINEARIZABLE) is Begin.NO
         ):
             return None
-        if self not in passed:
-            self.read_barrier()
-            passed.add(self)
+        block.prepare_read(self)
         return "session"
 
     @property
@@ -299,6 +297,8 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
         return connection
 
     def create_cursor(self, name: str | None = None) -> Any:
+        if (block := current_block()) is not None:
+            block.used.add(self.connection)
         return self.connection.cursor(Cursor)
 
     def is_in_memory_db(self) -> bool:

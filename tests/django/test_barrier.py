@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import closing
+from contextvars import copy_context
 from typing import Any
 
 import pytest
@@ -14,7 +15,7 @@ from tests.support.nodes import wait_until
 
 pytest.importorskip("django")
 
-from django.db import transaction
+from django.db import connections, transaction
 
 from raftsql.django import ReadBarrierMiddleware, read_barrier, run_transaction
 
@@ -58,6 +59,20 @@ def test_request_sees_earlier_writes_and_its_own(local, nodes):
             results.append(before[1] and after[1])
             local.close()  # By default, Django reconnects for every request.
     assert any(results)
+
+
+def test_block_sees_its_writes_through_another_alias(local):
+    with read_barrier():
+        for number in range(1, 21):
+            connections["near"].cursor().execute("UPDATE t SET a = %s", [number])
+            assert read(local)[0] == number
+
+
+def test_task_that_outlives_block_reads_linearizably(local):
+    with read_barrier():
+        read(local)
+        context = copy_context()  # `asyncio.create_task()` does this.
+    assert context.run(read, local) == (0, False)
 
 
 def test_block_performs_one_barrier(local, monkeypatch):
