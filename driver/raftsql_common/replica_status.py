@@ -40,8 +40,12 @@ class Instant(msgspec.Struct, array_like=True, frozen=True):
     wall: float
 
     def age(self) -> float:
-        """Return the seconds since this instant, according to the clock that shows more."""
-        monotonic, wall = time.monotonic() - self.monotonic, time.time() - self.wall
+        """Return the seconds since this instant, according to the clock that shows more.
+
+        If a clock shows an earlier time than this instant, the clock was reset. The difference then
+        counts as age, so that a status from before a reboot can't appear recent.
+        """
+        monotonic, wall = abs(time.monotonic() - self.monotonic), abs(time.time() - self.wall)
         return monotonic if monotonic > wall else wall
 
 

@@ -262,7 +262,7 @@ class ConnectionState:
                 f"invalid max_staleness: {self.max_staleness!r}; expected a non-negative number of"
                 " seconds"
             )
-        return int(self.max_staleness * 1000)
+        return max(1, int(self.max_staleness * 1000))  # 0 would mean no limit.
 
     def _record(self, traits: StatementTraits, result: StatementResult) -> None:
         """Update the bookmark and SQLite's counters from a statement's result."""

@@ -215,8 +215,8 @@ class AsyncConnection(BaseConnection["AsyncCursor[RowT]"], AsyncCallbackMethods,
 
     async def _read_locally(self, cursor: AsyncCursor[Any], *arguments: *ExecuteArguments) -> bool:
         """Run a statement on the local replica. Return False if it must go to the cluster."""
-        if self._cluster.loop is not asyncio.get_running_loop() or self._lock.locked():
-            return False  # The regular path raises the error, or waits for the other task.
+        if self._cluster.loop is not asyncio.get_running_loop():
+            return False  # The regular path raises the error.
         query = self._local_query(cursor, *arguments)
         if query is None:
             return False

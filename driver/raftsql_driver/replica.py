@@ -140,6 +140,11 @@ _BEHIND: Final = Declined(Cause.BEHIND, "the local node is behind")
 _BLOCKING: Final = Declined(Cause.BLOCKING, "the query could block the event loop")
 
 
+def _is_utc() -> bool:
+    """Return whether the process's time zone is UTC. The zone `UTC-8` is also named UTC."""
+    return time.timezone == 0 and time.tzname == ("UTC", "UTC")
+
+
 def _unsupported(reason: str) -> Declined:
     return Declined(Cause.FAILED, reason)
 
@@ -313,7 +318,7 @@ class Replica:
         try:
             while self._idle:
                 reader = self._idle.pop()
-                if reader.generation == generation and reader.time_zone == time.tzname:
+                if reader.generation == generation and reader.is_utc == _is_utc():
                     return reader
                 self._close(reader)
             return _BLOCKING if inline else self._open_reader(generation)
@@ -378,9 +383,9 @@ class Reader:
         self, path: Path, generation: int, read_status: Callable[[], ReplicaStatus | None]
     ) -> None:
         self.generation = generation
-        self.time_zone = time.tzname
-        """The process's time zone when the connection was opened. Compiled statements depend on
-        it."""
+        self.is_utc = _is_utc()
+        """Whether the process's time zone was UTC when the connection was opened. Compiled
+        statements depend on this."""
         self._read_status = read_status
         self._callbacks = NO_CALLBACKS
         self._columns: dict[str, list[Column]] = {}
@@ -516,7 +521,7 @@ class Reader:
             is_local = not (
                 name in _NODE_FUNCTIONS
                 or name.startswith("SQLITE_")
-                or (name in _TIME_ZONE_FUNCTIONS and self.time_zone != ("UTC", "UTC"))
+                or (name in _TIME_ZONE_FUNCTIONS and not self.is_utc)
             )
             return apsw.SQLITE_OK if is_local else apsw.SQLITE_DENY
         if action == apsw.SQLITE_READ and ascii_upper(table or "") in _NODE_TABLES:

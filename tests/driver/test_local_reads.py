@@ -20,7 +20,7 @@ import pytest
 from msgspec.structs import replace
 
 import raftsql
-from raftsql_common.replica_status import STATUS_FILE, decode_status, encode_status
+from raftsql_common.replica_status import STATUS_FILE, Instant, decode_status, encode_status
 from raftsql_driver import replica
 from raftsql_driver.constants import BUILT_IN_FUNCTIONS
 from tests.support.admin_cluster import AdminCluster
@@ -85,14 +85,20 @@ def test_local_read_advances_bookmark(local, remote):
     assert local.bookmark == seen
 
 
-def test_stale_read_honors_max_staleness(local, remote):
-    local.consistency, local.max_staleness = "stale", 0.001
+@pytest.mark.parametrize("seconds", [0.001, 0.0005])
+def test_stale_read_honors_max_staleness(local, remote, seconds):
+    local.consistency, local.max_staleness = "stale", seconds
     for number in range(2, 22):
         remote.execute("INSERT INTO t VALUES (?)", (number,))
         time.sleep(local.max_staleness)
         assert local.execute("SELECT max(a) FROM t").fetchall() == [(number,)]
     local.max_staleness = 1.0
     assert read_locally(local, "SELECT max(a) FROM t") == [(21,)]
+
+
+def test_status_expires_after_reboot_that_sets_clock_back():
+    before_reboot = Instant(time.monotonic() + 3600, time.time() + 3600)
+    assert before_reboot.age() > replica.MAX_AGE_SECONDS
 
 
 @pytest.mark.parametrize("level", ["linearizable", "quorum"])
@@ -243,11 +249,12 @@ def test_columns_follow_schema_change(local):
     ]
 
 
-def test_localtime_is_utc_in_any_time_zone(local, monkeypatch):
+@pytest.mark.parametrize("zone", ["EST5", "UTC-8"])
+def test_localtime_is_utc_in_any_time_zone(local, monkeypatch, zone):
     sql = "SELECT time('12:00', 'localtime')"
     read_locally(local, sql)
     with monkeypatch.context() as patch:
-        patch.setenv("TZ", "EST5")
+        patch.setenv("TZ", zone)
         time.tzset()
         rows = local.execute(sql).fetchall()
     time.tzset()
@@ -397,6 +404,17 @@ async def test_async_reads_see_writes(nodes, options, local):
                 await connection.read_barrier()
             assert await connection.execute_fetchall("SELECT max(a) FROM t") == [(number,)]
         assert connection.local_reads
+
+
+async def test_python_function_works_while_another_task_reads_remotely(nodes, options, local):
+    options["autocommit"] = False
+    async with raftsql.connect_async(nodes.url, **options) as connection:
+        await connection.create_function("answer", 0, lambda: 42)
+        _, rows = await asyncio.gather(
+            connection.execute("SELECT 1", consistency="linearizable"),
+            connection.execute_fetchall("SELECT answer()"),
+        )
+        assert rows == [(42,)]
 
 
 async def test_long_query_does_not_block_event_loop(nodes, options, local):
