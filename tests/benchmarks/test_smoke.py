@@ -17,7 +17,11 @@ def test_smoke_run_saves_results_and_removes_data(tmp_path: Path) -> None:
     output = tmp_path / "results.json"
     command = [sys.executable, "-m", "benchmarks", "--smoke", "--no-peers", "--no-delay"]
     command += ["--only", "insert-tasks", "tpc-c", f"--directory={tmp_path}", f"--output={output}"]
-    subprocess.run(command, cwd=ROOT, check=True)
+    with subprocess.Popen(command, cwd=ROOT) as process:
+        try:
+            assert process.wait() == 0
+        finally:
+            process.terminate()  # After a timeout, SIGKILL would leave the nodes running.
     results = Results.load(output)
     assert results.median("insert-tasks", LOOPBACK, RAFTSQL) is not None
     assert results.median("tpc-c", LOOPBACK, CONCURRENT) is not None
