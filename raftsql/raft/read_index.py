@@ -138,11 +138,17 @@ class ReadIndexRequests:
         self.lease_enough = self.lease_enough and lease
 
     def begin(self, now: int) -> tuple[int, bool]:
-        """Start one request for all pending reads. Return the request's number and `lease` flag."""
-        lease = self.lease_enough and not self.in_flight
+        """Start one request for all waiting reads. Return the request's number and `lease` flag.
+
+        If a request is in flight, repeat that request instead. The request keeps its number and its
+        reads, so that a response counts even if it takes longer than the retry interval.
+        """
+        self.sent_at = now
+        if self.in_flight:
+            return self.round, False
+        lease = self.lease_enough
         self.round += 1
-        self.in_flight += self.waiting
-        self.waiting, self.sent_at, self.lease_enough = [], now, True
+        self.in_flight, self.waiting, self.lease_enough = self.waiting, [], True
         return self.round, lease
 
     def complete(self, round_: int) -> list[int]:

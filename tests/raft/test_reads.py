@@ -96,9 +96,9 @@ class RequestMachine(RuleBasedStateMachine):
         self.clock += 1
         again = bool(self.read_requests.in_flight)
         round_, lease = self.read_requests.begin(self.clock)
-        assert round_ not in self.begun, "request number was reused"
+        assert (round_ in self.begun) is again, "only a retry may reuse a request number"
         assert not lease or (not again and all(self.lease[r] for r in self.read_requests.in_flight))
-        self.begun[round_] = self.clock
+        self.begun.setdefault(round_, self.clock)
 
     @precondition(lambda self: self.begun)
     @rule(data=st.data())
