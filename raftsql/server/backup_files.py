@@ -107,15 +107,13 @@ class ObjectStore:
     def __init__(self, url: str) -> None:
         """Open the store. Raises BackupFileError if the URL is invalid or the extra is missing."""
         try:
-            import obstore
-            import obstore.store
+            from obstore.store import from_url
         except ImportError as error:
             raise BackupFileError(
-                f"cannot use {url}: object stores need pip install 'raftsql[objectstore]'"
+                f"cannot use {url}: obstore is not installed: pip install 'raftsql[objectstore]'"
             ) from error
-        self._api: Any = obstore
         try:
-            self._store: Any = obstore.store.from_url(url)
+            self._store: Any = from_url(url)
         except Exception as error:
             raise BackupFileError(f"cannot use {url}: {_first_line(error)}") from error
         self._url = url
@@ -125,33 +123,38 @@ class ObjectStore:
 
     def put(self, file: Path, name: str) -> None:
         """Upload a file, using a multipart upload if it is large."""
-        self._call(self._api.put, name, file)
+        with _store_errors():
+            self._store.put(name, file)
 
     def get(self, name: str, file: Path) -> None:
-        with file.open("wb") as target:
-            for chunk in self._call(self._api.get, name).stream(min_chunk_size=GET_BYTES):
+        with _store_errors(), file.open("wb") as target:
+            for chunk in self._store.get(name).stream(min_chunk_size=GET_BYTES):
                 target.write(chunk)
 
     def list_files(self) -> list[StoredFile]:
         """List the files directly under this path, without those in subdirectories."""
-        objects = self._call(self._api.list_with_delimiter)["objects"]
+        with _store_errors():
+            objects = self._store.list_with_delimiter()["objects"]
         return [StoredFile(Path(item["path"]).name, item["size"]) for item in objects]
 
     def delete(self, name: str) -> None:
-        self._call(self._api.delete, name)
-
-    def _call(self, call: Any, *arguments: Any) -> Any:
-        try:
-            return call(self._store, *arguments)
-        except OSError:
-            raise
-        except Exception as error:
-            # The library's exceptions have no common base class.
-            raise OSError(f"object store error: {_first_line(error)}") from error
+        with _store_errors():
+            self._store.delete(name)
 
 
 Destination = Directory | ObjectStore
 """A location for backups. `str()` returns the URL or path. All methods block and raise OSError."""
+
+
+@contextmanager
+def _store_errors() -> Iterator[None]:
+    """Convert obstore's exceptions, which have no common base class, to OSError."""
+    try:
+        yield
+    except OSError:
+        raise
+    except Exception as error:
+        raise OSError(f"object store error: {_first_line(error)}") from error
 
 
 def _first_line(error: Exception) -> str:

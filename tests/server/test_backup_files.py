@@ -29,7 +29,7 @@ from raftsql.server.backup_files import (
     temporary_file,
 )
 from tests.support.admin_cluster import AdminCluster, corrupt_table
-from tests.support.object_store import object_store
+from tests.support.object_store import Handler, object_store
 
 if sys.version_info >= (3, 14):
     from compression import zstd
@@ -97,6 +97,22 @@ def test_puts_lists_gets_and_deletes_file(location: Destination, tmp_path: Path)
 def test_missing_file_raises_os_error(location: Destination, tmp_path: Path) -> None:
     with pytest.raises(OSError, match="missing"):
         location.get("missing.db", tmp_path / "back")
+
+
+@pytest.mark.usefixtures("store")
+def test_interrupted_download_raises_os_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def send_truncated_body(handler: Handler) -> None:
+        handler.send_response(200)
+        handler.send_header("Content-Length", "1000")
+        handler.end_headers()
+        handler.wfile.write(b"the first bytes")
+        handler.close_connection = True
+
+    monkeypatch.setattr(Handler, "do_GET", send_truncated_body)
+    with pytest.raises(OSError, match="object store error"):
+        destination("s3://bucket/path").get("one.db", tmp_path / "back")
 
 
 @pytest.mark.slow
