@@ -53,7 +53,14 @@ from raftsql.storage.datadir import check_directory, check_free
 from raftsql.storage.errors import DataDirError
 from raftsql.storage.files import Files
 from raftsql_shell.admin import AdminClient, Unreachable
-from raftsql_shell.backup import check_closed, check_name, check_target, receive, send
+from raftsql_shell.backup import (
+    check_closed,
+    check_name,
+    check_target,
+    check_unencrypted_name,
+    receive,
+    send,
+)
 from raftsql_shell.credentials import parse_and_prompt
 from raftsql_shell.output import CommandError, Progress, reason
 from raftsql_shell.reports import differences
@@ -128,6 +135,8 @@ def _recipient(text: str) -> str:
 
 
 def _backup(admin: AdminClient, options: argparse.Namespace) -> int:
+    if not options.encrypt_to:
+        check_unencrypted_name(options.file)
     directory, store = Path(gettempdir()), None
     if "://" in options.file:
         store = _uploader(options.file, force=options.force)
@@ -268,9 +277,8 @@ def _local_path(file: str) -> Iterator[Path]:
         yield Path(file)
         return
     destination, name = files.split_url(file)
-    if isinstance(
-        destination, files.Directory
-    ):  # Read it in place, because a copy would lack its WAL.
+    if isinstance(destination, files.Directory):
+        # Read the file in place, because a copy would lack its WAL.
         yield destination.path / name
         return
     with files.temporary_file(Path(gettempdir())) as fetched:

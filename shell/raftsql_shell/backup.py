@@ -30,6 +30,7 @@ PART_BYTES: Final = 1 << 20
 
 def backup(admin: AdminClient, path: Path, *, force: bool) -> Any:
     """Back up the database to `path`, and return the metadata that `receive` returns."""
+    check_unencrypted_name(str(path))
     path = path.resolve()  # If the path is a symbolic link, replace its target.
     check_target(path, force=force)
     try:
@@ -131,6 +132,15 @@ def check_target(path: Path, *, force: bool) -> None:
     if os.path.exists(path) and not force:
         raise CommandError(f"{path} already exists; use --force to overwrite it")
     check_name(path)
+
+
+def check_unencrypted_name(name: str) -> None:
+    """Raise CommandError if an unencrypted backup would have the name of an encrypted file."""
+    if name.lower().endswith(".age"):
+        raise CommandError(
+            f"{name} ends with .age, but the backup would not be encrypted; use"
+            " `raftsql backup` with --encrypt-to KEY, or choose another name"
+        )
 
 
 def check_name(path: Path) -> None:

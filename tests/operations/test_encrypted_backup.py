@@ -52,6 +52,14 @@ def test_restores_only_intact_backup_with_identity_of_a_recipient(
     assert list(tmp_path.rglob(".raftsql-*")) == []
 
 
+def test_rejects_age_extension_without_recipient(node: AdminCluster, tmp_path: Path) -> None:
+    backup = tmp_path / "backup.db.age"
+    result = node.run("backup", backup)
+    assert (result.code, "--encrypt-to" in result.err) == (1, True)
+    assert not backup.exists()
+    assert node.run("backup", backup, "--encrypt-to", create_identity(tmp_path / "key")).code == 0
+
+
 @pytest.mark.skipif(not shutil.which("age"), reason="age is not installed")
 def test_age_command_decrypts_backup(node: AdminCluster, tmp_path: Path) -> None:
     identity, backup, plain = tmp_path / "identity", tmp_path / "backup", tmp_path / "plain.db"

@@ -51,6 +51,11 @@ def test_backup_rejects_path_with_existing_wal(shell: CapturingShell, tmp_path: 
     assert not (tmp_path / "copy.db").exists()
 
 
+def test_backup_rejects_name_of_encrypted_file(shell: CapturingShell, tmp_path: Path) -> None:
+    assert "--encrypt-to" in shell.type(f".backup {tmp_path}/copy.db.age")
+    assert list(tmp_path.iterdir()) == []
+
+
 def test_backup_follows_symbolic_link(shell: CapturingShell, tmp_path: Path) -> None:
     (tmp_path / "disk").mkdir()
     (tmp_path / "newest.db").symlink_to(tmp_path / "disk/copy.db")
