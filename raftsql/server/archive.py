@@ -440,9 +440,8 @@ class Archive:
             entries.pop()
         term, latest_ms = entries[-1].term, at_ms + MAX_CLOCK_REGRESSION_MS
         for segment in reversed(self.chain(result)):
-            if (
-                segment.term_before != term or not entries
-            ):  # Time never goes backward within a term.
+            # Time never goes backward within a term.
+            if segment.term_before != term or not entries:
                 candidates = entries if segment is result else self.read(segment).entries()
                 clocks = [clock_of(entry) or 0 for entry in candidates]
                 late = (at for at, clock_ms in enumerate(clocks) if at_ms < clock_ms <= latest_ms)
@@ -597,8 +596,10 @@ class Archive:
 
 
 class LoggedWrite(NamedTuple):
-    """A statement from the archived log, or a run of repeated executions of one statement. `entry`
-    and `last` are the indexes of the first and last execution."""
+    """A statement from the archived log, or a run of repeated executions of one statement.
+
+    `entry` and `last` are the indexes of the first and last execution.
+    """
 
     entry: int
     last: int

@@ -113,22 +113,20 @@ class Archiver:
         self._term = 0
         """The term in which this node last listed the destination's files (initially 0)."""
         self._end = Position(0, 0)
-        """The index of the last entry in the archive."""
+        """The position of the last entry in the archive."""
         self._start = 0
         """The index after which the current unbroken chain of segments starts.
 
         The chain can be restored only after a base backup includes the entry at this index.
         """
         self._base = 0
-        """The index of the last entry in the newest base backup, or 0 if there is no base
-        backup."""
+        """The index of the last entry in the newest base backup, or 0 if there is none."""
         self._base_at = 0.0
         self._base_bytes = 0
         self._since_bytes = 0
         """The total size of the segments after the newest base backup."""
         self._complete_index = 0
-        """The index of the last archived entry, as of the last time that the archive caught up with
-        the log."""
+        """The index of the last archived entry when the archive was last up to date."""
         self._complete_at = time.time()
         """The time when the archive was last up to date, or when this node became the leader."""
         self._failures: dict[str, str] = {}
@@ -315,7 +313,7 @@ class Archiver:
     # Base backups.
 
     async def _send_base(self) -> None:
-        """Upload a base backup if a base backup is due, and then delete expired files."""
+        """Upload a base backup if one is due, and then delete expired files."""
         if not self._is_base_due():
             return
         started_bytes = self._since_bytes
