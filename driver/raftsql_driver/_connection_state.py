@@ -237,9 +237,9 @@ class ConnectionState:
         """Return a request that carries the connection's settings and counters."""
         if len(body) > MAX_BODY_BYTES:
             raise DataError(
-                f"statement too large: {len(body)} bytes including parameters (the maximum is"
-                f" {MAX_BODY_BYTES}); split the value over several rows, or the rows over several"
-                " statements"
+                f"statement too large: the SQL and its parameters total {len(body)} bytes (the"
+                f" maximum is {MAX_BODY_BYTES}); send fewer rows in each statement, or split a"
+                " large value into chunks and write each chunk to its own row"
             )
         self._latest = run = Run(
             id=0,

@@ -84,9 +84,12 @@ async def run(request: ConsoleRequest) -> Response:
 
 
 async def cancel(request: ConsoleRequest) -> Response:
-    query = request.session.queries.get(request.http.path_params["id"])
+    query_id = request.http.path_params["id"]
+    query = request.session.queries.get(query_id)
     if query is None:
-        raise HttpError(404, "not_found", "no running query has this ID")
+        raise HttpError(
+            404, "not_found", f"cannot cancel query {query_id!r}: it has finished or does not exist"
+        )
     query.cancel()
     return JsonResponse({})
 

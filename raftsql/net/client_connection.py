@@ -349,7 +349,9 @@ class ClientConnection(asyncio.Protocol):
             log.error(
                 "internal error on the connection from %s", self._connection.peer, exc_info=error
             )
-            self._disconnect(f"internal error in the node: {type(error).__name__}")
+            self._disconnect(
+                f"internal error in the node: {type(error).__name__}; the node's log has details"
+            )
 
     def _close(self, reason: CloseReason, message: str) -> None:
         self._close_with(frames.encode_message([frames.Fatal(reason, message)]))

@@ -127,7 +127,9 @@ class LoopbackStream(AsyncStream):
             self.end(str(error))
         else:
             log.error("internal error in an in-process client stream", exc_info=error)
-            self.end(f"internal error in the node: {type(error).__name__}")
+            self.end(
+                f"internal error in the node: {type(error).__name__}; the node's log has details"
+            )
 
     async def _close_with_loop(self) -> None:
         await super()._close_with_loop()

@@ -383,9 +383,9 @@ class WorkerPool:
         return Failed(
             ErrorCode.SQL,
             apsw.SQLITE_NOMEM,
-            f"out of memory: the query needs more than the {self.max_memory_bytes >> 20} MiB that a"
-            " read may use (half of it for SQLite); process less data at a time, or raise"
-            " max_read_memory_bytes",
+            f"out of memory: the query exceeded its limit of {self.max_memory_bytes >> 20} MiB, of"
+            " which SQLite can use half; process less data in each query, or increase the node's"
+            " max_read_memory_bytes setting",
         )
 
     def exited(self, worker: Worker, *, crashed: bool) -> None:

@@ -93,7 +93,10 @@ def recover(files: Files, directory: Path) -> Recovered:
             )  # fmt: skip
         _check_tail(active, before[-1].last_batch + 1 if before else 1)
         if not before and active.segment.number != 1:
-            raise CorruptJournal(active.segment.path, 0, "the only segment has no valid batch")
+            raise CorruptJournal(
+                active.segment.path, 0,
+                "the file has no valid batch of log records, and no earlier journal file exists",
+            )  # fmt: skip
         leftovers.append(active.segment.path)
         if not before:
             return Recovered([], None, leftovers)
