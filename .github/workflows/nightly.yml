@@ -26,6 +26,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - uses: astral-sh/setup-uv@v7
+      - run: sudo apt-get update && sudo apt-get install -y nftables
       - run: make .venv/.stamp PYTHON=3.13 && mkdir -p build
       # The fault tests need root to create network namespaces.
       - run: sudo make ${{ matrix.target }}

@@ -33,6 +33,8 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - uses: astral-sh/setup-uv@v7
+      # Without the age command, the test that decrypts a backup with it is skipped.
+      - run: sudo apt-get update && sudo apt-get install -y age
       - run: make test PYTHON=${{ matrix.python }}
 
   suites:
