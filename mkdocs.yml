@@ -58,6 +58,7 @@ nav:
   - Home: index.md
   - Guides:
       - Quickstart: guides/quickstart.md
+      - Installation: guides/installation.md
       - Python driver: guides/driver.md
       - Migrating from sqlite3: guides/from-sqlite3.md
       - Migrating from PostgreSQL: guides/from-postgresql.md
