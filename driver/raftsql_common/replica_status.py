@@ -40,7 +40,7 @@ class Instant(msgspec.Struct, array_like=True, frozen=True):
     wall: float
 
     def age(self) -> float:
-        """Return the seconds since this instant, according to the clock that shows more.
+        """Return the seconds since this instant, using the larger of the two clocks' results.
 
         If a clock shows an earlier time than this instant, the clock was reset. The difference then
         counts as age, so that a status from before a reboot can't appear recent.
@@ -57,7 +57,7 @@ class ReplicaStatus(msgspec.Struct, frozen=True):
     address: str
     """The node's advertised address, as host:port."""
     sqlite: str
-    """The node's `sqlite_config.describe_build()`."""
+    """The node's `sqlite_config.describe_sqlite()`."""
     generation: int = 0
     """A random number that changes whenever the node opens its database, or 0 while the database is
     closed. Connections of an earlier generation may refer to files that were replaced."""
@@ -65,6 +65,7 @@ class ReplicaStatus(msgspec.Struct, frozen=True):
     """The database contains every write that was committed before this time. The value is None
     while the node doesn't allow local reads."""
     statement_timeout_ms: int = 0
+    """The node's default statement timeout, which also applies to local reads."""
 
 
 _decode: Final = msgspec.msgpack.Decoder(ReplicaStatus).decode

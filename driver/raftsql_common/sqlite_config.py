@@ -87,12 +87,16 @@ def load_checksum_vfs() -> None:
     apsw.set_default_vfs(names[0])
 
 
-def describe_build() -> str:
-    """Return SQLite's version, and a digest of its build options and of this configuration."""
+def describe_sqlite() -> str:
+    """Return SQLite's version, and a digest of its compile options and of this configuration.
+
+    A node and a local reader must have the same value. Unlike a node's fingerprint, the value omits
+    the functions that raftsql adds, because local reads don't use them.
+    """
     parts = [
         apsw.sqlite3_sourceid(),
         *(option for option in sorted(apsw.compile_options) if not option.startswith("COMPILER=")),
         *(repr(sorted(settings.items())) for settings in (LIMITS, DB_CONFIG, PRAGMAS)),
     ]
     digest = hashlib.sha256("\n".join(parts).encode()).hexdigest()[:8]
-    return f"{apsw.sqlite_lib_version()} (build {digest})"
+    return f"{apsw.sqlite_lib_version()} (configuration {digest})"

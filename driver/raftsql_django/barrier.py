@@ -22,10 +22,10 @@ class BarrierBlock:
         self.used: set[Connection] = set()
         """The connections that the block has used. Each database alias and thread has its own."""
         self._passed: set[Connection] = set()
-        """The connections that have passed their barrier."""
+        """The connections that have already performed their barrier."""
 
     def prepare_read(self, connection: Connection) -> None:
-        """Advance a connection's bookmark past all writes before the block and in the block."""
+        """Advance a connection's bookmark past all earlier writes, including the block's own."""
         if connection not in self._passed:
             connection.read_barrier()
             self._passed.add(connection)
@@ -49,7 +49,7 @@ def read_barrier() -> Iterator[None]:
 
     The block applies to every database whose `OPTIONS` include `replica`, unless its `consistency`
     is `"stale"`. The first query on each database waits for one round trip. Queries also see the
-    block's own writes. A query that belongs to a transaction on the cluster still runs there.
+    block's own writes. A query in an open transaction still runs on the cluster.
 
     Returns:
         A context manager, which also works as a function decorator.

@@ -63,17 +63,20 @@ class LocalRows(Struct, eq=False):
     index: int
     """The log index of the snapshot that the query read."""
     node: str
+    """The address of the local node."""
     seconds: float
     """The running time of the query."""
 
 
 class Cause(Enum):
+    """The reason why a local read was declined."""
+
     BEHIND = auto()
     """The node is running, but its data is too old for this read."""
     UNAVAILABLE = auto()
     """The database is temporarily unreadable."""
     FAILED = auto()
-    """The query has failed or is unsuitable, so retrying it locally is pointless."""
+    """The query has failed or can't run locally, so a local retry would fail too."""
     BLOCKING = auto()
     """The query must run in a thread instead of the event loop."""
 

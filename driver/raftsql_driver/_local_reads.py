@@ -6,7 +6,8 @@ continues as follows:
 - If the node is behind, the driver asks the node to catch up, and tries once more. Sending the
   query to the leader instead would advance the bookmark. Under constant writes, a follower would
   then stay behind the bookmark forever.
-- If the query needs a Python function, no node can run it. The driver retries it until the timeout.
+- If the query needs a Python function, no node can run it. The driver retries the query locally
+  until the timeout.
 - Any other query goes to the cluster.
 """
 
@@ -31,7 +32,7 @@ CATCH_UP_MS: Final = 500
 """Maximum time to wait for the local node to catch up, before the driver uses another node."""
 
 AVOID_SECONDS: Final = 2.0
-"""Time for which the driver doesn't wait for the local node again, after waiting has failed."""
+"""Time for which the driver stops waiting for the local node after the node failed to catch up."""
 
 RETRY_SECONDS: Final = 0.05
 """Interval between the attempts of a query that can run only locally."""
@@ -87,20 +88,24 @@ class LocalReads(StatementExecution):
         if cursor._is_used:
             cursor._reset_result()
         is_stale = level == "stale"
+        min_index = 0 if is_stale else self._seen_index
+        max_staleness = self._max_staleness_ms() / 1000 if is_stale and self.max_staleness else 0
+        statement_timeout_ms = 0 if self._timeouts is None else self._timeouts.statement_ms
         self._latest_local = query = LocalQuery(
             self._replica,
             self._cluster_id,
             sql,
             conversion.parameters(sql, parameters),
             self._callbacks,
-            0 if is_stale else self._seen_index,
-            self._max_staleness_ms() / 1000 if is_stale and self.max_staleness else 0,
+            min_index,
+            max_staleness,
             self._deadline(timeout),
-            0 if self._timeouts is None else self._timeouts.statement_ms,
+            statement_timeout_ms,
         )
         return query
 
     def _store_local(self, cursor: AnyCursor, query: LocalQuery, result: LocalRows) -> None:
+        """Give a local read's result to its cursor, and update the connection's state."""
         self._advance_bookmark(result.index)
         self._node = result.node
         self.local_reads += 1
@@ -109,7 +114,7 @@ class LocalReads(StatementExecution):
             self._trace(query.sql)
 
     def _retry_local(self, query: LocalQuery, outcome: Any) -> Steps[LocalRows | None]:
-        """Continue a declined read. Return None if the query must go to the cluster."""
+        """Retry a declined read locally. Return None if the query must go to the cluster."""
         while True:
             if outcome.cause is Cause.BEHIND and (yield from self._catch_up(query)):
                 outcome = yield query
@@ -131,14 +136,14 @@ class LocalReads(StatementExecution):
     def _avoid_local_node(self, node_id: int) -> None:
         """Send session reads to the leader, if they currently go to the local node.
 
-        If that node is partitioned, a session read would wait there until its timeout.
+        If the local node is partitioned, a session read would wait there until its timeout.
         """
         routes = self._cluster.state.routes
         if self._cluster.node_ids.get(routes.home) == node_id:
             routes.home = routes.write_node(self._cluster.state.clock())
 
     def _catch_up(self, query: LocalQuery) -> Steps[bool]:
-        """Wait until the local node has the data that a query needs. Return whether it has."""
+        """Wait until the local node has the data that a query needs. Return False on failure."""
         run = self._make_run(_PROBE, "stale" if query.max_staleness else "session")
         run.token = query.min_index
         return (yield from self._ask_local_node(run, query.deadline)) is not None
@@ -162,7 +167,7 @@ class LocalReads(StatementExecution):
         return None
 
     def _read_barrier(self, timeout: float | None) -> Steps[None]:
-        """Advance the bookmark to a linearizable read.
+        """Advance the bookmark to the log index of a linearizable read.
 
         The read goes to the local node if possible, because that also makes the node catch up.
         """
@@ -190,12 +195,13 @@ def _needed_callback(query: LocalQuery) -> str:
 
 
 def _only_local_error(callback: str, declined: Declined) -> Exception:
+    """Return the error for a declined query that can't go to the cluster."""
     if declined.error is not None:
         return declined.error
     problem = f"the query needs the Python {callback}, so it can run only as a local read"
     if declined.cause is Cause.FAILED:
         return NotSupportedError(
-            f"{problem}, but that is impossible: {declined.reason}; change the query, or compute"
+            f"{problem}, but it is not eligible: {declined.reason}; change the query, or compute"
             " the result in the application"
         )
-    return Unavailable(f"{problem}, but {declined.reason}; check the node of the replica option")
+    return Unavailable(f"{problem}, but {declined.reason}; check the status of the local node")

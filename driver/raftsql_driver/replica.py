@@ -15,7 +15,7 @@ caller then sends the query to the cluster (`_local_reads`). Errors therefore co
 All connections of a process share one `Replica` per directory. SQLite shares file locks and the WAL
 index between all connections of a process to one file. A connection that is left over from an
 earlier generation, or from the parent process, would therefore pass outdated state to new
-connections. `Replica` opens a connection only after all such connections are closed.
+connections. `Replica` opens a new `Reader` only after all such connections are closed.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ MAX_RESULT_BYTES: Final = 16 << 20
 """Maximum size of a local result. A larger result comes from a node, one page at a time."""
 
 ROW_OVERHEAD_BYTES: Final = 64
-"""The size that is added to each row, for its Python objects."""
+"""Estimated memory of a row's Python objects, which counts toward `MAX_RESULT_BYTES`."""
 
 PROGRESS_STEPS: Final = 10_000
 """The number of SQLite VM steps between two checks of a running query, which is about 0.2 ms."""
@@ -93,12 +93,12 @@ INLINE_SECONDS: Final = 0.002
 """Maximum time for which a query may run in an event loop, before it is restarted in a thread."""
 
 MAX_STATEMENTS: Final = 256
-"""Maximum number of statements whose compiled form, columns or speed are remembered."""
+"""Maximum number of entries in each cache of compiled statements, columns and fast statements."""
 
 FORK_WAIT_SECONDS: Final = 1.0
 """Maximum time that `fork()` waits for the local reads of other threads."""
 
-_BUILD: Final = sqlite_config.describe_build()
+_SQLITE: Final = sqlite_config.describe_sqlite()
 
 _INDEX_SQL: Final = "SELECT max(log_index) FROM main.sqlite_raftsql_position"
 
@@ -111,8 +111,8 @@ _NODE_FUNCTIONS: Final = words(
     fts3_tokenizer fts5 geopoly_debug load_extension optimize
     """
 )
-"""The functions of SQLite that nodes override or forbid. The functions that nodes add need no
-list, because a query that calls them fails to compile here."""
+"""The SQLite functions that nodes override or forbid. The functions that nodes add are not listed,
+because a query that calls them fails to compile locally."""
 
 _TIME_ZONE_FUNCTIONS: Final = words("date datetime julianday strftime time timediff unixepoch")
 """The functions that accept the `localtime` and `utc` modifiers. Nodes always run in UTC."""
@@ -128,7 +128,7 @@ _QUERY_ERRORS: Final = (
     apsw.RangeError,
     apsw.TooBigError,
 )
-"""The errors of SQLite that are caused by the query, and not by the file."""
+"""The SQLite errors that are caused by the query, and not by the file."""
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -150,7 +150,7 @@ def _unsupported(reason: str) -> Declined:
 
 
 class Replica:
-    """The read-only connections of this process to one node's database. It is thread-safe."""
+    """A thread-safe pool of this process's read-only connections to one node's database."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -166,10 +166,10 @@ class Replica:
         garbage collector closes it."""
         self._inherited: list[Reader] = []
         """The readers that other threads were using during a fork. They can never be closed."""
-        self._quick: set[str] = set()
+        self._fast_sql: set[str] = set()
         """The statements that were fast enough for an event loop when they last ran."""
         self.avoided_until = 0.0
-        """The monotonic time before which the node is not asked to catch up, after a failure."""
+        """The monotonic time until which connections don't ask this node to catch up."""
 
     def check(self, cluster: str) -> None:
         """Raise InterfaceError unless the directory belongs to a suitable node of `cluster`.
@@ -246,6 +246,7 @@ class Replica:
         return 0 if status is None else status.node
 
     def _is_fresh(self, status: ReplicaStatus, query: LocalQuery) -> bool:
+        """Return whether the database is recent enough for the query's `max_staleness`."""
         assert status.current_at is not None, "the node is serving"
         return not query.max_staleness or status.current_at.age() <= query.max_staleness
 
@@ -284,12 +285,12 @@ class Replica:
         Switching threads takes longer than a simple query. A statement therefore runs in the event
         loop if it was fast the last time, and calls no Python function.
         """
-        if query.sql in self._quick and not query.callbacks:
+        if query.sql in self._fast_sql and not query.callbacks:
             outcome = self.read(query, inline=True)
             if outcome is not _BLOCKING:
                 self._record_speed(query, outcome)
                 return outcome
-        self._quick.discard(query.sql)
+        self._fast_sql.discard(query.sql)
         if self.serving_status(query.cluster) is None:
             return _NOT_SERVING
         try:
@@ -301,18 +302,20 @@ class Replica:
         return outcome
 
     def _record_speed(self, query: LocalQuery, outcome: LocalRows | Declined) -> None:
+        """Record whether a statement may run in the event loop the next time."""
         if type(outcome) is not LocalRows:
             return
         if outcome.seconds > INLINE_SECONDS / 2:
-            self._quick.discard(query.sql)
-        elif query.sql not in self._quick:
-            if len(self._quick) >= MAX_STATEMENTS:
-                self._quick.clear()
-            self._quick.add(query.sql)
+            self._fast_sql.discard(query.sql)
+        elif query.sql not in self._fast_sql:
+            if len(self._fast_sql) >= MAX_STATEMENTS:
+                self._fast_sql.clear()
+            self._fast_sql.add(query.sql)
 
     # The readers.
 
     def _take_reader(self, generation: int, inline: bool) -> Reader | Declined:
+        """Take an idle reader from the pool. Unless `inline` is true, open one if necessary."""
         if not self._lock.acquire(not inline):
             return _BLOCKING
         try:
@@ -368,9 +371,9 @@ def _mismatch(status: ReplicaStatus, cluster: str) -> str:
             f"it belongs to cluster {status.cluster}, but the URL leads to cluster {cluster}; use"
             " the data directory of a node of that cluster"
         )
-    if status.sqlite != _BUILD:
+    if status.sqlite != _SQLITE:
         return (
-            f"the node uses SQLite {status.sqlite}, but this process uses SQLite {_BUILD}; install"
+            f"the node uses SQLite {status.sqlite}, but this process uses SQLite {_SQLITE}; install"
             " the same versions of raftsql and APSW for both"
         )
     return ""
@@ -427,7 +430,7 @@ class Reader:
         timeout = min(timeout, query.deadline - began)
         if query.callbacks is not self._callbacks:
             self._use_callbacks(query.callbacks)
-        # The snapshot stays open until this statement has returned its last row.
+        # This statement stays unfinished until the `finally` block, and so keeps the snapshot open.
         (index,) = next(self._snapshot.execute(_INDEX_SQL))
         try:
             if not self._has_reached(index, query):
@@ -448,6 +451,7 @@ class Reader:
         return LocalRows(*result, index, status.address, time.monotonic() - began)
 
     def _has_reached(self, index: int, query: LocalQuery) -> bool:
+        """Return whether a snapshot at log index `index` includes the query's bookmark."""
         return index >= query.min_index
 
     def _fetch(self, query: LocalQuery) -> tuple[list[Column], list[Any]] | Declined:
@@ -492,6 +496,7 @@ class Reader:
         return columns
 
     def _must_stop(self) -> bool:
+        """Return whether to interrupt the running query. This is SQLite's progress handler."""
         query = self._query
         if query is None:
             return False
@@ -501,6 +506,7 @@ class Reader:
         return query.is_cancelled or time.monotonic() > self._stop_at
 
     def _interrupted(self, query: LocalQuery, timeout: float, inline: bool) -> Declined:
+        """Raise or return the outcome of a query that `_must_stop` has interrupted."""
         if query.is_cancelled:
             raise QueryCancelled("the statement was canceled") from None
         if time.monotonic() <= self._stop_at:
@@ -515,7 +521,7 @@ class Reader:
     def _authorize(
         self, action: int, table: str | None, function: str | None, _: str | None, view: str | None
     ) -> int:
-        """Reject what only a node can compute. Unlike the SQL text, this also covers views."""
+        """Reject the functions and tables that only a node can use, even inside a view."""
         if action == apsw.SQLITE_FUNCTION:
             name = ascii_upper(function or "")
             is_local = not (
@@ -534,7 +540,7 @@ class Reader:
         return apsw.SQLITE_OK
 
     def _use_callbacks(self, callbacks: Callbacks) -> None:
-        """Replace the Python functions and collations of the previous query's connection."""
+        """Register a query's Python functions and collations, and remove the previous ones."""
         if callbacks != self._callbacks:
             self._columns.clear()
             for key in self._callbacks:

@@ -1,7 +1,7 @@
 """The files through which other processes read the database: their permissions and their status.
 
-The data directory gives the group of `--local-reads-group` only the permission to open files by
-name. The group can read the database, its WAL files and the status file. It can write nothing.
+Members of `--local-reads-group` can open files in the data directory by name, but can't list them.
+They can read only the database, its WAL files and the status file, and can't write to any file.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from raftsql_common.replica_status import (
     ReplicaStatus,
     encode_status,
 )
-from raftsql_common.sqlite_config import describe_build
+from raftsql_common.sqlite_config import describe_sqlite
 
 log = logging.getLogger("raftsql.replica")
 
@@ -40,14 +40,14 @@ class SharedDatabase:
         """Open the status file. Call this before opening the database.
 
         Raises:
-            DataDirError: The node can't give its files to the group.
+            DataDirError: The node can't set the permissions of its files.
         """
         directory, identity = datadir.directory, datadir.identity
         self._directory = directory
         self._group = group
         self._lock = threading.Lock()
         self._status = ReplicaStatus(
-            f"{identity.cluster:016x}", identity.node, address, describe_build()
+            f"{identity.cluster:016x}", identity.node, address, describe_sqlite()
         )
         self._file = os.open(directory / STATUS_FILE, os.O_WRONLY | os.O_CREAT, 0o600)
         self.database_closing()
@@ -95,7 +95,7 @@ class SharedDatabase:
 
 
 def _restrict_entries(directory: Path) -> None:
-    """Restrict everything in a directory to its owner, such as a key that an operator put there."""
+    """Restrict all unshared entries to their owner, including files that an operator has added."""
     for path in directory.iterdir():
         mode = path.lstat().st_mode
         if mode & 0o077 and not stat.S_ISLNK(mode) and path.name not in _SHARED_FILES:

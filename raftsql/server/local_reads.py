@@ -1,14 +1,14 @@
 """Lets applications on the same host read the database file, as in `connect(replica=DIR)`.
 
-The node gives one group of the operating system read access to the database, and keeps a status
-file up to date (`raftsql_common.replica_status`). The node never waits for a reader.
+The node gives one Unix group read access to the database, and keeps a status file up to date
+(`raftsql_common.replica_status`). The node never waits for a reader.
 
 A reader's snapshot prevents SQLite from restarting the WAL. The node limits the WAL in two steps:
 
 1. If the WAL exceeds `PAUSE_WAL_BYTES`, the node pauses local reads. Readers abandon their queries
    and send them to the cluster, until the WAL has restarted.
 2. A reader that is suspended or stuck in a Python function can't react. The node then reopens its
-   database with a new WAL index (the `-shm` file), which leaves that reader's locks behind. The
+   database with a new WAL index (the `-shm` file), to which that reader's locks don't apply. The
    reader later sees a new generation in the status file, and discards its result.
 
 See docs/decisions/0031-local-reads.md.
@@ -62,7 +62,7 @@ class LocalReads:
     def _check(self) -> None:
         replica_loop = self._replica_loop
         replica = replica_loop.replica
-        # A pause is pointless while a backup or a checksum holds a snapshot.
+        # While a backup or a checksum holds a snapshot, a pause would not let the WAL restart.
         is_paused = (
             replica_loop.machine.wal_bytes > PAUSE_WAL_BYTES and replica_loop.installer.jobs.is_idle
         )
@@ -74,6 +74,7 @@ class LocalReads:
         replica_loop.wake_if_due()
 
     def _current_at(self) -> Instant | None:
+        """Return when the database was last up to date, or None if that is unknown."""
         # Read the clocks before the age, so that a delay in between makes the data look older.
         monotonic, wall = time.monotonic(), time.time()
         age_ms = self._replica_loop.replica.reads.age_ms()
@@ -85,8 +86,10 @@ class LocalReads:
     def _check_for_stuck_reader(self, is_paused: bool) -> None:
         """Evict the readers if the checkpoint is stalled, and the node itself is not the cause.
 
-        A busy node always has read snapshots of its own. However, a snapshot that was opened after
-        an incomplete checkpoint is too recent to stop later checkpoints at the same page.
+        The checkpoint is stalled if it keeps stopping at the same page during a pause. Only a read
+        snapshot that was open when the checkpoint first stopped there can be the cause. The node
+        therefore records its own snapshots at that time, and counts blocked restarts only after all
+        of those snapshots have closed. A busy node always has newer snapshots, which don't matter.
         """
         replica_loop = self._replica_loop
         checkpoints, snapshots = replica_loop.checkpoints, replica_loop.read_executor.pool.snapshots
