@@ -126,7 +126,7 @@ def _members(response: dict[str, Any]) -> Output:
         contact = "-" if contact_ms is None else f"{contact_ms} ms ago"
         build = (member.get("fingerprint") or "-").split()[-1]
         lines.append(
-            f"{member['node_id']:>6}  {member['address']:24}{role:10}{match_index:>12}"
+            f"{member['node_id']:>6}  {member['address']:23} {role:10}{match_index:>12}"
             f"  {member.get('version') or '-':10}{build:10}{contact}"
         )
     return members, "\n".join(lines)
