@@ -40,6 +40,12 @@ def test_guarantees_hold_when_writes_are_split_into_chunks(seed: int) -> None:
     assert outcome.failure is None, outcome.details
 
 
+@pytest.mark.parametrize("seed", sample((83, 5, 6, 80), 1))
+def test_guarantees_hold_when_nodes_restart_with_other_builds(seed: int) -> None:
+    outcome = simulate(seed, mixed=True)
+    assert outcome.failure is None, outcome.details
+
+
 @pytest.mark.slow
 def test_most_simulations_make_progress() -> None:
     """At least 80% of the simulations complete a write.

@@ -29,6 +29,7 @@ def main() -> int:
     parser.add_argument("--verbose", action="store_true", help="With --seed, print every event")
     parser.add_argument("--corrupt", action="store_true", help="Repeatedly corrupt one node's data")
     parser.add_argument("--chunked", action="store_true", help="Use a tiny chunk size")
+    parser.add_argument("--mixed", action="store_true", help="Restart nodes with other builds")
     parser.add_argument(
         "--injected-bugs", action="store_true", help="Check that every injected bug is detected"
     )
@@ -38,7 +39,7 @@ def main() -> int:
         return report_injected_bugs(options.jobs)
     single_seed = options.seed is not None
     seeds = [options.seed] if single_seed else range(options.start, options.start + options.seeds)
-    modes = {"corrupt": options.corrupt, "chunked": options.chunked}
+    modes = {"corrupt": options.corrupt, "chunked": options.chunked, "mixed": options.mixed}
     command = " ".join([parser.prog, *(f"--{mode}" for mode, is_on in modes.items() if is_on)])
     started = time.perf_counter()
     failed = counts = transactions = reads = snapshots = crashes = 0

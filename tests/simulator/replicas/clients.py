@@ -38,6 +38,7 @@ from raftsql.sql.commands import (
 )
 from raftsql_common.frames import decode_rows
 from tests.simulator.replicas import random_sql
+from tests.simulator.replicas.builds import INSERT_COMPUTED
 from tests.simulator.replicas.process import Process
 from tests.simulator.timeline import MS
 
@@ -385,6 +386,8 @@ class Client:
         rng = self.sim.rng
         if self.sim.corrupt_node and rng.random() < 0.5:
             yield from self._write(Work.EXECUTE, encode(Statement(UPDATE_BALLAST)))
+        if self.sim.mixes_builds and rng.random() < 0.7:
+            yield from self._write(Work.EXECUTE, encode(Statement(INSERT_COMPUTED)))
         work, body = random_sql.write(rng)
         yield from self._write(work, body, random_sql.settings(rng))
 
@@ -409,6 +412,8 @@ class Client:
                     return False
                 balances.append(money[0][0])
             if self.sim.corrupt_node and (yield from transaction.execute(UPDATE_BALLAST)) is None:
+                return False
+            if self.sim.mixes_builds and (yield from transaction.execute(INSERT_COMPUTED)) is None:
                 return False
             new = [[balances[0] - amount, source], [balances[1] + amount, target]]
             update = "UPDATE accounts SET money = ? WHERE k = ?"

@@ -19,6 +19,7 @@ from raftsql.engine.pipeline import Executed, Pipeline
 from raftsql.engine.read_set import ReadSet
 from raftsql.engine.replay import replay, replay_statements
 from raftsql.engine.reservations import RowidReservations
+from raftsql.engine.row_digest import RowDigest
 from raftsql.engine.sessions import Sessions
 from raftsql.engine.transaction import OpenTransaction
 from raftsql.raft.messages import Entry
@@ -172,6 +173,9 @@ CHUNK_BUGS: dict[str, Patch] = {
 }  # fmt: skip
 """Bugs that are detectable only with a tiny chunk size."""
 
+IGNORED_ROWS: Final = "a row digest ignores the rows"
+"""The name of the only bug that goes undetected unless nodes run different builds."""
+
 BUGS: dict[str, Patch] = {
     "a read is served before its read index is applied": (
         PendingReads, "_wait", _reads_do_not_wait,
@@ -210,6 +214,7 @@ BUGS: dict[str, Patch] = {
     SKIPPED_DIGEST: (apply, "replay", _replays_without_comparing),
     "a stale read reports the wrong age": (PendingReads, "age_ms", _is_always_fresh),
     **CHUNK_BUGS,
+    IGNORED_ROWS: (RowDigest, "_add", _does_nothing),
 }  # fmt: skip
 
 
@@ -233,6 +238,7 @@ KNOWN_SEEDS: dict[str, int] = {
     "a new leader executes before it has applied its log": 15,
     "the stored position advances over staged chunks": 1,
     "the chunks of a deposed leader are applied": 33,
+    IGNORED_ROWS: 80,
 }
 """A seed that is known to detect each of these bugs. `find_bug` tries the known seed first."""
 
@@ -244,7 +250,12 @@ def find_bug(name: str, *, max_seeds: int = 240) -> Outcome | None:
     """Inject a bug, and return the outcome of the first seed that fails, or None."""
     with injected(name):
         for seed in (KNOWN_SEEDS.get(name, DEFAULT_SEED), *range(1, max_seeds)):
-            outcome = simulate(seed, corrupt=name == SKIPPED_DIGEST, chunked=name in CHUNK_BUGS)
+            outcome = simulate(
+                seed,
+                corrupt=name == SKIPPED_DIGEST,
+                chunked=name in CHUNK_BUGS,
+                mixed=name == IGNORED_ROWS,
+            )
             if outcome.failure is not None:
                 assert_bug_is_current(name, outcome.details)
                 return outcome

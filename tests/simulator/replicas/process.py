@@ -20,7 +20,7 @@ from raftsql.engine.apply import StateMachine
 from raftsql.engine.checksum import checksum_file
 from raftsql.engine.chunks import is_chunk
 from raftsql.engine.connection import ConnectionKind, open_connection
-from raftsql.engine.errors import Diverged
+from raftsql.engine.errors import BuildMismatch, Diverged
 from raftsql.engine.interrupt import DiskCheck
 from raftsql.engine.restore import finish_install, install
 from raftsql.engine.snapshot import Disk
@@ -45,6 +45,7 @@ from raftsql.replica.stores import bootstrap_cluster, open_node, settle
 from raftsql.sql.commands import Failed, encode
 from raftsql.storage.journal import Journal
 from tests.simulator.faulty_files import Fault, MemoryFiles, PowerLoss
+from tests.simulator.replicas.builds import BUILDS, BuildStateMachine
 from tests.simulator.timeline import MS, Clock
 from tests.support.readers import Readers, Rejected
 from tests.support.snapshots import take_snapshot
@@ -75,6 +76,8 @@ class Process:
         self.files.make_directory(Path("/journal"))
         self.replica: Replica | None = None
         self.node: Node | None = None
+        self.build = BUILDS[0] if sim.mixes_builds else None
+        """The simulated build for the next start, or None for the real build."""
         self.incarnation = 0
         self.paused = False
         self._job_ms: Iterator[int] = repeat(0)
@@ -109,8 +112,7 @@ class Process:
         self._working = False
         self._timer = 0
         finish_install(self.database, Disk())
-        self.machine = StateMachine.open(self.database)
-        self.readers = Readers(self.database)
+        self._open()
         self.journal = Journal.open(Path("/journal"), self.files, segment_bytes=SEGMENT_BYTES)
         settle(self.journal, self.machine, installed=self._installed_position)
         self._installed_position = None
@@ -272,6 +274,8 @@ class Process:
         results = self.machine.apply(entries)
         for entry, result in zip(entries, results, strict=True):
             self.sim.applied(self, entry, result)
+        if self.sim.mixes_builds:
+            self.sim.check_computed_values(self)
         return results
 
     def on_database(
@@ -315,7 +319,8 @@ class Process:
         try:
             result = self._run_job(job)
         except Diverged as error:
-            assert self.sim.corrupt_node, f"replay: node {self.id} diverged without corruption"
+            is_expected = self.sim.corrupt_node or isinstance(error, BuildMismatch)
+            assert is_expected, f"replay: node {self.id} diverged without corruption"
             fault = self.repair.fault_of_error(error)
             assert fault is not None
             self._begin_repair(fault)
@@ -448,6 +453,10 @@ class Process:
                     delay_us = self.repair.wait_for("a snapshot").ms * MS
             case Reopen():
                 self._open()
+                self.machine.adopted_term = action.adopted_term
+                if action.adopted_term:
+                    self.sim.record("adopted", self.id, action.adopted_term)
+                    self.sim.adoptions += 1
                 if action.outvoted is not None:
                     self.machine.record_outvoted(action.outvoted)
                     self._outvoted_in[action.outvoted.term] = self.incarnation
@@ -477,7 +486,11 @@ class Process:
         return True
 
     def _open(self) -> None:
-        self.machine = StateMachine.open(self.database)
+        self.machine: StateMachine = (
+            StateMachine.open(self.database)
+            if self.build is None
+            else BuildStateMachine(self.database, self.build)
+        )
         self.readers = Readers(self.database)
 
     def _finish_repair(self, *, was_replaced: bool) -> None:

@@ -32,10 +32,14 @@ from raftsql.raft.config import Config
 from raftsql.raft.membership import Member, Membership
 from raftsql.raft.messages import Entry, Envelope, InstallSnapshot, NodeId
 from raftsql.raft.ready import ProposalDropped
-from raftsql.sql.commands import Statement, Work, encode, texts_of
+from raftsql.replica.requests import CommandReply, Write
+from raftsql.replica.transport import Release
+from raftsql.server.upgrades import next_state
+from raftsql.sql.commands import CommandKind, Statement, Work, encode, texts_of
 from raftsql_common.frames import decode_rows
 from tests.simulator.network import Network, NetworkConditions, one_way, two_way
 from tests.simulator.replicas import random_sql
+from tests.simulator.replicas.builds import BUILDS, CREATE_COMPUTED
 from tests.simulator.replicas.clients import ACCOUNTS, INITIAL_BALANCE, Client
 from tests.simulator.replicas.process import Process, database_checksum
 from tests.simulator.timeline import MS, Clock, Timeline
@@ -47,6 +51,11 @@ RECOVERY_MS = 20_000
 OPERATOR_MS = 5_000
 MAX_STEPS = 400_000
 TINY_CHUNK_BYTES = (24, 64, 160)
+TRACK_BUILDS_MS = 100
+NEW_BUILD_PROBABILITY = 0.4
+"""Probability that a crashed node restarts with a random build, if builds are mixed."""
+FULL_UPGRADE_PROBABILITY = 0.06
+"""Probability that a fault restarts all nodes with one random build, if builds are mixed."""
 
 
 @dataclass
@@ -63,6 +72,8 @@ class Oracle:
     order_numbers: Iterator[int] = field(default_factory=count)
     orders: list[list[int]] = field(default_factory=list)
     """The rowid, number and line count of each committed order."""
+    computed: dict[int, float] = field(default_factory=dict)
+    """The first value that any node has committed for each row of the table `computed`."""
     _times: dict[int, list[int]] = field(default_factory=lambda: {0: [], 1: []})
 
     def record_increment(self, key: int, now_us: int) -> None:
@@ -97,16 +108,20 @@ class Outcome:
     """
     concurrent_commits: Counter[str] = field(default_factory=Counter)
     """Number of COMMITs of concurrent transactions, by outcome."""
+    adoptions: int = 0
+    """Number of times that a voter applied writes that no voter could reproduce."""
 
 
 class ReplicaSimulation:
     """The nodes, network, clients and nemesis of one simulation."""
 
     def __init__(
-        self, seed: int, directory: Path, *, trace: bool = False, corrupt: bool = False
+        self, seed: int, directory: Path, *, trace: bool, corrupt: bool, mixed: bool
     ) -> None:
         self.rng = Random(seed)
-        self.repairs = self.outvoted_leaders = self.votes_after_restart = 0
+        self.repairs = self.outvoted_leaders = self.votes_after_restart = self.adoptions = 0
+        self.mixes_builds = mixed
+        """Whether nodes may restart with a different build."""
         self.corrupt_node = 1 + seed % NODES if corrupt else 0
         """The ID of the node whose rows are repeatedly deleted, or 0 if no node is corrupted."""
         self.corruption_spread = False
@@ -206,6 +221,40 @@ class ReplicaSimulation:
             first = self._results.setdefault(entry.index, result)
             assert result == first, f"replay: node {process.id} diverged at entry {entry.index}"
 
+    # Builds.
+
+    def check_computed_values(self, process: Process) -> None:
+        """Check that a node has committed only the values that the other nodes have committed."""
+        if not _query(process, "SELECT 1 FROM sqlite_schema WHERE name = 'computed'"):
+            return
+        for key, value in _query(process, "SELECT id, value FROM computed"):
+            first = self.oracle.computed.setdefault(key, value)
+            assert value == first, f"builds: node {process.id} stores {value} instead of {first}"
+
+    def _track_builds(self) -> None:
+        """Make the leader log whether builds are mixed, as `track_releases` does."""
+        if not self.workload_running:
+            return
+        self.timeline.after(TRACK_BUILDS_MS * MS, self._track_builds)
+        leader = self.leader()
+        if leader is None or leader.replica is None:
+            return
+        responsive = [leader, *self.reachable_peers(leader)]
+        releases = [Release("", str(process.build), 1) for process in responsive]
+        state = next_state(leader.machine.cluster, releases, is_complete=len(releases) == NODES)
+        if state != leader.machine.cluster:
+            write = Write(CommandKind.CLUSTER_STATE, encode(state), CommandReply())
+            leader.post(leader.incarnation, partial(leader.replica.write, write))
+
+    def _upgrade_all(self) -> None:
+        """Kill all nodes, which then restart with the same build."""
+        build = self.rng.choice(BUILDS)
+        self.record("upgrade all", build.id)
+        for process in self.processes.values():
+            if process.replica is not None:
+                self.crashed(process)
+            process.build = build
+
     # Snapshots.
 
     def send_snapshot(self, sender: Process, peer: NodeId) -> None:
@@ -239,6 +288,9 @@ class ReplicaSimulation:
         """Crash a process, and schedule its restart."""
         self.crashes += 1
         process.crash()
+        if self.mixes_builds and self.rng.random() < NEW_BUILD_PROBABILITY:
+            process.build = self.rng.choice(BUILDS)
+            self.record("build", process.id, process.build.id)
         self.timeline.after(self.rng.randrange(1, 1500) * MS, self._restart, process)
 
     def _restart(self, process: Process) -> None:
@@ -250,6 +302,9 @@ class ReplicaSimulation:
             return
         delay = int(self.rng.expovariate(1.0) * self._fault_every_ms * MS)
         self.timeline.after(delay + MS, self._inject_fault)
+        if self.mixes_builds and self.rng.random() < FULL_UPGRADE_PROBABILITY:
+            self._upgrade_all()
+            return
         fault = self.rng.choice(["crash", "crash", "leader", "cut", "pause", "transfer", "heal"])
         up = [p for p in self.processes.values() if p.replica is not None]
         if self.corrupt_node:
@@ -309,6 +364,8 @@ class ReplicaSimulation:
         for client in self.clients:
             client.begin()
         self.timeline.after(MS, self._inject_fault)
+        if self.mixes_builds:
+            self._track_builds()
         self._advance(FAULTS_MS)
         self.workload_running = False
         self.power_loss_probability = 0.0
@@ -368,6 +425,8 @@ class ReplicaSimulation:
             ),
             *map(Statement, random_sql.TABLES),
         ]
+        if self.mixes_builds:
+            script.append(Statement(CREATE_COMPUTED))
         first = Client(self, 999)
 
         def create_tables():  # type: ignore[no-untyped-def]
@@ -424,6 +483,7 @@ class ReplicaSimulation:
             assert self.oracle.applied_marks <= marks, "writes: an acknowledged write is missing"
             assert not self.oracle.failed_marks & marks, "writes: a failed write was applied"
             self._check_transactions(process)
+            self.check_computed_values(process)
             assert process.replica is not None
             assert not process.replica.scheduler.transactions, (
                 "transactions: a transaction is still open"
@@ -476,25 +536,31 @@ def _transfer(leader: Process, target: NodeId) -> None:
 
 
 def simulate(
-    seed: int, *, trace: bool = False, corrupt: bool = False, chunked: bool = False
+    seed: int,
+    *,
+    trace: bool = False,
+    corrupt: bool = False,
+    chunked: bool = False,
+    mixed: bool = False,
 ) -> Outcome:
     """Simulate one seed.
 
-    If `chunked` is true, use a tiny chunk size, which splits many writes into chunks.
+    If `chunked` is true, use a tiny chunk size, which splits many writes into chunks. If
+    `mixed` is true, nodes may restart with a different build.
     """
     size = TINY_CHUNK_BYTES[seed % len(TINY_CHUNK_BYTES)] if chunked else chunks.CHUNK_BYTES
     with patch.object(chunks, "CHUNK_BYTES", size):
-        return _simulate(seed, trace=trace, corrupt=corrupt)
+        return _simulate(seed, trace=trace, corrupt=corrupt, mixed=mixed)
 
 
-def _simulate(seed: int, *, trace: bool, corrupt: bool) -> Outcome:
+def _simulate(seed: int, *, trace: bool, corrupt: bool, mixed: bool) -> Outcome:
     shared_memory = Path("/dev/shm")
     directory = Path(
         tempfile.mkdtemp(prefix="raftsql-", dir=shared_memory if shared_memory.is_dir() else None)
     )
     failure, details, sim = None, "", None
     try:
-        sim = ReplicaSimulation(seed, directory, trace=trace, corrupt=corrupt)
+        sim = ReplicaSimulation(seed, directory, trace=trace, corrupt=corrupt, mixed=mixed)
         sim.run()
     except AssertionError as error:
         failure, details = (
@@ -515,4 +581,5 @@ def _simulate(seed: int, *, trace: bool, corrupt: bool) -> Outcome:
         seed, failure, sim.digest, sum(sim.oracle.acknowledged.values()), sim.transactions,
         sim.reads, sum(p.snapshots_installed for p in sim.processes.values()), sim.crashes,
         details, sim.repairs, sim.outvoted_leaders, sim.votes_after_restart, sim.concurrent_commits,
+        sim.adoptions,
     )  # fmt: skip

@@ -1,0 +1,40 @@
+"""Simulated builds, for runs in which nodes restart with a different build."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import apsw
+
+from raftsql.engine.apply import StateMachine
+
+CREATE_COMPUTED: Final = "CREATE TABLE computed (id INTEGER PRIMARY KEY, value)"
+
+INSERT_COMPUTED: Final = "INSERT INTO computed (value) VALUES (sin(1))"
+"""A statement that has the same result on all builds, but stores a build-specific value."""
+
+
+class Build(NamedTuple):
+    id: int
+    sine: float
+    """The value that `sin` returns for any argument."""
+
+
+BUILDS: Final = (Build(1, 0.25), Build(2, 0.25), Build(3, 0.75))
+"""The first two builds store equal values, as most real builds do."""
+
+
+class BuildStateMachine(StateMachine):
+    """A state machine that behaves like a given build."""
+
+    def __init__(self, path: Path, build: Build) -> None:
+        self._sine = build.sine
+        super().__init__(path, "")
+        self.build = build.id
+
+    def _connect(self) -> None:
+        super()._connect()
+        self.connection.create_scalar_function(
+            "sin", lambda _: self._sine, 1, deterministic=True, flags=apsw.SQLITE_INNOCUOUS
+        )
