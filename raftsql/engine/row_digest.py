@@ -42,6 +42,8 @@ class RowDigest:
         self._sum: int | None = None
         """The digest so far, or None if no digest is being computed."""
         self._schema_version = 0
+        self._sequences: set[tuple[object, ...]] = set()
+        """The rows of sqlite_sequence before the statement."""
         self._unread: dict[str, set[int]] = defaultdict(set)
         """The rowids of the changed rows whose values the hook could not report, by table."""
         statements.connection.preupdate_hook(self._on_change, id=self)
@@ -49,6 +51,7 @@ class RowDigest:
     def start(self) -> None:
         """Start the digest of the next statement."""
         self._sum, self._schema_version = 0, self._read_schema_version()
+        self._sequences = self._read_sequences()
         self._unread.clear()
 
     def finish(self) -> int | None:
@@ -59,6 +62,9 @@ class RowDigest:
         """
         if self._read_schema_version() != self._schema_version:
             self._sum = None
+        if self._sum is not None:
+            for row in self._read_sequences() - self._sequences:
+                self._add(row)
         if self._sum is not None and self._unread:
             self._add_unread_rows()
         total, self._sum = self._sum, None
@@ -66,6 +72,16 @@ class RowDigest:
 
     def _read_schema_version(self) -> int:
         return int(self._statements.execute_internal("PRAGMA schema_version")[0][0])
+
+    def _read_sequences(self) -> set[tuple[object, ...]]:
+        """Return the AUTOINCREMENT counters, whose automatic updates the hook doesn't report.
+
+        A counter can advance although no row changes, for example in INSERT OR IGNORE.
+        """
+        if not self._statements.connection.table_exists("main", "sqlite_sequence"):
+            return set()
+        query = "SELECT rowid, CAST(seq AS BLOB) FROM main.sqlite_sequence"
+        return set(map(tuple, self._statements.execute_internal(query)))
 
     def _on_change(self, update: apsw.PreUpdate) -> None:
         table = update.table_name

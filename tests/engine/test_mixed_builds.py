@@ -32,6 +32,7 @@ SCHEMA = (
     "CREATE TRIGGER t AFTER INSERT ON source BEGIN INSERT INTO plain(x) VALUES (sin(new.x)); END",
     "CREATE VIRTUAL TABLE search USING fts5(x)",
     "CREATE VIRTUAL TABLE boxes USING rtree(id, low, high)",
+    "CREATE TABLE counted(id INTEGER PRIMARY KEY AUTOINCREMENT, x UNIQUE)",
     "INSERT INTO plain VALUES (1, 0), (2, 0)",
     "INSERT INTO keyed VALUES (1, 0), (2, 0)",
 )
@@ -45,6 +46,7 @@ WRITES = [
     "INSERT INTO computed VALUES (1, sin(1))",
     "INSERT INTO stored VALUES (1)",
     "INSERT INTO source VALUES (1)",
+    "INSERT OR IGNORE INTO counted VALUES (1, 0), (2 + (sin(1) > 1), 0)",
     "INSERT INTO search VALUES (sin(1))",
     "INSERT INTO boxes VALUES (1, 0, sin(1))",
 ]
