@@ -38,8 +38,7 @@ import msgspec
 
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.connection import ConnectionKind, open_connection
-from raftsql.engine.errors import StateMachineStopped
-from raftsql.engine.fingerprint import fingerprint
+from raftsql.engine.errors import BuildMismatch, StateMachineStopped
 from raftsql.engine.headers import COMMAND, HEADER_BYTES, header_of
 from raftsql.engine.restore import header_problem
 from raftsql.engine.snapshot import FILE_HEADER_BYTES
@@ -163,8 +162,6 @@ class SegmentContent(msgspec.Struct, array_like=True, frozen=True):
     """The decoded contents of a log segment."""
 
     cluster: str
-    fingerprint: str
-    """The SQL fingerprint of the node that applied the entries."""
     before: Position
     terms: list[int]
     kinds: bytes
@@ -572,14 +569,15 @@ class Archive:
                 f"{segment.name} and the base backup disagree on entry {applied.index}"
             )
         entries = [entry for entry in content.entries() if applied.index < entry.index <= last]
-        if entries and content.fingerprint != fingerprint():
-            raise ArchiveError(
-                f"the entries in {segment.name} were applied by {content.fingerprint}, but this"
-                f" installation is {fingerprint()}, which may give different results. Install that"
-                f" release, or restore the point before these entries with --entry {applied.index}"
-            )
         while entries:
-            entries = entries[len(machine.apply(entries)) :]
+            try:
+                entries = entries[len(machine.apply(entries)) :]
+            except BuildMismatch as error:
+                raise ArchiveError(
+                    f"{error}. Install the release with the build that executed the entry (`raftsql"
+                    " version` shows the build), or restore the point before the entry with"
+                    f" --entry {machine.applied.index}"
+                ) from error
             if find_restore(entries[:1]) is not None:
                 raise ArchiveError(
                     f"{_REPLACED.format(last)} yet; try again in a minute, or restore the point"

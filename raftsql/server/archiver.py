@@ -31,7 +31,7 @@ import apsw
 from raftsql.engine import system_tables
 from raftsql.engine.chunks import is_chunk
 from raftsql.engine.connection import ConnectionKind, open_connection
-from raftsql.engine.fingerprint import fingerprint
+from raftsql.engine.fingerprint import build_id, fingerprint
 from raftsql.engine.snapshot import open_immutable
 from raftsql.net.backup_service import BackupError, Backups
 from raftsql.raft.messages import Entry, EntryKind, Position
@@ -51,7 +51,7 @@ from raftsql.server.archive import (
 from raftsql.server.archive_signing import ArchiveKey
 from raftsql.server.backup_files import Destination, find_file_corruption
 from raftsql.server.encryption import encrypt
-from raftsql.sql.commands import changes_data
+from raftsql.sql.commands import build_of, changes_data
 from raftsql.storage.errors import EntriesCompacted, StorageError
 
 log = logging.getLogger("raftsql.server")
@@ -292,7 +292,6 @@ class Archiver:
             return False
         content = SegmentContent(
             cluster=self._cluster,
-            fingerprint=fingerprint(),
             before=end,
             terms=[entry.term for entry in entries],
             kinds=bytes([entry.kind for entry in entries]),
@@ -306,8 +305,8 @@ class Archiver:
         self._end = content.last
         if has_writes:
             self._since_bytes += size
-        if restore is not None:
-            self._start = self._end.index
+        if restore is not None or any(map(_is_foreign, entries)):
+            self._start = self._end.index  # Later points need a base backup after these entries.
         return is_full or self._end.index < applied.index
 
     # Base backups.
@@ -398,6 +397,11 @@ async def run_in_daemon(job: Callable[..., T], *arguments: object) -> T:
 
     threading.Thread(target=run, name="archive", daemon=True).start()
     return await asyncio.wrap_future(done)
+
+
+def _is_foreign(entry: Entry) -> bool:
+    """Return whether another build executed `entry`. This build may be unable to replay it."""
+    return entry.kind is EntryKind.COMMAND and build_of(entry.payload) not in (None, build_id())
 
 
 def _changes_data(entry: Entry) -> bool:

@@ -313,6 +313,16 @@ def texts_of(kind: int, body: bytes | memoryview) -> list[tuple[str, int]]:
     return [text for statement in statements for text in texts_in(statement.work, statement.body)]
 
 
+def build_of(payload: bytes) -> int | None:
+    """Return the build that executed a command, or None if there are no statements to replay."""
+    kind, body = payload[1], memoryview(payload)[HEADER.size :]
+    if kind == CommandKind.CHUNKED_WRITE:
+        return decode_chunked_write(body).write.build
+    if kind == CommandKind.WRITE and (write := decode_write(body)).statements:
+        return write.build
+    return None
+
+
 def changes_data(payload: bytes) -> bool:
     """Return whether a command's effects are visible to SQL statements."""
     return payload[1] in _VISIBLE

@@ -24,7 +24,7 @@ import pytest
 from pyrage.x25519 import Identity
 
 from raftsql.cli.main import main
-from raftsql.engine import apply, checksum, chunks
+from raftsql.engine import apply, checksum, chunks, writer
 from raftsql.engine.backup import remove_internals
 from raftsql.engine.checksum import Checksum
 from raftsql.engine.connection import ConnectionKind, open_connection
@@ -290,7 +290,7 @@ async def test_ignores_segments_of_another_history(archived: ArchivedCluster) ->
     stray = archived.archive().segments[1]
     content = archived.archive().read(stray)
     other = archive.SegmentContent(
-        content.cluster, content.fingerprint, archive.Position(content.before.index, 7), [7, 7, 7],
+        content.cluster, archive.Position(content.before.index, 7), [7, 7, 7],
         content.kinds, [logged_write("DELETE FROM t", Done(3, 0), clock_ms=stray.clock_ms)] * 3, {},
     )  # fmt: skip
     archived.add_segment(other)
@@ -561,15 +561,13 @@ async def test_compaction_waits_for_archive_up_to_limit(archived: ArchivedCluste
         assert loop.node.log.base.index == base
 
 
-async def test_replay_requires_same_fingerprint(
+async def test_rejects_write_that_this_build_cannot_check(
     archived: ArchivedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     entries = await fill(archived)
-    monkeypatch.setattr(archive, "fingerprint", lambda: "another SQLite")
+    monkeypatch.setattr(writer, "build_id", lambda: 1)
     copied = archived.archive().bases[0].last
-    with pytest.raises(
-        ArchiveError, match=f"another SQLite.* Install that release.*--entry {copied}"
-    ):
+    with pytest.raises(ArchiveError, match=f"build 00000001.*--entry {copied}$"):
         archived.rebuilt(entries[0])
     assert archived.rebuilt(copied) == archived.checksums[copied]
 
@@ -690,7 +688,7 @@ async def test_base_backup_inside_segment_restores_with_another_release(
     copied = archived.archiver._base
     last = await archived.sql("INSERT INTO t(b) VALUES (2)")
     await archived.send()
-    monkeypatch.setattr(archive, "fingerprint", lambda: "another")
+    monkeypatch.setattr(writer, "build_id", lambda: 1)
     with pytest.raises(ArchiveError, match=f"--entry {copied}$"):
         archived.rebuilt(last)
     assert archived.rebuilt(copied) == archived.checksums[copied]
@@ -702,11 +700,37 @@ async def test_takes_base_backup_after_upgrade(
     """No single release could replay the entries from both before and after the upgrade."""
     await fill(archived)
     monkeypatch.setattr(archiver, "fingerprint", lambda: "another")
-    monkeypatch.setattr(archive, "fingerprint", lambda: "another")
+    monkeypatch.setattr(archiver, "build_id", lambda: 1)
+    monkeypatch.setattr(writer, "build_id", lambda: 1)
+    archived.solo.replica_loop.machine.build = 1
     archived.archiver = archived.leader()
     await archived.send()
     last = await archived.sql("INSERT INTO t(b) VALUES (2)")
     await archived.send()
+    assert archived.rebuilt(last) == archived.checksums[last]
+
+
+async def test_takes_base_backup_after_archiving_write_of_another_build(
+    archived: ArchivedCluster,
+) -> None:
+    """During an upgrade, another build can lead briefly without archiving its writes."""
+    await fill(archived)
+    machine = archived.solo.replica_loop.machine
+    with patch.object(machine, "build", machine.build ^ 1):
+        await archived.sql("CREATE TABLE u(x)")
+    await archived.send()
+    last = await archived.sql("INSERT INTO t(b) VALUES (2)")
+    await archived.send()
+    assert archived.rebuilt(last) == archived.checksums[last]
+
+
+async def test_old_build_restores_its_writes_that_new_build_archived(
+    archived: ArchivedCluster,
+) -> None:
+    await fill(archived)
+    last = await archived.sql("INSERT INTO t(b) VALUES (2)")
+    with patch.object(archiver, "fingerprint", lambda: "another"):
+        await archived.leader()._send_log()
     assert archived.rebuilt(last) == archived.checksums[last]
 
 
@@ -743,7 +767,7 @@ async def test_latest_point_after_recovery_is_in_new_history(archived: ArchivedC
     clock_ms = archived.archive().point_at_time(1 << 45).clock_ms + 1000
     payload = logged_write("INSERT INTO t(a) VALUES (70)", Done(1, 70), clock_ms=clock_ms)
     other = archive.SegmentContent(
-        content.cluster, content.fingerprint, content.before, [1_000_000], content.kinds[:1],
+        content.cluster, content.before, [1_000_000], content.kinds[:1],
         [payload], {},
     )  # fmt: skip
     archived.add_segment(other)
@@ -834,7 +858,7 @@ async def test_time_lookup_handles_clock_going_backward(archived: ArchivedCluste
     for term, clocks in ((2, [5000]), (2, [5200, 5300]), (3, [5100, 5150]), (3, [5250, 9000])):
         payloads = [logged_write("DELETE FROM u", Done(0, 0), clock_ms=now + at) for at in clocks]
         segment = archive.SegmentContent(
-            "0000000000000001", archive.fingerprint(), before, [term] * len(clocks),
+            "0000000000000001", before, [term] * len(clocks),
             bytes([EntryKind.COMMAND] * len(clocks)), payloads, {},
         )  # fmt: skip
         archived.add_segment(segment)
