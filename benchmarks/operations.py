@@ -24,7 +24,9 @@ FAILURES = {"failover-kill": signal.SIGKILL, "failover-freeze": signal.SIGSTOP}
 ATTEMPT_TIMEOUT_SECONDS = 0.1
 """The timeout for each write after a failure. raftsql's driver ignores it, and retries itself."""
 WRITES_PER_SECOND = 100
-JOIN_TIMEOUT_SECONDS = 600.0
+TRANSFER_TIMEOUT_SECONDS = 900.0
+IDLE_TIME_FACTOR = 15
+"""The duration of the writes without any operation, as a multiple of the length of a turn."""
 
 
 def measure_failover(runner: Runner, name: str) -> None:
@@ -84,12 +86,22 @@ def create_database(path: Path, records: int) -> None:
 def restore(cluster: raftsql.Cluster, path: Path) -> None:
     """Restore a file, and wait until every node has installed it."""
     output_of(*raftsql.PROGRAM, "restore", path, "--yes", "--url", raftsql.url_of(*cluster.ports))
-    committed = max(cluster.status(port)["commit_index"] for port in cluster.ports)
-    wait_for(
-        lambda: all(cluster.status(port)["applied_index"] >= committed for port in cluster.ports),
-        "all nodes to install the file",
-        JOIN_TIMEOUT_SECONDS,
-    )
+    _wait_until_applied(cluster, _highest(cluster, "commit_index"))
+
+
+def _highest(cluster: raftsql.Cluster, field: str) -> int:
+    """Return the highest value of a status field on any node."""
+    return max(wait_for(lambda: [cluster.status(port)[field] for port in cluster.ports], field))
+
+
+def _wait_until_applied(cluster: raftsql.Cluster, index: int) -> None:
+    def has_applied(port: int) -> bool:
+        return cluster.status(port)["applied_index"] >= index
+
+    for port in cluster.ports:
+        what = f"the node on port {port} to apply entry {index}"
+        # Frequent polling would slow down a transfer.
+        wait_for(partial(has_applied, port), what, TRANSFER_TIMEOUT_SECONDS, interval=0.2)
 
 
 def measure_size(runner: Runner, megabytes: int, shrink: int) -> None:
@@ -110,85 +122,88 @@ def measure_size(runner: Runner, megabytes: int, shrink: int) -> None:
 
 
 def measure_large(runner: Runner, shrink: int) -> None:
-    """Time a copy, a restore, a backup and a new node, while a client writes at a fixed rate."""
+    """Time the operations on a large database, while a client writes at a fixed rate."""
     system = runner.systems[RAFTSQL]
     cluster: raftsql.Cluster = runner.cluster(system)
-    source, copy = runner.directory / "large.db", runner.directory / "copy.db"
+    source, copy, backup = (runner.directory / f"{name}.db" for name in ("large", "copy", "backup"))
     create_database(source, plan.big_records(plan.LARGE_MB, shrink))
     megabytes = source.stat().st_size / 1e6
     with closing(system.connect(cluster.endpoint())) as client:
         Insert().set_up(client)
 
-    def measure(name: str, operation: Callable[[], object]) -> None:
+    def measure(name: str, operation: Callable[[], object]) -> Cell:
         os.sync()
         cell = Cell(f"large-{name}", LOOPBACK, RAFTSQL, runner.run, system.client.library, "MB/s")
         with recording_failure(cell):
-            with _paced_writes(system, cluster.endpoint()) as latencies:
+            term = _highest(cluster, "term")
+            with _paced_writes(system, cluster.endpoint(), cell):
                 started = time.monotonic()
                 operation()
                 cell.values.append(round(megabytes / (time.monotonic() - started), 1))
-            cell.set_latencies(latencies)
+            cell.elections = _highest(cluster, "term") - term
         runner.record([cell])
-        copy.unlink(missing_ok=True)
+        return cell
 
     def copy_and_sync() -> None:
         output_of("cp", "--reflink=never", source, copy)
         output_of("sync", copy)
 
     def back_up() -> None:
-        output_of(*raftsql.PROGRAM, "backup", copy, "--url", raftsql.url_of(*cluster.ports))
+        output_of(*raftsql.PROGRAM, "backup", backup, "--url", raftsql.url_of(*cluster.ports))
 
     def join() -> None:
+        committed = _highest(cluster, "commit_index")
         cluster.ports.append(free_port())
         cluster.start_node(len(cluster.ports) - 1)
+        _wait_until_applied(cluster, committed)
+        cluster.endpoint()  # Waits until the new node is a voter.
 
-        def is_voter() -> bool:
-            time.sleep(0.2)  # Frequent polling would slow down the transfer.
-            members = cluster.status(cluster.ports[0])["members"]
-            return sum(member["voter"] for member in members) == len(cluster.ports)
-
-        wait_for(is_voter, "the new node to become a voter", JOIN_TIMEOUT_SECONDS)
-
-    measure("idle", partial(time.sleep, 4 * runner.seconds))
+    measure("idle", partial(time.sleep, IDLE_TIME_FACTOR * runner.seconds))
     measure("cp", copy_and_sync)
-    measure("restore", partial(restore, cluster, source))
+    copy.unlink(missing_ok=True)
+    if measure("import", partial(restore, cluster, source)).error:
+        return  # The remaining operations would measure an empty database.
     source.unlink()
     for scenario in plan.size_scaling(plan.LARGE_MB, shrink):
         runner.measure(scenario, set_up=lambda _: os.sync())
     measure("backup", back_up)
+    measure("restore", partial(restore, cluster, backup))
+    backup.unlink(missing_ok=True)
     measure("join", join)
 
 
 @contextmanager
-def _paced_writes(system: System, endpoint: Endpoint) -> Iterator[list[float]]:
-    """Insert rows at a fixed rate in a thread, and yield the list of their latencies.
+def _paced_writes(system: System, endpoint: Endpoint, cell: Cell) -> Iterator[None]:
+    """Insert rows at a fixed rate in a thread, and store their latencies and failures in a cell.
 
     Each latency is counted from the time at which the write was due. A pause therefore counts
     against every write that it delays, not only against the write that was in flight.
     """
     latencies: list[float] = []
-    errors: list[Exception] = []
     end = float("inf")
 
     def write() -> None:
         due = time.monotonic()
-        try:
-            while due < end or not latencies:
-                time.sleep(max(0.0, due - time.monotonic()))
+        while due < end:
+            time.sleep(max(0.0, due - time.monotonic()))
+            try:
                 insert()
-                latencies.append(time.monotonic() - due)
-                due += 1 / WRITES_PER_SECOND
-        except Exception as error:
-            errors.append(error)
+            except Exception as error:
+                print(f"A write failed: {error!r}", flush=True)
+                cell.failed_writes += 1
+                if time.monotonic() > end:
+                    return  # Each of the overdue writes could take a whole timeout to fail.
+            latencies.append(time.monotonic() - due)
+            due += 1 / WRITES_PER_SECOND
 
     with closing(system.connect(endpoint)) as client:
         insert = Insert().operation(client, Random(), 0)
+        insert()  # The first write also opens a session.
         thread = threading.Thread(target=write, daemon=True)
         thread.start()
         try:
-            yield latencies
+            yield
         finally:
             end = time.monotonic()
         thread.join()
-    if errors:
-        raise errors[0]
+    cell.set_latencies(latencies)

@@ -46,12 +46,13 @@ class Scenario:
 def comparisons(shrink: int = 1) -> list[Scenario]:
     """Return the scenarios that compare systems. `shrink` divides the sizes of the data sets."""
     insert, read = Insert(), _read(shrink)
-    raw, weak = results.RQLITE_RAW, results.RQLITE_WEAK
+    raw = results.RQLITE_RAW
+    read_variants = results.QUORUM, results.RQLITE_WEAK, raw
 
     def ycsb(letter: str, read_fraction: float) -> Scenario:
         workload = Ycsb(Table("usertable", fields=10), 10_000 // shrink, read_fraction)
         title = f"YCSB {letter}, 16 processes"
-        return Scenario(f"ycsb-{letter.lower()}", title, workload, REPLICATED, processes=16)
+        return Scenario(f"ycsb-{letter.lower()}", title, workload, (*REPLICATED, raw), 16)
 
     tpc_b = TpcB(branches=100, accounts_per_branch=1000 // shrink)
     tpc_c = TpcC(warehouses=4, customers=max(6, 90 // shrink), items=5000 // shrink)
@@ -59,10 +60,10 @@ def comparisons(shrink: int = 1) -> list[Scenario]:
         Scenario("insert-1", "Inserts, 1 client", insert, (*REPLICATED, raw)),
         Scenario("insert-tasks", "Inserts, 64 tasks", insert, REPLICATED, tasks=64),
         Scenario("insert-processes", "Inserts, 16 processes", insert, (*REPLICATED, raw), 16),
-        Scenario("read-1", "Reads by key, 1 client", read,
-                 (*REPLICATED, LOCAL, results.QUORUM, weak, raw)),
+        Scenario("read-1", "Reads by key, 1 client", read, (*REPLICATED, LOCAL, *read_variants)),
         Scenario("read-tasks", "Reads by key, 64 tasks", read, REPLICATED, tasks=64),
-        Scenario("read-processes", "Reads by key, 16 processes", read, (*REPLICATED, raw), 16),
+        Scenario("read-processes", "Reads by key, 16 processes", read,
+                 (*REPLICATED, *read_variants), 16),
         ycsb("A", 0.5),
         ycsb("B", 0.95),
         ycsb("C", 1.0),

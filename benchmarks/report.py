@@ -50,7 +50,7 @@ FAILOVERS = {
 }
 TITLES = {scenario.name: scenario.title for scenario in plan.comparisons()} | FAILOVERS
 TRANSACTIONS = [each.name for each in plan.comparisons() if CONCURRENT in each.systems]
-LARGE_OPERATIONS = {"backup": "Backup", "restore": "Restore", "join": "Joining a node"}
+LARGE_OPERATIONS = {"backup": "Backup", "restore": "Restoring a backup", "join": "Joining a node"}
 
 
 class Target(NamedTuple):
@@ -162,8 +162,11 @@ def summary(results: Results) -> str:
         return NOT_MEASURED
     legend = (
         "Each cell shows **loopback / 1 ms round trip**. A result is bold if it beats raftsql's "
-        "default configuration. The TPC workloads are derived from the specifications, are not "
-        "audited, and are not comparable with published TPC results."
+        "default configuration, even if the difference is within the spread of the turns. "
+        "raftsql's default reads rely on a leader lease. rqlite and etcd were measured with "
+        "linearizable reads, which contact a majority, as raftsql's quorum reads do. The TPC "
+        "workloads are derived from the specifications, are not audited, and are not comparable "
+        "with published TPC results."
     )
     return "\n\n".join([conditions(results), legend, table(["Workload", *plan.REPLICATED], rows)])
 
@@ -215,17 +218,19 @@ def transactions(results: Results) -> str:
 
 
 def large(results: Results) -> str:
-    rows = []
-    for name, title in {"idle": "None", "cp": "`cp` and `sync`", **LARGE_OPERATIONS}.items():
-        if cell := results.find(f"large-{name}", LOOPBACK, RAFTSQL):
-            if cell.error:
-                speed = ["failed", ""]
-            elif name == "idle":
-                speed = ["", ""]
-            else:
-                speed = [number(plan.LARGE_MB / cell.median), number(cell.median)]
-            rows.append([title, *speed, number(cell.p50_ms), number(cell.p99_ms)])
+    titles = {"idle": "None", "cp": "`cp` and `sync`", "import": "Restoring a plain SQLite file"}
     header = ["Operation", "Seconds", "MB/s", "Median write (ms)", "p99 write (ms)"]
+    header += ["Slowest write (ms)", "Failed writes", "Election"]
+    rows = []
+    for name, title in (titles | LARGE_OPERATIONS).items():
+        if not (cell := results.find(f"large-{name}", LOOPBACK, RAFTSQL)):
+            continue
+        if cell.error:
+            rows.append([title, "**failed**", *[""] * (len(header) - 2)])
+            continue
+        speed = (None, None) if name == "idle" else (plan.LARGE_MB / cell.median, cell.median)
+        figures = map(number, (*speed, cell.p50_ms, cell.p99_ms, cell.max_ms, cell.failed_writes))
+        rows.append([title, *figures, "**yes**" if cell.elections else "no"])
     return table(header, rows)
 
 
@@ -253,9 +258,10 @@ def details(results: Results) -> str:
     for scenario, title in TITLES.items():
         if cells := _cells(results, scenario):
             header = ["Network", "System", "Client", f"Median ({cells[0].unit})", "Range"]
-            header += ["p50 (ms)", "p99 (ms)", "Retried", "Round trip (ms)"]
+            header += ["p50 (ms)", "p99 (ms)", "Samples", "Retried", "Round trip (ms)"]
             rows = [
                 [cell.network, cell.system, cell.client, *_statistics(cell),
+                 number(cell.samples or None),
                  f"{cell.retried:.1%}" if cell.retried else "", number(cell.round_trip_ms)]
                 for cell in cells
             ]  # fmt: skip

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import statistics
 from collections.abc import Sequence
 from pathlib import Path
@@ -12,6 +13,7 @@ ROOT = Path(__file__).parent.parent
 PUBLISHED = ROOT / "benchmarks" / "results.json"
 
 LOOPBACK, DELAYED = "loopback", "1 ms"
+MIN_SAMPLES_FOR_P99 = 100
 
 RAFTSQL = "raftsql"
 CONCURRENT = "raftsql, CONCURRENT"
@@ -37,12 +39,19 @@ class Cell(msgspec.Struct, omit_defaults=True):
     unit: str = "ops/s"
     values: list[float] = []
     """One value for each turn."""
+    samples: int = 0
+    """The number of latencies."""
     p50_ms: float | None = None
     p99_ms: float | None = None
+    max_ms: float | None = None
     round_trip_ms: float | None = None
     """The median round trip of the network during the turns."""
     retried: float = 0.0
     """The fraction of operations that were retried, or that a local replica could not serve."""
+    elections: int | None = None
+    """The number of Raft terms that began during an operation on the large database."""
+    failed_writes: int = 0
+    """The number of writes that failed during an operation on the large database."""
     error: str = ""
 
     @property
@@ -50,11 +59,13 @@ class Cell(msgspec.Struct, omit_defaults=True):
         return statistics.median(self.values)
 
     def set_latencies(self, seconds: Sequence[float]) -> None:
-        """Store the median and the 99th percentile of a list of latencies."""
-        ordered = sorted(seconds)
-        self.p50_ms, self.p99_ms = (
-            round(ordered[int(len(ordered) * fraction)] * 1000, 4) for fraction in (0.5, 0.99)
-        )
+        """Store the statistics of a list of latencies, except those that need more samples."""
+        ordered = [round(each * 1000, 4) for each in sorted(seconds)]
+        self.samples = len(ordered)
+        if ordered:
+            self.p50_ms, self.max_ms = ordered[self.samples // 2], ordered[-1]
+        if self.samples >= MIN_SAMPLES_FOR_P99:
+            self.p99_ms = ordered[math.ceil(self.samples * 0.99) - 1]
 
 
 class Results(msgspec.Struct):

@@ -40,9 +40,8 @@ class Tally:
     retried: int = 0
 
     def summarize(self) -> Cell:
-        if self.latencies and not self.cell.error:
+        if self.acknowledged and not self.cell.error:
             self.cell.set_latencies(self.latencies)
-        if self.round_trips and not self.cell.error:
             self.cell.round_trip_ms = round(statistics.median(self.round_trips) * 1000, 3)
             self.cell.retried = round(self.retried / self.acknowledged, 4)
         return self.cell
@@ -184,10 +183,10 @@ class Runner:
             workload.check(client, rows_before, sum(sample.acknowledged for sample in samples))
         operations = 0
         for sample in samples[workload.background_clients :]:
-            operations += len(sample.latencies)
+            operations += sample.completed
             tally.latencies += sample.latencies
             tally.retried += sample.retried
-        tally.acknowledged += sum(sample.acknowledged for sample in samples)
+            tally.acknowledged += sample.acknowledged
         tally.cell.values.append(round(operations * workload.units_per_operation / seconds, 1))
 
 

@@ -36,11 +36,14 @@ class Job:
 
 @dataclass
 class Sample:
-    """The operations of one turn. Those that finish between `start` and `end` are measured."""
+    """The operations of one client process in one turn."""
 
     start: float
     end: float
     latencies: array[float] = field(default_factory=lambda: array("d"))
+    """The latencies after `start`, including those of operations that are in flight at `end`."""
+    completed: int = 0
+    """The number of operations that finished between `start` and `end`."""
     acknowledged: int = 0
     """The number of operations, including those that were not measured."""
     retried: int = 0
@@ -48,7 +51,8 @@ class Sample:
     def record(self, started: float) -> None:
         finished = time.monotonic()
         self.acknowledged += 1
-        if self.start <= finished < self.end:
+        if finished >= self.start:
+            self.completed += finished < self.end
             self.latencies.append(finished - started)
 
 

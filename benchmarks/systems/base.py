@@ -34,7 +34,9 @@ def free_port() -> int:
             return port
 
 
-def wait_for(attempt: Callable[[], T], what: str, seconds: float = TIMEOUT_SECONDS) -> T:
+def wait_for(
+    attempt: Callable[[], T], what: str, seconds: float = TIMEOUT_SECONDS, interval: float = 0.02
+) -> T:
     """Call a function until it returns a true value without raising, and return that value."""
     deadline, problem = time.monotonic() + seconds, ""
     while time.monotonic() < deadline:
@@ -43,7 +45,7 @@ def wait_for(attempt: Callable[[], T], what: str, seconds: float = TIMEOUT_SECON
                 return result
         except Exception as error:  # Each client library has its own exception classes.
             problem = f": {error!r}"
-        time.sleep(0.02)
+        time.sleep(interval)
     raise TimeoutError(f"timed out after {seconds:.0f} s waiting for {what}{problem}")
 
 

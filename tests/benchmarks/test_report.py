@@ -57,3 +57,19 @@ def test_rerun_replaces_only_its_own_cells() -> None:
     results = Results(RUNS, [cell("ycsb-a", RAFTSQL, 1), cell("ycsb-a", ETCD, 1), *kept])
     results.replace([new := cell("ycsb-a", RAFTSQL, 2)])
     assert results.cells == [*kept, new]
+
+
+def test_large_table_shows_elections_and_failed_writes() -> None:
+    backup, join = cell("large-backup", RAFTSQL, 100), cell("large-join", RAFTSQL, 50)
+    backup.elections = 0
+    join.elections, join.failed_writes = 1, 2
+    *_, backup_row, join_row = report.large(Results(RUNS, [backup, join])).splitlines()
+    assert backup_row.endswith("| 0 | no |")
+    assert join_row.endswith("| 2 | **yes** |")
+
+
+@pytest.mark.parametrize(("samples", "p99_ms"), [(0, None), (99, None), (100, 99), (1000, 990)])
+def test_p99_needs_enough_samples(samples: int, p99_ms: int | None) -> None:
+    measured = cell("tpc-c", RAFTSQL)
+    measured.set_latencies([ms / 1000 for ms in range(samples, 0, -1)])
+    assert measured.p99_ms == p99_ms
