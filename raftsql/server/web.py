@@ -53,15 +53,19 @@ MAX_CLIENT_CONNECTIONS = 1_000
 The higher limit leaves room for health checks when many clients are connected.
 """
 
+STOPPED: Final = "the node has stopped; see its log"
+REPAIRING: Final = "the node is repairing its database; see its log or `raftsql status`"
+"""Responses of the health checks, which require no login. The full reasons can quote SQL."""
+
 
 def application(node: NodeServer, console: Console | None, sql: Api | None) -> ASGIApp:
     """Return the ASGI application that routes all requests on the HTTP port."""
 
     async def livez(_: Request) -> Response:
-        return _health_response(failure(node), "alive")
+        return _health_response(STOPPED if failure(node) else "", "alive")
 
     async def readyz(_: Request) -> Response:
-        return _health_response(unready_reason(node), "ready")
+        return _health_response(_public_unready_reason(node), "ready")
 
     async def metrics(_: Request) -> Response:
         return PlainTextResponse(node.metrics(), media_type=CONTENT_TYPE_PLAIN_0_0_4)
@@ -89,6 +93,14 @@ def application(node: NodeServer, console: Console | None, sql: Api | None) -> A
         await endpoints.get(scope["path"], routes)(scope, receive, send)
 
     return serve
+
+
+def _public_unready_reason(node: NodeServer) -> str:
+    if failure(node):
+        return STOPPED
+    if node.replica_loop is not None and node.replica_loop.repair.reason:
+        return REPAIRING
+    return unready_reason(node)
 
 
 def _health_response(problem: str, healthy: str) -> Response:

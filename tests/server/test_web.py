@@ -83,9 +83,23 @@ async def test_failed_node_is_not_alive(tmp_path: Path) -> None:
         await wait_until_leader(host)
         assert host.replica_loop is not None
         host.replica_loop.fail(OSError("disk failure"))
-        assert await fetch(address, "/livez") == (503, "the node has stopped: disk failure\n")
-        assert (await fetch(address, "/readyz"))[0] == 503
+        for path in ("/livez", "/readyz"):
+            assert await fetch(address, path) == (503, f"{web.STOPPED}\n")
         assert "raftsql_up 0.0" in (await fetch(address, "/metrics"))[1]
+
+
+async def test_readiness_does_not_quote_sql(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with running(tmp_path) as host, served(host) as address:
+        await wait_until_leader(host)
+        assert host.replica_loop is not None
+        reason = "a statement has a different result: INSERT INTO t VALUES ('confidential')"
+        monkeypatch.setattr(type(host.replica_loop.repair), "reason", reason)
+        code, text = await fetch(address, "/readyz")
+        assert code == 503
+        assert "confidential" not in text
+        assert "confidential" in unready_reason(host)
 
 
 async def test_not_ready_while_leaderless_lagging_or_stopping(tmp_path: Path) -> None:
