@@ -42,7 +42,8 @@ AUTHORITY_DAYS: Final = 3650
 NODE_DAYS: Final = 365
 MAX_DAYS: Final = 36_500
 
-_HOST_NAME: Final = re.compile(r"(\*\.)?([\w-]{1,63}\.)*[A-Za-z_][\w-]{0,62}", re.ASCII)
+_HOST_NAME: Final = re.compile(r"(\*\.)?([\w-]{1,63}\.)*(?!\d+$)\w[\w-]{0,62}", re.ASCII)
+"""Matches a host name. A numeric last label indicates a mistyped IP address, and doesn't match."""
 
 
 def run(name: str, parser: argparse.ArgumentParser, arguments: list[str]) -> int:
@@ -173,8 +174,13 @@ def _host(text: str) -> str:
         if _HOST_NAME.fullmatch(text):
             return text
         raise argparse.ArgumentTypeError(
-            f"invalid host: {text!r}; expected an IP address or a host name, without a port"
+            f"invalid host: {text!r}; expected an IP address or a host name, without brackets"
+            " or a port"
         ) from None
+    if "%" in text:
+        raise argparse.ArgumentTypeError(
+            f"invalid host: {text!r}; a certificate can't list an IPv6 zone, so omit it"
+        )
     if address.is_unspecified:
         raise argparse.ArgumentTypeError(
             f"invalid host: {text!r}; use the address that clients and other nodes connect to"

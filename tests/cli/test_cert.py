@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import ssl
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -47,6 +48,25 @@ def test_certificate_is_valid_for_exactly_the_given_hosts() -> None:
     for host in ("10.0.0.2", "example.com", "localhost"):
         with pytest.raises(CertificateFileError, match=r"10\.0\.0\.1, db\.example\.com, ::1"):
             load(host)
+
+
+def test_certificate_passes_strict_verification() -> None:
+    """Since Python 3.13, `ssl.create_default_context` sets VERIFY_X509_STRICT."""
+    context = ssl.create_default_context(cafile=CERTS / "ca.crt")
+    context.verify_flags |= ssl.VERIFY_X509_STRICT
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client = context.wrap_bio(to_client, to_server, server_hostname="::1")
+    server = load("::1").server_context().wrap_bio(to_server, to_client, server_side=True)
+    for side in (client, server):
+        with pytest.raises(ssl.SSLWantReadError):
+            side.do_handshake()
+    client.do_handshake()
+
+
+@pytest.mark.parametrize("host", ["3fa85f64", "db.1st", "my_node", "2001:db8::1"])
+def test_accepts_unusual_host(host: str) -> None:
+    assert cert(f"create-node {host}") == 0
+    load(host, CERTS / host)
 
 
 def test_keys_are_private_and_node_does_not_receive_ca_key() -> None:
@@ -121,7 +141,8 @@ def test_rejects_expired_ca(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.parametrize(
-    "arguments", ["db:4001", "../db", "a,b", "0.0.0.0", "10.0.0.256", "bücher", "db --days 0"]
+    "arguments",
+    ["db:4001", "fe80::1%eth0", "../db", "a,b", "0.0.0.0", "10.0.0.256", "bücher", "db --days 0"],
 )
 def test_rejects_invalid_arguments(arguments: str) -> None:
     with pytest.raises(SystemExit, match="2"):
