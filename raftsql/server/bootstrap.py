@@ -50,6 +50,8 @@ class Bootstrap:
         self._settings = settings
         self._files = files
         self.waiting_for = "startup to finish"
+        self._untrusted_addresses: set[str] = set()
+        """The addresses for which a warning has been logged."""
         self._marker = settings.data_dir / "bootstrap"
         self.me = NodeInfo(
             cluster=0,
@@ -171,11 +173,7 @@ class Bootstrap:
         """Poll the other nodes until this node has joined a cluster or may bootstrap a cluster."""
         self._wait_for(f"a response from {', '.join(others)}")
         while True:
-            try:
-                peers = await asyncio.gather(*(introduce(address, self.me) for address in others))
-            except UntrustedPeer as error:
-                raise JoinError(str(error)) from error
-            reachable = [peer for peer in peers if peer is not None]
+            reachable = await self._introduce_to(others)
             for peer in reachable:
                 if peer.cluster:
                     node = await self._ask_to_join(peer)
@@ -184,6 +182,29 @@ class Bootstrap:
             if self.expects and self._may_bootstrap(reachable):
                 return self._bootstrap()
             await asyncio.sleep(POLL_SECONDS)
+
+    async def _introduce_to(self, addresses: list[str]) -> list[wire.Introduction]:
+        """Return the responses of the trusted nodes at `addresses`.
+
+        An untrusted address is skipped, because it may now belong to an unrelated machine. If every
+        address is untrusted, this node is probably misconfigured, and JoinError is raised.
+        """
+        errors: dict[str, UntrustedPeer] = {}
+
+        async def ask(address: str) -> wire.Introduction | None:
+            try:
+                return await introduce(address, self.me)
+            except UntrustedPeer as error:
+                errors[address] = error
+                return None
+
+        peers = await asyncio.gather(*map(ask, addresses))
+        if errors and errors.keys() == set(addresses):
+            raise JoinError(str(errors[addresses[0]]))
+        for address in errors.keys() - self._untrusted_addresses:
+            self._untrusted_addresses.add(address)
+            log.warning("skipping an address in --join: %s", errors[address])
+        return [peer for peer in peers if peer is not None]
 
     def _may_bootstrap(self, peers: list[wire.Introduction]) -> bool:
         """Return whether this node should bootstrap the cluster.
@@ -222,10 +243,13 @@ class Bootstrap:
         Return the assigned node ID, or 0 if a retry is needed.
         """
         self._write_marker(bootstraps=False)
-        response = await join(
-            member.leader or member.address, self.me, seconds=JOIN_SECONDS,
-            learner=self._settings.learner, priority=self._settings.priority,
-        )  # fmt: skip
+        try:
+            response = await join(
+                member.leader or member.address, self.me, seconds=JOIN_SECONDS,
+                learner=self._settings.learner, priority=self._settings.priority,
+            )  # fmt: skip
+        except UntrustedPeer as error:
+            raise JoinError(f"cannot join through the leader: {error}") from error
         if response is not None and response.accepted:
             return response.node
         if response is not None and not response.leader:
