@@ -19,7 +19,7 @@ from raftsql.cli import JSON, URL, Flags, add_arguments, switch
 from raftsql.server.settings import integer
 from raftsql_driver.errors import Error, InterfaceError, ProgrammingError, Unavailable
 from raftsql_shell.admin import AdminClient, Unreachable
-from raftsql_shell.credentials import parse_and_prompt
+from raftsql_shell.credentials import expand_url, parse_and_prompt
 from raftsql_shell.output import CommandError
 from raftsql_shell.reports import describe_holder, member_role
 from raftsql_shell.shell import FAILED, UNREACHABLE, USAGE
@@ -75,8 +75,9 @@ _WATCH: Final[Flags] = {
 
 
 def _watch(options: argparse.Namespace) -> int:
-    password = parse_and_prompt(options.url).password or None
-    with raftsql.connect(options.url, password=password, autocommit=True) as connection:
+    url = expand_url(options.url)
+    password = parse_and_prompt(url).password or None
+    with raftsql.connect(url, password=password, autocommit=True) as connection:
         watched = connection.watch(*options.table, since=options.since, columns=options.column)
         for changes in watched:
             if changes:

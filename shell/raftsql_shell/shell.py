@@ -18,7 +18,7 @@ from raftsql_driver import errors
 from raftsql_driver.conninfo import ConnInfo, consistency_level
 from raftsql_driver.dumps import DumpLoader
 from raftsql_shell import commands
-from raftsql_shell.credentials import parse_and_prompt
+from raftsql_shell.credentials import expand_url, parse_and_prompt
 from raftsql_shell.formats import Batches, DisplayOptions, Row, formatted
 from raftsql_shell.output import CommandError, Output, fold, format_error, pluralize, reason
 from raftsql_shell.statements import (
@@ -59,6 +59,7 @@ class Session:
     def _open(self, url: str | None, consistency: str | None, timeout: float | None) -> None:
         from raftsql_driver import connect  # Imported here because `--help` does not need it.
 
+        url = expand_url(url)
         address = parse_and_prompt(url)
         self.connection: Connection = connect(
             url,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,7 @@ import pytest
 import raftsql
 from raftsql.cli.main import main
 from raftsql.net.tls import Certificates
+from raftsql_shell.shell import Session
 from tests.support.certificates import Authority
 from tests.support.secure_cluster import Secured
 
@@ -60,8 +62,24 @@ def test_clients_give_hint(secured: Secured, capsys: pytest.CaptureFixture[str])
 
 
 @pytest.mark.e2e
+def test_address_uses_tls_of_default_url(secured: Secured, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RAFTSQL_URL", secured.url(secured.port))
+    assert main(["status", "--url", f"127.0.0.1:{secured.port}"]) == 0
+    with closing(Session(f"127.0.0.1:{secured.port}").connection) as connection:
+        assert connection.execute("SELECT 1").fetchone() == (1,)
+
+
+@pytest.mark.e2e
 def test_joining_node_gives_hint(secured: Secured) -> None:
     joining = secured.nodes[1]
     joining.flags += ["--join", f"localhost:{secured.port}"]
     assert joining.start().wait_for_exit() == 1
     assert "certificate lists" in joining.output()
+
+
+@pytest.mark.e2e
+def test_joining_node_skips_untrusted_address(secured: Secured) -> None:
+    joining = secured.nodes[1]
+    joining.flags += ["--join", f"localhost:{secured.port},127.0.0.1:{secured.port}"]
+    joining.start().wait_until_ready()
+    assert f"localhost:{secured.port} is for other hosts" in joining.output()
