@@ -315,7 +315,7 @@ class Archiver:
         """Upload a base backup if one is due, and then delete expired files."""
         if not self._is_base_due():
             return
-        started_bytes = self._since_bytes
+        started_bytes, started_ms = self._since_bytes, int(time.time() * 1000)
         async with self._backups.temporary_copy() as (path, last):
             if corruption := await run_in_daemon(find_file_corruption, path):
                 raise BackupError(f"this node's database is corrupted: {corruption}")
@@ -324,7 +324,8 @@ class Archiver:
             size = path.stat().st_size
             if self._recipients:
                 self._check_space_to_encrypt(path)
-            description = describe_base(self._cluster, end, clock_ms)
+            # A database has no timestamp until its first write.
+            description = describe_base(self._cluster, end, clock_ms or started_ms)
             await run_in_daemon(self._upload, path, description, ".base")
         self._base, self._base_at, self._base_bytes = last, time.time(), size
         self._since_bytes -= started_bytes

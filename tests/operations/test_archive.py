@@ -121,6 +121,7 @@ def test_unavailable_archive_does_not_block_writes(tmp_path: Path) -> None:
 
 def test_reports_invalid_recovery_target(tmp_path: Path) -> None:
     with archiving_cluster(tmp_path, 1) as nodes:
+        wait_for_archive(nodes)  # The first base backup precedes the first write.
         nodes.connect().execute("CREATE TABLE t(a)")
         wait_for_archive(nodes)
         (tmp_path / "filled" / "x").mkdir(parents=True)
