@@ -7,6 +7,7 @@ dispatcher checks the arguments against it, and completion uses its placeholders
 
 from __future__ import annotations
 
+import inspect
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -82,8 +83,7 @@ class Command:
     @property
     def help(self) -> str:
         """Return the docstring without its indentation."""
-        lines = (self.run.__doc__ or "").strip().splitlines()
-        return "\n".join(line.removeprefix("    ") for line in lines)
+        return inspect.cleandoc(self.run.__doc__ or "")
 
     @property
     def summary(self) -> str:
