@@ -171,6 +171,14 @@ CASES = {
 }
 
 
+def execute_each(connection: sqlite3.Connection, sql: str, rows: Sequence[Any]) -> None:
+    if "RETURNING" in sql:  # In Python 3.15.1, executemany fails after one row.
+        for row in rows:
+            connection.execute(sql, row).fetchall()
+    else:
+        connection.executemany(sql, rows)
+
+
 def run_in_sqlite3(case: Case, times: int) -> tuple[dict[str, list[Any]], bool]:
     """Run `case` in plain sqlite3. Return the rows of all tables, and whether the case failed."""
     connection = sqlite3.connect(":memory:", isolation_level=None)
@@ -183,11 +191,8 @@ def run_in_sqlite3(case: Case, times: int) -> tuple[dict[str, list[Any]], bool]:
         try:
             if case.sql.startswith("CREATE"):
                 connection.execute(case.sql)
-            elif "RETURNING" in case.sql:  # In Python 3.15.1, executemany fails after one row.
-                for row in case.rows:
-                    connection.execute(case.sql, row).fetchall()
             else:
-                connection.executemany(case.sql, case.rows)
+                execute_each(connection, case.sql, case.rows)
         except sqlite3.Error:
             failed = True
     assert connection.in_transaction
@@ -368,7 +373,7 @@ def expected_rows(steps: Sequence[Any]) -> Iterator[list[Any]]:
             if isinstance(step, str):
                 connection.execute(step)
             else:
-                connection.executemany(*step)
+                execute_each(connection, *step)
         except sqlite3.Error:
             pass
     yield connection.execute("SELECT * FROM t").fetchall()

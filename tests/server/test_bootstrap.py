@@ -23,7 +23,7 @@ from raftsql.storage.files import Files
 from raftsql_proto.peers_pb2 import Introduction
 from tests.simulator.faulty_files import Fault, MemoryFiles, PowerLoss
 from tests.support.fake_nodes import DIALER, Node, me
-from tests.support.server import parse_settings, running
+from tests.support.server import parse_settings, running, wait_until_leader
 
 
 def waiting_node(directory: Path, number: int, *flags: str) -> Bootstrap:
@@ -180,6 +180,7 @@ async def test_finishes_bootstrap_after_crash_before_journal_exists(tmp_path: Pa
     assert (tmp_path / "node" / "bootstrap").exists()
     for _ in range(2):
         async with running(tmp_path) as server:
+            await wait_until_leader(server)
             assert server.peers.membership().voters == [1]
         assert not (tmp_path / "node" / "bootstrap").exists()
 
