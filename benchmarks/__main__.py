@@ -26,6 +26,7 @@ from benchmarks.systems.base import System, output_of
 
 SMOKE_SHRINK = 200
 OPT_IN = "large"
+STOP_SIGNALS = signal.SIGINT, signal.SIGTERM, signal.SIGHUP
 
 
 def steps(shrink: int) -> dict[str, Callable[[Runner], None]]:
@@ -148,8 +149,10 @@ def parse_arguments() -> argparse.Namespace:
     return options
 
 
-def _interrupt(signal_number: int, _: object) -> None:
-    signal.signal(signal_number, signal.SIG_IGN)  # A second Ctrl-C must not abort the cleanup.
+def _interrupt(*_: object) -> None:
+    # A second signal must not abort the cleanup.
+    for signal_number in STOP_SIGNALS:
+        signal.signal(signal_number, lambda *_: None)
     raise KeyboardInterrupt
 
 
@@ -158,7 +161,7 @@ def main() -> int:
     options = parse_arguments()
     if not options.no_delay:
         network.enter_namespace()
-    for signal_number in signal.SIGINT, signal.SIGTERM, signal.SIGHUP:
+    for signal_number in STOP_SIGNALS:
         signal.signal(signal_number, _interrupt)
     selected = {
         name: step
