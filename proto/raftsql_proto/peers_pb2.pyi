@@ -386,21 +386,27 @@ class ChecksumResponse(_message.Message):
     def __init__(self, checksum: _Optional[_Union[DatabaseChecksum, _Mapping]] = ..., problem: _Optional[str] = ..., corrupted: bool = ...) -> None: ...
 
 class RepairStatusResponse(_message.Message):
-    __slots__ = ("applied", "vote", "problem")
+    __slots__ = ("applied", "vote", "problem", "has_unverified_writes", "awaits_majority")
     APPLIED_FIELD_NUMBER: _ClassVar[int]
     VOTE_FIELD_NUMBER: _ClassVar[int]
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    HAS_UNVERIFIED_WRITES_FIELD_NUMBER: _ClassVar[int]
+    AWAITS_MAJORITY_FIELD_NUMBER: _ClassVar[int]
     applied: int
     vote: bytes
     problem: str
-    def __init__(self, applied: _Optional[int] = ..., vote: _Optional[bytes] = ..., problem: _Optional[str] = ...) -> None: ...
+    has_unverified_writes: bool
+    awaits_majority: bool
+    def __init__(self, applied: _Optional[int] = ..., vote: _Optional[bytes] = ..., problem: _Optional[str] = ..., has_unverified_writes: bool = ..., awaits_majority: bool = ...) -> None: ...
 
 class RepairRequest(_message.Message):
-    __slots__ = ("hello", "index", "healthy")
+    __slots__ = ("hello", "index", "healthy", "differing")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
     HEALTHY_FIELD_NUMBER: _ClassVar[int]
+    DIFFERING_FIELD_NUMBER: _ClassVar[int]
     hello: PeerHello
     index: int
     healthy: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, hello: _Optional[_Union[PeerHello, _Mapping]] = ..., index: _Optional[int] = ..., healthy: _Optional[_Iterable[int]] = ...) -> None: ...
+    differing: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, hello: _Optional[_Union[PeerHello, _Mapping]] = ..., index: _Optional[int] = ..., healthy: _Optional[_Iterable[int]] = ..., differing: _Optional[_Iterable[int]] = ...) -> None: ...

@@ -145,7 +145,7 @@ class PeersServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Repair(self, request, context):
-        """Notifies the receiver that replicas have diverged. A receiver that differs from the majority
+        """Sends the result of a comparison of the replicas. A receiver that differs from the majority
         repairs itself.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

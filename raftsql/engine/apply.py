@@ -93,9 +93,6 @@ class StateMachine(Writer):
         super().__init__(path, vfs)
         self.pipeline = Pipeline(self)
         self._staged: StagedChunks | None = None
-        self.adopted_term = 0
-        """The term of writes that no voter can reproduce, or 0. This node applies those writes
-        without comparing them, and the other nodes copy the result (see `replica/repair.py`)."""
 
     @classmethod
     def open(cls, path: Path, *, vfs: str = "") -> StateMachine:
@@ -225,7 +222,7 @@ class StateMachine(Writer):
 
     def _compares(self, entry: Entry) -> bool:
         """Return whether a replay of `entry` must have the same results as on the leader."""
-        return entry.term != self.outvoted.term and entry.term != self.adopted_term
+        return entry.term != self.outvoted.term
 
     def _stage(self, entry: Entry) -> None:
         self._check_next(entry)

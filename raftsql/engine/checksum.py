@@ -132,7 +132,10 @@ def compute(
 
 def _cluster_checksums(connection: apsw.Connection) -> dict[str, TableChecksum]:
     position, clock_ms = system_tables.position(connection)
-    facts = connection.execute("SELECT * FROM sqlite_raftsql_facts ORDER BY name").fetchall()
+    facts = connection.execute(
+        "SELECT * FROM sqlite_raftsql_facts WHERE name != ? ORDER BY name",
+        (system_tables.UNVERIFIED,),
+    ).fetchall()
     contents: dict[str, list[Any]] = {
         "position": [(position.index, position.term, clock_ms)],
         "facts": facts,

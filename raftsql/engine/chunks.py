@@ -60,7 +60,7 @@ the number of distinct statements."""
 
 _DISK_HINT: Final = "Free disk space, or split the work into several transactions"
 
-_RECORD: Final = struct.Struct("<BqQI?qq")
+_RECORD: Final = struct.Struct("<BqQI?q")
 """The fixed-size fields of a `LoggedStatement` in a spool. The statement's body follows these
 fields."""
 
@@ -133,7 +133,6 @@ class StatementLog:
                 statement.digest,
                 statement.failed,
                 _NONE if statement.settings is None else statement.settings,
-                _NONE if statement.row_digest is None else statement.row_digest,
             )
             self.spool.append(fields, memoryview(statement.body))
             for sql, times in texts_in(statement.work, statement.body):
@@ -206,11 +205,11 @@ def is_chunk(entry: Entry) -> bool:
 
 def _statements_in(spool: Spool) -> Iterator[LoggedStatement]:
     for record in spool:
-        work, clock_ms, seed, digest, failed, settings, rows = _RECORD.unpack_from(record)
+        work, clock_ms, seed, digest, failed, settings = _RECORD.unpack_from(record)
         body = Raw(memoryview(record)[_RECORD.size :])
         yield LoggedStatement(
             Work(work), body, clock_ms, seed, digest, failed,
-            None if settings == _NONE else settings, None if rows == _NONE else rows,
+            None if settings == _NONE else settings,
         )  # fmt: skip
 
 

@@ -88,7 +88,7 @@ class Diverged(StateMachineStopped):
 
 
 class BuildMismatch(Diverged):
-    """This node can't show that it reproduces a write that a different build has executed."""
+    """A statement has a different result here than on a leader that ran another build."""
 
 
 class UnsupportedVersion(StateMachineStopped):

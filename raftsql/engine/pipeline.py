@@ -148,9 +148,6 @@ class Pipeline:
             writer.pinned.set(clock_ms, seed)
             is_cheap = self.is_cheap_request(write.work, write.body, write.settings)
             request = AutocommitWrite(write.work, write.body)
-            rows = writer.row_digest
-            if rows is not None:
-                rows.start()
             result, has_effect = self._run(request, write.counters, check, is_cheap=is_cheap)
             if result is ABANDONED:
                 return None
@@ -160,10 +157,7 @@ class Pipeline:
                     self.open()  # There is nothing to replay, so later writes may join.
                 return self.append(write, WriteBody([], result=packed), packed, clock_ms, count)
             digest, failed = result_digest(result, packed), isinstance(result, Failed)
-            logged = LoggedStatement(
-                write.work, Raw(request.body), clock_ms, seed, digest, failed,
-                row_digest=None if rows is None else rows.finish(),
-            )  # fmt: skip
+            logged = LoggedStatement(write.work, Raw(request.body), clock_ms, seed, digest, failed)
             counters = None if write.counters == ZERO_COUNTERS else write.counters
             if needs_chunks(request.body):
                 return self._append_large(write, logged, counters, packed)

@@ -5,8 +5,9 @@ has to undo anything. A replay restores the statement's clock and seed, and exec
 with the same function as the leader (`run`). The digest of the result is then compared with the
 leader's digest. A different result means that the data of this node or of the leader is corrupt.
 
-If a different build has executed a write, an equal result is not enough, because that build may
-have stored different values. Such a write must also have an equal row digest (`row_digest.py`).
+If another build has executed a write, a different result may also be caused by the build. An equal
+result is not proof of equal data either, because that build may have stored different values. The
+database therefore records that it has unverified writes (`Writer.has_unverified_writes`).
 """
 
 from __future__ import annotations
@@ -120,11 +121,11 @@ def replay(
 
     Args:
         staged: The statements of a chunked write, which are not in `body`.
-        compare_results: If false, only the success or failure of each statement is compared.
+        compare_results: If false, only the success or failure of each statement is compared. The
+            results of another build are always compared.
 
     Raises:
-        BuildMismatch: A different build executed the command, and this node can't show that it
-            has stored the same rows.
+        BuildMismatch: Another build executed the command, and the outcome is different here.
         Diverged: The command has a different outcome than on the leader.
     """
     sessions, session, sequence = writer.sessions, header.session, header.sequence
@@ -141,11 +142,13 @@ def replay(
     if logged:
         counters = body.counters or ZERO_COUNTERS
         writer.start_write(header.settings, counters if body.interactive else None, index)
-        is_foreign = body.build != writer.build
+        is_other_build = body.build != writer.build
+        if is_other_build:
+            writer.record_unverified_write(index)
         try:
             last = replay_statements(
-                writer, logged, None if body.interactive else counters, compare_results,
-                compare_rows=is_foreign and compare_results,
+                writer, logged, None if body.interactive else counters,
+                compare_results or is_other_build,
             )  # fmt: skip
             if writer.statements.deferred_key_error() is not None:
                 raise Diverged(
@@ -153,7 +156,7 @@ def replay(
                     " foreign key on this node"
                 )
         except Diverged as error:
-            if not is_foreign:
+            if not is_other_build:
                 raise
             raise BuildMismatch(
                 f"entry {index} was executed by build {body.build:08x}, and can't be replayed by"
@@ -170,27 +173,19 @@ def replay_statements(
     logged: Iterable[LoggedStatement],
     counters: Counters | None = None,
     compare_results: bool = True,
-    *,
-    compare_rows: bool = False,
 ) -> bytes:
     """Replay statements, and compare their results with the leader's.
 
     For an autocommit write, `counters` holds the client's counters, and the return value is the
     packed result. For an interactive transaction, `counters` is None and the return value is empty.
-    If `compare_rows` is true, each statement must also have the leader's row digest.
     """
     statements, packed = writer.statements, b""
-    rows = writer.row_digest if compare_rows else None
     result: Done | Failed
     for statement in logged:
         if statement.settings is not None:
             writer.use_settings(statement.settings)
             continue
         work, body = statement.work, statement.body
-        if compare_rows:
-            if rows is None or statement.row_digest is None:
-                raise Diverged(f"a statement has no row digest to compare: {_shown(statement)}")
-            rows.start()
         writer.pinned.set(statement.clock_ms, statement.seed)
         writer.interrupter.start(no_limit)
         try:
@@ -214,10 +209,6 @@ def replay_statements(
             or (failed and not writer.connection.in_transaction)
         ):
             raise _diverged(statement, result)
-        if rows is not None and rows.finish() != statement.row_digest:
-            raise Diverged(
-                f"a statement writes different rows than on the leader: {_shown(statement)}"
-            )
     return packed
 
 

@@ -21,7 +21,12 @@ from raftsql.engine.connection import FORMAT_VERSION
 from raftsql.engine.errors import StateMachineStopped, UnsupportedVersion
 from raftsql.raft.messages import Position
 from raftsql.sql.access import NO_USERS, Access, decode_access
-from raftsql.sql.commands import MAX_CLUSTER_VERSION, ClusterState, decode_cluster_state
+from raftsql.sql.commands import (
+    MAX_CLUSTER_VERSION,
+    ClusterState,
+    decode_cluster_state,
+    decode_number,
+)
 
 TABLES: Final = """
 CREATE TABLE sqlite_raftsql_position(
@@ -77,6 +82,10 @@ WATCHED: Final = "watched"
 
 CLUSTER: Final = "cluster"
 """The key in the facts table for the `ClusterState`."""
+
+UNVERIFIED: Final = "unverified"
+"""The key in the facts table for the index of the last replayed write of another build. The fact is
+deleted after a verification. It differs between nodes, so checksums omit it."""
 
 ACCESS: Final = "access"
 """The key in the facts table for the users and grants (`raftsql.sql.access.Access`)."""
@@ -148,6 +157,8 @@ def get_fact(connection: apsw.Connection, name: str) -> bytes | None:
 
 SET_FACT: Final = "INSERT OR REPLACE INTO sqlite_raftsql_facts VALUES (?, ?)"
 
+DELETE_FACT: Final = "DELETE FROM sqlite_raftsql_facts WHERE name = ?"
+
 
 def set_fact(connection: apsw.Connection, name: str, value: bytes) -> None:
     """Store a named value in the facts table, in the open transaction."""
@@ -175,6 +186,11 @@ def outvoted_leader(connection: apsw.Connection) -> OutvotedLeader:
 def cluster_state(connection: apsw.Connection) -> ClusterState:
     value = get_fact(connection, CLUSTER)
     return ClusterState() if value is None else decode_cluster_state(value)
+
+
+def unverified_index(connection: apsw.Connection) -> int | None:
+    value = get_fact(connection, UNVERIFIED)
+    return None if value is None else decode_number(value)
 
 
 def check_supported(connection: apsw.Connection, state: ClusterState) -> None:

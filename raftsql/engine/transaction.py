@@ -156,8 +156,6 @@ class OpenTransaction:
                 statement.sql, self.settings
             ):
                 self._release_savepoint()
-            if writer.row_digest is not None:
-                writer.row_digest.start()
             writer.pinned.set(self._clock_ms, seed)
             writer.interrupter.start(check)
             result, must_abort = self._run(statement)
@@ -243,11 +241,7 @@ class OpenTransaction:
             is_cheap = self._pipeline.is_cheap_statement(statement.sql, self.settings)
         digest = digest_in_transaction(statements, result)
         self._all_cheap &= is_cheap
-        rows = self._writer.row_digest
-        logged = LoggedStatement(
-            work, Raw(body), self._clock_ms, seed, digest, failed,
-            row_digest=None if rows is None else rows.finish(),
-        )  # fmt: skip
+        logged = LoggedStatement(work, Raw(body), self._clock_ms, seed, digest, failed)
         return self.logged.append(logged)
 
     def find_changed_read(

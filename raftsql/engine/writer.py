@@ -19,7 +19,6 @@ from raftsql.engine.connection import open_writer
 from raftsql.engine.errors import DatabaseLocked, Interrupted, StateMachineStopped, fatal_error_for
 from raftsql.engine.fingerprint import build_id
 from raftsql.engine.interrupt import PROGRESS_STEPS, Interrupter
-from raftsql.engine.row_digest import RowDigest
 from raftsql.engine.sessions import MAX_UNSAVED_BYTES, Sessions
 from raftsql.engine.statements import Statements
 from raftsql.engine.system_tables import OutvotedLeader
@@ -96,6 +95,11 @@ class Writer:
         self.applied, self.clock_ms = system_tables.position(self.connection)
         self.membership = system_tables.get_fact(self.connection, system_tables.MEMBERSHIP) or b""
         self.outvoted = system_tables.outvoted_leader(self.connection)
+        self._unverified_index = system_tables.unverified_index(self.connection)
+        """The index of the last write of another build that this database has replayed, if any."""
+        self._stored_unverified_index = self._unverified_index
+        self.verified_index = 0
+        """All members are known to have had equal data after this entry. The event loop sets it."""
         self.sessions = Sessions(self.connection)
         self._committed = (self.clock_ms, self.membership, self.access, self.watched)
         """The in-memory replicated state as of the last commit."""
@@ -120,10 +124,6 @@ class Writer:
         if self.watched.until_ms:
             self.recorder = Recorder(self.statements, self.pinned)
         self.cluster = system_tables.cluster_state(self.connection)
-        self.row_digest: RowDigest | None = None
-        """The source of row digests, or None if all members run the same build."""
-        if self.cluster.has_mixed_builds:
-            self.row_digest = RowDigest(self.statements, self.authorizer)
 
     def _on_busy(self, tries: int) -> bool:
         if self.interrupter.is_shutting_down:
@@ -228,6 +228,26 @@ class Writer:
             )
         self.outvoted = leader
 
+    @property
+    def has_unverified_writes(self) -> bool:
+        """Whether a write of another build was replayed after the last successful verification."""
+        index = self._unverified_index
+        return index is not None and index > self.verified_index
+
+    def record_unverified_write(self, index: int) -> None:
+        """Record that entry `index` is a write of another build. `commit` stores the record."""
+        self._unverified_index = index
+
+    def _store_unverified_index(self) -> None:
+        index = self._unverified_index if self.has_unverified_writes else None
+        if index == self._stored_unverified_index:
+            return
+        if index is None:
+            self._control.execute(system_tables.DELETE_FACT, (system_tables.UNVERIFIED,))
+        else:
+            self._control.execute(system_tables.SET_FACT, (system_tables.UNVERIFIED, encode(index)))
+        self._stored_unverified_index = index
+
     def change_access(self, change: Change, by: int, index: int) -> None:
         """Change users or grants in the open transaction. Removing a user closes its sessions.
 
@@ -266,6 +286,7 @@ class Writer:
         self.authorizer.internal = True
         if self.recorder is not None:
             self.recorder.save()
+        self._store_unverified_index()
         self.sessions.save(last.index, last.term, self.clock_ms)
         if self.statements.state.needs_reload and self.authorizer.readers_are_stale:
             self._invalidate_readers()
@@ -273,8 +294,7 @@ class Writer:
         self.applied = Position(index=last.index, term=last.term)
         self._committed = (self.clock_ms, self.membership, self.access, self.watched)
         self.statements.state.end_transaction()
-        hooks = (self.recorder is not None, self.row_digest is not None)
-        if hooks != (bool(self.watched.until_ms), self.cluster.has_mixed_builds):
+        if bool(self.watched.until_ms) != (self.recorder is not None):
             self.reconnect()  # SQLite compiles statements differently with a preupdate hook.
         self._restore_like()
 

@@ -33,6 +33,7 @@ from raftsql.replica.background_jobs import JobCancelled, NoChecksum
 from raftsql.replica.executor import JobThread
 from raftsql.replica.file_store import shrink
 from raftsql.replica.loop import ReplicaLoop
+from raftsql.replica.repair import Report
 from raftsql.sql.commands import THROTTLED, CommandKind
 from raftsql_proto import admin_pb2
 
@@ -222,7 +223,10 @@ async def verify(
     report = comparison_report(checksums, voters=membership.voters, leader=replica_loop.node.id)
     if report["differences"]:
         log.error("replicas have diverged at log index %d: %s", index, report["differences"])
-    report["repaired"] = _repair(replica_loop, file_transfer, checksums, report, index)
+    result = repair_report(index, checksums, report)
+    report["repaired"] = [] if result is None else result.differing
+    if result is not None:
+        _send_report(replica_loop, file_transfer, membership.members, result)
     for member in checksums:
         if member.corrupted:
             log.error("node %d is corrupted and must be replaced: %s", member.node, member.problem)
@@ -233,34 +237,35 @@ async def verify(
     return {"index": index, **report}
 
 
-def _repair(
+def repair_report(
+    index: int, checksums: Sequence[NodeChecksum], comparison: Mapping[str, Any]
+) -> Report | None:
+    """Return what the members must learn from a comparison, or None if there is no majority."""
+    if not comparison["majority"]:
+        return None
+    differing = sorted({node for table in comparison["differences"] for node in table["nodes"]})
+    compared = [member.node for member in checksums if member.checksum is not None]
+    return Report(index, [node for node in compared if node not in differing], differing)
+
+
+def _send_report(
     replica_loop: ReplicaLoop,
     file_transfer: FileTransfer,
-    checksums: Sequence[NodeChecksum],
-    report: Mapping[str, Any],
-    index: int,
-) -> list[NodeId]:
-    """Start a repair on the nodes that differ from the majority, and return their IDs.
+    members: Collection[NodeId],
+    report: Report,
+) -> None:
+    """Send `report` to all members, which starts a repair on those that differ.
 
-    The leader's own repair is delayed, so that it can send the report first.
+    The other members need the report too. They may have unverified writes, wait for a majority, or
+    be the next leader, which verifies again after a repair. The leader's own repair is delayed, so
+    that it can respond first.
     """
-    differing = sorted({node for table in report["differences"] for node in table["nodes"]})
-    if not report["majority"]:
-        return []
-    healthy = [
-        member.node
-        for member in checksums
-        if member.checksum is not None and member.node not in differing
-    ]
-    # Notify every node, so that whichever is the leader after the repair verifies the cluster
-    # again.
-    for node in (member.node for member in checksums) if differing else ():
+    for node in members:
         if node == replica_loop.node.id:
             handle = replica_loop.repair_runner.handle_report
-            replica_loop.loop.call_later(STOP_SECONDS, handle, index, healthy)
+            replica_loop.loop.call_later(STOP_SECONDS, handle, report)
         else:
-            file_transfer.report_later(node, index, healthy)
-    return differing
+            file_transfer.report_later(node, report)
 
 
 def comparison_report(

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from itertools import product
 from typing import Any, Final
 
@@ -39,7 +39,7 @@ from raftsql.replica.executor import JobThread
 from raftsql.replica.file_store import FileStore, PartialFile, free
 from raftsql.replica.install import FetchedSnapshot, FileMissing
 from raftsql.replica.loop import ReplicaLoop
-from raftsql.replica.repair import RepairStatus
+from raftsql.replica.repair import RepairStatus, Report
 from raftsql.sql.commands import Restore
 from raftsql_proto import peers_pb2 as wire
 from raftsql_proto.peers_pb2_grpc import PeersStub
@@ -184,32 +184,36 @@ class FileTransfer:
             response = await self.dialer.call(address, "RepairStatus", request, STATUS_SECONDS)
         except Unreachable:
             return None
+        vote = response.vote if response.HasField("vote") else None
         return RepairStatus(
-            node, response.applied, response.vote if response.HasField("vote") else None
+            node, response.applied, vote, response.has_unverified_writes, response.awaits_majority
         )
 
-    def report_later(self, node: NodeId, index: int, healthy: Sequence[NodeId]) -> None:
-        """Report a divergence at `index` to `node` in the background.
-
-        `healthy` lists the nodes that agree with the majority.
-        """
-        task = asyncio.ensure_future(self._report(node, index, healthy))
+    def report_later(self, node: NodeId, report: Report) -> None:
+        """Send `report` to `node` in the background."""
+        task = asyncio.ensure_future(self._report(node, report))
         self._reports.add(task)
         task.add_done_callback(self._reports.discard)
 
-    async def _report(self, node: NodeId, index: int, healthy: Sequence[NodeId]) -> None:
-        request = wire.RepairRequest(hello=self._me.hello(node), index=index, healthy=healthy)
+    async def _report(self, node: NodeId, report: Report) -> None:
+        request = wire.RepairRequest(
+            hello=self._me.hello(node),
+            index=report.position,
+            healthy=report.majority,
+            differing=report.differing,
+        )
         for _ in range(MAX_REPORT_ATTEMPTS):
             try:
                 await self.dialer.call(self._address_of(node), "Repair", request, PART_SECONDS)
                 return
             except Unreachable:
                 await asyncio.sleep(REPORT_PAUSE_SECONDS)
-        log.error(
-            "cannot notify node %d of the divergence; run `raftsql verify` when it is reachable "
-            "again",
-            node,
-        )
+        if node in report.differing:
+            log.error(
+                "cannot notify node %d of the divergence; run `raftsql verify` when it is"
+                " reachable again",
+                node,
+            )
 
     async def prefetch(self, node: NodeId, address: str, restore: Restore, seconds: float) -> str:
         """Ask a node to fetch a restore file from this node. Return an empty string on success, or
@@ -366,14 +370,17 @@ class FileTransfer:
         self, request: wire.EntryRequest, context: Context
     ) -> wire.RepairStatusResponse:
         status = self._replica_loop.repair.status(request.index)
-        return wire.RepairStatusResponse(applied=status.applied, vote=status.vote)
+        return wire.RepairStatusResponse(
+            applied=status.applied,
+            vote=status.vote,
+            has_unverified_writes=status.has_unverified_writes,
+            awaits_majority=status.awaits_majority,
+        )
 
     async def Repair(self, request: wire.RepairRequest, context: Context) -> wire.TaskResponse:
-        """Handle the leader's report that replicas have diverged, which may start a repair."""
-        started = self._replica_loop.repair_runner.handle_report(
-            request.index, list(request.healthy)
-        )
-        return wire.TaskResponse(accepted=started)
+        """Handle the result of a comparison of the replicas, which may start a repair."""
+        report = Report(request.index, list(request.healthy), list(request.differing))
+        return wire.TaskResponse(accepted=self._replica_loop.repair_runner.handle_report(report))
 
     async def Prefetch(self, request: wire.PrefetchRequest, context: Context) -> wire.TaskResponse:
         """Fetch a restore file from the calling node, which is about to propose the restore
@@ -584,5 +591,11 @@ async def checksum_at(replica_loop: ReplicaLoop, index: int) -> Checksum:
     """Wait until the entry at `index` is applied, and return this node's checksum at that index.
     Raises NoChecksum."""
     checksums = replica_loop.installer.checksums
-    await until(lambda: checksums.known(index) or replica_loop.node.log.applied >= index, math.inf)
+
+    def is_reached() -> bool:
+        return checksums.known(index) or replica_loop.node.log.applied >= index
+
+    await until(lambda: is_reached() or replica_loop.repair.awaits_majority, math.inf)
+    if not is_reached():
+        raise NoChecksum("this node has diverged at an earlier entry, and waits for a majority")
     return await checksums.of(index)

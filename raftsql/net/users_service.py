@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import difflib
+import logging
 from contextlib import suppress
 from typing import Final
 
@@ -44,6 +45,8 @@ from raftsql.sql.commands import CommandKind, Failed, Settings, decode_result, e
 from raftsql_common.frames import decode_rows
 from raftsql_proto import users_pb2
 from raftsql_proto.users_pb2_grpc import UsersStub
+
+log = logging.getLogger("raftsql.net")
 
 CHANGE_SECONDS: Final = 10.0
 
@@ -93,15 +96,25 @@ class UsersService(LeaderService):
         The older secrets can then be removed without a password change. Runs until it is canceled.
         """
         replica_loop, secret = self.running, self._authenticator.secret
+        reported: set[bytes] = set()
         while True:
             await asyncio.sleep(REENCRYPT_POLL_SECONDS)
             if not replica_loop.replica.leads:
                 continue
             for user in self._authenticator.users_to_reencrypt():
-                # After a failure, the user is still counted in the status, and is tried again.
-                with suppress(DecryptionError, ProposalFailed):
+                try:
                     verifier = secret.decrypt(user.secret, user.name)
-                    change = Reencrypt(user.name, user.secret, secret.encrypt(verifier, user.name))
+                except DecryptionError:
+                    if user.secret not in reported:
+                        reported.add(user.secret)
+                        log.error(
+                            "cannot decrypt the password of user %r with any cluster secret; add"
+                            " the old secret to the secret file, or set a new password", user.name,
+                        )  # fmt: skip
+                    continue
+                change = Reencrypt(user.name, user.secret, secret.encrypt(verifier, user.name))
+                # After a failure, the user is still counted in the status, and is tried again.
+                with suppress(ProposalFailed):
                     await propose(replica_loop, CommandKind.ACCESS, encode(change), CHANGE_SECONDS)
 
     # The gRPC methods.

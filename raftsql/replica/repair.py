@@ -5,7 +5,7 @@ entries, but it applies nothing and serves no requests until the fault is resolv
 that state. Its driver repeatedly collects the voters' statuses, passes them to `next_action`, and
 carries out the result. The driver is `repair_runner.py` in production, and the simulator in tests.
 
-There are five kinds of fault:
+There are four kinds of fault:
 
 * `StuckReader`: another process keeps the WAL from restarting. The data is correct, so the node
   only reopens its database (see `server/local_reads.py`).
@@ -15,10 +15,6 @@ There are five kinds of fault:
   fetches a snapshot from one of them.
 * `Divergence`: an entry produced a different result here than on its leader. Either node can be the
   corrupt one, so the voters decide.
-* `ForeignWrite`: a different build executed an entry, and this node can't show that it gets the
-  same rows. The leader's rows are correct, because clients may have read them, so there is no vote.
-  The node fetches a snapshot from any node that has applied the entry. If all voters have stopped
-  at the entry, the voter with the lowest ID applies the entry anyway, and the others copy its data.
 
 In a divergence, a node that stopped at the entry votes with the checksum of its data. A node that
 has applied the entry votes for the leader's data, because it got the leader's result.
@@ -33,6 +29,14 @@ has applied the entry votes for the leader's data, because it got the leader's r
 In the last case, the nodes of the majority store their agreed checksum in the database
 (`OutvotedLeader`), and keep voting with that checksum. Otherwise, a voter that reaches the entry
 later would see that they have applied it, and count them as agreeing with the leader.
+
+Different builds add two rules, because a healthy node can then get a different result:
+
+* If another build executed the entry, the node never outvotes the leader. The write may have been
+  acknowledged, and the leader's data may be correct.
+* If the node or a member of the majority has unverified writes, the vote doesn't show that the
+  majority's data is healthy. The node then waits until a verification finds a majority that has
+  applied the entry and has equal checksums (see `server/upgrades.py`).
 
 See docs/decisions/0015-divergence.md and docs/decisions/0030-rolling-upgrades.md.
 """
@@ -84,9 +88,10 @@ CONFLICT: Final = (
     " Decide which data to keep (docs/operations/runbooks/divergence.md)"
 )
 
-NO_SOURCE: Final = (
-    "no reachable node has applied entry {index}. Start any voter that is down, or restart this"
-    " node with the build that executed the entry (docs/operations/upgrade.md)"
+OTHER_BUILD: Final = (
+    "no majority of voters has applied entry {index} and agrees on a checksum yet. If this"
+    " persists, start any voter that is down, or restart this node with the build that executed"
+    " the entry (docs/operations/upgrade.md)"
 )
 
 
@@ -101,6 +106,10 @@ class RepairStatus(NamedTuple):
     The vote is None if the node has not reached the entry, or if the node's data is known to be
     wrong.
     """
+    has_unverified_writes: bool = False
+    """Whether the node has replayed a write of another build since the last verification."""
+    awaits_majority: bool = False
+    """Whether the node has stopped at any entry, and waits for a majority."""
 
 
 # Faults.
@@ -122,8 +131,12 @@ class Divergence(Struct):
     index: int
     term: int
     """The term of the diverging entry. The term identifies the leader that executed the entry."""
+    is_other_build: bool
+    """Whether that leader ran a different build than this node."""
     checksum: bytes | None = None
     """The checksum of this node's data, which is used as its vote. None until computed."""
+    verified_majority: Sequence[NodeId] = ()
+    """The majority that had equal checksums in the latest verification after the entry."""
     has_source: bool = False
     """Whether a majority agrees on different data, so this node's data may be replaced."""
 
@@ -135,13 +148,7 @@ class StuckReader(Struct, frozen=True):
     )
 
 
-class ForeignWrite(Struct, frozen=True):
-    reason: str
-    index: int
-    term: int
-
-
-Fault: TypeAlias = StuckReader | ApplyFailed | Outvoted | Divergence | ForeignWrite
+Fault: TypeAlias = StuckReader | ApplyFailed | Outvoted | Divergence
 
 
 # Actions.
@@ -168,25 +175,25 @@ class Reopen(Struct, frozen=True):
     """Reopen the database.
 
     If `outvoted` is set, also record in the database that a majority found the data of the leader
-    `outvoted` to be corrupt. If `adopted_term` is set, apply the writes of that term without
-    comparing their results.
+    `outvoted` to be corrupt.
     """
 
     outvoted: OutvotedLeader | None = None
     evicts_readers: bool = False
     """Whether to invalidate the read snapshots of other processes."""
-    adopted_term: int = 0
 
 
 Action: TypeAlias = Wait | ComputeChecksum | Fetch | Reopen
 
 
 class Report(NamedTuple):
-    """A notification that `node` has diverged from the majority, starting at `position`."""
+    """The result of comparing the nodes' data at entry `position`."""
 
-    node: NodeId
     position: int
     majority: Sequence[NodeId]
+    """The nodes that have the same data as a majority of voters."""
+    differing: Sequence[NodeId]
+    """The nodes that have other data. A node that was not compared is in neither list."""
 
 
 class Repair:
@@ -242,11 +249,15 @@ class Repair:
         vote = None
         if isinstance(fault, Divergence) and fault.index == index:
             vote = fault.checksum
-        elif isinstance(fault, ForeignWrite) and fault.index == index:
-            vote = b"node %d" % self._node.id  # This node has stopped, but agrees with no other.
         elif machine.applied.index >= index and not isinstance(fault, Outvoted):
             vote = machine.outvoted.checksum
-        return RepairStatus(self._node.id, machine.applied.index, vote)
+        return RepairStatus(
+            self._node.id,
+            machine.applied.index,
+            vote,
+            machine.has_unverified_writes,
+            self.awaits_majority,
+        )
 
     # Detecting faults.
 
@@ -257,31 +268,34 @@ class Repair:
         # repair is waiting, and that repair must still finish.
         former = decode(machine.membership).voters if machine.membership else ()
         has_peers = bool({*node.membership.voters, *former} - {node.id})
-        is_foreign = isinstance(error, BuildMismatch)
-        if self.fault is not None or not (is_foreign or (has_peers and is_repairable(error))):
+        is_other_build = isinstance(error, BuildMismatch)
+        if self.fault is not None or not (is_other_build or (has_peers and is_repairable(error))):
             return None
         applied = machine.applied.index
         if not isinstance(error, Diverged):
             return ApplyFailed(str(error), max(node.applying_index, applied))
         term = node.log.term(applied + 1)
         assert term is not None, "the entry being applied must be in the log"
-        if is_foreign:
-            return ForeignWrite(str(error), applied + 1, term)
-        fault = Divergence(str(error), applied + 1, term)
+        fault = Divergence(str(error), applied + 1, term, is_other_build)
         if fault.term == machine.outvoted.term:
             fault.checksum = machine.outvoted.checksum
         return fault
 
-    def fault_of_report(self, index: int, majority: Sequence[NodeId]) -> Fault | None:
-        """Return the fault implied by a report of a divergence at entry `index`.
-
-        Return None if this node is part of the majority, or has been repaired since that entry.
-        """
-        self.differed_at = max(self.differed_at, index)
-        members = [node for node in majority if node in self._node.membership.members]
-        if self.fault is not None or self._replica.stopped or self._repaired_index >= index:
+    def handle_report(self, report: Report) -> Fault | None:
+        """Record the result of a comparison, and return the new fault that it implies, if any."""
+        index, fault, me = report.position, self.fault, self._node.id
+        members = [node for node in report.majority if node in self._node.membership.members]
+        if report.differing:
+            self.differed_at = max(self.differed_at, index)
+        if set(members) == set(self._node.membership.members):
+            self._replica.io.machine.verified_index = index
+        if not members or me in members:
             return None
-        if not members or self._node.id in members:
+        if isinstance(fault, Divergence) and fault.index <= index:
+            fault.verified_majority = members
+        if fault is not None or self._replica.stopped:
+            return None
+        if me not in report.differing or self._repaired_index >= index:
             return None
         names = ", ".join(f"node {node}" for node in members)
         return Outvoted(f"its data differs from the majority ({names}) at entry {index}", members)
@@ -291,16 +305,10 @@ class Repair:
     def begin(self, fault: Fault, now_ms: int) -> None:
         """Stop applying entries and serving requests."""
         is_consecutive = self.count and now_ms - self._finished_ms < CONSECUTIVE_MS
+        self._consecutive = self._consecutive + 1 if is_consecutive else 1
         self._not_before_ms = now_ms
-        if isinstance(fault, ForeignWrite):
-            # The delay must not grow, because this node takes over when the leader is upgraded.
-            self._consecutive = 0
-            if is_consecutive:
-                self._not_before_ms = self._finished_ms + BACKOFF_MS
-        else:
-            self._consecutive = self._consecutive + 1 if is_consecutive else 1
-            if self._consecutive > 1:
-                self._not_before_ms += min(BACKOFF_MS << (self._consecutive - 2), MAX_BACKOFF_MS)
+        if self._consecutive > 1:
+            self._not_before_ms += min(BACKOFF_MS << (self._consecutive - 2), MAX_BACKOFF_MS)
         self.count += 1
         self.fault, self._waits_for = fault, ""
         self._replica.suspend(self.reason, is_outvoted=isinstance(fault, Outvoted))
@@ -311,8 +319,6 @@ class Repair:
         The list is empty if `next_action` needs no statuses.
         """
         fault, me, membership = self.fault, self._node.id, self._node.membership
-        if isinstance(fault, ForeignWrite):
-            return fault.index, [node for node in membership.members if node != me]
         if not isinstance(fault, Divergence) or fault.checksum is None:
             return 0, []
         return fault.index, [node for node in membership.voters if node != me]
@@ -330,8 +336,6 @@ class Repair:
         match fault:
             case Divergence():
                 return self._resolve(fault, [self.status(fault.index), *statuses])
-            case ForeignWrite():
-                return self._find_source(fault, [self.status(fault.index), *statuses])
             case Outvoted():
                 # The snapshot must contain every write that this node may have acknowledged.
                 return Fetch(fault.majority, self._replica.io.machine.applied.index)
@@ -341,39 +345,22 @@ class Repair:
             case _:
                 return Reopen()
 
-    def _find_source(self, fault: ForeignWrite, statuses: Collection[RepairStatus]) -> Action:
-        """Choose the node whose result of a foreign write this node takes."""
-        node, voters = self._node, self._node.membership.voters
-        reached = [status for status in statuses if status.vote is not None]
-        if ahead := [status for status in reached if status.applied >= fault.index]:
-            ahead.sort(key=lambda status: (status.node != node.leader, -status.applied))
-            return Fetch([status.node for status in ahead], fault.index)
-        # If this node has adopted the term already, the write has failed on this build.
-        may_adopt = node.id == min(voters) and fault.term != self._replica.io.machine.adopted_term
-        if not (may_adopt and {status.node for status in reached} >= set(voters)):
-            return self.wait_for(NO_SOURCE.format(index=fault.index))
-        log.warning(
-            "no voter can reproduce entry %d: this node applies the remaining writes of term %d"
-            " with its own build, and their results can differ from those that clients received",
-            fault.index, fault.term,
-        )  # fmt: skip
-        self.differed_at = max(self.differed_at, fault.index)
-        return Reopen(adopted_term=fault.term)
-
     def _resolve(self, fault: Divergence, statuses: Collection[RepairStatus]) -> Action:
+        fault.has_source = bool(fault.verified_majority)
+        if fault.verified_majority:
+            return Fetch(fault.verified_majority, fault.index)
+        if fault.is_other_build:
+            return self.wait_for(OTHER_BUILD.format(index=fault.index))
         voters = self._node.membership.voters
         majority = majority_of(statuses, voters)
         ahead = [status for status in statuses if status.applied >= fault.index]
-        fault.has_source = False
         if not majority:
             return self.wait_for(NO_MAJORITY.format(index=fault.index))
         if self._node.id in majority:
             self.differed_at = max(self.differed_at, fault.index)
-            self._reports += [
-                Report(status.node, fault.index, majority)
-                for status in ahead
-                if status.vote is not None and status.node not in majority
-            ]
+            differing = [s.node for s in ahead if s.vote is not None and s.node not in majority]
+            if differing:
+                self._reports.append(Report(fault.index, majority, differing))
             if fault.term != self._replica.io.machine.outvoted.term:
                 assert fault.checksum is not None, "this node must have voted"
                 log.error(
@@ -386,6 +373,8 @@ class Repair:
             majority = majority_of(ahead, voters)
             if not majority:
                 return self.wait_for(CONFLICT.format(index=fault.index))
+        if any(s.has_unverified_writes for s in statuses if s.node in (self._node.id, *majority)):
+            return self.wait_for(NO_MAJORITY.format(index=fault.index))
         fault.has_source = True
         return Fetch(majority, fault.index)
 
@@ -397,7 +386,7 @@ class Repair:
         return Wait(POLL_MS)
 
     def take_reports(self) -> list[Report]:
-        """Return the divergence reports that the caller must send to other nodes."""
+        """Return the reports that the caller must send to their differing nodes."""
         reports, self._reports = self._reports, []
         return reports
 

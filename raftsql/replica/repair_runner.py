@@ -22,10 +22,10 @@ from raftsql.replica.repair import (
     ComputeChecksum,
     Fault,
     Fetch,
-    ForeignWrite,
     Outvoted,
     Reopen,
     Repair,
+    Report,
     StuckReader,
     Wait,
 )
@@ -67,9 +67,9 @@ class RepairRunner:
         """Start a repair after a state machine error. Return False if no repair can help."""
         return self._begin(self._repair.fault_of_error(error), error)
 
-    def handle_report(self, index: int, majority: Sequence[NodeId]) -> bool:
-        """Start a repair if this node is not in `majority`. Return whether a repair started."""
-        return self._begin(self._repair.fault_of_report(index, majority))
+    def handle_report(self, report: Report) -> bool:
+        """Start a repair if this node differs from the majority. Return whether one started."""
+        return self._begin(self._repair.handle_report(report))
 
     def evict_readers(self) -> None:
         """Reopen the database, so that no other process has a read snapshot."""
@@ -90,10 +90,7 @@ class RepairRunner:
         if isinstance(fault, Outvoted):
             self._installer.jobs.cancel()  # No backup or snapshot may be made of corrupt data.
         self._repair.begin(fault, self._now_ms())
-        if isinstance(fault, ForeignWrite):
-            log.warning("%s", self._repair.reason)  # This is expected during an upgrade.
-        else:
-            log.error("%s", self._repair.reason, exc_info=error)
+        log.error("%s", self._repair.reason, exc_info=error)
         self._task = asyncio.create_task(self._run())
         self._wake()
         return True
@@ -132,7 +129,8 @@ class RepairRunner:
         statuses = [status for status in responses if status is not None]
         action = self._repair.next_action(statuses, self._now_ms())
         for report in self._repair.take_reports():
-            files.report_later(*report)
+            for node in report.differing:
+                files.report_later(node, report)
         return action
 
     async def _perform(self, action: Action) -> None:
@@ -163,7 +161,6 @@ class RepairRunner:
         if not self._stores.machine.is_stopped:
             return  # A snapshot from the leader was installed first.
         self._installer.reopen_database(evicts_readers=action.evicts_readers)
-        self._stores.machine.adopted_term = action.adopted_term
         if action.outvoted is not None:
             self._stores.machine.record_outvoted(action.outvoted)
 

@@ -11,7 +11,7 @@ from typing import NamedTuple, Protocol
 from raftsql.raft.messages import Envelope, NodeId
 from raftsql.raft.ready import RoleChange
 from raftsql.replica.install import FetchedSnapshot
-from raftsql.replica.repair import RepairStatus
+from raftsql.replica.repair import RepairStatus, Report
 from raftsql.sql.commands import Restore
 
 
@@ -37,11 +37,8 @@ class PeerFiles(Protocol):
         Return None if unreachable.
         """
 
-    def report_later(self, node: NodeId, index: int, majority: Sequence[NodeId], /) -> None:
-        """Report a divergence at `index` to `node` in the background.
-
-        `majority` lists the nodes that agree.
-        """
+    def report_later(self, node: NodeId, report: Report, /) -> None:
+        """Send `report` to `node` in the background."""
 
 
 class Release(NamedTuple):

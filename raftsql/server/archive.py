@@ -22,6 +22,7 @@ A file that is missing, corrupted or from a different history is reported, never
 
 from __future__ import annotations
 
+import logging
 import re
 import tempfile
 import zlib
@@ -56,6 +57,8 @@ from raftsql.server.encryption import DecryptionError, Identity, IdentityRequire
 from raftsql.sql.commands import USER_SHIFT, CommandKind, texts_of
 from raftsql.storage.segment import KINDS
 from raftsql_common.tokens import QUOTED, WORD, ascii_upper, tokenize
+
+log = logging.getLogger("raftsql.server")
 
 _TIME: Final = r"(\d{8}T\d{6}\.\d{3})Z"
 
@@ -552,9 +555,15 @@ class Archive:
                     raise _UnusableBaseBackup(
                         f"{base.name} was renamed: it is a backup at entry {machine.applied.index}"
                     )
+                machine.verified_index = base.last  # Report only the writes that are replayed here.
                 for segment in segments:
                     progress(f"applying entry {segment.first} of {last}")
                     self._apply(machine, segment, last)
+                if machine.has_unverified_writes:
+                    log.warning(
+                        "some writes were executed by another build. They had the same results"
+                        " here, but computed values may differ (docs/operations/upgrade.md)"
+                    )
         except StateMachineStopped as error:
             raise ArchiveError(f"cannot replay the entries after {base.last}: {error}") from error
         # Leaving WAL mode checkpoints the rest of the WAL into the database file.

@@ -305,7 +305,7 @@ class Archiver:
         self._end = content.last
         if has_writes:
             self._since_bytes += size
-        if restore is not None or any(map(_is_foreign, entries)):
+        if restore is not None or any(map(_is_of_other_build, entries)):
             self._start = self._end.index  # Later points need a base backup after these entries.
         return is_full or self._end.index < applied.index
 
@@ -400,8 +400,8 @@ async def run_in_daemon(job: Callable[..., T], *arguments: object) -> T:
     return await asyncio.wrap_future(done)
 
 
-def _is_foreign(entry: Entry) -> bool:
-    """Return whether another build executed `entry`. This build may be unable to replay it."""
+def _is_of_other_build(entry: Entry) -> bool:
+    """Return whether another build executed `entry`. A replay may store other values."""
     return entry.kind is EntryKind.COMMAND and build_of(entry.payload) not in (None, build_id())
 
 

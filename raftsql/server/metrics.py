@@ -103,6 +103,12 @@ METRICS: Final = (
         "1 if the node has diverged and no majority of voters agrees on a checksum",
     ),
     Spec(
+        "unverified_writes",
+        GAUGE,
+        "1 if the node has replayed a write of another build since all members were last found to"
+        " be equal",
+    ),
+    Spec(
         "clock_offset_seconds",
         GAUGE,
         "Offset of this node's clock from the other nodes' clocks (positive if it is ahead)",
@@ -298,6 +304,7 @@ def _replica_values(replica_loop: ReplicaLoop, status: NodeStatus) -> dict[str, 
             0, (replica_loop.machine.clock_ms - replica_loop.clock.now_ms()) / 1000
         ),
         "repair_waiting_for_majority": replica_loop.repair.awaits_majority,
+        "unverified_writes": status.unverified_writes,
         "transactions_timed_out": scheduler.timed_out,
         "concurrent_transactions_open": scheduler.concurrent_count,
         "concurrent_commits": scheduler.concurrency.commits,

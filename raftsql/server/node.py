@@ -51,7 +51,7 @@ from raftsql.server.logs import ExitContext, LogContext
 from raftsql.server.peers import Peers
 from raftsql.server.settings import ServeSettings, group_id, is_loopback, requires_login
 from raftsql.server.status import describe
-from raftsql.server.upgrades import track_releases
+from raftsql.server.upgrades import track_cluster_version, verify_other_builds
 from raftsql.sql.classify import Mode
 from raftsql.storage.datadir import DataDir
 from raftsql.storage.files import Files
@@ -203,7 +203,9 @@ class NodeServer:
             self._spawn(LocalReads(stores.shared, replica_loop).run())
         self._restart_archiver(replica_loop)
         self._spawn(self._verify_periodically(replica_loop))
-        self._spawn(track_releases(replica_loop, lambda: self._spawn(self._verify_upgrade())))
+        self._spawn(track_cluster_version(replica_loop))
+        verify = partial(self.admin.verify, VERIFY_TIMEOUT_SECONDS, throttled=True)
+        self._spawn(verify_other_builds(replica_loop, verify))
         if me.dialer.secret.is_rotating:
             self._spawn(self.users.reencrypt_passwords())
         if me.dialer.certificates is None and not is_loopback(settings.listen):
@@ -254,18 +256,6 @@ class NodeServer:
                 continue
             if report["equal"] and report["complete"]:
                 equal_at, attempts = report["index"], 0
-
-    async def _verify_upgrade(self) -> None:
-        """Compare the checksums of all nodes, which run the same build again."""
-        try:
-            report = await self.admin.verify(VERIFY_TIMEOUT_SECONDS, throttled=True)
-        except ProposalFailed as error:
-            log.warning("cannot verify the replicas after the upgrade: %s", error)
-            return
-        if report["equal"] and report["complete"]:
-            log.info("verified the replicas after the upgrade: all nodes are equal")
-        else:
-            log.warning("cannot confirm that the replicas are equal; run `raftsql verify`")
 
     def reconfigure(self, settings: ServeSettings) -> None:
         """Apply the reloadable settings to the running node."""

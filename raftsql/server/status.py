@@ -117,7 +117,7 @@ class NodeStatus(Struct, kw_only=True):
     archive: dict[str, Any] | None = None
     last_verify: dict[str, Any] | None = None
     cluster_version: int = 0
-    mixed_builds: bool = False
+    unverified_writes: bool = False
     passwords_to_reencrypt: int = 0
 
 
@@ -181,7 +181,7 @@ def replica_status(replica_loop: ReplicaLoop, address: str) -> NodeStatus:
         members=member_statuses(replica_loop, status),
         removed=list(status.membership.removed),
         cluster_version=stores.machine.cluster.version,
-        mixed_builds=stores.machine.cluster.has_mixed_builds,
+        unverified_writes=stores.machine.has_unverified_writes,
     )
 
 

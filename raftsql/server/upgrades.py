@@ -1,72 +1,138 @@
-"""Keeps the cluster version and the mixed-builds flag in the log up to date.
+"""The leader's tasks in a rolling upgrade: raising the cluster version, and comparing the replicas.
 
-Nodes learn each other's releases from the handshake. The leader periodically derives a
-`ClusterState` from those releases, and proposes the state if it has changed. Learners count like
-voters, because they apply the same log.
+Nodes learn each other's releases from the handshake. The leader raises the cluster version when all
+members support a higher one. Learners count like voters, because they apply the same log. A node
+that is too old for the cluster version stops before the entry that raises the version.
 
-Safety doesn't depend on this information being current. A node that is too old for the cluster
-version stops before the entry that raises the version, and a node never commits another build's
-write unchecked. See docs/decisions/0030-rolling-upgrades.md.
+A node that replays a write of another build may store different values than the leader. Its
+database records that it has *unverified writes*. The leader polls the members, and compares their
+checksums until no member has unverified writes. Only a verification in which all members are equal
+clears the record, so the last write of another build is always followed by a comparison.
+
+See docs/decisions/0030-rolling-upgrades.md.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection
-from typing import Final
+import time
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from typing import Any, Final
 
 from raftsql.net.leader_proxy import ProposalFailed, propose
+from raftsql.raft.messages import NodeId
 from raftsql.replica.loop import ReplicaLoop
+from raftsql.replica.repair import RepairStatus
 from raftsql.replica.transport import Release
 from raftsql.sql.commands import ClusterState, CommandKind, encode
 
 log = logging.getLogger("raftsql.server")
 
-POLL_SECONDS: Final = 0.25
-"""Interval at which the leader compares the members' releases with the cluster state."""
+VERSION_POLL_SECONDS: Final = 0.25
+"""Interval at which the leader compares the members' releases with the cluster version."""
 
 PROPOSE_SECONDS: Final = 10.0
 
+STATUS_POLL_SECONDS: Final = 2.0
+"""Interval at which the leader asks the members whether they have unverified writes."""
 
-def next_state(
-    current: ClusterState, releases: Collection[Release], *, is_complete: bool
-) -> ClusterState:
-    """Return the state for a cluster whose responsive members run `releases`.
+MIN_PAUSE_SECONDS: Final = 4.0
+"""The pause after the first verification of unverified writes. Each further one doubles it."""
 
-    `is_complete` is true if every member is responsive. A member that is down may return with any
-    release, so the version then stays the same, and builds that were mixed still count as mixed.
+MAX_PAUSE_SECONDS: Final = 600.0
+
+
+def next_version(current: int, releases: Collection[Release], members: int) -> int:
+    """Return the version for a cluster of `members` nodes whose responsive nodes run `releases`.
+
+    A member that is down may return with any release, so the version then stays the same.
     """
-    is_mixed = len({release.fingerprint for release in releases}) > 1
-    if not is_complete:
-        return ClusterState(current.version, is_mixed or current.has_mixed_builds)
-    supported = min(release.max_cluster_version for release in releases)
-    return ClusterState(max(current.version, supported), is_mixed)
+    if len(releases) < members:
+        return current
+    return max(current, min(release.max_cluster_version for release in releases))
 
 
-async def track_releases(replica_loop: ReplicaLoop, on_uniform: Callable[[], object]) -> None:
-    """Update the cluster state whenever this node leads. Runs until it is canceled.
-
-    `on_uniform` is called after this node has recorded that builds are no longer mixed.
-    """
+async def track_cluster_version(replica_loop: ReplicaLoop) -> None:
+    """Raise the cluster version whenever this node leads. Runs until it is canceled."""
     while True:
-        await asyncio.sleep(POLL_SECONDS)
+        await asyncio.sleep(VERSION_POLL_SECONDS)
         if not replica_loop.replica.is_confirmed_leader:
             continue
-        current, releases = replica_loop.machine.cluster, _responsive_releases(replica_loop)
-        is_complete = len(releases) == len(replica_loop.node.membership.members)
-        state = next_state(current, releases, is_complete=is_complete)
-        if state == current:
+        current = replica_loop.machine.cluster.version
+        members = replica_loop.node.membership.members
+        version = next_version(current, _responsive_releases(replica_loop), len(members))
+        if version == current:
             continue
+        body = encode(ClusterState(version))
         try:
-            await propose(replica_loop, CommandKind.CLUSTER_STATE, encode(state), PROPOSE_SECONDS)
+            await propose(replica_loop, CommandKind.CLUSTER_STATE, body, PROPOSE_SECONDS)
         except ProposalFailed as error:
             log.info("cannot update the cluster version, and will try again: %s", error)
             continue
-        builds = "different builds" if state.has_mixed_builds else "the same build"
-        log.info("the cluster version is %d, and the members run %s", state.version, builds)
-        if current.has_mixed_builds and not state.has_mixed_builds:
-            on_uniform()
+        log.info("the cluster version is %d", version)
+
+
+class VerificationSchedule:
+    """Decides when the leader verifies the replicas because of unverified writes.
+
+    While builds are mixed, every write is unverified on some node. A checksum reads the whole
+    database, so the pause between verifications grows. The pause ends early if a member starts,
+    stops, changes its release or begins to wait for a majority.
+    """
+
+    def __init__(self) -> None:
+        self._members: dict[NodeId, tuple[Release | None, bool]] = {}
+        self._pause = MIN_PAUSE_SECONDS
+        self._not_before = 0.0
+
+    def is_due(
+        self, statuses: Collection[RepairStatus], releases: Mapping[NodeId, Release], now: float
+    ) -> bool:
+        """Return whether to verify now, given the statuses of the members that responded."""
+        members = {s.node: (releases.get(s.node), s.awaits_majority) for s in statuses}
+        if members != self._members:
+            self._members, self._pause, self._not_before = members, MIN_PAUSE_SECONDS, now
+        return now >= self._not_before and any(s.has_unverified_writes for s in statuses)
+
+    def finished(self, now: float) -> None:
+        """Start the pause after a verification."""
+        self._not_before = now + self._pause
+        self._pause = min(2 * self._pause, MAX_PAUSE_SECONDS)
+
+
+async def verify_other_builds(
+    replica_loop: ReplicaLoop, verify: Callable[[], Awaitable[Mapping[str, Any]]]
+) -> None:
+    """While this node leads, call `verify` for unverified writes. Runs until it is canceled."""
+    schedule = VerificationSchedule()
+    while True:
+        await asyncio.sleep(STATUS_POLL_SECONDS)
+        if not replica_loop.replica.is_confirmed_leader:
+            schedule = VerificationSchedule()
+            continue
+        statuses = await _statuses(replica_loop)
+        if not schedule.is_due(statuses, replica_loop.transport.releases, time.monotonic()):
+            continue
+        try:
+            report = await verify()
+        except ProposalFailed as error:
+            log.info("cannot verify the writes of another build, and will try again: %s", error)
+            continue
+        schedule.finished(time.monotonic())
+        if report["equal"] and report["complete"]:
+            log.info(
+                "verified the writes of another build: all nodes are equal at entry %d",
+                report["index"],
+            )
+
+
+async def _statuses(replica_loop: ReplicaLoop) -> list[RepairStatus]:
+    """Return the repair statuses of the leader and of the members that respond."""
+    node, files = replica_loop.node, replica_loop.transport.files
+    index, others = node.log.applied, [n for n in node.membership.members if n != node.id]
+    responses = await asyncio.gather(*(files.repair_status(other, index) for other in others))
+    return [replica_loop.repair.status(index), *filter(None, responses)]
 
 
 def _responsive_releases(replica_loop: ReplicaLoop) -> list[Release]:

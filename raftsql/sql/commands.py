@@ -79,8 +79,7 @@ class CommandKind(IntEnum):
     DISCARD_CHUNKS = 15
     """Follows the chunks of a write that was rolled back. There is no body."""
     CLUSTER_STATE = 16
-    """Raises the cluster version, or records whether builds are mixed. The body is a
-    `ClusterState`."""
+    """Raises the cluster version. The body is a `ClusterState`."""
 
 
 MAX_CLUSTER_VERSION: Final = 1
@@ -100,8 +99,6 @@ class ClusterState(msgspec.Struct, array_like=True, frozen=True):
 
     version: int = 1
     """The cluster version, which every member supports. The version never decreases."""
-    has_mixed_builds: bool = False
-    """Whether members have different fingerprints. If so, writes carry row digests."""
 
 
 THROTTLED: Final = b"gently"
@@ -146,9 +143,6 @@ class LoggedStatement(msgspec.Struct, array_like=True, frozen=True):
     """The new settings for the rest of the transaction, or None for an ordinary statement. If this
     field is set, `body` is not executed. The body then contains the equivalent PRAGMAs, for display
     to operators."""
-    row_digest: int | None = None
-    """The digest of the rows that the statement wrote on the leader, or None if the leader computed
-    none. See `raftsql.engine.row_digest`."""
 
 
 class Counters(msgspec.Struct, array_like=True, frozen=True):

@@ -138,7 +138,7 @@ async def test_install_discards_checksums_of_old_database(pair: LeaderAndFollowe
 async def test_node_that_awaits_majority_rejects_snapshot_from_leader(
     pair: LeaderAndFollower,
 ) -> None:
-    pair.follower.repair.fault = Divergence("injected", index=1, term=1)
+    pair.follower.repair.fault = Divergence("injected", 1, term=1, is_other_build=False)
     assert await pair.install(await pair.sender.copy())
     assert pair.follower.node.installing is None
     assert pair.follower.machine.applied.index == 0

@@ -164,41 +164,41 @@ def assert_sines(machines: list[Machine], expected: list[float]) -> None:
 
 
 def assert_verified(machine: Machine) -> None:
-    (compared,) = machine.operator().run_all(block(UPGRADE, "raftsql verify"))
+    (compared,) = machine.operator().run_all(block(UPGRADE, "raftsql verify")[:1])
     assert "all nodes are equal" in compared.stdout
+
+
+def wait_until_verified(machines: list[Machine]) -> None:
+    """Wait until the cluster has compared the replicas automatically, and found them equal."""
+    wait_until(
+        lambda: all(m.status()["ready"] and not m.status()["unverified_writes"] for m in machines),
+        "the automatic verification",
+    )
 
 
 def test_rolling_upgrade(machines: list[Machine], release: Path) -> None:
     first, second, last = leader_last(machines)
-    sine = "INSERT INTO sine VALUES (sin(1))"
     with Load(url(machines)) as load, driver.connect(url(machines), autocommit=True) as connection:
-        connection.execute("CREATE TABLE sine(x)")
         upgrade(first, release)
-        wait_until(lambda: last.status()["mixed_builds"], "row digests")
+        connection.execute("CREATE TABLE created_during_upgrade(x)")
+        wait_until(lambda: first.status()["unverified_writes"], "a write of the old build")
         upgrade(second, release)
         wait_until_known(machines, [driver.__version__, NEXT, NEXT])
         load.wait_for_progress(wait_until)
 
-        # The majority computes a different value, but must keep the value of the old leader.
-        assert last.is_leader()
-        connection.execute(sine)
-        assert_sines(machines, [math.sin(1)])
-
         # A new leader must not use new behavior while an old node is a member.
         last.operator().run_all([f"raftsql transfer --url {last.address}"])
-        connection.execute(sine)
-        assert_sines(machines, [math.sin(1), NEXT_SINE])
         with pytest.raises(driver.Error, match="cluster version 2"):
             connection.execute("VACUUM")
 
         upgrade(last, release)
         wait_until(lambda: last.status()["cluster_version"] == 2, "the new cluster version")
-        assert not last.status()["mixed_builds"]
         connection.execute("VACUUM")
         load.wait_for_progress(wait_until)
     with driver.connect(url(machines)) as connection:
         load.assert_complete(connection)
-    wait_until(lambda: any("verified the replicas" in m.output() for m in machines), "verify")
+    wait_until_verified(machines)
+    assert not [path for machine in machines for path in machine.directory.glob("replaced-*")]
     assert_verified(first)
 
     # The old release must reject the data directory now.
@@ -209,21 +209,32 @@ def test_rolling_upgrade(machines: list[Machine], release: Path) -> None:
     assert last.data_files() == before
 
 
-def test_upgrade_of_stopped_cluster_with_unapplied_writes(
-    machines: list[Machine], release: Path
-) -> None:
-    """No node can reproduce the writes, so one node applies them and the others copy its data."""
+def test_builds_that_compute_different_values(machines: list[Machine], release: Path) -> None:
+    first, second, last = leader_last(machines)
+    sine = "INSERT INTO sine VALUES (sin(1))"
     with driver.connect(url(machines), autocommit=True) as connection:
         connection.execute("CREATE TABLE sine(x)")
-        connection.execute("INSERT INTO sine VALUES (sin(1))")
-    assert_sines(machines, [math.sin(1)])
-    for machine in machines:
-        machine.kill()
-    for machine in machines:
-        for path in machine.directory.glob("database.db*"):  # The journal still has every write.
-            path.unlink()
-        machine.release = release
-        machine.start()
-    assert_sines(machines, [NEXT_SINE])
-    assert sum("no voter can reproduce" in machine.output() for machine in machines) == 1
-    assert_verified(machines[0])
+        upgrade(first, release)
+
+        # Only the automatic verification can find a different value. The minority is repaired.
+        assert last.is_leader()
+        connection.execute(sine)
+        wait_until(lambda: "repair finished" in first.output(), "the repair")
+        assert_sines(machines, [math.sin(1)])
+
+        # After a different result, the minority waits for equal checksums, and copies the data.
+        connection.execute(f"{sine} RETURNING x").fetchall()
+        assert_sines(machines, [math.sin(1)] * 2)
+
+        # A majority with a different result must keep the acknowledged write, so it waits.
+        upgrade(second, release)
+        assert last.is_leader()
+        connection.execute(f"{sine} RETURNING x").fetchall()
+        for machine in (first, second):
+            wait_until(
+                lambda it=machine: "upgrade.md" in (it.status().get("repair_reason") or ""),  # type: ignore[misc]
+                "the node to wait",
+            )
+        upgrade(second, ROOT)
+    assert_sines(machines, [math.sin(1)] * 3)
+    wait_until_verified(machines)

@@ -41,7 +41,8 @@ def replica_at_entry_9(voters: int = 3, outvoted: OutvotedLeader | None = None) 
         applied=Position(9, TERM),
         membership=b"",
         outvoted=outvoted or OutvotedLeader(),
-        adopted_term=0,
+        has_unverified_writes=False,
+        verified_index=0,
     )
     return replica
 
@@ -77,7 +78,7 @@ def test_majority_outvotes_corrupt_leader(applied: int) -> None:
     repair = diverged()
     statuses = [Status(2, applied, MINE), Status(3, 12, LEADERS)]
     assert repair.next_action(statuses, 0) == Reopen(OUTVOTED)
-    assert repair.take_reports() == [Report(3, 10, [1, 2])]
+    assert repair.take_reports() == [Report(10, [1, 2], [3])]
 
 
 @pytest.mark.parametrize(
@@ -102,7 +103,7 @@ def test_waits_for_operator_if_committed_write_fails_on_majority() -> None:
     repair = diverged(outvoted=OUTVOTED)
     assert repair.next_action([Status(2, 9, MINE), Status(3, 12, LEADERS)], 0) == Wait(POLL_MS)
     assert repair.awaits_majority
-    assert repair.take_reports() == [Report(3, 10, [1, 2])]
+    assert repair.take_reports() == [Report(10, [1, 2], [3])]
     assert repair.next_action([Status(2, 12, MINE), Status(3, 12, MINE)], 0) == Fetch([2, 3], 10)
 
 
@@ -114,8 +115,8 @@ def test_node_that_outvoted_leader_keeps_its_vote() -> None:
 def test_outvoted_leader_needs_all_its_writes_and_ends_its_term() -> None:
     replica = replica_at_entry_9()
     repair = Repair(replica)
-    assert repair.fault_of_report(5, [1, 2]) is None
-    fault = repair.fault_of_report(5, [2, 3])
+    assert repair.handle_report(Report(5, [1, 2], [3])) is None
+    fault = repair.handle_report(Report(5, [2, 3], [1]))
     assert fault is not None
     repair.begin(fault, 0)
     assert repair.status(5).vote is None
@@ -123,39 +124,45 @@ def test_outvoted_leader_needs_all_its_writes_and_ends_its_term() -> None:
     replica.io.machine.outvoted = OUTVOTED
     repair.finish(0, was_replaced=True)
     replica.node.step_down.assert_called_once()
-    assert repair.fault_of_report(5, [2, 3]) is None
+    assert repair.handle_report(Report(5, [2, 3], [1])) is None
 
 
-def stopped_at_foreign_write(replica: Any) -> Repair:
-    repair = Repair(replica)
+def stopped_at_other_build() -> Repair:
+    repair = Repair(replica_at_entry_9())
     begin(repair, BuildMismatch("injected"))
+    assert repair.next_action([], 0) == ComputeChecksum()
+    repair.checksum_computed(MINE)
     return repair
 
 
-def test_majority_copies_foreign_write_instead_of_outvoting_leader() -> None:
-    repair = stopped_at_foreign_write(replica_at_entry_9())
-    statuses = [Status(2, 9, b"node 2"), Status(3, 12, LEADERS)]
-    assert repair.next_action(statuses, 0) == Fetch([3], 10)
+def test_majority_of_another_build_does_not_outvote_leader() -> None:
+    repair = stopped_at_other_build()
+    assert repair.next_action([Status(2, 9, MINE), Status(3, 12, LEADERS)], 0) == Wait(POLL_MS)
+    assert repair.awaits_majority
+    assert not repair.take_reports()
 
 
-@pytest.mark.parametrize("third", [[], [Status(3, 9, None)]], ids=["down", "still replaying"])
-def test_waits_for_voter_that_may_reproduce_foreign_write(third: list[Status]) -> None:
-    repair = stopped_at_foreign_write(replica_at_entry_9())
-    assert repair.next_action([Status(2, 9, b"node 2"), *third], 10**9) == Wait(POLL_MS)
+@pytest.mark.parametrize("cause", ["other build", "unverified voter", "unverified self"])
+def test_waits_for_equal_checksums_if_builds_differ(cause: str) -> None:
+    repair = stopped_at_other_build() if cause == "other build" else diverged()
+    repair._replica.io.machine.has_unverified_writes = cause == "unverified self"  # type: ignore[misc]
+    statuses = [Status(2, 10, LEADERS, cause == "unverified voter"), Status(3, 12, LEADERS)]
+    repair.handle_report(Report(9, [2, 3], []))  # This comparison precedes the entry.
+    assert repair.next_action(statuses, 0) == Wait(POLL_MS)
+    assert repair.awaits_majority
+    assert repair.handle_report(Report(12, [2, 3], [])) is None
+    assert repair.next_action(statuses, 0) == Fetch([2, 3], 10)
+    assert not repair.awaits_majority
 
 
-def test_only_first_voter_adopts_write_that_no_voter_reproduces() -> None:
+def test_writes_are_verified_only_if_all_members_are_equal() -> None:
     replica = replica_at_entry_9()
-    repair, third = stopped_at_foreign_write(replica), Status(3, 9, b"node 3")
-    assert repair.next_action([Status(2, 9, b"node 2"), third], 0) == Reopen(adopted_term=TERM)
-    replica.node.id = 2
-    assert repair.next_action([Status(1, 9, b"node 1"), third], 0) == Wait(POLL_MS)
-
-
-def test_waits_for_operator_if_adopted_write_fails() -> None:
-    replica = replica_at_entry_9(voters=1)
-    replica.io.machine.adopted_term = TERM
-    assert stopped_at_foreign_write(replica).next_action([], 0) == Wait(POLL_MS)
+    repair = Repair(replica)
+    assert repair.handle_report(Report(7, [1, 2], [])) is None
+    assert repair.handle_report(Report(8, [2, 3], [])) is None  # This node was not compared.
+    assert replica.io.machine.verified_index == 0
+    assert repair.handle_report(Report(9, [1, 2, 3], [])) is None
+    assert (replica.io.machine.verified_index, repair.differed_at) == (9, 0)
 
 
 def test_failed_entry_is_retried_before_fetching_snapshot() -> None:

@@ -24,7 +24,7 @@ import pytest
 from pyrage.x25519 import Identity
 
 from raftsql.cli.main import main
-from raftsql.engine import apply, checksum, chunks, writer
+from raftsql.engine import apply, checksum, chunks, replay, writer
 from raftsql.engine.backup import remove_internals
 from raftsql.engine.checksum import Checksum
 from raftsql.engine.connection import ConnectionKind, open_connection
@@ -561,15 +561,13 @@ async def test_compaction_waits_for_archive_up_to_limit(archived: ArchivedCluste
         assert loop.node.log.base.index == base
 
 
-async def test_rejects_write_that_this_build_cannot_check(
-    archived: ArchivedCluster, monkeypatch: pytest.MonkeyPatch
+async def test_restores_writes_of_another_build_with_warning(
+    archived: ArchivedCluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    entries = await fill(archived)
+    last = (await fill(archived))[-1]
     monkeypatch.setattr(writer, "build_id", lambda: 1)
-    copied = archived.archive().bases[0].last
-    with pytest.raises(ArchiveError, match=f"build 00000001.*--entry {copied}$"):
-        archived.rebuilt(entries[0])
-    assert archived.rebuilt(copied) == archived.checksums[copied]
+    assert archived.rebuilt(last) == archived.checksums[last]
+    assert "another build" in caplog.text
 
 
 async def test_restores_write_whose_chunks_span_several_segments(
@@ -689,15 +687,16 @@ async def test_base_backup_inside_segment_restores_with_another_release(
     last = await archived.sql("INSERT INTO t(b) VALUES (2)")
     await archived.send()
     monkeypatch.setattr(writer, "build_id", lambda: 1)
+    monkeypatch.setattr(replay, "result_digest", lambda *_: 0)
     with pytest.raises(ArchiveError, match=f"--entry {copied}$"):
         archived.rebuilt(last)
     assert archived.rebuilt(copied) == archived.checksums[copied]
 
 
 async def test_takes_base_backup_after_upgrade(
-    archived: ArchivedCluster, monkeypatch: pytest.MonkeyPatch
+    archived: ArchivedCluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """No single release could replay the entries from both before and after the upgrade."""
+    """The new build can then restore later points without replaying the old build's writes."""
     await fill(archived)
     monkeypatch.setattr(archiver, "fingerprint", lambda: "another")
     monkeypatch.setattr(archiver, "build_id", lambda: 1)
@@ -708,10 +707,11 @@ async def test_takes_base_backup_after_upgrade(
     last = await archived.sql("INSERT INTO t(b) VALUES (2)")
     await archived.send()
     assert archived.rebuilt(last) == archived.checksums[last]
+    assert "another build" not in caplog.text
 
 
 async def test_takes_base_backup_after_archiving_write_of_another_build(
-    archived: ArchivedCluster,
+    archived: ArchivedCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     """During an upgrade, another build can lead briefly without archiving its writes."""
     await fill(archived)
@@ -722,6 +722,7 @@ async def test_takes_base_backup_after_archiving_write_of_another_build(
     last = await archived.sql("INSERT INTO t(b) VALUES (2)")
     await archived.send()
     assert archived.rebuilt(last) == archived.checksums[last]
+    assert "another build" not in caplog.text
 
 
 async def test_old_build_restores_its_writes_that_new_build_archived(

@@ -1,27 +1,33 @@
-"""Tests of how the leader derives the cluster state from the members' releases."""
+"""Tests of when the leader raises the cluster version, and when it verifies the replicas."""
 
 from __future__ import annotations
 
 import pytest
 
+from raftsql.replica.repair import RepairStatus
 from raftsql.replica.transport import Release
-from raftsql.server.upgrades import next_state
-from raftsql.sql.commands import ClusterState as State
+from raftsql.server.upgrades import MIN_PAUSE_SECONDS, VerificationSchedule, next_version
 
 OLD, NEW = Release("1", "old build", 1), Release("2", "new build", 2)
 
 
 @pytest.mark.parametrize(
     ("current", "releases", "expected"),
-    [
-        (State(1, False), [OLD, OLD, OLD], State(1, False)),
-        (State(1, False), [OLD, NEW, NEW], State(1, True)),
-        (State(1, False), [OLD, NEW], State(1, True)),
-        (State(1, True), [NEW, NEW], State(1, True)),
-        (State(1, True), [NEW, NEW, NEW], State(2, False)),
-        (State(2, False), [OLD, NEW, NEW], State(2, True)),
-    ],
-    ids=["uniform", "mixed", "mixed, one down", "one down", "upgraded", "no downgrade"],
+    [(1, [OLD, NEW, NEW], 1), (1, [NEW, NEW], 1), (1, [NEW, NEW, NEW], 2), (2, [OLD, NEW, NEW], 2)],
+    ids=["mixed", "one down", "upgraded", "no downgrade"],
 )
-def test_state_of_three_members(current: State, releases: list[Release], expected: State) -> None:
-    assert next_state(current, releases, is_complete=len(releases) == 3) == expected
+def test_version_of_three_members(current: int, releases: list[Release], expected: int) -> None:
+    assert next_version(current, releases, 3) == expected
+
+
+def test_verifies_with_growing_pauses_until_a_member_changes() -> None:
+    schedule, releases = VerificationSchedule(), {1: OLD, 2: NEW}
+    leader, follower = RepairStatus(1, 9, b""), RepairStatus(2, 9, b"")
+    assert not schedule.is_due([leader, follower], releases, 0)
+    statuses = [leader, follower._replace(has_unverified_writes=True)]
+    for start, pause in ((0, MIN_PAUSE_SECONDS), (100, 2 * MIN_PAUSE_SECONDS)):
+        schedule.finished(start)
+        assert not schedule.is_due(statuses, releases, start + pause - 1)
+        assert schedule.is_due(statuses, releases, start + pause)
+    schedule.finished(200)
+    assert schedule.is_due(statuses, {1: NEW, 2: NEW}, 200)

@@ -40,9 +40,15 @@ def test_guarantees_hold_when_writes_are_split_into_chunks(seed: int) -> None:
     assert outcome.failure is None, outcome.details
 
 
-@pytest.mark.parametrize("seed", sample((83, 5, 6, 80), 1))
+@pytest.mark.parametrize("seed", sample((6, 12, 81, 110), 1))
 def test_guarantees_hold_when_nodes_restart_with_other_builds(seed: int) -> None:
     outcome = simulate(seed, mixed=True)
+    assert outcome.failure is None, outcome.details
+
+
+@pytest.mark.parametrize("seed", sample((6, 1, 4, 12), 1))
+def test_corruption_does_not_spread_when_nodes_restart_with_other_builds(seed: int) -> None:
+    outcome = simulate(seed, mixed=True, corrupt=True)
     assert outcome.failure is None, outcome.details
 
 

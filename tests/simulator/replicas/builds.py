@@ -14,6 +14,9 @@ CREATE_COMPUTED: Final = "CREATE TABLE computed (id INTEGER PRIMARY KEY, value)"
 INSERT_COMPUTED: Final = "INSERT INTO computed (value) VALUES (sin(1))"
 """A statement that has the same result on all builds, but stores a build-specific value."""
 
+INSERT_SELECTED: Final = "INSERT INTO computed (value) SELECT 0 WHERE sin(1) < 0.5"
+"""A statement whose row count depends on the build."""
+
 
 class Build(NamedTuple):
     id: int
@@ -23,6 +26,8 @@ class Build(NamedTuple):
 
 BUILDS: Final = (Build(1, 0.25), Build(2, 0.25), Build(3, 0.75))
 """The first two builds store equal values, as most real builds do."""
+
+EQUIVALENT_BUILDS: Final = BUILDS[:2]
 
 
 class BuildStateMachine(StateMachine):

@@ -19,11 +19,12 @@ from raftsql.engine.pipeline import Executed, Pipeline
 from raftsql.engine.read_set import ReadSet
 from raftsql.engine.replay import replay, replay_statements
 from raftsql.engine.reservations import RowidReservations
-from raftsql.engine.row_digest import RowDigest
 from raftsql.engine.sessions import Sessions
 from raftsql.engine.transaction import OpenTransaction
+from raftsql.engine.writer import Writer
 from raftsql.raft.messages import Entry
 from raftsql.replica.batches import WriteBatcher
+from raftsql.replica.repair import Divergence, Repair, RepairStatus
 from raftsql.replica.requests import CommandReply, PendingReads, PendingWrites, Read, Write
 from raftsql.replica.scheduler import TransactionScheduler
 from raftsql.sql.commands import (
@@ -136,7 +137,7 @@ def _returns_outdated_result(self: Read) -> Any:
 
 
 SKIPPED_DIGEST: Final = "a follower does not compare result digests"
-"""The name of the only bug that goes undetected unless the simulation corrupts a node's data."""
+"""The name of a bug that goes undetected unless the simulation corrupts a node's data."""
 
 Patch = tuple[object, str, Any]
 """A monkey patch, given as an object, an attribute name and the replacement value."""
@@ -173,8 +174,34 @@ CHUNK_BUGS: dict[str, Patch] = {
 }  # fmt: skip
 """Bugs that are detectable only with a tiny chunk size."""
 
-IGNORED_ROWS: Final = "a row digest ignores the rows"
-"""The name of the only bug that goes undetected unless nodes run different builds."""
+
+def _ignores_build_of_entry(self: Repair, error: BaseException) -> Any:
+    return _fault_of_error(self, Diverged(str(error)))
+
+
+_fault_of_error = Repair.fault_of_error
+
+
+def _copies_without_verification(self: Repair, statuses: list[RepairStatus], now_ms: int) -> Any:
+    fault = self.fault
+    if isinstance(fault, Divergence) and fault.is_other_build:
+        fault.verified_majority = [s.node for s in statuses if s.applied >= fault.index]
+    return _next_action(self, statuses, now_ms)
+
+
+_next_action = Repair.next_action
+
+UNVERIFIED_COPY: Final = "a node copies from any node that has applied a write of another build"
+"""The name of a bug that needs both different builds and corruption."""
+
+BUILD_BUGS: dict[str, Patch] = {
+    "a write of another build is not recorded": (Writer, "record_unverified_write", _does_nothing),
+    "a majority of another build outvotes the leader": (
+        Repair, "fault_of_error", _ignores_build_of_entry,
+    ),
+    UNVERIFIED_COPY: (Repair, "next_action", _copies_without_verification),
+}  # fmt: skip
+"""Bugs that are detectable only if nodes run different builds."""
 
 BUGS: dict[str, Patch] = {
     "a read is served before its read index is applied": (
@@ -214,7 +241,7 @@ BUGS: dict[str, Patch] = {
     SKIPPED_DIGEST: (apply, "replay", _replays_without_comparing),
     "a stale read reports the wrong age": (PendingReads, "age_ms", _is_always_fresh),
     **CHUNK_BUGS,
-    IGNORED_ROWS: (RowDigest, "_add", _does_nothing),
+    **BUILD_BUGS,
 }  # fmt: skip
 
 
@@ -238,7 +265,9 @@ KNOWN_SEEDS: dict[str, int] = {
     "a new leader executes before it has applied its log": 15,
     "the stored position advances over staged chunks": 1,
     "the chunks of a deposed leader are applied": 33,
-    IGNORED_ROWS: 80,
+    "a write of another build is not recorded": 6,
+    "a majority of another build outvotes the leader": 81,
+    UNVERIFIED_COPY: 1,
 }
 """A seed that is known to detect each of these bugs. `find_bug` tries the known seed first."""
 
@@ -252,9 +281,9 @@ def find_bug(name: str, *, max_seeds: int = 240) -> Outcome | None:
         for seed in (KNOWN_SEEDS.get(name, DEFAULT_SEED), *range(1, max_seeds)):
             outcome = simulate(
                 seed,
-                corrupt=name == SKIPPED_DIGEST,
+                corrupt=name in (SKIPPED_DIGEST, UNVERIFIED_COPY),
                 chunked=name in CHUNK_BUGS,
-                mixed=name == IGNORED_ROWS,
+                mixed=name in BUILD_BUGS,
             )
             if outcome.failure is not None:
                 assert_bug_is_current(name, outcome.details)

@@ -8,7 +8,7 @@ files are in a real directory, and survive a crash as they would survive a kille
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import closing, suppress
 from functools import partial
 from itertools import count, repeat
@@ -17,7 +17,7 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from raftsql.engine.apply import StateMachine
-from raftsql.engine.checksum import checksum_file
+from raftsql.engine.checksum import Checksum, checksum_file
 from raftsql.engine.chunks import is_chunk
 from raftsql.engine.connection import ConnectionKind, open_connection
 from raftsql.engine.errors import BuildMismatch, Diverged
@@ -36,6 +36,7 @@ from raftsql.replica.repair import (
     Outvoted,
     Reopen,
     Repair,
+    Report,
     Wait,
 )
 from raftsql.replica.repair import Fault as RepairFault
@@ -92,6 +93,8 @@ class Process:
 
         The value survives crashes, and is cleared when the journal is reset.
         """
+        self._intact_sources: Collection[NodeId] = ()
+        """The nodes that had lost no rows in the comparison that this node's repair relies on."""
         self._outvoted_in: dict[int, int] = {}
         """Records this node's repair votes against leaders.
 
@@ -111,6 +114,7 @@ class Process:
         self._jobs: deque[tuple[Callable[[], Any], Callable[[Any], None]]] = deque()
         self._working = False
         self._timer = 0
+        self._intact_sources = ()
         finish_install(self.database, Disk())
         self._open()
         self.journal = Journal.open(Path("/journal"), self.files, segment_bytes=SEGMENT_BYTES)
@@ -271,12 +275,15 @@ class Process:
         return self.on_database(partial(self._apply, entries), done, short=True)
 
     def _apply(self, entries: Sequence[Entry]) -> list[bytes | None]:
-        results = self.machine.apply(entries)
+        results = self.machine.apply(entries, verify=self._compute_checksum)
         for entry, result in zip(entries, results, strict=True):
             self.sim.applied(self, entry, result)
-        if self.sim.mixes_builds:
-            self.sim.check_computed_values(self)
         return results
+
+    def _compute_checksum(self, entry: Entry) -> None:
+        self.checksums[entry.index] = checksum_file(self.database, cluster=True)
+        if not lost_rows(self.database):
+            self.sim.intact_at[entry.index].add(self.id)
 
     def on_database(
         self, job: Callable[[], Any], done: Callable[[Any], None] = lambda _: None, *, short: bool
@@ -391,10 +398,15 @@ class Process:
         """
         return self._outvoted_in.get(term, self.incarnation) < self.incarnation
 
-    def handle_report(self, index: int, majority: Sequence[NodeId]) -> None:
-        fault = self.repair.fault_of_report(index, majority)
+    def handle_report(self, report: Report) -> None:
+        fault = self.repair.handle_report(report)
         if fault is not None:
             self._begin_repair(fault)
+        if self.is_repairing and report.position in self.sim.intact_at:
+            self._intact_sources = {
+                *self._intact_sources,
+                *self.sim.intact_at[report.position].intersection(report.majority),
+            }
 
     def keep_data(self) -> None:
         """Declare this node's data correct and keep running with it, as `raftsql recover` does."""
@@ -439,9 +451,9 @@ class Process:
                 p.restarted_after_outvoting(fault.term) for p in voters
             )
         action = self.repair.next_action(statuses, self.clock.now())
-        for node, position, majority in self.repair.take_reports():
-            peer = peers[node]
-            peer.post(peer.incarnation, partial(peer.handle_report, position, majority))
+        for report in self.repair.take_reports():
+            for peer in (peers[node] for node in report.differing):
+                peer.post(peer.incarnation, partial(peer.handle_report, report))
         delay_us = self.sim.apply_us()
         match action:
             case Wait():
@@ -453,10 +465,6 @@ class Process:
                     delay_us = self.repair.wait_for("a snapshot").ms * MS
             case Reopen():
                 self._open()
-                self.machine.adopted_term = action.adopted_term
-                if action.adopted_term:
-                    self.sim.record("adopted", self.id, action.adopted_term)
-                    self.sim.adoptions += 1
                 if action.outvoted is not None:
                     self.machine.record_outvoted(action.outvoted)
                     self._outvoted_in[action.outvoted.term] = self.incarnation
@@ -478,9 +486,12 @@ class Process:
             return False
         copy = self.directory / "repair.db"
         meta = source.copy(copy)
-        assert self.sim.corruption_spread or not lost_rows(copy), (
-            f"repair: node {self.id} copies corrupted minority data from node {source.id}"
-        )
+        if lost_rows(copy) and not self.sim.corruption_spread:
+            # No checksum can reveal corruption that happens between the checksum and the copy.
+            assert source.id in self._intact_sources, (
+                f"repair: node {self.id} copies corrupted minority data from node {source.id}"
+            )
+            self.sim.corruption_spread = True
         self._replace_database(copy, meta)
         self._finish_repair(was_replaced=True)
         return True
@@ -492,9 +503,12 @@ class Process:
             else BuildStateMachine(self.database, self.build)
         )
         self.readers = Readers(self.database)
+        self.checksums: dict[int, Checksum] = {}
+        """The checksums at the VERIFY entries that were applied since the database was opened."""
 
     def _finish_repair(self, *, was_replaced: bool) -> None:
         self.sim.record("repaired", self.id, self.machine.applied.index)
+        self._intact_sources = ()
         self.repair.finish(self.clock.now(), was_replaced=was_replaced)
 
     def send_snapshot(self, peer: NodeId) -> None:

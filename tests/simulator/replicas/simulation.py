@@ -13,7 +13,7 @@ import tempfile
 import traceback
 import zlib
 from bisect import bisect_right
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -32,26 +32,26 @@ from raftsql.raft.config import Config
 from raftsql.raft.membership import Member, Membership
 from raftsql.raft.messages import Entry, Envelope, InstallSnapshot, NodeId
 from raftsql.raft.ready import ProposalDropped
-from raftsql.replica.requests import CommandReply, Write
-from raftsql.replica.transport import Release
-from raftsql.server.upgrades import next_state
-from raftsql.sql.commands import CommandKind, Statement, Work, encode, texts_of
+from raftsql.replica.repair import Report
+from raftsql.sql.commands import Statement, Work, encode, texts_of
 from raftsql_common.frames import decode_rows
 from tests.simulator.network import Network, NetworkConditions, one_way, two_way
 from tests.simulator.replicas import random_sql
-from tests.simulator.replicas.builds import BUILDS, CREATE_COMPUTED
+from tests.simulator.replicas.builds import BUILDS, CREATE_COMPUTED, EQUIVALENT_BUILDS
 from tests.simulator.replicas.clients import ACCOUNTS, INITIAL_BALANCE, Client
 from tests.simulator.replicas.process import Process, database_checksum
+from tests.simulator.replicas.upgrades import Operator, Verifier
 from tests.simulator.timeline import MS, Clock, Timeline
 
 CLUSTER = 9
 NODES = 3
 FAULTS_MS = 6_000
 RECOVERY_MS = 20_000
+MIXED_RECOVERY_MS = 120_000
+"""A recovery from different builds can take several restarts and repairs, with backoff."""
 OPERATOR_MS = 5_000
 MAX_STEPS = 400_000
 TINY_CHUNK_BYTES = (24, 64, 160)
-TRACK_BUILDS_MS = 100
 NEW_BUILD_PROBABILITY = 0.4
 """Probability that a crashed node restarts with a random build, if builds are mixed."""
 FULL_UPGRADE_PROBABILITY = 0.06
@@ -72,8 +72,8 @@ class Oracle:
     order_numbers: Iterator[int] = field(default_factory=count)
     orders: list[list[int]] = field(default_factory=list)
     """The rowid, number and line count of each committed order."""
-    computed: dict[int, float] = field(default_factory=dict)
-    """The first value that any node has committed for each row of the table `computed`."""
+    computed: set[int] = field(default_factory=set)
+    """The rowids of acknowledged inserts into the table `computed`."""
     _times: dict[int, list[int]] = field(default_factory=lambda: {0: [], 1: []})
 
     def record_increment(self, key: int, now_us: int) -> None:
@@ -108,8 +108,8 @@ class Outcome:
     """
     concurrent_commits: Counter[str] = field(default_factory=Counter)
     """Number of COMMITs of concurrent transactions, by outcome."""
-    adoptions: int = 0
-    """Number of times that a voter applied writes that no voter could reproduce."""
+    interventions: int = 0
+    """Number of times that an operator had to act because of different builds."""
 
 
 class ReplicaSimulation:
@@ -119,13 +119,17 @@ class ReplicaSimulation:
         self, seed: int, directory: Path, *, trace: bool, corrupt: bool, mixed: bool
     ) -> None:
         self.rng = Random(seed)
-        self.repairs = self.outvoted_leaders = self.votes_after_restart = self.adoptions = 0
+        self.repairs = self.outvoted_leaders = self.votes_after_restart = self.interventions = 0
         self.mixes_builds = mixed
         """Whether nodes may restart with a different build."""
+        self.builds = BUILDS if seed % 4 else EQUIVALENT_BUILDS
+        """The builds with which nodes may restart. Every fourth seed is a routine upgrade."""
+        self.intact_at: dict[int, set[NodeId]] = defaultdict(set)
+        """The nodes that had lost no rows at each VERIFY entry."""
         self.corrupt_node = 1 + seed % NODES if corrupt else 0
         """The ID of the node whose rows are repeatedly deleted, or 0 if no node is corrupted."""
         self.corruption_spread = False
-        """Whether a leader's snapshot has spread the corruption to another node."""
+        """Whether an unverified snapshot has spread the corruption to another node."""
         self.trace = trace
         self.digest = 0
         self.timeline = Timeline()
@@ -215,7 +219,7 @@ class ReplicaSimulation:
 
     def applied(self, process: Process, entry: Entry, result: bytes | None) -> None:
         """Check that every node gets the same result for a write."""
-        if result is None or entry.term == process.machine.outvoted.term:
+        if result is None or (self.corrupt_node and entry.term == process.machine.outvoted.term):
             return
         if texts_of(entry.payload[1], entry.payload[HEADER_BYTES:]):
             first = self._results.setdefault(entry.index, result)
@@ -223,32 +227,9 @@ class ReplicaSimulation:
 
     # Builds.
 
-    def check_computed_values(self, process: Process) -> None:
-        """Check that a node has committed only the values that the other nodes have committed."""
-        if not _query(process, "SELECT 1 FROM sqlite_schema WHERE name = 'computed'"):
-            return
-        for key, value in _query(process, "SELECT id, value FROM computed"):
-            first = self.oracle.computed.setdefault(key, value)
-            assert value == first, f"builds: node {process.id} stores {value} instead of {first}"
-
-    def _track_builds(self) -> None:
-        """Make the leader log whether builds are mixed, as `track_releases` does."""
-        if not self.workload_running:
-            return
-        self.timeline.after(TRACK_BUILDS_MS * MS, self._track_builds)
-        leader = self.leader()
-        if leader is None or leader.replica is None:
-            return
-        responsive = [leader, *self.reachable_peers(leader)]
-        releases = [Release("", str(process.build), 1) for process in responsive]
-        state = next_state(leader.machine.cluster, releases, is_complete=len(releases) == NODES)
-        if state != leader.machine.cluster:
-            write = Write(CommandKind.CLUSTER_STATE, encode(state), CommandReply())
-            leader.post(leader.incarnation, partial(leader.replica.write, write))
-
     def _upgrade_all(self) -> None:
         """Kill all nodes, which then restart with the same build."""
-        build = self.rng.choice(BUILDS)
+        build = self.rng.choice(self.builds)
         self.record("upgrade all", build.id)
         for process in self.processes.values():
             if process.replica is not None:
@@ -289,7 +270,7 @@ class ReplicaSimulation:
         self.crashes += 1
         process.crash()
         if self.mixes_builds and self.rng.random() < NEW_BUILD_PROBABILITY:
-            process.build = self.rng.choice(BUILDS)
+            process.build = self.rng.choice(self.builds)
             self.record("build", process.id, process.build.id)
         self.timeline.after(self.rng.randrange(1, 1500) * MS, self._restart, process)
 
@@ -364,8 +345,9 @@ class ReplicaSimulation:
         for client in self.clients:
             client.begin()
         self.timeline.after(MS, self._inject_fault)
+        verifier = Verifier(self)
         if self.mixes_builds:
-            self._track_builds()
+            verifier.run()
         self._advance(FAULTS_MS)
         self.workload_running = False
         self.power_loss_probability = 0.0
@@ -374,10 +356,16 @@ class ReplicaSimulation:
         for process in self.processes.values():
             process.resume()
             self._restart(process)
-        if self.corrupt_node:
+        if self.mixes_builds:
+            self.timeline.after(OPERATOR_MS * MS, Operator(self, verifier).run)
+        elif self.corrupt_node:
             self.timeline.after(OPERATOR_MS * MS, self._intervene)
         self._wait(lambda: not self.active_clients, "all clients to finish")
         self._wait(self._converged, "equal logs")
+        if self.mixes_builds:
+            self._wait(self._is_verified, "the writes of other builds to be verified")
+            is_routine = self.builds == EQUIVALENT_BUILDS and not self.corrupt_node
+            assert not (is_routine and self.repairs), "builds: a routine upgrade caused a repair"
         has_majority = not self.corrupt_node or self._verify()
         self._check(has_majority=has_majority)
 
@@ -401,7 +389,7 @@ class ReplicaSimulation:
 
     def _wait(self, done: object, description: str) -> None:
         assert callable(done)
-        remaining_ms = RECOVERY_MS
+        remaining_ms = MIXED_RECOVERY_MS if self.mixes_builds else RECOVERY_MS
         while not done():
             assert remaining_ms > 0, f"liveness: timed out waiting for {description}"
             remaining_ms -= 50
@@ -451,12 +439,15 @@ class ReplicaSimulation:
         healthy = [node for node, checksum in totals.items() if checksum == total]
         for node in totals.keys() - set(healthy):
             corrupted = self.processes[node]
-            corrupted.post(
-                corrupted.incarnation,
-                partial(corrupted.handle_report, corrupted.machine.applied.index + 1, healthy),
-            )
+            report = Report(corrupted.machine.applied.index + 1, healthy, [node])
+            corrupted.post(corrupted.incarnation, partial(corrupted.handle_report, report))
         self._wait(self._converged, "equal logs after the last repair")
         return True
+
+    def _is_verified(self) -> bool:
+        return self._converged() and not any(
+            p.machine.has_unverified_writes for p in self.processes.values()
+        )
 
     def _converged(self) -> bool:
         leader = self.leader()
@@ -483,7 +474,11 @@ class ReplicaSimulation:
             assert self.oracle.applied_marks <= marks, "writes: an acknowledged write is missing"
             assert not self.oracle.failed_marks & marks, "writes: a failed write was applied"
             self._check_transactions(process)
-            self.check_computed_values(process)
+            if self.mixes_builds:
+                ((rowids,),) = _query(process, "SELECT json_group_array(id) FROM computed")
+                assert self.oracle.computed <= set(json.loads(rowids)), (
+                    "builds: an acknowledged write is missing"
+                )
             assert process.replica is not None
             assert not process.replica.scheduler.transactions, (
                 "transactions: a transaction is still open"
@@ -581,5 +576,5 @@ def _simulate(seed: int, *, trace: bool, corrupt: bool, mixed: bool) -> Outcome:
         seed, failure, sim.digest, sum(sim.oracle.acknowledged.values()), sim.transactions,
         sim.reads, sum(p.snapshots_installed for p in sim.processes.values()), sim.crashes,
         details, sim.repairs, sim.outvoted_leaders, sim.votes_after_restart, sim.concurrent_commits,
-        sim.adoptions,
+        sim.interventions,
     )  # fmt: skip
