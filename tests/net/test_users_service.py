@@ -15,9 +15,9 @@ from raftsql.engine.snapshot import Disk, open_immutable
 from raftsql.net import users_service
 from raftsql.net.auth import Audit, Authenticator, CallRejected, decode_verifier
 from raftsql.net.calls import CHANGE_USER, Call
-from raftsql.net.leader_proxy import FutureResponder
+from raftsql.net.leader_proxy import FutureResponder, until
 from raftsql.net.listener import Connection
-from raftsql.net.secret import DecryptionError, new_secret
+from raftsql.net.secret import ClusterSecret, DecryptionError, new_secret
 from raftsql.net.users_service import UsersService, unknown_table_error
 from raftsql.replica.transactions import Mode, TransactionRequest
 from raftsql.sql.access import Change, Grant, RemoveUser, Role
@@ -313,3 +313,17 @@ async def test_accepts_only_names_of_tables_and_views(
         ):
             await solo.sql(sql)
         assert await unknown_table_error(solo.replica_loop, name, 10.0) == error
+
+
+async def test_logs_password_that_no_secret_can_decrypt(
+    node: UsersNode, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    await node.change(user="root", add=ADMIN)
+    monkeypatch.setattr(users_service, "REENCRYPT_POLL_SECONDS", 0.01)
+    node.authenticator.secret = ClusterSecret("n" * 64, "o" * 64)
+    task = asyncio.create_task(node.users.reencrypt_passwords())
+    try:
+        assert await until(lambda: any(r.levelname == "ERROR" for r in caplog.records), 10)
+    finally:
+        task.cancel()
+    assert "'root'" in caplog.text
