@@ -46,12 +46,6 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
 
     The delay does not affect reads, because a follower requests the commit index for its reads.
     """
-    append_interval_ms: int = 20
-    """Minimum interval between appends to a peer that the leader doesn't need for a quorum.
-
-    This is also the longest that a write waits for a stalled voter before the leader sends the
-    write to the other voters. A value of 0 sends every entry to every peer immediately.
-    """
     max_backlog_entries: int = 1_000
     """Maximum number of committed but unapplied entries before a node is considered lagging.
 

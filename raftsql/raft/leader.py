@@ -12,11 +12,6 @@ The leader writes to its own disk in parallel with replication, and counts that 
 follower's acknowledgment (thesis 10.2.1). Appends are sent by `flush`, once per `Ready`, so
 proposals that arrive together share one message.
 
-Messages cost more CPU time than entries. The leader therefore sends new entries immediately only to
-as many voters as it needs for a quorum, and chooses the fastest. Every other peer receives at most
-one batch per `append_interval_ms`. If that peer then acknowledges first, it takes the place of a
-slower voter.
-
 Heartbeats keep followers from starting elections, and the responses confirm that this node still
 leads. If no quorum responds for an election timeout, the leader steps down so that clients can find
 a new leader (CheckQuorum, thesis 6.2).
@@ -84,8 +79,7 @@ class Leader:
     __slots__ = (
         "node", "progress", "sequences", "reads", "first_index", "heartbeat_at", "check_at",
         "notice_at", "quorum_seen_at", "transfer", "lease_ms", "lease_revoked", "priority_at",
-        "uncommitted", "uncommitted_bytes", "leaving", "broadcast_at", "append_at", "_opened",
-        "_cached_append", "_quorum",
+        "uncommitted", "uncommitted_bytes", "leaving", "broadcast_at", "_opened", "_cached_append",
     )  # fmt: skip
 
     def __init__(self, node: Node) -> None:
@@ -130,10 +124,6 @@ class Leader:
         """Nodes whose removal is not committed yet, mapped to the index of the removal entry."""
         self.broadcast_at: int | None = None
         """The time at which the leader asks all peers to confirm a still pending read round."""
-        self.append_at: int | None = None
-        """The time at which the earliest deferred append is due."""
-        self._quorum = node.membership.voters
-        """The voters whose acknowledgments committed the latest entry."""
         self._opened = False
         """Whether the heartbeats for the newest read round still have to be sent."""
         self._cached_append: tuple[int, Append, int] | None = None
@@ -272,9 +262,6 @@ class Leader:
         if index <= log.committed or index < self.first_index:
             return
         before = node.committed_membership
-        self._quorum = [
-            v for v, match in zip(node.membership.voters, matches, strict=True) if match >= index
-        ]
         node.commit(index)
         while self.uncommitted and self.uncommitted[0][0] <= index:
             self.uncommitted_bytes -= self.uncommitted.popleft()[1]
@@ -326,8 +313,6 @@ class Leader:
             self.priority_at = node.now + 4 * node.config.election_timeout_ms
         if self.broadcast_at is not None and node.now >= self.broadcast_at:
             self.heartbeat_at, self.broadcast_at = node.now, None
-        if self.append_at is not None and node.now >= self.append_at:
-            self.append_at, node.has_ready = None, True
         if node.now >= self.heartbeat_at:
             self._heartbeat()
         elif self.notice_at is not None and node.now >= self.notice_at:
@@ -341,12 +326,11 @@ class Leader:
 
     def wake_at(self) -> int:
         due = min(self.heartbeat_at, self.check_at)
-        for timer in (self.notice_at, self.broadcast_at, self.append_at):
-            if timer is not None and timer < due:
-                due = timer
+        if self.notice_at is not None:
+            due = min(due, self.notice_at)
         if self.node.now < self.node.batch_until:
             due = min(due, self.node.batch_until)
-        return due
+        return due if self.broadcast_at is None else min(due, self.broadcast_at)
 
     def reset_timeouts(self) -> None:
         self.quorum_seen_at = self.node.now
@@ -430,7 +414,6 @@ class Leader:
             raise ProposalDropped(DropReason.NOT_A_VOTER, node.id)
         deadline = node.now + node.config.election_timeout_ms
         self.transfer = Transfer(target, deadline)
-        node.has_ready = True  # The target may be waiting for a deferred append.
         self._continue_transfer(target)
 
     def _continue_transfer(self, peer: NodeId) -> None:
@@ -533,14 +516,7 @@ class Leader:
         node.grant_reads([r.request for r in readers if r.node == node.id], read_index)
         for reader in readers:
             if reader.node != node.id:
-                self._send_read_index(reader.node, reader.request, read_index)
-
-    def _send_read_index(self, peer: NodeId, round_: int, read_index: int) -> None:
-        """Grant a peer's reads, and stop deferring the entries that those reads need."""
-        node, progress = self.node, self.progress.get(peer)
-        node.send(peer, ReadIndexResponse(node.term, round_, read_index))
-        if progress is not None and progress.next_index <= read_index:
-            progress.append_at = node.now
+                node.send(reader.node, ReadIndexResponse(node.term, reader.request, read_index))
 
     # Sending.
 
@@ -552,28 +528,13 @@ class Leader:
         if self.reads.waiting:
             self._open_round()
         if self.node.now >= self.node.batch_until:
-            self._replicate_all()
+            last, self._cached_append = self.node.log.last.index, None
+            for peer, progress in self.progress.items():
+                if progress.next_index <= last or not isinstance(progress.state, StateReplicate):
+                    self._replicate(peer, progress)
         if self._opened:
             self._opened = False
             self._contact_quorum()
-
-    def _replicate_all(self) -> None:
-        """Send the entries that are due, and set a timer for those that are deferred."""
-        node = self.node
-        self._cached_append = self.append_at = None
-        for peer, progress in self.progress.items():
-            if not isinstance(progress.state, StateReplicate):
-                self._replicate(peer, progress)
-            elif progress.next_index <= node.log.last.index:
-                if node.now >= progress.append_at or self._is_needed(peer):
-                    self._replicate(peer, progress)
-                elif self.append_at is None or progress.append_at < self.append_at:
-                    self.append_at = progress.append_at
-                    node.tick_at = min(node.tick_at, self.append_at)
-
-    def _is_needed(self, peer: NodeId) -> bool:
-        """Return whether `peer` is in the fastest quorum, or is about to become the leader."""
-        return peer in self._quorum or peer == self.transferring_to
 
     def _replicate(self, peer: NodeId, progress: Progress) -> None:
         log, config = self.node.log, self.node.config
@@ -596,7 +557,6 @@ class Leader:
         node.send(peer, append)
         last = append.prev.index + len(append.entries)
         progress.appended_sequence = append.read_sequence
-        progress.append_at = node.now + node.config.append_interval_ms
         progress.commit_sent = max(progress.commit_sent, min(append.commit, last))
         if isinstance(progress.state, StateReplicate) and not progress.state.inflight:
             progress.moved_at = node.now
@@ -719,7 +679,7 @@ class Leader:
     def _on_read_index_request(self, source: NodeId, message: ReadIndexRequest) -> None:
         node = self.node
         if message.lease and self.lease_valid():
-            self._send_read_index(source, message.round, node.log.committed)
+            node.send(source, ReadIndexResponse(node.term, message.round, node.log.committed))
         elif len(self.reads.waiting) >= node.config.max_waiting_reads:
             node.send(source, ReadIndexResponse(node.term, message.round, index=0))
         else:

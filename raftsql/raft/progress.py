@@ -76,8 +76,6 @@ class Progress(Struct):
     """The highest sequence number sent to the peer in an append."""
     commit_sent: int = 0
     """The highest commit index sent to the peer."""
-    append_at: int = 0
-    """The earliest time for the next append, unless the leader needs the peer for a quorum."""
     moved_at: int = 0
     """The time at which replication to the peer last made progress.
 

@@ -65,7 +65,7 @@ class Cluster:
         self.replicas: dict[NodeId, Replica] = {}
         self.network = Network()
         self.events: list[str] = []
-        self.settings = {"commit_notice_ms": 2, "append_interval_ms": 0, **settings}
+        self.settings = {"commit_notice_ms": 2, **settings}
         self.initial_membership = voters(*nodes)
         self.snapshots: dict[Position, Machine] = {}
         self.random_values: dict[NodeId, int] = {}

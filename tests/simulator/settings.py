@@ -153,7 +153,6 @@ def _random_limits(rng: Random) -> dict[str, int]:
         "max_tail_bytes": pick([0, 200, 1_000_000]),
         "max_read_rounds": pick([1, 2, 4]),
         "read_quorum_ms": pick([0, 3, 40]),
-        "append_interval_ms": pick([0, 20, 100]),
         "max_waiting_reads": pick([2, 1000]),
         "snapshot_timeout_ms": 2000,
         "disk_timeout_ms": pick([500, 3000]),

@@ -150,7 +150,6 @@ class ReplicaSimulation:
             "max_append_entries": pick([1, 8, 1000]),
             "max_apply_entries": pick([1, 3, 1000]),
             "max_tail_entries": pick([0, 5, 1000]),
-            "append_interval_ms": 0 if seed % 2 else 20,
         }
         self.oracle = Oracle()
         self._results: dict[int, bytes] = {}
