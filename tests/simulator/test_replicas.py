@@ -92,7 +92,7 @@ def test_repair_finishes_after_restart_of_node_that_outvoted_leader() -> None:
     """Any change to the replica can stop the recorded seed from reaching this scenario, so the test
     also tries other seeds.
     """
-    for seed in (42, *range(1, 240)):
+    for seed in (14, *range(1, 240)):
         outcome = simulate(seed, corrupt=True)
         assert outcome.failure is None, f"seed {seed}: {outcome.details}"
         if outcome.votes_after_restart:

@@ -256,16 +256,16 @@ def injected(name: str) -> Iterator[None]:
 
 
 KNOWN_SEEDS: dict[str, int] = {
-    "an outdated speculative read result is returned": 39,
+    "an outdated speculative read result is returned": 7,
     "a retried write is applied again": 5,
     "a write with an unknown outcome is reported as failed": 21,
     "a COMMIT is acknowledged before a majority has it": 8,
     "a write is acknowledged before it is committed": 3,
     "a deposed leader does not roll back": 15,
-    "a new leader executes before it has applied its log": 15,
+    "a new leader executes before it has applied its log": 8,
     "the stored position advances over staged chunks": 1,
     "the chunks of a deposed leader are applied": 33,
-    "a write of another build is not recorded": 6,
+    "a write of another build is not recorded": 9,
     "a majority of another build outvotes the leader": 81,
     UNVERIFIED_COPY: 1,
 }
