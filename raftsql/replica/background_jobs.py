@@ -118,9 +118,13 @@ class Checksums:
         """The corruption found while computing a checksum, if any. Corruption stops the node."""
 
     def begin(self, path: Path, index: int, *, throttled: bool = False) -> None:
-        """Start computing the checksum of the database, whose last applied entry is `index`."""
+        """Start computing the checksum of the database, whose last applied entry is `index`.
+
+        An earlier checksum at the same index is reused, unless it has failed.
+        """
         self.newest_at = time.monotonic()
-        if index in self._checksums:
+        earlier = self._checksums.get(index)
+        if earlier is not None and not (earlier.done() and earlier.exception()):
             return
         opened = threading.Event()
         with self._lock:

@@ -47,3 +47,17 @@ async def test_oldest_checksums_are_discarded(database: Path) -> None:
     with pytest.raises(NoChecksum):
         await checksums.of(1)
     checksums.stop()
+
+
+async def test_failed_checksum_can_be_retried(database: Path) -> None:
+    """A diverged node asks for its checksum at the same index until the computation succeeds."""
+    jobs = BackgroundJobs()
+    checksums = Checksums(jobs)
+    jobs.cancel()
+    checksums.begin(database, 1)
+    with pytest.raises(NoChecksum):
+        await checksums.of(1)
+    jobs.open()
+    checksums.begin(database, 1)
+    assert (await checksums.of(1)).tables["t"].rows == 0
+    checksums.stop()
