@@ -61,6 +61,11 @@ groups:
         expr: raftsql_verify_equal == 0
         labels: {severity: critical}
         annotations: {summary: "The last verification found nodes with different data"}
+      - alert: RaftsqlWritesUnverified
+        expr: raftsql_unverified_writes == 1
+        for: 1h
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} has had unverified writes of another build for an hour. Finish the upgrade, and run raftsql verify"}
       - alert: RaftsqlClockSkew
         expr: abs(raftsql_clock_offset_seconds) > 10
         for: 1m
