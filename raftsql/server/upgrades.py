@@ -37,6 +37,9 @@ PROPOSE_SECONDS: Final = 10.0
 STATUS_POLL_SECONDS: Final = 2.0
 """Interval at which the leader asks the members whether they have unverified writes."""
 
+IDLE_POLL_SECONDS: Final = 60.0
+"""The same interval while all members run one build, and none reported unverified writes."""
+
 MIN_PAUSE_SECONDS: Final = 4.0
 """The pause after the first verification of unverified writes. Each further one doubles it."""
 
@@ -85,6 +88,16 @@ class VerificationSchedule:
         self._members: dict[NodeId, tuple[Release | None, bool]] = {}
         self._pause = MIN_PAUSE_SECONDS
         self._not_before = 0.0
+        self._idle_until = 0.0
+
+    def should_poll(self, releases: Collection[Release], now: float) -> bool:
+        """Return whether to ask the members for their statuses, which opens a connection to each.
+
+        `releases` are the releases of the responsive members.
+        """
+        if len({release.fingerprint for release in releases}) > 1:
+            self._idle_until = now
+        return now >= self._idle_until
 
     def is_due(
         self, statuses: Collection[RepairStatus], releases: Mapping[NodeId, Release], now: float
@@ -93,7 +106,10 @@ class VerificationSchedule:
         members = {s.node: (releases.get(s.node), s.awaits_majority) for s in statuses}
         if members != self._members:
             self._members, self._pause, self._not_before = members, MIN_PAUSE_SECONDS, now
-        return now >= self._not_before and any(s.has_unverified_writes for s in statuses)
+        if any(s.has_unverified_writes for s in statuses):
+            return now >= self._not_before
+        self._idle_until = now + IDLE_POLL_SECONDS
+        return False
 
     def finished(self, now: float) -> None:
         """Start the pause after a verification."""
@@ -110,6 +126,8 @@ async def verify_other_builds(
         await asyncio.sleep(STATUS_POLL_SECONDS)
         if not replica_loop.replica.is_confirmed_leader:
             schedule = VerificationSchedule()
+            continue
+        if not schedule.should_poll(_responsive_releases(replica_loop), time.monotonic()):
             continue
         statuses = await _statuses(replica_loop)
         if not schedule.is_due(statuses, replica_loop.transport.releases, time.monotonic()):

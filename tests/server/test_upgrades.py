@@ -6,7 +6,12 @@ import pytest
 
 from raftsql.replica.repair import RepairStatus
 from raftsql.replica.transport import Release
-from raftsql.server.upgrades import MIN_PAUSE_SECONDS, VerificationSchedule, next_version
+from raftsql.server.upgrades import (
+    IDLE_POLL_SECONDS,
+    MIN_PAUSE_SECONDS,
+    VerificationSchedule,
+    next_version,
+)
 
 OLD, NEW = Release("1", "old build", 1), Release("2", "new build", 2)
 
@@ -31,3 +36,14 @@ def test_verifies_with_growing_pauses_until_a_member_changes() -> None:
         assert schedule.is_due(statuses, releases, start + pause)
     schedule.finished(200)
     assert schedule.is_due(statuses, {1: NEW, 2: NEW}, 200)
+
+
+def test_polls_rarely_unless_builds_are_mixed_or_writes_are_unverified() -> None:
+    schedule, status = VerificationSchedule(), RepairStatus(1, 9, b"")
+    assert schedule.should_poll([OLD, OLD], 0)
+    schedule.is_due([status], {1: OLD}, 0)
+    assert not schedule.should_poll([OLD, OLD], IDLE_POLL_SECONDS - 1)
+    assert schedule.should_poll([OLD, OLD], IDLE_POLL_SECONDS)
+    assert schedule.should_poll([OLD, NEW], 1)
+    schedule.is_due([status._replace(has_unverified_writes=True)], {1: NEW}, 1)
+    assert schedule.should_poll([NEW, NEW], 2)
