@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 import apsw
 
@@ -22,9 +22,6 @@ from raftsql.engine.functions import add_functions
 from raftsql.engine.schema import PLAIN, stored_columns, tables_with_prefix
 from raftsql_common.exact_rows import exact_rows
 from raftsql_common.tokens import WORD, literal, quoted, terminated, tokenize
-
-CHUNK_BYTES: Final = 1 << 20
-"""The size in bytes of the chunks in which a backup is transferred."""
 
 
 def checksum_of(path: Path) -> Checksum:

@@ -21,12 +21,12 @@ from typing import IO, Any, Final, NamedTuple
 import apsw
 from blake3 import blake3
 
-from raftsql.engine.backup import CHUNK_BYTES, remove_internals
+from raftsql.engine.backup import remove_internals
 from raftsql.engine.checksum import Checksum, compare
 from raftsql.engine.errors import DatabaseCorrupted
 from raftsql.net.auth import CallRejected
 from raftsql.net.dialer import Unreachable
-from raftsql.net.file_transfer import FileTransfer, PeerCorrupted, checksum_at
+from raftsql.net.file_transfer import MAX_CHUNK_BYTES, FileTransfer, PeerCorrupted, checksum_at
 from raftsql.net.leader_proxy import ProposalFailed, catch_up, propose
 from raftsql.raft.messages import NodeId
 from raftsql.replica.background_jobs import JobCancelled, NoChecksum
@@ -86,7 +86,7 @@ class Backups:
             digest = blake3()
 
             def read() -> bytes:
-                data = file.read(CHUNK_BYTES)
+                data = file.read(MAX_CHUNK_BYTES)
                 digest.update(data)
                 return data
 

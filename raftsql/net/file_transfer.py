@@ -54,7 +54,12 @@ INSTALL_SECONDS: Final = 24 * 3600.0
 """Timeout for a follower to fetch a snapshot, which can be slow if bandwidth is limited. Keepalives
 detect a dead follower much sooner."""
 
-MAX_CHUNK_BYTES: Final = 1 << 20
+MAX_CHUNK_BYTES: Final = 960 << 10
+"""Maximum size in bytes of one chunk of a transferred file.
+
+Protobuf encodes a message into a buffer whose size is a power of two. A chunk of exactly 1 MiB
+would leave no room for its length prefix, so protobuf would copy the chunk to a larger buffer.
+"""
 
 MIN_CHUNK_BYTES: Final = 16 << 10
 

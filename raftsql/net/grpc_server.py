@@ -201,7 +201,7 @@ class _Splice(asyncio.Protocol):
             size, seconds = self._meter.measure(self._held)
             if not size:
                 break
-            step = bytes(self._held[:size])
+            step = self._held[:size]
             del self._held[:size]
             if self._allowance is not None:
                 self._allowance -= size
@@ -220,12 +220,12 @@ class _Splice(asyncio.Protocol):
         is_allowed = self._delayed is None and (self._allowance is None or self._allowance > 0)
         return is_allowed and self._server is not None and not self._server_is_full
 
-    def _resume(self, step: bytes) -> None:
+    def _resume(self, step: bytearray) -> None:
         self._send(step)
         self._delayed = None
         self._pass_on()
 
-    def _send(self, step: bytes) -> None:
+    def _send(self, step: bytearray) -> None:
         if self._server is not None and not self._server.is_closing():
             self._server.write(step)
 

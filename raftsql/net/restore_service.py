@@ -147,8 +147,13 @@ class Restores:
         writing.set_result(None)
         while True:
             part = await self._next(parts)
+            data = part.data  # Protobuf copies the bytes on every access.
+            if len(data) > MAX_PART_BYTES:
+                raise RestoreRejected(
+                    f"upload part too large: {len(data)} bytes (maximum {MAX_PART_BYTES})"
+                )
             await asyncio.wrap_future(writing)
-            if data := part.data:
+            if data:
                 writing = self._thread.submit(upload.write, data)
                 received += len(data)
             if part.last:
@@ -167,18 +172,13 @@ class Restores:
     async def _next(self, parts: AsyncIterator[Any]) -> Any:
         try:
             async with asyncio.timeout(PART_SECONDS):
-                part = await anext(parts)
+                return await anext(parts)
         except StopAsyncIteration:
             raise RestoreRejected("the upload ended before the last part of the file") from None
         except TimeoutError:
             raise RestoreRejected(
                 f"the upload timed out: no data for {PART_SECONDS:.0f} s"
             ) from None
-        if len(part.data) > MAX_PART_BYTES:
-            raise RestoreRejected(
-                f"upload part too large: {len(part.data)} bytes (maximum {MAX_PART_BYTES})"
-            )
-        return part
 
     async def _distribute(self, restore: Restore) -> list[NodeId]:
         """Ask every member to fetch the file, and return the members that are unreachable."""

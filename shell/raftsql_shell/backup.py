@@ -25,7 +25,8 @@ if TYPE_CHECKING:
     from raftsql_driver import Connection
     from raftsql_shell.admin import AdminClient
 
-PART_BYTES: Final = 1 << 20
+PART_BYTES: Final = 960 << 10
+"""The size in bytes of one part of an upload. Protobuf needs an extra copy to encode 1 MiB."""
 
 
 def backup(admin: AdminClient, path: Path, *, force: bool) -> Any:

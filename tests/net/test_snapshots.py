@@ -291,7 +291,7 @@ def test_unlimited_bandwidth_never_waits() -> None:
 
 @pytest.mark.parametrize(
     ("bytes_per_second", "chunk_bytes"),
-    [(0, 1 << 20), (100 << 20, 1 << 20), (1 << 20, 256 << 10), (1000, 16 << 10)],
+    [(0, 960 << 10), (100 << 20, 960 << 10), (1 << 20, 256 << 10), (1000, 16 << 10)],
 )
 def test_chunk_size_shrinks_with_bandwidth(bytes_per_second: int, chunk_bytes: int) -> None:
     assert Bandwidth(bytes_per_second).chunk_bytes == chunk_bytes
