@@ -38,7 +38,7 @@ STATUS_POLL_SECONDS: Final = 2.0
 """Interval at which the leader asks the members whether they have unverified writes."""
 
 IDLE_POLL_SECONDS: Final = 60.0
-"""The same interval while all members run one build, and none reported unverified writes."""
+"""The same interval, once there has been no sign of an upgrade for this long."""
 
 MIN_PAUSE_SECONDS: Final = 4.0
 """The pause after the first verification of unverified writes. Each further one doubles it."""
@@ -88,16 +88,18 @@ class VerificationSchedule:
         self._members: dict[NodeId, tuple[Release | None, bool]] = {}
         self._pause = MIN_PAUSE_SECONDS
         self._not_before = 0.0
-        self._idle_until = 0.0
+        self._releases: list[Release] = []
+        self._polled_at = self._active_at = 0.0
 
     def should_poll(self, releases: Collection[Release], now: float) -> bool:
         """Return whether to ask the members for their statuses, which opens a connection to each.
 
         `releases` are the releases of the responsive members.
         """
-        if len({release.fingerprint for release in releases}) > 1:
-            self._idle_until = now
-        return now >= self._idle_until
+        if sorted(releases) != self._releases or len(set(releases)) > 1:
+            self._releases, self._active_at = sorted(releases), now
+        is_idle = now - self._active_at >= IDLE_POLL_SECONDS
+        return not is_idle or now - self._polled_at >= IDLE_POLL_SECONDS
 
     def is_due(
         self, statuses: Collection[RepairStatus], releases: Mapping[NodeId, Release], now: float
@@ -106,10 +108,11 @@ class VerificationSchedule:
         members = {s.node: (releases.get(s.node), s.awaits_majority) for s in statuses}
         if members != self._members:
             self._members, self._pause, self._not_before = members, MIN_PAUSE_SECONDS, now
-        if any(s.has_unverified_writes for s in statuses):
-            return now >= self._not_before
-        self._idle_until = now + IDLE_POLL_SECONDS
-        return False
+        self._polled_at = now
+        if not any(s.has_unverified_writes for s in statuses):
+            return False
+        self._active_at = now
+        return now >= self._not_before
 
     def finished(self, now: float) -> None:
         """Start the pause after a verification."""

@@ -38,12 +38,25 @@ def test_verifies_with_growing_pauses_until_a_member_changes() -> None:
     assert schedule.is_due(statuses, {1: NEW, 2: NEW}, 200)
 
 
-def test_polls_rarely_unless_builds_are_mixed_or_writes_are_unverified() -> None:
-    schedule, status = VerificationSchedule(), RepairStatus(1, 9, b"")
+@pytest.mark.parametrize(
+    ("releases", "has_unverified_writes", "expected"),
+    [([OLD, OLD], False, False), ([OLD, OLD], True, True), ([OLD, NEW], False, True)],
+)
+def test_polls_frequently_only_during_an_upgrade(
+    releases: list[Release], has_unverified_writes: bool, expected: bool
+) -> None:
+    schedule = VerificationSchedule()
+    status = RepairStatus(1, 9, b"", has_unverified_writes=has_unverified_writes)
+    for now in (0, IDLE_POLL_SECONDS - 1):
+        assert schedule.should_poll(releases, now)
+        schedule.is_due([status], {}, now)
+    assert schedule.should_poll(releases, IDLE_POLL_SECONDS + 1) == expected
+    assert schedule.should_poll(releases, 2 * IDLE_POLL_SECONDS)
+
+
+def test_polls_frequently_after_a_member_stops() -> None:
+    schedule = VerificationSchedule()
     assert schedule.should_poll([OLD, OLD], 0)
-    schedule.is_due([status], {1: OLD}, 0)
-    assert not schedule.should_poll([OLD, OLD], IDLE_POLL_SECONDS - 1)
-    assert schedule.should_poll([OLD, OLD], IDLE_POLL_SECONDS)
-    assert schedule.should_poll([OLD, NEW], 1)
-    schedule.is_due([status._replace(has_unverified_writes=True)], {1: NEW}, 1)
-    assert schedule.should_poll([NEW, NEW], 2)
+    schedule.is_due([], {}, IDLE_POLL_SECONDS)
+    assert not schedule.should_poll([OLD, OLD], IDLE_POLL_SECONDS + 1)
+    assert schedule.should_poll([OLD], IDLE_POLL_SECONDS + 2)
