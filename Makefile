@@ -159,10 +159,10 @@ $(BENCH_STAMP): $(STAMP)
 
 bench: $(BENCH_STAMP) ## Benchmark raftsql and the installed peers, and update the docs (ONLY="ycsb large")
 	$(BIN)/python -m benchmarks $(if $(ONLY),--only $(ONLY)); status=$$?; \
-		[ $$status -gt 1 ] || $(BIN)/python -m benchmarks.report && exit $$status
+		[ $$status -gt 1 ] || $(BIN)/python -m benchmarks.publish && exit $$status
 
 bench-docs: $(BENCH_STAMP) ## Regenerate the docs' tables and charts from benchmarks/results.json
-	$(BIN)/python -m benchmarks.report
+	$(BIN)/python -m benchmarks.publish
 
 ##@ Generated files and releases
 

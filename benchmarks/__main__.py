@@ -1,7 +1,7 @@
 """Measure raftsql and the other databases that are installed.
 
 The results are merged into a JSON file after every scenario. To update the documentation from that
-file, run `python -m benchmarks.report`. docs/reference/benchmarks.md describes the method.
+file, run `python -m benchmarks.publish`. docs/reference/benchmarks.md describes the method.
 """
 
 from __future__ import annotations

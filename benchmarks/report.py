@@ -1,4 +1,4 @@
-"""Update the documentation's tables and charts from benchmarks/results.json.
+"""Format benchmark results as Markdown for the documentation.
 
 In a page, the text between `<!-- benchmark: NAME -->` and `<!-- end of benchmark -->` is replaced
 with the output of the function `BLOCKS[NAME]`.
@@ -6,7 +6,6 @@ with the output of the function `BLOCKS[NAME]`.
 
 from __future__ import annotations
 
-import argparse
 import os
 import re
 from collections.abc import Callable, Iterable, Sequence
@@ -22,7 +21,6 @@ from benchmarks.results import (
     LOCAL,
     LOOPBACK,
     POSTGRESQL,
-    PUBLISHED,
     RAFTSQL,
     ROOT,
     RQLITE,
@@ -314,25 +312,3 @@ def render(page: str, results: Results) -> str:
         return f"{start}\n![{description}]({path})\n\n{end}" if description else start + end
 
     return BLOCK.sub(regenerate, (ROOT / page).read_text())
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.report", description=__doc__)
-    parser.add_argument("--input", type=Path, default=PUBLISHED, help="JSON file with the results")
-    parser.add_argument("--root", type=Path, default=ROOT, help="Directory to write the pages to")
-    options = parser.parse_args()
-    if not options.input.is_file():
-        parser.error(f"no such file: {options.input}; run `make bench` to create it")
-    results = Results.load(options.input)
-    for page in PAGES:
-        text = render(page, results)
-        (options.root / page).parent.mkdir(parents=True, exist_ok=True)
-        (options.root / page).write_text(text)
-
-    from benchmarks import charts  # The tests import this module without matplotlib.
-
-    charts.draw_all(results, options.root / IMAGES)
-
-
-if __name__ == "__main__":
-    main()

@@ -19,7 +19,6 @@ from django.urls import path
 
 from benchmarks.systems.base import Client
 from benchmarks.workloads.base import Inconsistent, Operation
-from benchmarks.workloads.page import CATEGORIES
 
 QUERIES = 20
 
@@ -84,14 +83,14 @@ def _database_for(client: Client) -> Any:
     return ConnectionHandler({"default": database})["default"]
 
 
-def page_request(client: Client, rng: Random) -> Operation:
+def page_request(client: Client, rng: Random, categories: int) -> Operation:
     """Return an operation that requests a random page from the client's database."""
     database = connections["default"] = _database_for(client)
     has_replica = "replica" in database.settings_dict["OPTIONS"]
     middleware = ["raftsql.django.ReadBarrierMiddleware"] if has_replica else []
     with override_settings(MIDDLEWARE=middleware):
         handler = WSGIHandler()
-    requests = [RequestFactory().get(f"/{category}").environ for category in range(CATEGORIES)]
+    requests = [RequestFactory().get(f"/{category}").environ for category in range(categories)]
 
     def get_page() -> None:
         response = handler(rng.choice(requests), lambda status, headers: None)

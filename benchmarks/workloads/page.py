@@ -38,4 +38,4 @@ class Page(Workload):
     def operation(self, client: Client, rng: Random, number: int) -> Operation:
         from benchmarks.workloads import blog  # Only the client process may configure Django.
 
-        return blog.page_request(client, rng)
+        return blog.page_request(client, rng, CATEGORIES)
