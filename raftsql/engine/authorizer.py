@@ -130,7 +130,7 @@ class Authorizer:
         self._calls_full_text = False
         """Whether the statement calls a full-text auxiliary function, such as bm25()."""
         self._definitions_used: set[str] = set()
-        """The views and triggers that the statement uses."""
+        """The SQL of the views and triggers that the statement uses."""
         self.compiling = True
         """Whether SQLite is still compiling the client's statement. Any later authorizer calls come
         from the internal statements of virtual tables."""
@@ -175,7 +175,7 @@ class Authorizer:
         for table in sorted(self._unreported.pop(through, ())) if self.compiling else ():
             if table in self.schema.full_text:  # A USING join may compare its hidden column.
                 self._cursor_columns.add(ascii_upper(table))
-            text = self.schema.definitions.get(through, self._text)
+            text = "\n".join(self.schema.definitions(through)) or self._text
             column = (
                 "rootpage" if table in CATALOG_TABLES and _MAY_JOIN_ROOTPAGE.search(text) else ""
             )
@@ -218,7 +218,7 @@ class Authorizer:
             self.moves_savepoints = True
 
     def _observe_full_text(self, action: int, name: str, second: str, through: str) -> None:
-        self._definitions_used.update({name, through} & self.schema.definitions.keys())
+        self._definitions_used.update(*map(self.schema.definitions, (name, through)))
         if action == apsw.SQLITE_READ and second in self.schema.virtual:
             if name != second:
                 self._reads_lookalike_column = True
@@ -232,9 +232,9 @@ class Authorizer:
         """Whether the statement may use a full-text cursor ID, which differs between nodes."""
         if not (self._cursor_columns or self._calls_full_text):
             return False
-        texts = [self._text, *map(self.schema.definitions.__getitem__, self._definitions_used)]
         return (self._calls_full_text and self._reads_lookalike_column) or any(
-            exposes_cursor(text, self._cursor_columns) for text in texts
+            exposes_cursor(text, self._cursor_columns)
+            for text in (self._text, *self._definitions_used)
         )
 
     def _is_search(self, action: int, name: str, second: str | None) -> bool:

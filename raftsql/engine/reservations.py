@@ -282,7 +282,7 @@ def _analyze_insert(statements: Statements, sql: str, compiled: CompiledStatemen
     is_supported = (
         len(sql) <= MAX_REWRITTEN_CHARACTERS
         and not name.startswith("sqlite_")
-        and not any(_inserts_into(trigger, name) for trigger in _triggers(statements))
+        and not any(_inserts_into(trigger, name) for trigger in statements.schema.triggers.values())
     )
     template = insert_template(sql, table) if is_supported else None
     return Insert(name, quoted(table.rowid_names[0]) if table.rowid_names else "NULL", template)
@@ -299,10 +299,6 @@ def _rowid_table(statements: Statements, name: str) -> RowidTable:
         columns=[column for column, hidden, _ in columns if not hidden],
         rowid_names=aliases + [each for each in ROWID_NAMES if each not in taken],
     )
-
-
-def _triggers(statements: Statements) -> list[str]:
-    return [statements.schema.definitions[name] for name in statements.schema.triggers]
 
 
 def _inserts_into(trigger_sql: str, table: str) -> bool:

@@ -85,13 +85,10 @@ class Schema:
         The rows of these tables may differ between nodes, although search results are the same. For
         example, FTS4 merges segments at each commit, and FTS5 counts changes to its settings.
         """
-        self.definitions = {
-            fold_name(name): sql
-            for kind, name, _, sql in self._objects
-            if kind in ("view", "trigger")
-        }
-        """The SQL of each view and trigger."""
-        self.triggers = {fold_name(name) for kind, name, *_ in self._objects if kind == "trigger"}
+        self.views = self._definitions_of("view")
+        """The SQL of each view."""
+        self.triggers = self._definitions_of("trigger")
+        """The SQL of each trigger."""
         text = "\n".join(sql for *_, sql in self._objects).lower()
         self.defers = "deferred" in text
         """Whether a foreign key may be deferred."""
@@ -101,6 +98,10 @@ class Schema:
         """Whether a definition may evaluate LIKE."""
         self.uses_counters = any(_calls_counter(sql) for *_, sql in self._objects)
         """Whether a definition may call changes(), total_changes() or last_insert_rowid()."""
+
+    def definitions(self, name: str) -> list[str]:
+        """Return the SQL of the view and of the trigger with this name. Both can exist."""
+        return [objects[name] for objects in (self.views, self.triggers) if name in objects]
 
     def may_expose_other_tables(self, table: str) -> bool:
         """Return whether reading `table` may read other tables without calling the authorizer."""
@@ -118,6 +119,9 @@ class Schema:
 
     def _of_kind(self, wanted: str) -> set[str]:
         return {fold_name(name) for name, kind in self.kinds.items() if kind == wanted}
+
+    def _definitions_of(self, wanted: str) -> dict[str, str]:
+        return {fold_name(name): sql for kind, name, _, sql in self._objects if kind == wanted}
 
     def _mark_shadows(self) -> None:
         """Recognize shadow tables by their names and by the presence of their sibling tables."""

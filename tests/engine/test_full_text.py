@@ -331,6 +331,25 @@ def test_rejects_write_that_exposes_cursor_id(searched: Any, sql: str) -> None:
 
 
 @pytest.mark.parametrize(
+    ("namesake", "sql"),
+    [
+        (
+            "CREATE TRIGGER shown AFTER DELETE ON u BEGIN SELECT 1; END",
+            "INSERT INTO t SELECT z FROM shown",
+        ),
+        ("CREATE VIEW r AS SELECT 1", "INSERT INTO u VALUES (1)"),
+    ],
+)
+def test_view_and_trigger_with_same_name_are_both_checked(
+    searched: Any, namesake: str, sql: str
+) -> None:
+    assert isinstance(searched.sql(namesake), Done)
+    result = searched.sql(sql)
+    assert isinstance(result, Failed)
+    assert "cursor ID" in result.message
+
+
+@pytest.mark.parametrize(
     "sql",
     [
         "INSERT INTO t SELECT bm25(f) FROM f WHERE f MATCH 'x'",
