@@ -13,10 +13,11 @@ continues as follows:
 
 from __future__ import annotations
 
+from contextlib import suppress
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final
 
-from raftsql_common.frames import Page, Run, Settings
+from raftsql_common.frames import Page, Settings
 from raftsql_common.tokens import tokenize
 from raftsql_driver import conversion, generators, statements
 from raftsql_driver._cursor_base import AnyCursor
@@ -143,43 +144,30 @@ class LocalReads(StatementExecution):
             routes.home = routes.write_node(self._cluster.state.clock())
 
     def _catch_up(self, query: LocalQuery) -> Steps[bool]:
-        """Wait until the local node has the data that a query needs. Return False on failure."""
-        run = self._make_run(_PROBE, "stale" if query.max_staleness else "session")
-        run.token = query.min_index
-        return (yield from self._ask_local_node(run, query.deadline)) is not None
+        """Wait briefly until the local node has the data that a query needs.
 
-    def _ask_local_node(self, run: Run, deadline: float) -> Steps[Page | None]:
-        """Make one brief attempt to run a read on the local node. Return None if it fails."""
-        replica, clock = self._replica, self._cluster.state.clock
-        status = replica.serving_status(self._cluster_id) if replica is not None else None
-        now = clock()
-        if replica is None or status is None or now < replica.avoided_until:
-            return None
-        deadline = min(deadline, now + CATCH_UP_MS / 1000)
+        Return False on failure.
+        """
+        replica, clock = query.replica, self._cluster.state.clock
+        status, now = replica.serving_status(self._cluster_id), clock()
+        if status is None or now < replica.avoided_until:
+            return False
+        deadline = min(query.deadline, now + CATCH_UP_MS / 1000)
+        run = self._make_run(_PROBE, "stale" if query.max_staleness else "session")
         run.id, run.timeout_ms = generators.next_id(), generators.budget_ms(deadline - now)
-        try:
-            outcome = yield Request(status.address, run, deadline)
-        except Error:  # The handshake has failed. Another node may accept it.
-            outcome = None
-        if type(outcome) is Page:
-            return outcome
+        run.token = query.min_index
+        with suppress(Error):  # The handshake has failed. Another node may accept it.
+            if type((yield Request(status.address, run, deadline))) is Page:
+                return True
         replica.avoided_until = clock() + AVOID_SECONDS
-        return None
+        return False
 
     def _read_barrier(self, timeout: float | None) -> Steps[None]:
-        """Advance the bookmark to the log index of a linearizable read.
-
-        The read goes to the local node if possible, because that also makes the node catch up.
-        """
+        """Advance the bookmark to the log index of a linearizable read."""
         self._check_open()
-        deadline = self._deadline(timeout)
         run = self._make_run(_PROBE, "quorum" if self.consistency == "quorum" else "linearizable")
-        page = yield from self._ask_local_node(run, deadline)
-        if page is not None:
-            self._advance_bookmark(page.index)
-        else:
-            result = yield from generators.read(self._cluster.state, run, deadline)
-            self._advance_bookmark(result.index)
+        result = yield from generators.read(self._cluster.state, run, self._deadline(timeout))
+        self._advance_bookmark(result.index)
 
 
 def _needed_callback(query: LocalQuery) -> str:
