@@ -104,12 +104,13 @@ def run_mypy(directory: Path, program: str) -> str:
     file.write_text(program)
     result = subprocess.run(
         [sys.executable, "-m", "mypy", "--strict", str(file)],
-        capture_output=True, text=True, cwd=ROOT, timeout=110, check=False,
+        capture_output=True, text=True, cwd=ROOT, check=False,
     )  # fmt: skip
     assert not result.stderr, result.stderr
     return result.stdout
 
 
+@pytest.mark.timeout(600)  # Without a cache, mypy takes minutes on a busy machine.
 def test_mypy_accepts_valid_program_and_reports_each_invalid_line(tmp_path: Path) -> None:
     output = run_mypy(tmp_path, VALID)
     assert output.startswith("Success"), output

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from math import inf
 from pathlib import Path
 
 import pytest
@@ -187,8 +188,9 @@ async def test_wal_restart_backs_off_while_snapshot_is_open(
 async def test_wal_restarts_between_back_to_back_transactions(tmp_path: Path) -> None:
     async with running(tmp_path / "d") as node:
         await node.write("CREATE TABLE t (x)")
-        await node.write("INSERT INTO t VALUES (?)", MB * 5)
         loop, insert = node.replica_loop, [Statement("INSERT INTO t VALUES (1)")]
+        loop.checkpoints._held_until = inf  # The checkpoint must find an open transaction.
+        await node.write("INSERT INTO t VALUES (?)", MB * 5)
         first, second = (
             loop.replica.scheduler.begin(Settings(0), mode=Mode.IMMEDIATE) for _ in "12"
         )
@@ -196,6 +198,7 @@ async def test_wal_restarts_between_back_to_back_transactions(tmp_path: Path) ->
         first.execute(TransactionRequest(insert, 10, inserted))
         second.execute(TransactionRequest(insert, 10, FutureResponder()))
         await inserted.future
+        loop.checkpoints._held_until = 0.0
         await until(lambda: loop.checkpoints._awaits_apply)
         first.commit(Write(CommandKind.WRITE, b"", FutureResponder()))
         await until(lambda: loop.machine.wal_bytes == 0 and loop.machine.in_transaction)

@@ -555,8 +555,9 @@ async def test_compaction_waits_for_archive_up_to_limit(archived: ArchivedCluste
     for max_bytes, base in ((1 << 20, entries[2]), (100, entries[-1])):
         loop.log_compaction.archived = entries[2]
         loop.log_compaction.limits = LogLimits(1, 0, max_bytes)
-        in_flight = loop.log_compaction.compact()
-        assert in_flight is not None
+        # With these limits, the node also starts compactions of its own.
+        while (in_flight := loop.log_compaction.compact()) is None:  # noqa: ASYNC110
+            await asyncio.sleep(0.001)
         await in_flight
         assert loop.node.log.base.index == base
 
