@@ -119,12 +119,13 @@ def conditions(results: Results) -> str:
     if not keys:
         return NOT_MEASURED
     run = results.runs[max(keys)]
+    turns = ", or ".join(dict.fromkeys(results.runs[key]["Turns"] for key in sorted(keys)))
     versions = [name for name in run if name.startswith((RAFTSQL, RQLITE, ETCD, POSTGRESQL))]
     text = (
         f"Measured on {max(keys).split()[0]} with {', '.join(versions)}. Each system ran three "
         "nodes, and stored every write on two of them before acknowledging it. All nodes and "
         f"Python clients shared one machine with {run['Cores']} cores and one disk. The data sets "
-        f"fit in memory. Each rate is the median of short turns ({run['Turns']})."
+        f"fit in memory. Each rate is the median of short turns ({turns})."
     )
     if round_trip := run.get(f"Idle round trip, {DELAYED}"):
         text += f' The "1 ms" network delays client and peer links, and measured {round_trip} idle.'
