@@ -104,6 +104,7 @@ RULES: Final = {
         INSERT INTO {table}({column}) SELECT bm25({full}) FROM {again}('x*')
         INSERT INTO {table}({column}) SELECT snippet({full}, 0, '', '', '', 3) FROM {again}('x')
         INSERT INTO {table}({column}, {column}) SELECT rank, bm25(b) FROM {full}('x')
+        WITH c AS (SELECT a FROM {full}('x')) INSERT INTO {table}({column}) SELECT a FROM c
         DELETE FROM {full} WHERE {again} MATCH {word}
         UPDATE {full} SET a = {word} WHERE rowid = {n}
         CREATE TABLE {name}(a, b REFERENCES {shadow})

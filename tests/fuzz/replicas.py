@@ -7,6 +7,7 @@ check.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from pathlib import Path
 from random import Random
@@ -27,6 +28,8 @@ from tests.support.engine import Harness
 
 STATEMENTS: Final = 400
 """The number of statements in a round."""
+REPEATED: Final = 0.25
+"""The fraction of statements that repeat a recent one, which only some replicas have cached."""
 MAX_CHECKS: Final = 3_000
 """The number of progress handler calls after which a write times out."""
 LOGGED: Final = (StatementKind.WRITE, StatementKind.DDL, StatementKind.MAINTENANCE)
@@ -48,11 +51,16 @@ def run_round(directory: Path, seed: int, note: Callable[[str], None]) -> str:
     grammar = Grammar(rng)
     leader, follower = Harness(directory / "one.db"), Harness(directory / "other.db")
     pending: list[tuple[Entry, bytes | None, str]] = []
+    recent: deque[str] = deque(maxlen=10)
     done = sent = 0
     while sent < STATEMENTS:
-        sql = grammar.generate("define" if len(grammar.columns) < 4 else "statement")
+        if recent and rng.random() < REPEATED:
+            sql = rng.choice(recent)
+        else:
+            sql = grammar.generate("define" if len(grammar.columns) < 4 else "statement")
         if not admitted(admission, sql):
             continue
+        recent.append(sql)
         note(sql)
         sent += 1
         settings = Settings(rng.choice([1, 1, 1, 0, 3, 5, 17, 33, 48]))
