@@ -15,6 +15,7 @@ sufficient because SQLite's grammar allows a table name in only a few places.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
+from itertools import pairwise
 from typing import Final
 
 from raftsql_common.tokens import (
@@ -28,6 +29,7 @@ from raftsql_common.tokens import (
     is_name,
     matching_parentheses,
     tokenize,
+    word,
     words,
 )
 
@@ -35,6 +37,12 @@ _ENDS_FROM_CLAUSE: Final = words(
     "; WHERE GROUP HAVING ORDER LIMIT UNION INTERSECT EXCEPT SELECT SET RETURNING VALUES"
 )
 """The keywords that end a FROM clause. These keywords are reserved, so they are never names."""
+
+_BEGINS_EXPRESSION: Final = words("SELECT DISTINCT WHERE AND OR NOT IS WHEN THEN ELSE")
+"""Reserved keywords that are followed by an expression, and never by an alias."""
+
+_AS_QUERY: Final = [["AS", key] for key in ("(", "NOT", "MATERIALIZED", "SELECT", "VALUES", "WITH")]
+"""The tokens that can follow the column list of a common table expression or a view."""
 
 _END: Final = Token(SEMICOLON, ";", 0, 0)
 
@@ -106,7 +114,7 @@ def exposes_cursor(text: str, full_text_tables: Collection[str]) -> bool:
     """
     tokens = tokenize(text)
     ends = matching_parentheses(tokens)
-    allowed = set(_table_names(tokens))
+    allowed = {*_table_names(tokens), *_string_literals(tokens)}
     for index, token in enumerate(tokens):
         if token.kind is WORD and token.key == "INTO":
             allowed.update(_insert_target(tokens, ends, index + 1))
@@ -118,15 +126,47 @@ def exposes_cursor(text: str, full_text_tables: Collection[str]) -> bool:
     return any(
         ascii_upper(token.key) in full_text_tables
         and index not in allowed
-        and (token.kind in (WORD, QUOTED) or (token.kind is STRING and _is_dot(tokens[index - 1])))
+        and is_name(tokens, index)
         and not _names_table(tokens, index)
         for index, token in enumerate(tokens)
     )
 
 
+def _column_lists(tokens: list[Token]) -> Iterator[int]:
+    """Yield the token indexes inside each list of columns: `USING (…)` and `(…) AS query`."""
+    start = None
+    for index, token in enumerate(tokens):
+        if token.kind is OPERATOR and token.key == "(":
+            start = index
+        elif token.kind is OPERATOR and token.key == ")" and start is not None:
+            following = [each.key for each in tokens[index + 1 : index + 3]]
+            if word(tokens, start - 1) == "USING" or following in _AS_QUERY:
+                yield from range(start, index)
+            start = None
+
+
+def _string_literals(tokens: list[Token]) -> Iterator[int]:
+    """Yield the token index of each string that is certainly a literal.
+
+    SQLite also accepts a string as a name: after a dot, as an alias, and in a list of columns.
+    """
+    listed = set(_column_lists(tokens))
+    for index, (previous, token) in enumerate(pairwise(tokens), 1):
+        if token.kind is not STRING or index in listed:
+            continue
+        if previous.kind is OPERATOR:
+            is_literal = previous.key not in (".", ")")
+        elif word(tokens, index - 1) == "MATCH":  # MATCH could also be a column with an alias.
+            is_literal = tokens[index - 2].key == ascii_upper(token.key)
+        else:
+            is_literal = word(tokens, index - 1) in _BEGINS_EXPRESSION
+        if is_literal:
+            yield index
+
+
 def _names_table(tokens: list[Token], index: int) -> bool:
     """Return whether a name refers to a table, as in `UPDATE t`, `t.column` or `t MATCH`."""
-    before = [token.key for token in tokens[max(0, index - 3) : index]]
+    before = [word(tokens, each) for each in range(max(0, index - 3), index)]
     following = tokens[index + 1] if index + 1 < len(tokens) else _END
     is_updated = before[-1:] == ["UPDATE"] or (before[:2] == ["UPDATE", "OR"] and len(before) == 3)
     return is_updated or _is_dot(following) or (following.kind, following.key) == (WORD, "MATCH")
