@@ -48,8 +48,8 @@ def read_barrier() -> Iterator[None]:
     """Run the block's queries as local reads that see every write acknowledged before the block.
 
     The block applies to every database whose `OPTIONS` include `replica`, unless its `consistency`
-    is `"stale"`. The first query on each database waits for one round trip. Queries also see the
-    block's own writes. A query in an open transaction still runs on the cluster.
+    is `"stale"`. The first query on each database normally waits for one round trip. Queries also
+    see the block's own writes. A query in an open transaction still runs on the cluster.
 
     Returns:
         A context manager, which also works as a function decorator.

@@ -156,7 +156,7 @@ class LocalReads(StatementExecution):
         run = self._make_run(_PROBE, "stale" if query.max_staleness else "session")
         run.id, run.timeout_ms = generators.next_id(), generators.budget_ms(deadline - now)
         run.token = query.min_index
-        with suppress(Error):  # The handshake has failed. Another node may accept it.
+        with suppress(Error):  # If the handshake fails, another node may accept it.
             if type((yield Request(status.address, run, deadline))) is Page:
                 return True
         replica.avoided_until = clock() + AVOID_SECONDS
