@@ -116,9 +116,9 @@ class Authorizer:
     def start(self, sql: str = "") -> None:
         """Reset the observations for a new statement."""
         named = joined_tables(sql) | classify.internal_tables(sql)
-        self._unreported = self.schema.joins | {"": set(map(fold_name, named))}
+        self._unreported = self.schema.joins | {None: set(map(fold_name, named))}
         """A map from each view or trigger to the tables that it may read without an authorizer
-        call. The key "" stands for the statement itself."""
+        call. The key None stands for the statement itself."""
         self.uses: set[Use] = set()
         """The permissions that the statement needs."""
         self._text = sql
@@ -170,7 +170,7 @@ class Authorizer:
             return OK
         if self.vacuuming:
             return DENY if action == apsw.SQLITE_ATTACH and first != "" else OK
-        name, through = fold_name(first or ""), fold_name(source or "")
+        name, through = fold_name(first or ""), None if source is None else fold_name(source)
         # Sort the tables, so that every node reports the same error.
         for table in sorted(self._unreported.pop(through, ())) if self.compiling else ():
             if table in self.schema.full_text:  # A USING join may compare its hidden column.
@@ -217,7 +217,7 @@ class Authorizer:
         elif action == apsw.SQLITE_SAVEPOINT:
             self.moves_savepoints = True
 
-    def _observe_full_text(self, action: int, name: str, second: str, through: str) -> None:
+    def _observe_full_text(self, action: int, name: str, second: str, through: str | None) -> None:
         self._definitions_used.update(*map(self.schema.definitions, (name, through)))
         if action == apsw.SQLITE_READ and second in self.schema.virtual:
             if name != second:
@@ -237,14 +237,6 @@ class Authorizer:
             for text in (self._text, *self._definitions_used)
         )
 
-    def _is_search(self, action: int, name: str, second: str | None) -> bool:
-        """Return whether an action calls a full-text function or reads a full-text cursor ID."""
-        if action == apsw.SQLITE_FUNCTION:
-            return ascii_upper(second or "") in FULL_TEXT_FUNCTIONS
-        return (
-            action == apsw.SQLITE_READ and name == fold_name(second or "") in self.schema.full_text
-        )
-
     def _rejection(
         self, action: int, name: str, second: str | None, schema: str | None, source: str | None
     ) -> str | None:
@@ -259,11 +251,6 @@ class Authorizer:
                 )
         elif action == apsw.SQLITE_PRAGMA and name == "data_version":
             return None  # FTS5 checks whether its own cache is still valid.
-        elif source is not None and self.schema.full_text and self._is_search(action, name, second):
-            # A full-text table reads its content through a view, whose text was not checked.
-            return (
-                f"the view {source} may expose a full-text cursor ID, which differs between nodes"
-            )
         if _is_inexact_call(action, second):
             return None  # `Statements` decides, once it knows whether the statement is a query.
         if self.restructures:

@@ -442,7 +442,8 @@ class Reader:
         self._pragma = name if action == apsw.SQLITE_PRAGMA else ""
         if self._permissions is not None and not self._text:
             uses = uses_of(action, name, second)
-            uses |= {(READS, table) for table in self._schema.joins.get(fold_name(by or ""), ())}
+            if by is not None:
+                uses |= {(READS, table) for table in self._schema.joins.get(fold_name(by), ())}
             problem = self._permissions.denial_reason(uses, self._schema.grant_tables)
             if problem is not None:
                 self._denial = problem

@@ -30,6 +30,7 @@ from raftsql.engine.reader import PROGRESS_STEPS
 from raftsql.engine.rowids import MAX_ROWID
 from raftsql.engine.schema import (
     HIDES_PRAGMA,
+    INVALID_CONTENT,
     MISPLACED,
     OBJECTS_SQL,
     Schema,
@@ -225,10 +226,12 @@ def _schema_problems(connection: apsw.Connection, mode: Mode) -> Iterator[Restor
         schema = Schema(connection.execute(OBJECTS_SQL).fetchall())
         if name := schema.hidden_pragma:
             yield RestoreProblem(name, HIDES_PRAGMA.format(name))
-        if misplaced := schema.misplaced:
-            yield RestoreProblem(
-                _truncate(misplaced[0]), MISPLACED.format(*map(_truncate, misplaced))
-            )
+        for names, message in (
+            (schema.misplaced, MISPLACED),
+            (schema.invalid_content, INVALID_CONTENT),
+        ):
+            if names:
+                yield RestoreProblem(_truncate(names[0]), message.format(*map(_truncate, names)))
 
 
 def _problem_of(kind: Any, name: Any, table: Any, sql: Any, mode: Mode) -> str | None:

@@ -7,7 +7,7 @@ can take minutes for deeply nested views.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from functools import cached_property
 from itertools import pairwise, product
 from typing import Any, Final
@@ -42,6 +42,11 @@ MISPLACED: Final = (
     " keys, triggers and views on such tables can crash SQLite"
 )
 
+INVALID_CONTENT: Final = (
+    "full-text table {} cannot read its external content from full-text table {}, not even through"
+    " a view; use an ordinary table as the content"
+)
+
 HIDES_PRAGMA: Final = (
     "the name {} is reserved, because it would hide SQLite's table-valued function of that name;"
     " choose another name"
@@ -60,6 +65,8 @@ FAIL: Final = re.compile(r"\bFAIL\b", re.IGNORECASE)
 
 LIKE: Final = re.compile(r"LIKE\b", re.IGNORECASE)
 """Matches every use of LIKE. The keyword need not start at a word boundary, as in `?1LIKE ?2`."""
+
+_WORD_CHARACTER: Final = re.compile(r"\w", re.ASCII)
 
 _GENERATED: Final = re.compile(r"\bAS\b", re.IGNORECASE)
 
@@ -99,8 +106,8 @@ class Schema:
         self.uses_counters = any(_calls_counter(sql) for *_, sql in self._objects)
         """Whether a definition may call changes(), total_changes() or last_insert_rowid()."""
 
-    def definitions(self, name: str) -> list[str]:
-        """Return the SQL of the view and of the trigger with this name. Both can exist."""
+    def definitions(self, name: str | None) -> list[str]:
+        """Return the SQL of the view and the trigger with this name, which they can share."""
         return [objects[name] for objects in (self.views, self.triggers) if name in objects]
 
     def may_expose_other_tables(self, table: str) -> bool:
@@ -202,9 +209,7 @@ class Schema:
 
         Internal tables are shadow tables and those whose names start with sqlite_. SQLite writes to
         internal tables without the usual checks. An index, foreign key or trigger on an internal
-        table can therefore crash the process or cause false reports of corruption. A full-text
-        table whose external content refers back to the same full-text table causes the same
-        problems, and is also reported.
+        table can therefore crash the process or cause false reports of corruption.
         """
         # Most definitions contain none of these substrings, and need not be tokenized.
         hints = {"sqlite_"}.union(*_SHADOW_SUFFIXES if self._shadows else ())
@@ -216,25 +221,45 @@ class Schema:
             for other in sorted(_base_tables(kind, table, sql)):
                 if other in self._shadows or other.startswith("sqlite_"):
                     return name, other
-        for _, name, _, sql in self._objects:
-            if fold_name(name) in self.virtual and "=" in sql:
-                for other in sorted(_base_tables("table", name, sql)):
-                    if fold_name(name) in self._read_through(other):
-                        return name, other
         return None
 
-    def _read_through(self, first: str) -> set[str]:
-        """Return the table `first` and all tables that `first` reads, directly or indirectly.
+    @property
+    def invalid_content(self) -> tuple[str, str] | None:
+        """The first full-text table whose external content reads a full-text table, and that table.
 
-        A view reads the tables in its query, and a full-text table reads its external content
-        table.
+        A cycle would overflow SQLite's stack. Without a cycle, the content could still include a
+        cursor ID, which differs between nodes.
         """
-        names, result = {first}, set[str]()
+        for kind, name, _, sql in self._objects:
+            if kind == "table" and fold_name(name) in self.full_text:
+                content = self._read_through(set(self._content_tables(sql)))
+                if others := content & self.full_text:
+                    return name, min(others)
+        return None
+
+    def _content_tables(self, sql: str) -> Iterator[str]:
+        """Yield each table that the `content` option of a full-text table's definition may name."""
+        tokens = tokenize(sql)
+        for index, (operator, value) in enumerate(pairwise(tokens)):
+            if not operator.key.startswith("="):
+                continue
+            option = word(tokens, index - 1)
+            if option and "CONTENT".startswith(option):  # FTS5 accepts any abbreviation.
+                yield fold_name(value.key)
+                # FTS4 takes an unquoted value verbatim, even if it consists of several tokens.
+                text = fold_name(sql[operator.start + 1 :])
+                for name in map(fold_name, self.kinds):
+                    if text.startswith(name) and not _WORD_CHARACTER.match(text, len(name)):
+                        yield name
+
+    def _read_through(self, names: set[str]) -> set[str]:
+        """Return `names`, and all tables that the views among them read directly or indirectly."""
+        result: set[str] = set()
         while names:
             result |= names
             read: set[str] = set()
             for kind, name, table, sql in self._objects:
-                if fold_name(name) in names and (kind == "view" or fold_name(name) in self.virtual):
+                if kind == "view" and fold_name(name) in names:
                     read |= _base_tables(kind, table, sql)
             names = read - result
         return result

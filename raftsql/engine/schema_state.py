@@ -17,7 +17,7 @@ from raftsql.engine.authorizer import Authorizer
 from raftsql.engine.compiler import CompiledStatement
 from raftsql.engine.connection import InternalQuery
 from raftsql.engine.errors import StatementFailure
-from raftsql.engine.schema import HIDES_PRAGMA, MISPLACED, OBJECTS_SQL, Schema
+from raftsql.engine.schema import HIDES_PRAGMA, INVALID_CONTENT, MISPLACED, OBJECTS_SQL, Schema
 from raftsql.sql.commands import ErrorCode, Failed
 
 
@@ -86,6 +86,10 @@ class SchemaState:
             if misplaced := schema.misplaced:
                 raise StatementFailure(
                     Failed(ErrorCode.NONDETERMINISTIC, 0, MISPLACED.format(*misplaced)), ran=True
+                )
+            if tables := schema.invalid_content:
+                raise StatementFailure(
+                    Failed(ErrorCode.NONDETERMINISTIC, 0, INVALID_CONTENT.format(*tables)), ran=True
                 )
 
     def after_undo(self) -> None:

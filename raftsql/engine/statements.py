@@ -265,7 +265,8 @@ class Statements:
 
     def _start_cached(self, sql: str, parameters: Parameters, statement: CompiledStatement) -> None:
         # The authorizer still describes the statement that was compiled last.
-        self._authorizer.moves_savepoints = self._authorizer.changes_schema = False
+        authorizer = self._authorizer
+        authorizer.moves_savepoints = authorizer.changes_schema = authorizer.restructures = False
         if statement.inexact_function is not None:
             self._start_inexact(statement.inexact_function, statement)
         if not statement.is_examined:

@@ -177,7 +177,9 @@ def test_backstop_rejects_function(harness: Any, script: tuple[str, ...]) -> Non
     ],
 )
 def test_backstop_rejects_table(harness: Any, query: str) -> None:
-    harness.script("CREATE TABLE t(a)", "CREATE TABLE pages(rootpage)")
+    harness.script(
+        "CREATE TABLE t(a)", "CREATE TABLE pages(rootpage)", 'CREATE VIEW "" AS SELECT 1'
+    )
     for script in (
         [f"INSERT INTO t {query}"],
         [f"CREATE VIEW v AS {query}", "INSERT INTO t SELECT 1 FROM v"],

@@ -267,14 +267,38 @@ def test_rejects_change_that_makes_referenced_table_a_shadow_table(harness: Any,
     [
         "CREATE VIRTUAL TABLE g USING fts5(a, con='f')",
         "CREATE VIEW g(a, rowid) AS SELECT a, 1 FROM f",
+        "CREATE VIRTUAL TABLE g USING fts5(a)",
+        "CREATE VIEW g(a, rowid) AS SELECT z, 1 FROM shown",
     ],
 )
-def test_rejects_circular_external_content(harness: Any, last: str) -> None:
-    """With circular `content` options, SQLite would recurse until the stack overflows."""
-    harness.sql("CREATE VIRTUAL TABLE f USING fts5(a, content='g')")
+def test_rejects_external_content_from_full_text_table(harness: Any, last: str) -> None:
+    harness.script(
+        "CREATE VIRTUAL TABLE f USING fts5(a, content='g')",
+        "CREATE VIRTUAL TABLE h USING fts5(a)",
+        "CREATE VIEW shown(z) AS WITH c AS (SELECT h FROM h) SELECT * FROM c",
+    )
     result = harness.sql(last)
     assert isinstance(result, Failed)
-    assert "f cannot refer to" in result.message
+    assert "table f cannot read its external content" in result.message
+
+
+@pytest.mark.parametrize("name", ["v-w", "v w", " v", "=v", "", "values (1)"])
+def test_rejects_unquoted_external_content_that_reads_full_text_table(
+    harness: Any, name: str
+) -> None:
+    harness.script(VIRTUAL, f'CREATE VIEW "{name}" AS SELECT rowid, f AS a FROM f')
+    result = harness.sql(f"CREATE VIRTUAL TABLE g USING fts4(a, content={name})")
+    assert isinstance(result, Failed)
+    assert "cannot read its external content" in result.message
+
+
+def test_allows_options_that_resemble_full_text_table(harness: Any) -> None:
+    created = harness.script(
+        "CREATE TABLE g_source(f INTEGER PRIMARY KEY, a)",
+        VIRTUAL,
+        "CREATE VIRTUAL TABLE g USING fts5(a, content=g_source, content_rowid=f)",
+    )
+    assert isinstance(created, Done)
 
 
 def test_allows_column_named_like_shadow_table(harness: Any) -> None:
@@ -300,7 +324,13 @@ CURSOR_ID_USES = (
     "INSERT INTO u VALUES (1)",
     "CREATE TABLE n AS SELECT f FROM f",
     "UPDATE t SET a = (SELECT f FROM f)",
-    "INSERT INTO t SELECT z FROM h",
+    "INSERT INTO t SELECT 'UPDATE' OR (f % 2) FROM f",
+    "INSERT INTO t WITH c(x, y, z) AS"
+    " (SELECT * FROM (SELECT 0 AS 'f') FULL JOIN f USING ('f')) SELECT x FROM c",
+    "INSERT INTO t SELECT bm25(f) FROM (SELECT a AS 'f' FROM f WHERE f MATCH 'x')",
+    "INSERT INTO t SELECT bm25(f) FROM (SELECT a 'f' FROM f WHERE f MATCH 'x')",
+    "INSERT INTO t SELECT bm25(f) FROM (SELECT match 'f' FROM f('x'), (SELECT 1 AS match))",
+    "INSERT INTO t WITH c(b, 'f') AS (SELECT 1, a FROM f('x')) SELECT bm25(f) FROM c",
     "INSERT INTO t SELECT count(*) FROM found, shown",
 )
 
@@ -315,7 +345,6 @@ def searched(harness: Any) -> Any:
         "INSERT INTO f VALUES ('x y', 4), ('y', 5)",
         "CREATE VIEW shown(z) AS WITH c AS (SELECT f FROM f) SELECT * FROM c",
         "CREATE TRIGGER r AFTER INSERT ON u BEGIN INSERT INTO t SELECT f FROM f; END",
-        "CREATE VIRTUAL TABLE h USING fts5(z, content='shown', content_rowid='z')",
         "CREATE VIRTUAL TABLE old USING fts4(a)",
         "CREATE VIEW found AS SELECT rank AS best FROM f('x')",
     )
@@ -361,6 +390,9 @@ def test_view_and_trigger_with_same_name_are_both_checked(
         "INSERT INTO t SELECT count(*) FROM f JOIN u USING (a)",
         "WITH c AS (SELECT bm25(f) FROM f('x')) INSERT INTO t SELECT * FROM c",
         "INSERT INTO t SELECT best FROM found",
+        "INSERT INTO t SELECT 'f' FROM f WHERE f MATCH 'f' AND a <> 'f' AND a NOT IN ('f', 'F')",
+        "INSERT INTO t SELECT coalesce(a, 'f') AS z FROM f WHERE f MATCH 'x'",
+        "WITH c AS (SELECT a, 'f' FROM f('f')) INSERT INTO t SELECT a FROM c",
         "DELETE FROM f WHERE f MATCH 'x'",
         "UPDATE OR REPLACE f SET a = 'z' WHERE f MATCH 'x'",
         "INSERT INTO main.f(f, rank) VALUES ('rank', 'bm25(2.0)')",
@@ -368,7 +400,8 @@ def test_view_and_trigger_with_same_name_are_both_checked(
     ],
 )
 def test_allows_full_text_search_in_write(searched: Any, sql: str) -> None:
-    assert isinstance(searched.sql(sql), Done)
+    for _ in range(3):  # The result must not depend on the statement cache.
+        assert isinstance(searched.sql(sql), Done)
 
 
 @pytest.mark.parametrize("name", ["Docs", "Ärger"])

@@ -78,11 +78,12 @@ def test_join_by_column_name_requires_permission(harness: Harness, query: str) -
     readers.close()
 
 
-def test_join_by_column_name_in_trigger_requires_permission(harness: Harness) -> None:
+@pytest.mark.parametrize("name", ["copies", '""'])
+def test_join_by_column_name_in_trigger_requires_permission(harness: Harness, name: str) -> None:
     harness.script("CREATE TABLE secret(what)", "INSERT INTO secret VALUES ('hidden')")
     harness.script(
         "CREATE TABLE mine(what)",
-        "CREATE TRIGGER copies AFTER INSERT ON mine BEGIN INSERT INTO mine"
+        f"CREATE TRIGGER {name} AFTER INSERT ON mine BEGIN INSERT INTO mine"
         " SELECT what FROM secret NATURAL FULL JOIN (SELECT 1 AS what); END",
     )
     harness.apply(harness.log.append(CommandKind.ACCESS, AddUser("root", b"", Role.ADMIN)))
