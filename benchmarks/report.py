@@ -114,21 +114,25 @@ def _cells(results: Results, scenario: str) -> list[Cell]:
 
 
 def conditions(results: Results) -> str:
-    """Return a paragraph with the conditions of the latest run that compared systems."""
+    """Return a paragraph with the conditions of the runs that compared systems."""
     keys = {cell.run for cell in results.cells if cell.scenario in TITLES}
     if not keys:
         return NOT_MEASURED
     run = results.runs[max(keys)]
-    turns = ", or ".join(dict.fromkeys(results.runs[key]["Turns"] for key in sorted(keys)))
+    lengths = dict.fromkeys(results.runs[key]["Turns"] for key in sorted(keys))
+    turns = " or ".join(length.replace(" of ", " turns of ") for length in lengths)
     versions = [name for name in run if name.startswith((RAFTSQL, RQLITE, ETCD, POSTGRESQL))]
     text = (
         f"Measured on {max(keys).split()[0]} with {', '.join(versions)}. Each system ran three "
         "nodes, and stored every write on two of them before acknowledging it. All nodes and "
         f"Python clients shared one machine with {run['Cores']} cores and one disk. The data sets "
-        f"fit in memory. Each rate is the median of short turns ({turns})."
+        f"fit in memory. Each rate is the median of {turns}."
     )
     if round_trip := run.get(f"Idle round trip, {DELAYED}"):
-        text += f' The "1 ms" network delays client and peer links, and measured {round_trip} idle.'
+        text += (
+            ' The "1 ms" network delays client and peer links. In the latest run, its idle round'
+            f" trip was {round_trip}."
+        )
     return text
 
 
