@@ -68,11 +68,15 @@ VIRTUAL = """\
 A virtual table stores its data in shadow tables, such as `docs_data` and `docs_content`. Queries may read them. An
 index, foreign key, trigger, view or other virtual table may not refer to a shadow table, because that can crash SQLite.
 Indexes and foreign keys may not refer to SQLite's internal `sqlite_` tables either. A table or view may not have the
-name of a PRAGMA function that reads the schema, such as `pragma_table_info`.
+name of a PRAGMA function that reads the schema, such as `pragma_table_info`. The external content of a full-text table
+(its `content` option) may not come from a full-text table, directly or through a view.
 
 A full-text table has a hidden column with the same name as the table. A write may use that column only before `MATCH`,
 as the first argument of a function such as `bm25` or `snippet`, and in a command such as
 `INSERT INTO docs(docs) VALUES ('optimize')`.
+
+Nodes turn off SQLite's `trusted_schema` setting, so a view or trigger cannot use `MATCH` or functions such as `bm25`.
+Write `SELECT rank FROM docs('word')` there instead.
 
 If the database has virtual tables, a write cannot call `total_changes()`. Use a separate SELECT.
 """
