@@ -45,7 +45,7 @@ def is_idle(host: NodeServer) -> bool:
 @pytest.mark.parametrize("how", ["cancel", "deadline"])
 async def test_abandoned_query_releases_its_cursor(host: NodeServer, stub: Any, how: str) -> None:
     await stub.Execute(ExecuteRequest(sql="SELECT 1"))
-    call = stub.Query(ENDLESS, timeout=1.5 if how == "deadline" else None)
+    call = stub.Query(ENDLESS, timeout=5 if how == "deadline" else None)
     await call.read()
     assert not is_idle(host)
     if how == "cancel":

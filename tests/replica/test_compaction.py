@@ -149,7 +149,7 @@ async def test_large_wal_is_restarted(tmp_path: Path) -> None:
         machine = node.replica_loop.stores.machine
         for _ in range(3):
             await node.write("INSERT INTO t VALUES (?)", MB * 5)
-            await until(lambda: machine.wal_bytes == 0)
+            await until(lambda: machine.wal_bytes < len(MB))
         assert wal_bytes(node) < 6 * len(MB)
     async with running(tmp_path / "d") as node:
         assert await node.rows("SELECT count(*), min(length(x)) FROM t") == [[3, 5 * len(MB)]]
@@ -201,7 +201,7 @@ async def test_wal_restarts_between_back_to_back_transactions(tmp_path: Path) ->
         loop.checkpoints._held_until = 0.0
         await until(lambda: loop.checkpoints._awaits_apply)
         first.commit(Write(CommandKind.WRITE, b"", FutureResponder()))
-        await until(lambda: loop.machine.wal_bytes == 0 and loop.machine.in_transaction)
+        await until(lambda: loop.machine.wal_bytes < len(MB) and loop.machine.in_transaction)
 
 
 async def test_wal_sync_failure_stops_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -559,6 +559,7 @@ async def test_compaction_waits_for_archive_up_to_limit(archived: ArchivedCluste
         while (in_flight := loop.log_compaction.compact()) is None:  # noqa: ASYNC110
             await asyncio.sleep(0.001)
         await in_flight
+        await asyncio.sleep(0)  # If the future was already done, its callback hasn't run yet.
         assert loop.node.log.base.index == base
 
 
