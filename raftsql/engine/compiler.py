@@ -18,11 +18,16 @@ import apsw
 from raftsql.engine.authorizer import Authorizer
 from raftsql.engine.connection import InternalQuery, hide_addresses
 from raftsql.engine.cost import is_cheap
-from raftsql.engine.errors import BINDING_ERRORS, StatementFailure
+from raftsql.engine.errors import SQL_ERRORS, StatementFailure
 from raftsql.engine.rowids import hides_rowids
 from raftsql.engine.schema import HAS_ROWID_SQL, added_column_query, defines_indexable_expression
 from raftsql.sql.access import NO_USERS, WRITES, Access, Use
-from raftsql.sql.classify import find_inexact_function, is_blank, leading_word
+from raftsql.sql.classify import (
+    find_inexact_function,
+    is_blank,
+    leading_word,
+    without_leading_blank,
+)
 from raftsql.sql.commands import Column, ErrorCode, Failed, Parameters
 from raftsql_common.tokens import tokenize
 
@@ -195,7 +200,7 @@ class Compiler:
         cursor.exec_trace = trace
         self._authorizer.start(sql)
         try:
-            self._restrict_quoted_strings(sql)
+            self._restrict_quoted_strings(without_leading_blank(sql))
             cursor.execute(sql, parameters, can_cache=False)
         finally:
             self._authorizer.compiling = False
@@ -303,8 +308,10 @@ class Compiler:
         if not statement.changes_rows and leading_word(sql) != "SELECT":
             return
         try:
-            program = self._query("EXPLAIN " + sql, parameters, can_cache=False)
-        except BINDING_ERRORS:  # Wrong parameters, or a blob literal that is not valid UTF-8.
+            program = self._query(
+                f"EXPLAIN {without_leading_blank(sql)}", parameters, can_cache=False
+            )
+        except SQL_ERRORS:  # This is only an optimization, so it must never fail the statement.
             return
         statement.is_cheap = is_cheap(program)
         if statement.is_plain:

@@ -419,6 +419,12 @@ def leading_word(sql: str) -> str:
     return match.group().upper() if match else ""
 
 
+def without_leading_blank(sql: str) -> str:
+    """Remove the whitespace, comments and semicolons that SQLite skips before a statement."""
+    blank = _BLANK.match(sql)
+    return sql[blank.end() :] if blank else sql
+
+
 def is_blank(sql: str, start: int = 0) -> bool:
     """Return whether only whitespace, comments and semicolons follow `start`."""
     blank = _BLANK.match(sql, start)

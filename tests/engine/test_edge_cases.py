@@ -300,3 +300,19 @@ def test_rejects_file_with_altered_sqlite_sequence(tmp_path: Path) -> None:
         )
     (problem,) = restore.inspect(path)
     assert "sqlite_" in problem.reason
+
+
+@pytest.mark.parametrize("prefix", [";", " ;; ", "/* a */; -- b\n;"])
+def test_leading_semicolons_are_skipped_on_every_use(harness: Harness, prefix: str) -> None:
+    harness.sql("CREATE TABLE t(a)")
+    for _ in range(4):
+        assert harness.sql(f"{prefix}INSERT INTO t VALUES (1)").changes == 1
+    assert harness.rows("SELECT count(*) FROM t") == [(4,)]
+
+
+@pytest.mark.parametrize(
+    "sql", ['CREATE INDEX i ON t(a) WHERE a = "text"', 'ALTER TABLE t ADD b AS (a || "text")']
+)
+def test_leading_semicolons_do_not_hide_double_quoted_strings(harness: Harness, sql: str) -> None:
+    harness.sql("CREATE TABLE t(a)")
+    assert "no such column" in harness.sql(f";;{sql}").message
