@@ -10,19 +10,19 @@ BIN := $(VENV)/bin
 STAMP := $(VENV)/.stamp
 RUN_STAMP := $(VENV)/.run-stamp
 BENCH_STAMP := $(VENV)/.bench-stamp
-SEEDS ?= 300
+SEEDS ?= 5000
+REPLICA_SEEDS ?= 500
 MINUTES ?= 60
 SOAK_MINUTES ?= 30
 DJANGO ?= 5.2.20
 DEPENDENCY_GROUPS := bench dev release
-FLOODS := tests/security/test_frame_floods.py tests/security/test_grpc_floods.py
 
 # Without cached bytecode, a node takes three times as long to start.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run check format lint typecheck test test-quick test-floods test-sqlalchemy \
-	test-sqlalchemy-sync test-sqlalchemy-async test-django django-source test-quickstarts \
-	simulate mutants fuzz fuzz-replicas fuzz-permissions fuzz-concurrent fuzz-cluster \
+.PHONY: help run check format lint typecheck test test-full test-slow test-nightly test-long \
+	test-random test-sqlalchemy test-sqlalchemy-sync test-sqlalchemy-async test-django \
+	simulate simulate-replicas mutants fuzz fuzz-replicas fuzz-permissions fuzz-concurrent fuzz-cluster \
 	exactly-once faults faults-mutants soak bench bench-docs proto generate \
 	constraints screenshots docs release clean
 .DEFAULT_GOAL := check
@@ -61,8 +61,7 @@ $(STAMP): pyproject.toml constraints.txt | $(VENV)/pyvenv.cfg
 run: $(RUN_STAMP) ## Start a local three-node cluster and open the shell
 	$(BIN)/raftsql up --shell
 
-check: lint typecheck ## Run lint, typecheck and all tests except the slow end-to-end ones
-	$(BIN)/python -m pytest -q -n 3 --dist worksteal -m "not (e2e and slow)"
+check: lint typecheck test ## Run lint, typecheck and the fast tests
 
 format: $(STAMP) ## Format the code and sort the imports
 	$(BIN)/ruff check --select I --fix .
@@ -90,17 +89,30 @@ clean: ## Remove the virtual environment, the built site and the caches
 
 ##@ Tests
 
-# Many tests wait for timers and disks, so it takes six workers to keep two cores busy.
-test: $(STAMP) ## Run the test suite, except the flood tests
-	$(BIN)/python -m pytest -q -n 6 --dist worksteal --cache-clear $(FLOODS:%=--ignore=%) || \
-		{ [ $$? = 1 ] && $(BIN)/python -m tests.support.rerun; }
+# The markers divide the tests into three disjoint sets, so every test belongs to exactly one.
+IS_FAST := (smoke or not (e2e or slow))
+PYTEST := $(BIN)/python -m pytest -q
+PARALLEL := --numprocesses auto --dist worksteal
+NIGHTLY := test-long test-random test-sqlalchemy test-django simulate simulate-replicas mutants \
+	fuzz exactly-once faults faults-mutants soak
 
-test-quick: $(STAMP) ## Run the tests that are marked neither e2e nor slow
-	$(BIN)/python -m pytest -q -n 3 --dist worksteal -m "not e2e and not slow"
+test: $(STAMP) ## Run the fast tests, and smoke tests of every feature on real nodes
+	$(PYTEST) $(PARALLEL) -m "not nightly and $(IS_FAST)"
 
-# These tests assert that no election happens, so other load on the machine can make them fail.
-test-floods: $(STAMP) ## Flood nodes with hostile connections and requests (needs an idle machine)
-	$(BIN)/python -m pytest -q $(FLOODS)
+test-full: test test-slow ## Run all tests that a change must pass
+
+test-slow: $(STAMP) ## Run the part of test-full that is not in test
+	$(PYTEST) $(PARALLEL) -m "not nightly and not $(IS_FAST)" --durations 10
+
+test-nightly: ## Run everything that is not in test-full, which takes hours
+	$(MAKE) --keep-going $(NIGHTLY)
+
+# One process, because the flood tests assert that no election happens.
+test-long: $(STAMP) ## Run the tests that are marked nightly (needs an idle machine and the network)
+	$(PYTEST) -m nightly
+
+test-random: $(STAMP) ## Run the property tests with new random examples
+	$(PYTEST) $(PARALLEL) -m hypothesis --hypothesis-profile random
 
 test-sqlalchemy: test-sqlalchemy-sync test-sqlalchemy-async ## Run SQLAlchemy's dialect suite on three nodes
 
@@ -110,22 +122,23 @@ test-sqlalchemy-sync: $(STAMP)
 test-sqlalchemy-async: $(STAMP)
 	$(BIN)/python -m tests.sqlalchemy.suite --aio
 
-test-django: django-source ## Run part of Django's test suite on three nodes (LABELS=--all for all of it)
+test-django: $(STAMP) build/django-$(DJANGO) ## Run part of Django's test suite on three nodes (LABELS=--all for all of it)
 	$(BIN)/python -m tests.django --source build/django-$(DJANGO) $(LABELS)
-
-django-source: $(STAMP) build/django-$(DJANGO)
 
 build/django-$(DJANGO): | $(STAMP)
 	$(BIN)/python -m pip download --quiet --no-binary django --no-deps --dest build django==$(DJANGO)
 	tar -xzf build/django-$(DJANGO).tar.gz -C build
 
-test-quickstarts: $(STAMP) ## Build and run the TypeScript, Go and Rust examples of the HTTP guide
-	QUICKSTARTS=all $(BIN)/python -m pytest -q tests/http/test_quickstarts.py
-
 ##@ Simulation, fuzzing and fault injection
 
-simulate: $(STAMP) ## Run the deterministic Raft simulator (SEEDS=300)
+simulate: $(STAMP) ## Run the deterministic Raft simulator (SEEDS=5000)
 	$(BIN)/python -m tests.simulator --seeds $(SEEDS)
+
+simulate-replicas: $(STAMP) ## Run the replica simulator in each of its modes (REPLICA_SEEDS=500)
+	$(BIN)/python -m tests.simulator.replicas --seeds $(REPLICA_SEEDS)
+	$(BIN)/python -m tests.simulator.replicas --seeds $(REPLICA_SEEDS) --chunked
+	$(BIN)/python -m tests.simulator.replicas --seeds $(REPLICA_SEEDS) --corrupt
+	$(BIN)/python -m tests.simulator.replicas --seeds $(REPLICA_SEEDS) --mixed
 
 mutants: $(STAMP) ## Check that the simulator detects every injected bug
 	$(BIN)/python -m tests.simulator --injected-bugs

@@ -10,12 +10,16 @@ from functools import cache
 from pathlib import Path
 
 import pytest
+from hypothesis import HealthCheck, settings
 
 from raftsql_common import scram
 from tests.support import nodes as real_nodes
 from tests.support.admin_cluster import AdminCluster
 from tests.support.fork_server import ForkServer
 from tests.support.nodes import Cluster
+
+MAX_WORKERS = 12
+"""Every worker collects all tests, so more workers would add memory use but little speed."""
 
 # Always cache bytecode. Otherwise each node compiles 400 modules, which triples its startup time.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -38,6 +42,18 @@ scram._keys = cache(scram._keys)
 # The engine requires the process's time zone to be UTC.
 os.environ["TZ"] = "UTC"
 time.tzset()
+
+# The outcome of a property test must not depend on the machine's speed. Every run tries the same
+# examples, except with `--hypothesis-profile random`, which the nightly tests use.
+settings.register_profile(
+    "repeatable",
+    derandomize=True,
+    deadline=None,
+    suppress_health_check=[HealthCheck.too_slow],
+    print_blob=True,
+)
+settings.register_profile("random", settings.get_profile("repeatable"), derandomize=False)
+settings.load_profile("repeatable")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -64,9 +80,13 @@ def pytest_collection_finish() -> None:
     gc.enable()
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run slow tests first, so that the workers finish at about the same time."""
-    items.sort(key=lambda item: item.get_closest_marker("slow") is None)
+def pytest_xdist_auto_num_workers() -> int:
+    """Use one worker per core, and one more because many tests wait for timers.
+
+    With more workers, tests compete for CPU time while their timers keep running.
+    """
+    cores = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
+    return min(cores + 1, MAX_WORKERS)
 
 
 @pytest.fixture

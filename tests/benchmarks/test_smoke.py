@@ -10,7 +10,7 @@ import pytest
 
 from benchmarks.results import CONCURRENT, LOOPBACK, RAFTSQL, ROOT, Results
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.nightly]
 
 
 def test_smoke_run_saves_results_and_removes_data(tmp_path: Path) -> None:

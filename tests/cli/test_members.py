@@ -92,6 +92,7 @@ def test_emptied_bootstrap_node_reports_foreign_cluster(
 
 
 @pytest.mark.slow
+@pytest.mark.smoke
 def test_removed_node_is_notified_and_cannot_rejoin(cluster: Cluster) -> None:
     first, second, third = cluster.start_nodes(3)
     removed_id = third.status()["node_id"]
@@ -397,6 +398,7 @@ def test_graceful_leader_stop_fails_no_requests(cluster: Cluster) -> None:
     assert ones == load.count
 
 
+@pytest.mark.smoke
 def test_writes_apply_exactly_once_when_leader_is_killed(cluster: Cluster) -> None:
     nodes = cluster.start_nodes(3)
     write(nodes[0].url, "CREATE TABLE n (v)", "INSERT INTO n VALUES (0)")
@@ -469,6 +471,7 @@ def test_lagging_node_receives_snapshot(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.smoke
 def test_recovers_from_lost_quorum(cluster: Cluster, tmp_path: Path) -> None:
     nodes = cluster.start_nodes(3)
     write(nodes[0].url, "CREATE TABLE t (x)")

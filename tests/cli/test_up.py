@@ -49,6 +49,7 @@ def stop(process: subprocess.Popen[str], number: signal.Signals) -> int:
     return process.returncode
 
 
+@pytest.mark.smoke
 def test_prints_writable_url_and_restarts_same_cluster(
     tmp_path: Path,
 ) -> None:

@@ -131,6 +131,7 @@ async def test_streams_leader_failure_and_new_leader(
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
+@pytest.mark.smoke
 async def test_every_node_accepts_sql_and_admin_actions(nodes: Consoles) -> None:
     browsers = [await nodes.browser(number) for number in (1, 2, 3)]
     await browsers[0].query("CREATE TABLE t(a)")

@@ -17,7 +17,7 @@ from tests.database.client import SECONDS, Client, Failure, failure, rows_of, va
 from tests.support import usage
 from tests.support.nodes import Node
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.smoke]
 
 NUMBERS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) "
 INVALID = Failure("INVALID_ARGUMENT")

@@ -28,7 +28,7 @@ from django.db import (  # isort: skip
 )
 from django.db.models import CharField, F, IntegerField  # isort: skip
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.smoke]
 
 
 @pytest.fixture

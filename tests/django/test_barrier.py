@@ -19,7 +19,7 @@ from django.db import connections, transaction
 
 from raftsql.django import ReadBarrierMiddleware, read_barrier, run_transaction
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.smoke]
 
 
 @pytest.fixture(scope="module")

@@ -96,12 +96,12 @@ def parts(block: Block) -> Iterator[Block]:
 def _page_params() -> list[Any]:
     """Return the pages as test parameters.
 
-    Pages that start their own clusters are marked as slow.
+    The README is a smoke test. Pages that start their own clusters are marked as slow.
     """
-    slow = {"docs/operations/security.md"}
-    slow |= {name for name, setup in SETUP.items() if setup in STARTS_OWN_NODES}
-    marks = pytest.mark.slow
-    return [pytest.param(page, marks=marks if name_of(page) in slow else []) for page in pages()]
+    slow = [name for name, setup in SETUP.items() if setup in STARTS_OWN_NODES]
+    marks = dict.fromkeys([*slow, "docs/operations/security.md"], pytest.mark.slow)
+    marks["README.md"] = pytest.mark.smoke
+    return [pytest.param(page, marks=marks.get(name_of(page), ())) for page in pages()]
 
 
 @pytest.mark.parametrize("page", _page_params(), ids=map(name_of, pages()))

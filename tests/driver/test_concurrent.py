@@ -11,7 +11,7 @@ import raftsql
 from raftsql import Connection
 from tests.support.admin_cluster import AdminCluster
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.smoke]
 
 INCREMENT = "UPDATE counter SET n = n + 1"
 READ = "SELECT n FROM counter"

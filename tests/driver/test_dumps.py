@@ -71,6 +71,7 @@ def backup_dump(path: Path) -> str:
 
 
 @pytest.mark.e2e
+@pytest.mark.smoke
 @pytest.mark.parametrize("tool", ["iterdump", "backup"])
 def test_loads_dump_with_full_text_tables(
     cluster: raftsql.Connection, source: sqlite3.Connection, tmp_path: Path, tool: str
@@ -81,6 +82,7 @@ def test_loads_dump_with_full_text_tables(
 
 
 @pytest.mark.e2e
+@pytest.mark.smoke
 def test_iterdump_loads_into_sqlite3(
     cluster: raftsql.Connection, source: sqlite3.Connection
 ) -> None:
@@ -112,6 +114,7 @@ def test_rejects_truncated_dump(source: sqlite3.Connection) -> None:
 
 
 @pytest.mark.e2e
+@pytest.mark.smoke
 def test_shell_loads_output_of_sqlite3_dump(cluster: raftsql.Connection, nodes: Nodes) -> None:
     dump = Path(__file__).with_name("fts5_dump.sql")  # Written by `.dump` in SQLite 3.40.1.
     subprocess.run([sys.executable, "-m", "raftsql", nodes.url, "-f", dump], check=True)

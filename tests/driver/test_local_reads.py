@@ -60,6 +60,7 @@ def remote(nodes: AdminCluster) -> Iterator[raftsql.Connection]:
 # Consistency.
 
 
+@pytest.mark.smoke
 def test_session_read_sees_own_writes_and_stays_local(local):
     before = local.local_reads
     for number in range(2, 52):

@@ -13,7 +13,7 @@ import pytest
 import raftsql
 from tests.support.nodes import Nodes
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.smoke]
 
 SCHEMA = "CREATE TABLE t(a INTEGER PRIMARY KEY, b); CREATE TABLE log(n)"
 

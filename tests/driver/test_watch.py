@@ -16,7 +16,7 @@ import raftsql
 from tests.support.nodes import PROGRAM, Cluster, Nodes
 from tests.support.nodes import raftsql as program
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.smoke]
 
 PERSON = "CREATE TABLE person(id INTEGER PRIMARY KEY, name, age)"
 

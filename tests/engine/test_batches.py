@@ -251,7 +251,7 @@ run = st.tuples(
 
 
 @pytest.mark.slow
-@settings(max_examples=40, deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=40, suppress_health_check=list(HealthCheck))
 @given(runs=st.lists(run, max_size=8), acknowledges=st.booleans())
 def test_batching_does_not_change_generated_workload(
     tmp_path_factory: pytest.TempPathFactory, runs: list[Any], acknowledges: bool

@@ -191,7 +191,7 @@ statements = st.one_of(
 
 
 @pytest.mark.slow
-@settings(max_examples=40, deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=40, suppress_health_check=list(HealthCheck))
 @given(texts=st.lists(statements, min_size=3, max_size=20))
 def test_generated_statements_have_same_effect_on_replicas(
     tmp_path_factory: pytest.TempPathFactory, texts: list[str]

@@ -382,9 +382,7 @@ def expected_rows(steps: Sequence[Any]) -> Iterator[list[Any]]:
 
 
 @pytest.mark.slow
-@settings(
-    max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
-)
+@settings(max_examples=60, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(steps=STEPS, virtual=st.booleans())
 def test_generated_batches_and_savepoints_match_sqlite3(
     tmp_path_factory: pytest.TempPathFactory, steps: list[Any], virtual: bool

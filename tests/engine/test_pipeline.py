@@ -430,7 +430,7 @@ def _act(cluster: Cluster, action: str, session: dict[str, int]) -> None:
 
 
 @pytest.mark.slow
-@settings(max_examples=150, deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=150, suppress_health_check=list(HealthCheck))
 @given(actions=st.lists(st.sampled_from(STATEMENTS + 2 * ACTIONS), min_size=5, max_size=40))
 def test_any_pipeline_has_the_same_effect_as_its_log(
     tmp_path_factory: pytest.TempPathFactory, actions: list[str]

@@ -347,7 +347,7 @@ write = st.tuples(
 
 
 @pytest.mark.slow
-@settings(max_examples=40, deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=40, suppress_health_check=list(HealthCheck))
 @given(writes=st.lists(write, max_size=40), cuts=st.sets(st.integers(1, 44)), again=st.booleans())
 def test_session_state_does_not_depend_on_batching_or_restarts(
     tmp_path_factory: pytest.TempPathFactory, writes: list[Any], cuts: set[int], again: bool

@@ -293,7 +293,7 @@ STATEMENTS = [
 
 
 @pytest.mark.slow
-@settings(max_examples=60, deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=60, suppress_health_check=list(HealthCheck))
 @given(runs=st.lists(st.lists(st.sampled_from(STATEMENTS), max_size=9), min_size=1, max_size=4))
 def test_generated_transactions_replay_identically(
     tmp_path_factory: pytest.TempPathFactory, runs: list[list[str]]

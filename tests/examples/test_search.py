@@ -10,7 +10,7 @@ import raftsql
 from examples import search
 from tests.support.admin_cluster import AdminCluster
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.smoke]
 
 
 def test_finds_documents_by_words_and_by_vector(nodes: AdminCluster) -> None:

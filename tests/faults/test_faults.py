@@ -45,6 +45,7 @@ def test_guarantees_hold_under_mixed_faults(tmp_path: Path) -> None:
 @pytest.mark.e2e
 @pytest.mark.slow
 @pytest.mark.timeout(240)
+@pytest.mark.nightly
 def test_local_reads_keep_guarantees_while_local_node_fails() -> None:
     # The run lasts until every required fault has happened, and reports gaps as violations.
     with network() as net:
@@ -55,6 +56,7 @@ def test_local_reads_keep_guarantees_while_local_node_fails() -> None:
 @pytest.mark.e2e
 @pytest.mark.slow
 @pytest.mark.timeout(600)
+@pytest.mark.nightly
 def test_detects_injected_bug_with_short_witness() -> None:
     # A busy machine runs fewer operations per seed, so it may need more seeds.
     result = detection.find_bug("reads-before-applied", start=1, max_seeds=16)
@@ -68,6 +70,7 @@ def test_detects_injected_bug_with_short_witness() -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("bug", ["lease-never-expires", "lease-ignores-pauses"])
+@pytest.mark.nightly
 def test_finds_injected_lease_bug_with_default_reads(bug: str) -> None:
     result = detection.find_bug(bug, max_seeds=4)
     assert result.violation is not None, str(result)

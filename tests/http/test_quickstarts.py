@@ -15,7 +15,7 @@ from tests.http.client import Client
 from tests.support.nodes import Node
 from tests.support.ports import free_port
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(1800), pytest.mark.nightly]
 
 ADDRESS = "127.0.0.1:8001"
 """The node address that the examples use."""
@@ -51,8 +51,6 @@ LANGUAGES = {
 def test_example_writes_expected_row(kind: str, tmp_path: Path) -> None:
     language = LANGUAGES[kind]
     tool = language.run.partition(" ")[0]
-    if kind in ("go", "rust") and "QUICKSTARTS" not in os.environ:
-        pytest.skip("building the dependencies takes minutes; run make test-quickstarts")
     if shutil.which(tool) is None:
         pytest.skip(f"{tool} is not installed")
     program = next(
@@ -64,8 +62,7 @@ def test_example_writes_expected_row(kind: str, tmp_path: Path) -> None:
         # Write it each time, because `go mod tidy` reads the file and `cargo init` creates one.
         _write(directory / language.file, program.replace(ADDRESS, address))
         result = _run(command, directory)
-        if result.returncode:
-            pytest.skip(f"{command}: {result.stderr[-500:]}")
+        assert result.returncode == 0, f"{command}: {result.stderr}"
     _write(directory / language.file, program.replace(ADDRESS, address))
     node = Node(tmp_path / "node", "--http", address, "--http-sql").start()
     try:

@@ -54,6 +54,7 @@ def client(served: Client) -> Client:
 
 
 @pytest.mark.e2e
+@pytest.mark.smoke
 def test_query_returns_rows_or_changes(client: Client) -> None:
     values = [LARGEST, SMALLEST, 1.5, None, "é\0", {"blob": "AAE="}]
     added = client.query("INSERT INTO t(x) VALUES (?), (?), (?), (?), (?), (?)", *values)
@@ -65,6 +66,7 @@ def test_query_returns_rows_or_changes(client: Client) -> None:
 
 
 @pytest.mark.e2e
+@pytest.mark.smoke
 def test_list_runs_as_one_transaction(client: Client) -> None:
     def run_list(*texts: str) -> Any:
         return client.post("/query", [{"sql": text} for text in texts])
@@ -82,6 +84,7 @@ def test_list_runs_as_one_transaction(client: Client) -> None:
 
 
 @pytest.mark.e2e
+@pytest.mark.smoke
 def test_large_result_is_complete_or_rejected(client: Client) -> None:
     numbers = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT {}) "
     actual = client.rows(numbers.format(30_000) + "SELECT i, 'abc' FROM n")
@@ -93,6 +96,7 @@ def test_large_result_is_complete_or_rejected(client: Client) -> None:
 
 
 @pytest.mark.e2e
+@pytest.mark.smoke
 def test_idempotency_key_applies_write_once(client: Client) -> None:
     """A retry gets the original result, even if the statement would now fail."""
     insert = "INSERT INTO t VALUES (?, ?) RETURNING id"
@@ -111,6 +115,7 @@ def test_idempotency_key_applies_write_once(client: Client) -> None:
 
 
 @pytest.mark.e2e
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("body", "status", "code"),
     [
@@ -139,6 +144,7 @@ def test_error_has_status_code_and_message(
 
 
 @pytest.mark.e2e
+@pytest.mark.smoke
 def test_values_keep_type_and_precision(client: Client) -> None:
     values = [LARGEST, SMALLEST, 1.5, 2.0, None, "é\0"]
     sql = f"SELECT {', '.join('?' * len(values))}, 9e999, x'deadbeef'"
@@ -174,6 +180,7 @@ def test_parameter_numbering_matches_sqlite(sql: str) -> None:
 
 
 @pytest.mark.e2e
+@pytest.mark.smoke
 def test_named_arguments_match_with_or_without_prefix(client: Client) -> None:
     named = [
         {"name": "a", "value": {"type": "text", "value": "one"}},
@@ -187,6 +194,7 @@ def test_named_arguments_match_with_or_without_prefix(client: Client) -> None:
 
 
 @pytest.mark.e2e
+@pytest.mark.smoke
 def test_batch_runs_steps_whose_conditions_hold(client: Client) -> None:
     def step(sql: str, kind: str = "", number: int = 0) -> Any:
         return {"stmt": {"sql": sql}} | (
@@ -214,6 +222,7 @@ def test_batch_runs_steps_whose_conditions_hold(client: Client) -> None:
 
 
 @pytest.mark.e2e
+@pytest.mark.smoke
 def test_sequence_stops_at_first_error(client: Client) -> None:
     texts = "INSERT INTO t VALUES (1, 1); INSERT INTO nowhere VALUES (1); DELETE FROM t;"
     _, (failed, done) = client.pipeline(
@@ -224,6 +233,7 @@ def test_sequence_stops_at_first_error(client: Client) -> None:
 
 
 @pytest.mark.e2e
+@pytest.mark.smoke
 def test_describe_does_not_execute_statement(client: Client) -> None:
     _, (read, write, wrong) = client.pipeline(
         {"type": "describe", "sql": "SELECT id, 1 FROM t WHERE id = :id OR ?; -- so"},
@@ -245,6 +255,7 @@ def test_describe_does_not_execute_statement(client: Client) -> None:
 
 
 @pytest.mark.e2e
+@pytest.mark.smoke
 def test_describes_write_with_blob_literal(client: Client) -> None:
     _, (write,) = client.pipeline({"type": "describe", "sql": "UPDATE t SET x = x'ff'"})
     assert not write["result"]["is_readonly"]
@@ -254,6 +265,7 @@ COUNTERS = "SELECT last_insert_rowid(), changes(), total_changes()"
 
 
 @pytest.mark.e2e
+@pytest.mark.smoke
 def test_baton_continues_transaction(client: Client) -> None:
     first, _ = client.pipeline(execute("BEGIN"), execute("INSERT INTO t VALUES (1, 1)"))
     assert first is not None
@@ -274,6 +286,7 @@ def test_baton_continues_transaction(client: Client) -> None:
 
 
 @pytest.mark.e2e
+@pytest.mark.smoke
 def test_concurrent_transactions_overlap_and_conflict(client: Client) -> None:
     def begin(*statements: str) -> str | None:
         return client.pipeline(execute("BEGIN CONCURRENT"), *map(execute, statements))[0]
@@ -301,6 +314,7 @@ def test_concurrent_transactions_overlap_and_conflict(client: Client) -> None:
 
 
 @pytest.mark.e2e
+@pytest.mark.smoke
 def test_baton_preserves_connection_counters(client: Client) -> None:
     for number in (1, 2, 3):
         insert = execute("INSERT INTO t(id) VALUES (?)", number)
@@ -313,6 +327,7 @@ def test_baton_preserves_connection_counters(client: Client) -> None:
 
 
 @pytest.mark.e2e
+@pytest.mark.smoke
 def test_rejects_invalid_baton_before_executing(client: Client) -> None:
     insert = execute("INSERT INTO t(x) VALUES (?)", None)
     for last, status in (("1", 200), ("x", 400)):
@@ -322,6 +337,7 @@ def test_rejects_invalid_baton_before_executing(client: Client) -> None:
 
 
 @pytest.mark.e2e
+@pytest.mark.smoke
 def test_stream_continues_with_stateless_baton(client: Client) -> None:
     baton = None
     for number in range(3):
@@ -376,6 +392,7 @@ def blog(served: Client) -> Client:
 
 
 @pytest.mark.e2e
+@pytest.mark.smoke
 def test_prisma_db_push_fails_instead_of_deleting_child_rows(blog: Client) -> None:
     errors = []
     for sql in PRISMA_DB_PUSH:  # Prisma closes the stream after each statement.
@@ -390,6 +407,7 @@ def test_prisma_db_push_fails_instead_of_deleting_child_rows(blog: Client) -> No
 
 
 @pytest.mark.e2e
+@pytest.mark.smoke
 def test_prisma_migration_on_one_stream_keeps_child_rows(blog: Client) -> None:
     blog.pipeline(*map(execute, PRISMA_DB_PUSH), CLOSE)
     assert blog.rows("SELECT * FROM Post") == [[1]]
@@ -397,6 +415,7 @@ def test_prisma_migration_on_one_stream_keeps_child_rows(blog: Client) -> None:
 
 
 @pytest.mark.e2e
+@pytest.mark.smoke
 def test_stream_remembers_explicit_foreign_keys(blog: Client) -> None:
     baton, _ = blog.pipeline(execute("PRAGMA foreign_keys = ON"))
     assert blog.post("/query", [{"sql": "DROP TABLE User"}])[0] != 200
@@ -406,6 +425,7 @@ def test_stream_remembers_explicit_foreign_keys(blog: Client) -> None:
 
 
 @pytest.mark.e2e
+@pytest.mark.smoke
 def test_closing_a_stream_rolls_back(client: Client) -> None:
     baton, _ = client.pipeline(execute("BEGIN"), execute("INSERT INTO t VALUES (1, 1)"))
     assert client.pipeline(CLOSE, baton=baton) == (None, [CLOSE])
@@ -413,6 +433,7 @@ def test_closing_a_stream_rolls_back(client: Client) -> None:
 
 
 @pytest.mark.e2e
+@pytest.mark.smoke
 def test_baton_of_another_node_names_that_node(client: Client) -> None:
     _, actual = client.post("/v2/pipeline", {"baton": "9.abc", "requests": []})
     assert actual["code"] == "STREAM_NOT_FOUND"
@@ -420,6 +441,7 @@ def test_baton_of_another_node_names_that_node(client: Client) -> None:
 
 
 @pytest.mark.e2e
+@pytest.mark.smoke
 def test_stored_sql_lives_in_stream_until_closed(client: Client) -> None:
     stored = {"type": "store_sql", "sql_id": 1, "sql": "SELECT 42"}
     by_number = {"type": "execute", "stmt": {"sql_id": 1}}
@@ -433,6 +455,7 @@ def test_stored_sql_lives_in_stream_until_closed(client: Client) -> None:
 
 
 @pytest.mark.e2e
+@pytest.mark.smoke
 def test_cursor_streams_one_row_per_line(client: Client) -> None:
     numbers = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 20000)"
     steps = [
@@ -465,6 +488,7 @@ def batch(condition: Any) -> Any:
 
 
 @pytest.mark.e2e
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     "requests",
     [
@@ -539,6 +563,7 @@ def mutated_request(rng: random.Random) -> tuple[str, bytes]:
 
 
 @pytest.mark.e2e
+@pytest.mark.smoke
 def test_mutated_requests_get_well_formed_responses(client: Client) -> None:
     connection = http.client.HTTPConnection(client.address, timeout=60)
     for seed in range(FUZZ_REQUESTS):
@@ -558,6 +583,7 @@ def test_mutated_requests_get_well_formed_responses(client: Client) -> None:
 
 
 @pytest.mark.e2e
+@pytest.mark.smoke
 def test_rejects_oversized_body(client: Client) -> None:
     host, _, port = client.address.rpartition(":")
     for length in (f"content-length: {1 << 30}", "transfer-encoding: chunked"):
@@ -573,6 +599,7 @@ def test_rejects_oversized_body(client: Client) -> None:
 
 
 @pytest.mark.e2e
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     "headers",
     [
@@ -586,6 +613,7 @@ def test_rejects_cross_site_requests(client: Client, headers: dict[str, str]) ->
 
 
 @pytest.mark.e2e
+@pytest.mark.smoke
 def test_openapi_describes_endpoints_and_responses(client: Client) -> None:
     actual = json.loads(client.send("/openapi.json")[1])
     for path, methods in actual["paths"].items():
@@ -605,6 +633,7 @@ def test_openapi_describes_endpoints_and_responses(client: Client) -> None:
 
 
 @pytest.mark.e2e
+@pytest.mark.smoke
 def test_index_lists_endpoints(client: Client) -> None:
     status, content = client.send("/")
     assert (status, b"POST /query" in content) == (200, True)
@@ -612,6 +641,7 @@ def test_index_lists_endpoints(client: Client) -> None:
 
 
 @pytest.mark.e2e
+@pytest.mark.smoke
 def test_stream_remembers_statement_timeout(served: Client) -> None:
     baton, _ = served.pipeline(execute("PRAGMA statement_timeout = 600000"))
     _, (shown, _) = served.pipeline(execute("PRAGMA statement_timeout"), CLOSE, baton=baton)

@@ -72,6 +72,7 @@ def test_recovers_deleted_rows_from_branch_under_load(tmp_path: Path) -> None:
         assert table_checksums(nodes)["customers"] == before
 
 
+@pytest.mark.smoke
 def test_restores_lost_cluster_from_encrypted_archive(tmp_path: Path) -> None:
     """The archive must be complete even if leaders are killed in the middle of archiving."""
     identity = Identity.generate()

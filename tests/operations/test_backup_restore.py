@@ -61,6 +61,7 @@ class PairWriter:
 
 
 @pytest.mark.parametrize("count", [1, 3])
+@pytest.mark.smoke
 def test_restores_backup_taken_under_load_into_new_cluster(tmp_path: Path, count: int) -> None:
     backup = tmp_path / "backup.db"
     with AdminCluster(tmp_path / "old", count) as nodes:

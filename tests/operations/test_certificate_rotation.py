@@ -101,6 +101,7 @@ def machines(tmp_path: Path, authority: Authority) -> Iterator[list[Machine]]:
             machine.close()
 
 
+@pytest.mark.smoke
 def test_rotates_certificates_under_load(machines: list[Machine], authority: Authority) -> None:
     with Load(url(machines, authority.certificate)) as load:
         load.wait_for_progress(wait_until)

@@ -13,7 +13,7 @@ import pytest
 from tests.support.admin_cluster import AdminCluster
 from tests.support.ports import free_ports
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.smoke]
 
 
 class HttpCluster(AdminCluster):

@@ -88,6 +88,7 @@ def is_repaired(nodes: AdminCluster, number: int) -> bool:
     return "repair finished" in nodes.log(number) and status.get("ready") is True
 
 
+@pytest.mark.smoke
 def test_diverged_follower_repairs_itself_under_load(tmp_path: Path) -> None:
     with AdminCluster(tmp_path / "nodes", 3) as nodes:
         load(nodes.connect())

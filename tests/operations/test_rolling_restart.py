@@ -14,6 +14,7 @@ pytestmark = pytest.mark.e2e
 
 @pytest.mark.slow
 @pytest.mark.parametrize("leader_is", ["last", "first"])
+@pytest.mark.smoke
 def test_rolling_restart_fails_no_request(tmp_path: Path, leader_is: str) -> None:
     with AdminCluster(tmp_path / "nodes", 3) as nodes:
         with Load(nodes.url) as load:

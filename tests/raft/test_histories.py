@@ -298,7 +298,5 @@ TestHistories = pytest.mark.slow(pytest.mark.timeout(100)(Histories.TestCase))
 TestHistories.settings = settings(
     max_examples=60,
     stateful_step_count=60,
-    deadline=None,
-    derandomize=True,
     suppress_health_check=list(HealthCheck),
 )

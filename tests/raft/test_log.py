@@ -141,9 +141,7 @@ class LogMachine(RuleBasedStateMachine):
 
 
 TestLogAgainstAList = pytest.mark.slow(LogMachine.TestCase)
-TestLogAgainstAList.settings = settings(
-    max_examples=60, stateful_step_count=25, deadline=None, derandomize=True
-)
+TestLogAgainstAList.settings = settings(max_examples=60, stateful_step_count=25)
 
 
 def test_append_rejects_index_gap() -> None:

@@ -110,9 +110,7 @@ class ProgressMachine(RuleBasedStateMachine):
 
 
 TestProgressAgainstAPeer = pytest.mark.slow(ProgressMachine.TestCase)
-TestProgressAgainstAPeer.settings = settings(
-    max_examples=100, stateful_step_count=40, deadline=None, derandomize=True
-)
+TestProgressAgainstAPeer.settings = settings(max_examples=100, stateful_step_count=40)
 
 
 def test_probe_stays_above_match_index() -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from raftsql.raft.read_index import ReadSequences
@@ -47,7 +47,6 @@ def test_rejects_acknowledgment_of_unsent_number() -> None:
         ReadSequences().confirm(1)
 
 
-@settings(deadline=None, derandomize=True)
 @given(
     steps=st.lists(
         st.one_of(

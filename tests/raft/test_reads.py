@@ -48,7 +48,6 @@ def test_open_returns_only_reads_of_given_node() -> None:
     assert queue.open(1) == [1, 3]
 
 
-@settings(deadline=None, derandomize=True)
 @given(st.lists(st.sampled_from(["read", "round", "response"]), max_size=60), st.data())
 def test_read_is_confirmed_once_by_later_sequence(steps: list[str], data: st.DataObject) -> None:
     """The sequence number that confirms a read must have been sent after the read arrived."""
@@ -121,6 +120,4 @@ class RequestMachine(RuleBasedStateMachine):
 
 
 TestReadIndexRequests = RequestMachine.TestCase
-TestReadIndexRequests.settings = settings(
-    max_examples=60, stateful_step_count=30, deadline=None, derandomize=True
-)
+TestReadIndexRequests.settings = settings(max_examples=60, stateful_step_count=30)

@@ -18,7 +18,7 @@ from tests.support.nodes import Cluster, Node, wait_until
 from tests.support.raw_client import RawClient, greeting, message
 from tests.support.secure_cluster import Secured
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(180), pytest.mark.nightly]
 
 FLOOD_SECONDS = 3.0
 """Duration of each flood in seconds, which is twice the longest election timeout."""

@@ -34,7 +34,7 @@ from tests.support.nodes import Node, wait_until
 from tests.support.raw_http2 import END_HEADERS, END_STREAM, frame
 from tests.support.secure_cluster import Secured
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(180), pytest.mark.nightly]
 
 FLOOD_SECONDS = 1.6
 """Duration of each flood in seconds, which exceeds the longest election timeout."""

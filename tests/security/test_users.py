@@ -12,7 +12,7 @@ from raftsql_proto import users_pb2
 from raftsql_shell.output import CommandError
 from tests.support.secure_cluster import PASSWORDS, Secured
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.smoke]
 
 FORBIDDEN_FOR_ANN = [
     "SELECT * FROM secrets",

@@ -37,6 +37,7 @@ def three_nodes(tmp_path: Path) -> Iterator[Nodes]:
         nodes.stop()
 
 
+@pytest.mark.smoke
 def test_dump_and_backup_recreate_database(node: Nodes, tmp_path: Path) -> None:
     script = (
         "CREATE TABLE t(a INTEGER PRIMARY KEY AUTOINCREMENT, b TEXT, c BLOB);\n"
@@ -72,6 +73,7 @@ def test_node_survives_clients_that_abandon_backup(node: Nodes) -> None:
     assert node.processes[node.addresses[0]].poll() is None
 
 
+@pytest.mark.smoke
 def test_csv_import_and_export_round_trip(node: Nodes, tmp_path: Path) -> None:
     content = "id,name\n" + "".join(f"{k},name {k}\n" for k in range(20_000))
     (tmp_path / "t.csv").write_text(content)

@@ -18,7 +18,7 @@ from tests.shell.nodes import Nodes
 from tests.shell.test_scripting import run
 from tests.support.terminal import Terminal
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.smoke]
 
 DOCUMENT = Path(__file__).parents[2] / "docs/guides/shell.md"
 BLOCK = re.compile(

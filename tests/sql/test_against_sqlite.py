@@ -115,9 +115,7 @@ TEMPLATES = st.sampled_from(
 
 
 @pytest.mark.slow
-@settings(
-    max_examples=400, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
-)
+@settings(max_examples=400, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(shape=TEMPLATES, first=EXPRESSIONS, second=EXPRESSIONS)
 def test_generated_statement_has_no_unreported_calls(
     shape: str, first: str, second: str, witness: Witness

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from raftsql.sql.admission import statement_info
@@ -133,7 +133,6 @@ PARTS = st.sampled_from(
 )
 
 
-@settings(deadline=None)
 @given(st.lists(PARTS, max_size=25).map(" ".join), st.sampled_from(Mode))
 def test_classifies_any_token_sequence(text: str, mode: Mode) -> None:
     info = statement_info(text, mode)
@@ -142,13 +141,11 @@ def test_classifies_any_token_sequence(text: str, mode: Mode) -> None:
     assert (info.setting is not None) == (info.kind is StatementKind.SETTING)
 
 
-@settings(deadline=None)
 @given(st.text(max_size=40), st.sampled_from(Mode))
 def test_classifies_any_text(text: str, mode: Mode) -> None:
     assert statement_info(text, mode).text == text
 
 
-@settings(deadline=None)
 @given(st.lists(PARTS, max_size=8))
 def test_kind_depends_only_on_leading_verb(parts: list[str]) -> None:
     tokens = [t for t in tokenize("INSERT " + " ".join(parts)) if t.kind is not TokenKind.SEMICOLON]

@@ -6,7 +6,7 @@ import sqlite3
 
 import apsw
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from raftsql.sql import classify
@@ -113,7 +113,6 @@ PARTS = st.sampled_from(
 )  # fmt: skip
 
 
-@settings(deadline=None)
 @given(st.lists(PARTS, max_size=30).map("".join))
 def test_only_whitespace_and_comments_separate_tokens(text: str) -> None:
     end = 0
@@ -124,7 +123,6 @@ def test_only_whitespace_and_comments_separate_tokens(text: str) -> None:
         end = token.end
 
 
-@settings(deadline=None)
 @given(st.lists(PARTS, max_size=12).map("".join))
 def test_illegal_tokens_match_sqlite(text: str) -> None:
     """The tokenizer and SQLite agree on which SQL contains an illegal token.
@@ -235,7 +233,6 @@ SPLITS = st.sampled_from(
 )
 
 
-@settings(deadline=None)
 @given(st.lists(SPLITS, max_size=25).map(" ".join))
 def test_only_semicolons_and_comments_separate_statements(script: str) -> None:
     end = 0
@@ -245,7 +242,6 @@ def test_only_semicolons_and_comments_separate_statements(script: str) -> None:
         end = statement.end if statement else end
 
 
-@settings(deadline=None)
 @given(st.lists(SPLITS, max_size=15).map(" ".join))
 def test_every_statement_but_last_is_complete(script: str) -> None:
     if any(token.kind is TokenKind.ILLEGAL for token in tokenize(script)):
@@ -254,7 +250,6 @@ def test_every_statement_but_last_is_complete(script: str) -> None:
         assert sqlite3.complete_statement(statement.text + "\n;")
 
 
-@settings(deadline=None)
 @given(st.lists(SPLITS, max_size=15).map(" ".join))
 def test_no_split_statement_contains_two(script: str) -> None:
     """If the splitter leaves a semicolon inside a statement, SQLite must agree that the statement

@@ -17,7 +17,7 @@ from sqlalchemy.pool import AsyncAdaptedQueuePool
 from raftsql_driver.connection_async import AsyncConnection
 from raftsql_driver.sqlalchemy.aio import AsyncRaftsqlDialect
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.smoke]
 CREATE = text("CREATE TABLE t(a INTEGER PRIMARY KEY, b TEXT)")
 INSERT = text("INSERT INTO t(b) VALUES(:b)")
 NUMBERS = text(

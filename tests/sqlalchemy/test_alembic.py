@@ -19,7 +19,7 @@ from sqlalchemy.exc import DBAPIError
 from raftsql_common.frames import TIMEOUT_PRAGMAS
 from raftsql_driver.timeouts import MIGRATION_MS
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.smoke]
 METADATA = MetaData()
 PERSON = Table(
     "person",

@@ -35,7 +35,7 @@ from raftsql_common.frames import Consistency, ErrorCode, ErrorResponse, Run
 from raftsql_driver.sqlalchemy.dialect import RaftsqlDialect
 from tests.driver import fake
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.smoke]
 CREATE = text("CREATE TABLE t(a INTEGER PRIMARY KEY, b TEXT)")
 INSERT = text("INSERT INTO t(b) VALUES(:b)")
 

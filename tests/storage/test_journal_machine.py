@@ -91,7 +91,5 @@ class JournalMachine(RuleBasedStateMachine):
         assert self.model in allowed
 
 
-JournalMachine.TestCase.settings = settings(
-    max_examples=60, stateful_step_count=40, deadline=None, print_blob=True
-)
+JournalMachine.TestCase.settings = settings(max_examples=60, stateful_step_count=40)
 test_journal_matches_model = pytest.mark.slow(JournalMachine.TestCase)

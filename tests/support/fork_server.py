@@ -255,16 +255,18 @@ def _set_up_process(files: list[int], directory: str, count: str, *words: str) -
     The first `count` items of `words` are the arguments of the process. The remaining items are its
     environment variables.
     """
-    # Linux divides CPU time between sessions. In its own session, a node can still send
-    # heartbeats while other tests overload the machine.
-    os.setsid()
     os.chdir(directory)
     os.close(files[3])
     for number, file in enumerate(files[:3]):
         os.dup2(file, number)
         os.close(file)
     if os.isatty(0):
+        os.setsid()
         fcntl.ioctl(0, termios.TIOCSCTTY, 0)
+    else:
+        # Stay in the server's session. Linux divides CPU time equally between sessions, so one
+        # session per node would starve the test processes.
+        os.setpgid(0, 0)
     os.environ.clear()
     os.environ.update(word.split("=", 1) for word in words[int(count) :])
     sys.stdin = io.TextIOWrapper(io.BufferedReader(io.FileIO(0)))

@@ -9,7 +9,7 @@ import pytest
 
 
 def sample(cases: Iterable[Any], size: int = 1) -> list[Any]:
-    """Mark all but the first `size` cases as slow, so that `make test-quick` runs only a sample."""
+    """Mark all but the first `size` cases as slow, so that `make test` runs only a sample."""
     all_cases = list(cases)
     return [*all_cases[:size], *map(_mark_slow, all_cases[size:])]
 

@@ -21,7 +21,7 @@ from tests.console.browser.chromium import NARROW, PHONE, Browser
 from tests.console.browser.nodes import Consoles
 from tests.support.nodes import wait_until
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.nightly]
 
 DOCUMENT = Path(__file__).parents[3] / "docs/guides/console.md"
 SCREENSHOTS = DOCUMENT.parents[1] / "images" / "console"

@@ -35,6 +35,7 @@ def test_shows_members_with_live_values(browser: Browser, nodes: Consoles) -> No
         assert page.text(f"tr[data-node='3'] [data-label={label}]") != UNKNOWN
 
 
+@pytest.mark.nightly
 def test_charts_follow_load(browser: Browser, nodes: Consoles) -> None:
     page = browser.open(nodes.pages[nodes.leader()])
     page.see("is the leader in term")
@@ -76,6 +77,7 @@ def test_shows_leader_failure_and_new_leader(browser: Browser, cluster: Consoles
     page.until(lambda: role(page, number) == "follower", "the old leader to rejoin")
 
 
+@pytest.mark.nightly
 def test_reports_lost_connection_and_reconnects(browser: Browser, cluster: Consoles) -> None:
     index = cluster.follower()
     page = browser.open(cluster.pages[index])
@@ -119,6 +121,7 @@ def test_every_action_asks_for_confirmation(browser: Browser, nodes: Consoles) -
     assert len(nodes.nodes[0].status()["members"]) == 3
 
 
+@pytest.mark.nightly
 def test_transfers_leadership(browser: Browser, nodes: Consoles) -> None:
     page = browser.open(nodes.pages[0])
     page.see("is the leader in term")
@@ -129,6 +132,7 @@ def test_transfers_leadership(browser: Browser, nodes: Consoles) -> None:
     page.see("node", "#notices")
 
 
+@pytest.mark.nightly
 def test_verify_and_snapshot_actions(browser: Browser, nodes: Consoles) -> None:
     page = browser.open(nodes.pages[0])
     page.see("is the leader in term")
@@ -140,6 +144,7 @@ def test_verify_and_snapshot_actions(browser: Browser, nodes: Consoles) -> None:
     page.see("snapshot created", "#notices")
 
 
+@pytest.mark.nightly
 def test_downloads_backup(browser: Browser, nodes: Consoles) -> None:
     for old in browser.downloads.iterdir():
         old.unlink()
@@ -153,6 +158,7 @@ def test_downloads_backup(browser: Browser, nodes: Consoles) -> None:
     database.close()
 
 
+@pytest.mark.nightly
 def test_archive_lists_writes_with_restore_commands(browser: Browser, tmp_path: Path) -> None:
     flags = archive_flags(tmp_path)
     nodes = Consoles(tmp_path, 1, *flags)

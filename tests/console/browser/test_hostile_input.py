@@ -86,6 +86,7 @@ def test_markup_in_schema_and_palette_is_shown_as_text(browser: Browser, nodes: 
 
 
 @pytest.mark.parametrize("text", ["..", "two\nlines"])
+@pytest.mark.nightly
 def test_shows_table_whose_name_is_special_in_urls(
     text: str, browser: Browser, nodes: Consoles
 ) -> None:
@@ -96,6 +97,7 @@ def test_shows_table_whose_name_is_special_in_urls(
     nodes.execute(f"DROP TABLE {name(text)}")
 
 
+@pytest.mark.nightly
 def test_huge_result_stops_at_row_limit(browser: Browser, nodes: Consoles) -> None:
     page = browser.open(nodes.pages[0], "#sql")
     page.write(counting(10_000_000, "i, 'row ' || i")).send_keys(Keys.CONTROL, Keys.ENTER)
@@ -106,6 +108,7 @@ def test_huge_result_stops_at_row_limit(browser: Browser, nodes: Consoles) -> No
     page.rows([["still working"]])
 
 
+@pytest.mark.nightly
 def test_grid_renders_only_visible_rows(browser: Browser, nodes: Consoles) -> None:
     page = browser.open(nodes.pages[0], "#sql")
     page.run_sql("SELECT 1")
@@ -127,6 +130,7 @@ def test_grid_renders_only_visible_rows(browser: Browser, nodes: Consoles) -> No
     assert elements < 1_000
 
 
+@pytest.mark.nightly
 def test_truncates_large_and_binary_values(browser: Browser, nodes: Consoles) -> None:
     page = browser.open(nodes.pages[0], "#sql")
     page.run_sql("SELECT printf('%.*c', 5000000, 'x') AS long, zeroblob(5000000) AS bin, x'00ff41'")

@@ -105,6 +105,7 @@ def test_admin_logs_in_and_out(browser: Browser, secured: Consoles) -> None:
     assert page.text("#main") == ""
 
 
+@pytest.mark.nightly
 def test_rejects_operations_without_permission(browser: Browser, secured: Consoles) -> None:
     page = log_in(browser.open(secured.pages[1]), "eva")
     page.see("is the leader in term")
@@ -124,6 +125,7 @@ def test_rejects_operations_without_permission(browser: Browser, secured: Consol
     page.rows([["1"]])
 
 
+@pytest.mark.nightly
 def test_node_rejects_action_from_manually_enabled_button(
     browser: Browser, secured: Consoles
 ) -> None:
@@ -135,6 +137,7 @@ def test_node_rejects_action_from_manually_enabled_button(
     page.see("admin", "dialog[open] .error")
 
 
+@pytest.mark.nightly
 def test_expired_session_prompts_for_login_and_keeps_draft(
     browser: Browser, secured: Consoles
 ) -> None:
@@ -156,6 +159,7 @@ def test_expired_session_prompts_for_login_and_keeps_draft(
     page.rows([["tea"]])
 
 
+@pytest.mark.nightly
 def test_tab_resets_when_another_tab_switches_user(browser: Browser, secured: Consoles) -> None:
     page = log_in(browser.open(secured.pages[0], "#sql"), "ann")
     page.write("SELECT 'private to ann'")
@@ -169,6 +173,7 @@ def test_tab_resets_when_another_tab_switches_user(browser: Browser, secured: Co
     assert page.find("#sql").get_attribute("value") == ""
 
 
+@pytest.mark.nightly
 def test_draft_is_not_visible_to_next_user(browser: Browser, secured: Consoles) -> None:
     page = log_in(browser.open(secured.pages[0], "#sql"), "ann")
     page.write("SELECT 'private to ann'")

@@ -74,6 +74,7 @@ def test_live_table_updates_without_disturbing_scroll_or_selection(
     page.see("No such table: stock", ".detail")
 
 
+@pytest.mark.nightly
 def test_table_is_watched_only_while_visible(browser: Browser, nodes: Consoles) -> None:
     page = browser.open(nodes.pages[0], "#schema/book")
     page.see("4 rows", ".detail .count")

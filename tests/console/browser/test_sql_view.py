@@ -44,6 +44,7 @@ def marked(page: Browser, kind: str) -> str:
     return str(text)
 
 
+@pytest.mark.smoke
 def test_runs_query_and_shows_rows(page: Browser) -> None:
     page.run_sql("SELECT title, price, cover FROM book WHERE id < 4 ORDER BY id")
     page.rows(
@@ -56,6 +57,7 @@ def test_runs_query_and_shows_rows(page: Browser) -> None:
     assert "3 rows in " in page.text(".summary")
 
 
+@pytest.mark.nightly
 def test_shows_floats_and_large_integers_exactly(
     page: Browser,
 ) -> None:
@@ -74,12 +76,14 @@ def test_marks_error_position(page: Browser) -> None:
     page.until(lambda: marked(page, "error") == "", "the error mark to disappear")
 
 
+@pytest.mark.nightly
 def test_error_position_accounts_for_surrogate_pairs(page: Browser) -> None:
     page.run_sql("SELECT '🛶🛶🛶', nothere FROM book")
     assert marked(page, "error") == "nothere"
     assert page.text("#error-location") == "line 1, column 15"
 
 
+@pytest.mark.nightly
 def test_error_position_accounts_for_selection_offset(page: Browser) -> None:
     field = page.write("SELECT 1;\nSELECT wrong")
     page.run("arguments[0].setSelectionRange(10, 22)", field)
@@ -99,6 +103,7 @@ def test_cancels_long_statement_on_node(page: Browser, nodes: Consoles) -> None:
     page.rows([["still here"]])
 
 
+@pytest.mark.nightly
 def test_retries_cancel_that_arrives_before_query(page: Browser) -> None:
     # Hold back the query until the first cancellation request has failed.
     page.run(
@@ -121,6 +126,7 @@ def test_retries_cancel_that_arrives_before_query(page: Browser) -> None:
     page.rows([["still here"]])
 
 
+@pytest.mark.nightly
 def test_each_statement_has_own_result_set(page: Browser) -> None:
     page.run_sql(
         "CREATE TABLE t(x); INSERT INTO t VALUES (1), (2); SELECT x FROM t; SELECT 7; DROP TABLE t"
@@ -131,6 +137,7 @@ def test_each_statement_has_own_result_set(page: Browser) -> None:
     page.rows([["1"], ["2"]])
 
 
+@pytest.mark.nightly
 def test_sends_parameters_with_selected_types(page: Browser) -> None:
     page.write("SELECT typeof(:a), typeof(:b), typeof(:c), :big, hex(:d)")
     page.until(
@@ -147,6 +154,7 @@ def test_sends_parameters_with_selected_types(page: Browser) -> None:
     page.rows([["integer", "real", "text", "9007199254740993", "CAFE"]])
 
 
+@pytest.mark.nightly
 def test_runs_query_at_each_consistency_level(page: Browser) -> None:
     for level in ("linearizable", "quorum", "session", "stale"):
         page.find(f"#consistency option[value='{level}'], #consistency").send_keys(level)
@@ -167,6 +175,7 @@ def test_indicates_open_transaction(page: Browser) -> None:
     page.rows([["0"]])
 
 
+@pytest.mark.nightly
 def test_accepts_typed_begin_and_commit(page: Browser) -> None:
     page.run_sql("CREATE TABLE IF NOT EXISTS drawer(x); BEGIN; INSERT INTO drawer VALUES (1)")
     page.see("in transaction", ".transaction")
@@ -176,6 +185,7 @@ def test_accepts_typed_begin_and_commit(page: Browser) -> None:
     page.rows([["1"]])
 
 
+@pytest.mark.nightly
 def test_double_click_begins_one_transaction(page: Browser) -> None:
     page.run(
         "const sent = fetch; window.begun = 0;"
@@ -192,6 +202,7 @@ def test_double_click_begins_one_transaction(page: Browser) -> None:
     page.see("no transaction", ".transaction")
 
 
+@pytest.mark.nightly
 def test_unloading_page_rolls_back_transaction(page: Browser) -> None:
     for _ in range(MAX_TRANSACTIONS + 2):
         page.button("Begin")
@@ -200,6 +211,7 @@ def test_unloading_page_rolls_back_transaction(page: Browser) -> None:
         page.see("no transaction", ".transaction")
 
 
+@pytest.mark.nightly
 def test_reports_unavailable_clipboard(page: Browser) -> None:
     page.run_sql("SELECT 'far away'")
     page.rows([["far away"]])
@@ -210,6 +222,7 @@ def test_reports_unavailable_clipboard(page: Browser) -> None:
     page.see("Not copied", "#notices")
 
 
+@pytest.mark.nightly
 def test_warns_when_copied_cell_is_truncated(page: Browser) -> None:
     page.run_sql("SELECT printf('%05000d', 7)")
     page.see("5,000 characters", ".grid")
@@ -223,6 +236,7 @@ def test_warns_when_copied_cell_is_truncated(page: Browser) -> None:
     assert page.run("return window.copied.length") == 4096
 
 
+@pytest.mark.nightly
 def test_clears_indicator_of_expired_transaction(page: Browser) -> None:
     page.button("Begin")
     page.see("in transaction", ".transaction")
@@ -245,6 +259,7 @@ def test_clears_indicator_of_expired_transaction(page: Browser) -> None:
     page.rows([["3"]])
 
 
+@pytest.mark.nightly
 def test_reports_invalid_blob_parameter(page: Browser) -> None:
     page.write("SELECT ?")
     page.find(".parameter option[value=blob]").click()
@@ -254,6 +269,7 @@ def test_reports_invalid_blob_parameter(page: Browser) -> None:
     assert page.text(".result-error .kind") == "error"
 
 
+@pytest.mark.nightly
 def test_marks_pinned_and_rejected_spans(page: Browser) -> None:
     page.write("INSERT INTO diary(what) VALUES (random())")
     page.see("pinned", ".validation")
@@ -266,6 +282,7 @@ def test_marks_pinned_and_rejected_spans(page: Browser) -> None:
     page.see("the same on every node", ".validation")
 
 
+@pytest.mark.nightly
 def test_shows_plan_as_tree(page: Browser) -> None:
     page.write(
         "SELECT * FROM (SELECT author, count(*) FROM book GROUP BY author) "
@@ -276,6 +293,7 @@ def test_shows_plan_as_tree(page: Browser) -> None:
     assert page.run("return document.querySelectorAll('.plan ul ul li').length") > 0
 
 
+@pytest.mark.nightly
 def test_completes_names_by_context(page: Browser) -> None:
     field = page.find("#sql")
     page.until(lambda: page.run("return document.querySelector('.tables li')"), "the tables")
@@ -287,6 +305,7 @@ def test_completes_names_by_context(page: Browser) -> None:
     assert field.get_attribute("value") == "SELECT * FROM book AS b WHERE b.price > 9"
 
 
+@pytest.mark.nightly
 def test_toggles_line_comments(page: Browser) -> None:
     field = page.write("SELECT 1\nFROM book")
     field.send_keys(Keys.CONTROL, "a")
@@ -296,6 +315,7 @@ def test_toggles_line_comments(page: Browser) -> None:
     assert field.get_attribute("value") == "SELECT 1\nFROM book"
 
 
+@pytest.mark.nightly
 def test_history_navigation_and_persistence(page: Browser) -> None:
     page.run_sql("SELECT 'first'")
     page.run_sql("SELECT 'second'")
@@ -312,6 +332,7 @@ def test_history_navigation_and_persistence(page: Browser) -> None:
     page.see("SELECT 'second'", ".history")
 
 
+@pytest.mark.nightly
 def test_inserts_multiline_statement_without_redrawing_each_line(page: Browser) -> None:
     page.run_sql("SELECT 1" + "\n" * 200 + "+ 1")
     field = page.write("SELECT 2")
@@ -334,6 +355,7 @@ def downloaded(page: Browser, name: str) -> Path:
     return path
 
 
+@pytest.mark.nightly
 def test_exports_full_result(page: Browser) -> None:
     for old in page.downloads.iterdir():
         old.unlink()
@@ -352,6 +374,7 @@ def test_exports_full_result(page: Browser) -> None:
     assert exported == [{"title": "The Dispossessed", "cover": "ffd8ffe000104a46"}]
 
 
+@pytest.mark.nightly
 def test_export_rejects_write_statement(page: Browser) -> None:
     page.write("INSERT INTO diary(what) VALUES ('twice?') RETURNING what")
     page.button("csv")

@@ -11,7 +11,7 @@ from selenium.webdriver.common.keys import Keys
 from tests.console.browser.chromium import Browser
 from tests.console.browser.nodes import Consoles
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.nightly]
 
 PAGES = 7
 """The number of pages to open, which exceeds the connection limit."""
