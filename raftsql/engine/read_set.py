@@ -24,7 +24,7 @@ from raftsql.engine.headers import COMMAND, HEADER_BYTES, header_of
 from raftsql.engine.reader import MAX_PAGE_ROWS, Page, ServerCursor
 from raftsql.engine.statements import COMMAND_ERRORS, Statements
 from raftsql.raft.messages import Entry
-from raftsql.sql.access import CHANGES_SCHEMA, READS, WRITES
+from raftsql.sql.access import READS, WRITES
 from raftsql.sql.classify import leading_word
 from raftsql.sql.commands import (
     SETTINGS_MASK,
@@ -162,8 +162,10 @@ def tables_written(
 
     Return None if the tables are unknown, or if the schema may have changed.
 
-    `cache` must belong to the current schema and `settings`. A change of the schema or the settings
-    clears the cache, and statements that change the schema are never cached.
+    `cache` must belong to the current schema and `settings`. It describes what a statement would do
+    now, which is also what the statement did only if the schema hasn't changed since. A result is
+    therefore returned only if every statement is a cached INSERT, UPDATE or DELETE. Any other
+    statement may have changed the schema, even if it does nothing now, like DROP TRIGGER IF EXISTS.
     """
     texts: set[str] = set()
     for entry in entries:
@@ -184,7 +186,7 @@ def tables_written(
         cached = cache.get(sql)
         if cached is None and leading_word(sql) in _SAVEPOINTS:
             continue
-        if cached is None or cached.writes_virtual or (CHANGES_SCHEMA, "") in cached.uses:
+        if cached is None or not cached.changes_rows or cached.writes_virtual:
             return None
         tables.update(table for operation, table in cached.uses if operation == WRITES)
     return frozenset(tables)
@@ -255,8 +257,10 @@ def _may_read(
     """Return whether a query may read any of the `written` tables."""
     if cached.explains:
         return False  # A query plan contains no table data.
+    if leading_word(sql) == "PRAGMA":
+        return True  # For example, foreign_key_check doesn't report the parent tables.
     reads = {table for operation, table in cached.uses if operation == READS}
     if written is None:
-        return bool(reads) or leading_word(sql) == "PRAGMA"
+        return bool(reads)
     schema = statements.schema
     return any(table in written or schema.may_expose_other_tables(table) for table in reads)

@@ -101,7 +101,7 @@ class ReadingClient:
 
     def changed(self, **more: Any) -> RecordedRead | None:
         """Take the write lock, and return the first read whose result has changed."""
-        transaction = self.harness.machine.begin_transaction(ON)
+        transaction = self.harness.machine.begin_transaction(more.get("settings", ON))
         check = timeout_after(more.get("checks", 10_000))
         entries = more.pop("entries", self.entries())
         try:
@@ -280,6 +280,30 @@ def test_unknown_entries_count_as_writing_every_table(client: ReadingClient) -> 
     assert client.changed(entries=None) is None
     client.harness.sql("INSERT INTO parent(n) VALUES (1)")
     assert client.changed(entries=None) is not None
+
+
+def test_detects_write_of_trigger_that_was_dropped_twice(client: ReadingClient) -> None:
+    """The second DROP does nothing, but the same text has changed the schema before."""
+    client.read("SELECT count(*) FROM noted")
+    client.harness.sql("DELETE FROM child WHERE n = ?", [10])
+    for _ in range(2):
+        client.harness.sql("DROP TRIGGER IF EXISTS notes")
+    client.harness.sql("DELETE FROM child WHERE n = ?", [20])
+    assert client.changed() is not None
+
+
+def test_detects_write_of_another_leader(client: ReadingClient) -> None:
+    client.read("SELECT count(*) FROM noted")
+    client.harness.apply(client.harness.log.sql("DELETE FROM child"))
+    assert client.changed() is not None
+
+
+def test_foreign_key_check_depends_on_parent_table(client: ReadingClient) -> None:
+    client.read("PRAGMA foreign_key_check(child)")
+    client.harness.sql("UPDATE parent SET n = 7", settings=Settings(0))
+    assert client.changed(settings=Settings(0)) is None
+    client.harness.sql("DELETE FROM parent", settings=Settings(0))
+    assert client.changed(settings=Settings(0)) is not None
 
 
 def test_tables_written_covers_every_request_kind(client: ReadingClient) -> None:
