@@ -22,7 +22,7 @@ continues as an ordinary transaction.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 from hashlib import blake2b
@@ -96,8 +96,6 @@ class SnapshotReads:
     """The queries that a transaction ran on a snapshot before its first write."""
 
     read_set: ReadSet
-    start_time_limit: Callable[[], Check]
-    """Starts the time limit for repeating the queries, and returns the check that enforces it."""
     newer_entries: Sequence[Entry] | None = None
     """The log entries after the snapshot, or None if they are unknown. `ClientTransaction`
     updates this field each time it acquires the write lock."""
@@ -131,6 +129,7 @@ class _Step(Struct, eq=False):
     tables: Tables | None
     """The tables that the statement uses, or None if it may interact with any other statement."""
     reservation: Reservation | None
+    explicit_table: str | None
     previous_rowid: int
     """The value of last_insert_rowid() before the statement."""
 
@@ -208,10 +207,12 @@ class ConcurrentTransaction:
             return failed
         writer = self._writer
         with writer.guard:
+            writer.interrupter.start(check)  # Compiling can be slow.
             rewritten = self._pipeline.reservations.reserve(statement)
+            writer.interrupter.finish()  # After an error, `check` also stops the statement.
         if rewritten is None:
             return None
-        sql, (statement, reservation) = statement.sql, rewritten
+        sql, (statement, reservation, explicit_table) = statement.sql, rewritten
         if reservation is not None:
             self._reservations.append(reservation)
 
@@ -223,9 +224,10 @@ class ConcurrentTransaction:
         self._last_rowid = writer.connection.last_insert_rowid()
         step = _Step(
             sql, statement, self._clock_ms, seed, _digest(result), self._tables(statement.sql),
-            reservation, previous_rowid,
+            reservation, explicit_table, previous_rowid,
         )  # fmt: skip
         self._history.append(step)
+        self._contest_rowids(step)
         self._size += _size_of(statement)
         if self._partial is not None:
             self._partial.add(step)
@@ -299,6 +301,10 @@ class ConcurrentTransaction:
         self._release_rowids()
         if self._attempt is not None:
             self._attempt.roll_back()
+
+    def _contest_rowids(self, step: _Step) -> None:
+        if step.explicit_table is not None:
+            self._pipeline.reservations.contest([step.explicit_table], own=self._reservations)
 
     def _release_rowids(self) -> None:
         while self._reservations:
@@ -400,7 +406,8 @@ class ConcurrentTransaction:
 
         reads = self._reads
         reads_valid = reads is None or reads.are_current
-        if steps is None and reads and not reads_valid and (failed := self._repeat_reads(reads)):
+        repeats_reads = steps is None and not reads_valid
+        if reads and repeats_reads and (failed := self._repeat_reads(reads, check)):
             return failed
         is_complete = steps is None or (reads_valid and len(steps) == len(self._history))
         self._partial = None if is_complete else set(steps or ())
@@ -411,13 +418,13 @@ class ConcurrentTransaction:
                 return conflict(step.sql)
         return None
 
-    def _repeat_reads(self, reads: SnapshotReads) -> Failed | None:
+    def _repeat_reads(self, reads: SnapshotReads, check: Check) -> Failed | None:
         """Repeat the snapshot reads, and return the conflict if a result may have changed."""
         attempt = self._open_attempt
         # Repeating a few cheap queries is faster than finding out which tables have changed.
         entries = None if self._has_cheap_reads(reads) else reads.newer_entries
         changed = attempt.find_changed_read(
-            reads.read_set, entries, clock_ms=self._clock_ms, seed=0, check=reads.start_time_limit()
+            reads.read_set, entries, clock_ms=self._clock_ms, seed=0, check=check
         )
         if changed is None and attempt.aborted:  # A query has run out of memory.
             changed = next(iter(reads.read_set))
@@ -430,6 +437,7 @@ class ConcurrentTransaction:
             if step.reservation and not self._pipeline.reservations.is_free(step.reservation):
                 return False
         result = self._run(step.statement, step.clock_ms, step.seed, step.previous_rowid, check)
+        self._contest_rowids(step)
         return not self._open_attempt.aborted and _digest(result) == step.digest
 
     def _run(

@@ -44,8 +44,10 @@ class Interrupter:
     def __init__(self) -> None:
         self.check: Check | None = None
         """The callback that enforces the running statement's limits. Any thread may call the
-        callback. The value is None during raftsql's internal statements, which must not be
-        interrupted."""
+        callback."""
+        self.is_paused = False
+        """Whether one of raftsql's internal statements is running, which must not be interrupted.
+        `poll` still calls `check`, so that the watchdog notices if such a statement hangs."""
         self.error: Failed | None = None
         """The error with which the running statement was interrupted."""
         self.is_shutting_down = False
@@ -54,6 +56,9 @@ class Interrupter:
         """A lock that prevents `poll` from interrupting a later statement by mistake."""
 
     def __call__(self) -> bool:
+        return not self.is_paused and self._has_failed()
+
+    def _has_failed(self) -> bool:
         if self.check is None:
             return False
         if self.error is None and (error := ABANDONED if self.is_shutting_down else self.check()):
@@ -68,8 +73,14 @@ class Interrupter:
         checks for an interrupt after every row.
         """
         with self._lock, suppress(apsw.ConnectionClosedError):
-            if self():
+            if self._has_failed() and not self.is_paused:
                 connection.interrupt()
+
+    def pause(self) -> bool:
+        """Set `is_paused`, and return its previous value, which the caller must restore."""
+        with self._lock:
+            was_paused, self.is_paused = self.is_paused, True
+        return was_paused
 
     def start(self, check: Check) -> None:
         """Apply `check` to the statements that run until `finish`."""

@@ -7,13 +7,15 @@ contains the rewritten statements, so followers need no reservations.
 
 If any trigger inserts into a table, the table gets no reservations. A trigger therefore never takes
 a reserved rowid. An INSERT that cannot be rewritten, such as INSERT ... SELECT, may take a reserved
-rowid. The transaction that made the reservation then fails with a conflict.
+rowid. The transaction that made the reservation then fails with a conflict. With AUTOINCREMENT, it
+must fail even if the other row has been deleted again, so such an INSERT marks the table's
+reservations as *contested*.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Final, NamedTuple
 
@@ -71,19 +73,21 @@ class Insert:
     """The rewritten statement, or None if the statement cannot be rewritten."""
 
 
-@dataclass(frozen=True)
+@dataclass(eq=False)
 class Reservation:
     """The consecutive rowids that one request inserts."""
 
     insert: Insert
     first: int
     last: int
+    is_contested: bool = False
+    """Whether another client has run an INSERT that may have used one of the rowids."""
 
 
 @dataclass
 class _ReservedTable:
     highest_rowid: int = 0
-    reservations: int = 0
+    reservations: set[Reservation] = field(default_factory=set)
 
 
 @dataclass
@@ -102,6 +106,8 @@ class Rewritten(NamedTuple):
 
     statement: Statement | Batch
     reservation: Reservation | None = None
+    explicit_table: str | None = None
+    """The table into which the statement inserts rowids of the client's choice, if any."""
 
 
 class RowidReservations:
@@ -131,19 +137,21 @@ class RowidReservations:
         if rewritten is not None and rewritten.reservation is not None:
             table = self._tables.setdefault(insert.table, _ReservedTable())
             table.highest_rowid = rewritten.reservation.last
-            table.reservations += 1
+            table.reservations.add(rewritten.reservation)
         return rewritten
 
     def release(self, reservation: Reservation) -> None:
         """End a reservation, because its transaction has committed or rolled back."""
         table = self._tables[reservation.insert.table]
-        table.reservations -= 1
-        if table.reservations == 0:
+        table.reservations.remove(reservation)
+        if not table.reservations:
             del self._tables[reservation.insert.table]
 
     def is_free(self, reservation: Reservation) -> bool:
         """Return whether all rowids in `reservation` are still unused in the table."""
         insert = reservation.insert
+        if reservation.is_contested and max(self._counters(insert), default=0) >= reservation.first:
+            return False
         sql = f"SELECT 1 FROM {quoted(insert.table)} WHERE {insert.rowid} BETWEEN ? AND ? LIMIT 1"
         bounds = [reservation.first, reservation.last]
         return not self._writer.statements.execute_internal(sql, bounds)
@@ -157,10 +165,25 @@ class RowidReservations:
         if insert is None or insert.table not in self._tables:
             return statement
         highest_used = self._highest_used(insert)
-        if highest_used >= self._tables[insert.table].highest_rowid:
-            return statement
         rewritten = self._rewrite(statement, insert, highest_used)
-        return statement if rewritten is None else rewritten.statement
+        if rewritten is None or rewritten.reservation is None:
+            self.contest([insert.table])
+            return statement
+        is_needed = highest_used < self._tables[insert.table].highest_rowid
+        return rewritten.statement if is_needed else statement
+
+    def contest(self, tables: Iterable[str], own: Collection[Reservation] = ()) -> None:
+        """Record an INSERT into `tables` that doesn't skip the reserved rowids.
+
+        `own` holds the reservations of the transaction that runs the INSERT.
+        """
+        for name in self._tables.keys() & tables:
+            for reservation in self._tables[name].reservations.difference(own):
+                reservation.is_contested = True
+
+    def _contest_target(self, sql: str) -> None:
+        if insert := self._analyze(sql):
+            self.contest([insert.table])
 
     def run(self, write: AutocommitWrite, counters: Counters) -> Done:
         """Run an autocommit write with `avoid` applied to its statements, and update its body.
@@ -170,7 +193,10 @@ class RowidReservations:
             COMMAND_ERRORS: The write failed.
         """
         statements, body = self._writer.statements, write.body
-        if self._tables and len(body) <= MAX_REWRITTEN_REQUEST_BYTES:
+        if self._tables and len(body) > MAX_REWRITTEN_REQUEST_BYTES:
+            # Decoding the request twice would be slow, so assume that it inserts into every table.
+            self.contest(self._tables)
+        elif self._tables:
             # The rewrite must not make a request too large for one log entry. The request may be
             # in a batch with other writes, and a write that needs chunks must be alone.
             max_bytes = MAX_REWRITTEN_REQUEST_BYTES if needs_chunks(body) else CHUNK_BYTES
@@ -184,6 +210,8 @@ class RowidReservations:
             statement = self.avoid(original)
             if statement is not original and len(packed := packed_form(statement)) <= max_bytes:
                 write.body = packed
+            elif statement is not original:
+                self._contest_target(original.sql)
         return run(statements, write.work, write.body, counters)
 
     def _avoid_in(self, script: list[Statement], spare_bytes: int) -> Iterator[Statement]:
@@ -195,6 +223,8 @@ class RowidReservations:
                 spare_bytes -= len(encode(statement)) - len(encode(original))
                 if spare_bytes >= 0:
                     script[index] = statement
+                else:
+                    self._contest_target(original.sql)
             yield script[index]
 
     def can_reserve(self, statement: Statement | Batch) -> bool:
@@ -229,7 +259,7 @@ class RowidReservations:
             return None
         sources = {template.source(row) for row in rows}
         if sources <= {RowidSource.EXPLICIT}:
-            return Rewritten(statement)
+            return Rewritten(statement, explicit_table=insert.table)
         reserved = self._tables.get(insert.table, _ReservedTable())
         first = max(highest_used, reserved.highest_rowid) + 1
         if sources != {RowidSource.GENERATED} or first + count > MAX_ROWID:
@@ -244,13 +274,18 @@ class RowidReservations:
     def _highest_used(self, insert: Insert) -> int:
         """Return the target table's highest rowid, or its AUTOINCREMENT counter if that is
         higher."""
+        sql = f"SELECT max({insert.rowid}) FROM {quoted(insert.table)}"
+        ((highest,),) = self._writer.statements.execute_internal(sql)
+        return max(self._counters(insert) + ([] if highest is None else [highest]), default=0)
+
+    def _counters(self, insert: Insert) -> list[int]:
+        """Return the target table's AUTOINCREMENT counters. Normally there is at most one."""
         statements = self._writer.statements
-        query = statements.execute_internal
-        values = query(f"SELECT max({insert.rowid}) FROM {quoted(insert.table)}")
-        if "sqlite_sequence" in statements.schema.kinds:
-            sql = "SELECT CAST(seq AS INTEGER) FROM sqlite_sequence WHERE name = ? COLLATE NOCASE"
-            values += query(sql, [insert.table])
-        return max((value for (value,) in values if value is not None), default=0)
+        if "sqlite_sequence" not in statements.schema.kinds:
+            return []
+        sql = "SELECT CAST(seq AS INTEGER) FROM sqlite_sequence WHERE name = ? COLLATE NOCASE"
+        rows = statements.execute_internal(sql, [insert.table])
+        return [value for (value,) in rows if value is not None]
 
     def _analyze(self, sql: str) -> Insert | None:
         """Describe an INSERT into a table with rowids. Return None for any other statement."""

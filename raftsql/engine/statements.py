@@ -139,11 +139,11 @@ class Statements:
     ) -> list[Any]:
         """Run an internal statement, bypassing the authorizer and the interrupter."""
         internal, self._authorizer.internal = self._authorizer.internal, True
-        check, self._interrupter.check = self._interrupter.check, None
+        was_paused = self._interrupter.pause()
         try:
             return self.connection.execute(sql, bindings, can_cache=can_cache).fetchall()
         finally:
-            self._authorizer.internal, self._interrupter.check = internal, check
+            self._authorizer.internal, self._interrupter.is_paused = internal, was_paused
 
     # Autocommit writes. Each starts from its client's counters.
 

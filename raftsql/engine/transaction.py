@@ -146,6 +146,7 @@ class OpenTransaction:
             self._pipeline.open()
             if failed := self._flush_before(statement, clock_ms=clock_ms, seed=seed, check=check):
                 return failed
+            writer.interrupter.start(check)
             if self.is_evictable:
                 self._clock_ms = clock_ms  # A replayed statement keeps its original time.
             else:
@@ -157,7 +158,6 @@ class OpenTransaction:
             ):
                 self._release_savepoint()
             writer.pinned.set(self._clock_ms, seed)
-            writer.interrupter.start(check)
             result, must_abort = self._run(statement)
             if interrupted := writer.interrupter.finish():
                 result, must_abort = interrupted, True

@@ -25,12 +25,12 @@ from functools import partial
 from typing import TYPE_CHECKING, TypeGuard, TypeVar
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from raftsql.engine.concurrent import ConcurrentTransaction, ReplayCost, SnapshotReads
 from raftsql.engine.cost import MAX_CHEAP_BYTES
 from raftsql.engine.interrupt import ABANDONED, Check, DiskCheck
 from raftsql.engine.pipeline import Executed
-from raftsql.engine.read_set import RecordedRead
 from raftsql.engine.reader import Page
 from raftsql.engine.transaction import OpenTransaction, conflict
 from raftsql.raft.log import Log
@@ -66,12 +66,6 @@ if TYPE_CHECKING:
     from raftsql.replica.scheduler import TransactionScheduler
 
 T = TypeVar("T")
-
-MAX_COMPARE_MS = 1_000
-"""Maximum time for repeating a transaction's reads before its first write.
-
-A read that does not finish in time counts as a conflict.
-"""
 
 MAX_INSPECTED_ENTRIES = 1_000
 """Maximum number of newer entries to inspect for writes to the tables that a transaction has read.
@@ -368,7 +362,8 @@ class ClientTransaction:
             self._submit(State.OPENING, self._begin, self._opened, is_cheap=True)
         else:
             entries = _since(self._node.log, snapshot.position.index)
-            job = partial(self._begin_after_reads, snapshot, entries, self._replica.next_clock())
+            request, clock_ms = self._requests[0], self._replica.next_clock()
+            job = partial(self._begin_after_reads, snapshot, entries, request, clock_ms)
             self._submit(State.OPENING, job, self._opened, is_cheap=False)
         self._advance()
 
@@ -377,7 +372,7 @@ class ClientTransaction:
         if self._open is None:
             reads = None
             if self._snapshot is not None and self._snapshot.read_set:
-                reads = SnapshotReads(self._snapshot.read_set, self._start_compare_limit)
+                reads = SnapshotReads(self._snapshot.read_set)
                 self._earlier_reads = reads, self._snapshot.position.index
             self._finish_reading()
             pipeline, stats = self._io.machine.pipeline, self._scheduler.concurrency
@@ -388,31 +383,31 @@ class ClientTransaction:
             reads.newer_entries = [] if is_current else _since(self._node.log, index)
         self.state = State.IDLE
 
-    def _start_compare_limit(self) -> Check:
-        now_ms = self._io.now_ms
-        deadline_ms = now_ms() + MAX_COMPARE_MS
-        return lambda: ABANDONED if now_ms() > deadline_ms else None
-
     def _begin(self) -> OpenTransaction:
         self._open = opened = self._io.machine.begin_transaction(self.settings, self.counters)
         return opened
 
     def _begin_after_reads(
-        self, snapshot: ReadSnapshot, entries: Sequence[Entry] | None, clock_ms: int
-    ) -> OpenTransaction | RecordedRead:
-        """Begin the transaction and return it, or return the first read that may have changed."""
-        open_ = self._begin()
+        self,
+        snapshot: ReadSnapshot,
+        entries: Sequence[Entry] | None,
+        request: TransactionRequest,
+        clock_ms: int,
+    ) -> OpenTransaction | Failed:
+        """Begin the transaction, and repeat its reads under the limits of its first write."""
+        open_, check = self._begin(), self._check_for(request)
         changed = open_.find_changed_read(
-            snapshot.read_set, entries, clock_ms=clock_ms, seed=self._io.seed(),
-            check=self._start_compare_limit(),
-        )  # fmt: skip
-        return changed or open_
+            snapshot.read_set, entries, clock_ms=clock_ms, seed=self._io.seed(), check=check
+        )
+        if interrupted := check():
+            open_.roll_back()
+            return interrupted if interrupted is ABANDONED else replace(interrupted, ended=True)
+        return open_ if changed is None else conflict(changed.sql)
 
-    def _opened(self, outcome: OpenTransaction | RecordedRead) -> None:
-        if isinstance(outcome, OpenTransaction):
-            self._finish_reading()
-        else:
-            self.end(ErrorCode.SERIALIZATION, conflict(outcome.sql).message)
+    def _opened(self, outcome: OpenTransaction | Failed) -> None:
+        if isinstance(outcome, Failed):
+            self._executed(outcome)
+        self._finish_reading()
 
     # Executing requests.
 
@@ -465,7 +460,7 @@ class ClientTransaction:
             return self._open.replay_cost(statement)
         return ReplayCost.CHEAP
 
-    def _check_for(self, request: TransactionRequest | Write) -> Check:
+    def _check_for(self, request: TransactionRequest | Write) -> StatementCheck:
         # An optimistic transaction needs a new check for each request, because its earlier writes
         # have usually been evicted.
         if self._check_disk is None or self._is_optimistic:

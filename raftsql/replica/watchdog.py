@@ -8,7 +8,8 @@ The watchdog also notifies the client when its statement runs for a long time. I
 dies, the driver knows that the statement may be the cause, and doesn't retry it.
 See docs/decisions/0010-runaway-writes.md.
 
-The replay of a committed entry has no `StatementCheck`, so it is never watched.
+All SQL that a client's request causes runs under a `StatementCheck`, including repeated reads and
+raftsql's internal queries. Only a replay has none, because its statements have finished before.
 """
 
 from __future__ import annotations

@@ -9,6 +9,7 @@ import pytest
 
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.concurrent import MAX_HISTORY_BYTES, MAX_HISTORY_STATEMENTS
+from raftsql.engine.reservations import MAX_REWRITTEN_REQUEST_BYTES
 from raftsql.engine.statements import Statements
 from raftsql.replica.requests import Write
 from raftsql.replica.scheduler import (
@@ -248,6 +249,34 @@ def test_write_that_takes_reserved_rowid_wins(node: ReplicaHarness, verb: str, r
     node.wrote(f"INSERT INTO t {rows}")
     assert client.commit().error_code is ErrorCode.SERIALIZATION
     assert node.rows("SELECT * FROM t") == [[1, 0], [2, "other"]]
+
+
+JOBS = "CREATE TABLE job (id INTEGER PRIMARY KEY AUTOINCREMENT, name)"
+
+TAKES_FIRST_ID: dict[str, Callable[[ReplicaHarness], object]] = {
+    "select": lambda node: node.wrote("INSERT INTO job (name) SELECT 'other'"),
+    "explicit": lambda node: node.wrote("INSERT INTO job VALUES (1, 'other')"),
+    "concurrent": lambda node: started(node, "INSERT INTO job VALUES (1, 'other')").commit().done,
+    "too large to rewrite": lambda node: node.wrote(
+        "INSERT INTO job (name) VALUES (?)", bytes(MAX_REWRITTEN_REQUEST_BYTES)
+    ),
+}
+
+
+@pytest.mark.parametrize("kind", TAKES_FIRST_ID)
+def test_autoincrement_id_of_deleted_row_is_not_reused(node: ReplicaHarness, kind: str) -> None:
+    node.wrote(JOBS)
+    client = started(node, "INSERT INTO job (name) VALUES ('own')")
+    TAKES_FIRST_ID[kind](node)
+    assert node.wrote("DELETE FROM job WHERE id = 1").changes == 1
+    assert client.commit().error_code is ErrorCode.SERIALIZATION
+
+
+def test_own_explicit_id_does_not_take_reserved_autoincrement_id(node: ReplicaHarness) -> None:
+    node.wrote(JOBS)
+    client = started(node, "INSERT INTO job (name) VALUES (1)", "INSERT INTO job VALUES (7, 2)")
+    node.wrote("INSERT INTO job (name) VALUES (3)")
+    assert client.commit().done
 
 
 # Falling back to the write lock.
