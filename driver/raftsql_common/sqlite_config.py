@@ -34,7 +34,8 @@ LIMITS: Final[dict[int, int]] = {
 
 DB_CONFIG: Final[dict[int, int]] = {
     apsw.SQLITE_DBCONFIG_DEFENSIVE: 1,
-    apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA: 0,
+    # Views need this for MATCH, bm25() and median(). Nodes disable the unsafe functions instead.
+    apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA: 1,
     # These are SQLite's defaults. Existing applications rely on double-quoted string literals.
     apsw.SQLITE_DBCONFIG_DQS_DML: 1,
     apsw.SQLITE_DBCONFIG_DQS_DDL: 1,

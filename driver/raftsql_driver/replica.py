@@ -108,7 +108,7 @@ _INTERNAL_NAME: Final = re.compile(r"(?<![a-z0-9_])(sqlite|pragma)_", re.IGNOREC
 _NODE_FUNCTIONS: Final = words(
     """
     changes last_insert_rowid total_changes
-    fts3_tokenizer fts5 geopoly_debug load_extension optimize
+    fts3_tokenizer fts5 geopoly_debug load_extension optimize rtreecheck
     """
 )
 """The SQLite functions that nodes override or forbid. The functions that nodes add are not listed,

@@ -10,6 +10,7 @@ SQLite does not call the authorizer everywhere:
 - For column defaults, and for checks that already exist, the writer connection replaces the
   rejected functions with stubs that raise an error (`engine/connection.py`).
 - Vector distances are kept out of the schema altogether (`engine/vectors.py`).
+- Full-text cursor IDs are found in the bytecode (`engine/cursor_ids.py`).
 - For NATURAL and USING joins, `sql/references.py` finds the tables.
 """
 
@@ -40,7 +41,7 @@ from raftsql.sql.allowlist import (
     module_rejection,
     table_rejection,
 )
-from raftsql.sql.references import FULL_TEXT_FUNCTIONS, exposes_cursor, joined_tables
+from raftsql.sql.references import joined_tables
 from raftsql_common.tokens import ascii_upper
 
 INTERNAL_PREFIX: Final = allowlist.INTERNAL_PREFIX.lower()
@@ -122,15 +123,6 @@ class Authorizer:
         self.uses: set[Use] = set()
         """The permissions that the statement needs."""
         self._text = sql
-        self._cursor_columns: set[str] = set()
-        """The uppercase names of the full-text tables whose hidden column may be read."""
-        self._reads_lookalike_column = False
-        """Whether the statement reads a column that has the same name as a virtual table, other
-        than the virtual table's own hidden column."""
-        self._calls_full_text = False
-        """Whether the statement calls a full-text auxiliary function, such as bm25()."""
-        self._definitions_used: set[str] = set()
-        """The SQL of the views and triggers that the statement uses."""
         self.compiling = True
         """Whether SQLite is still compiling the client's statement. Any later authorizer calls come
         from the internal statements of virtual tables."""
@@ -173,8 +165,6 @@ class Authorizer:
         name, through = fold_name(first or ""), None if source is None else fold_name(source)
         # Sort the tables, so that every node reports the same error.
         for table in sorted(self._unreported.pop(through, ())) if self.compiling else ():
-            if table in self.schema.full_text:  # A USING join may compare its hidden column.
-                self._cursor_columns.add(ascii_upper(table))
             text = "\n".join(self.schema.definitions(through)) or self._text
             column = (
                 "rootpage" if table in CATALOG_TABLES and _MAY_JOIN_ROOTPAGE.search(text) else ""
@@ -184,8 +174,6 @@ class Authorizer:
         self._observe(action, name, second, source)
         if action == apsw.SQLITE_DROP_TABLE and self.compiling:
             self.dropped = first
-        if self.schema.full_text:
-            self._observe_full_text(action, name, fold_name(second or ""), through)
         if action == apsw.SQLITE_ANALYZE and name in self.schema.segments:
             return (
                 apsw.SQLITE_IGNORE
@@ -216,26 +204,6 @@ class Authorizer:
             self.inexact_function = second
         elif action == apsw.SQLITE_SAVEPOINT:
             self.moves_savepoints = True
-
-    def _observe_full_text(self, action: int, name: str, second: str, through: str | None) -> None:
-        self._definitions_used.update(*map(self.schema.definitions, (name, through)))
-        if action == apsw.SQLITE_READ and second in self.schema.virtual:
-            if name != second:
-                self._reads_lookalike_column = True
-            elif name in self.schema.full_text:
-                self._cursor_columns.add(ascii_upper(name))
-        elif action == apsw.SQLITE_FUNCTION and ascii_upper(second) in FULL_TEXT_FUNCTIONS:
-            self._calls_full_text = True
-
-    @property
-    def exposes_cursor(self) -> bool:
-        """Whether the statement may use a full-text cursor ID, which differs between nodes."""
-        if not (self._cursor_columns or self._calls_full_text):
-            return False
-        return (self._calls_full_text and self._reads_lookalike_column) or any(
-            exposes_cursor(text, self._cursor_columns)
-            for text in (self._text, *self._definitions_used)
-        )
 
     def _rejection(
         self, action: int, name: str, second: str | None, schema: str | None, source: str | None

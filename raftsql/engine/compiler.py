@@ -18,6 +18,7 @@ import apsw
 from raftsql.engine.authorizer import Authorizer
 from raftsql.engine.connection import InternalQuery, hide_addresses
 from raftsql.engine.cost import is_cheap
+from raftsql.engine.cursor_ids import check_cursor_ids
 from raftsql.engine.errors import SQL_ERRORS, StatementFailure
 from raftsql.engine.rowids import hides_rowids
 from raftsql.engine.schema import HAS_ROWID_SQL, added_column_query, defines_indexable_expression
@@ -73,8 +74,6 @@ class CompiledStatement:
     """Whether the statement may fire a trigger that calls one of the counter functions."""
     writes_virtual: bool = False
     """Whether the statement writes to a virtual table, which may buffer rows in memory."""
-    exposes_cursor: bool = False
-    """Whether the statement uses a full-text cursor ID, which differs between nodes."""
     inexact_function: str | None = None
     """The name of an inexact function that the statement calls or stores in the schema, or None.
     The result of an inexact function can differ between processors."""
@@ -162,7 +161,7 @@ class Compiler:
 
     def remember(self, sql: str, statement: CompiledStatement) -> None:
         """Cache a statement that has left the schema unchanged."""
-        if statement.explains or statement.exposes_cursor:
+        if statement.explains:
             return
         if (
             len(self.cache) >= MAX_CACHED_STATEMENTS
@@ -255,8 +254,18 @@ class Compiler:
             raise StatementFailure(_SEVERAL_STATEMENTS, ran=False)
         statement = CompiledStatement() if is_blank(text) else self._observe(cursor, text)
         self.check_permissions(statement)
+        if not statement.reads and self._authorizer.schema.fts5:
+            self._check_cursor_ids(text)
         self._authorizer.compiling = False
         return statement
+
+    def _check_cursor_ids(self, sql: str) -> None:
+        authorizer = self._authorizer
+        internal, authorizer.internal = authorizer.internal, True
+        try:
+            check_cursor_ids(self._connection, sql, authorizer.schema.fts5)
+        finally:
+            authorizer.internal = internal
 
     def _observe(self, cursor: apsw.Cursor, text: str) -> CompiledStatement:
         word, authorizer = leading_word(text), self._authorizer
@@ -277,7 +286,6 @@ class Compiler:
             uses_counters=authorizer.uses_counters,
             has_nested_counters=authorizer.schema.uses_counters and authorizer.fires_triggers,
             writes_virtual=authorizer.writes_virtual,
-            exposes_cursor=authorizer.exposes_cursor and not cursor.is_explain,
             inexact_function=authorizer.inexact_function or _stored_inexact_function(word, text),
             target=authorizer.target,
             uses=frozenset(authorizer.uses),
@@ -300,10 +308,7 @@ class Compiler:
         statement that is used more than once.
         """
         statement.is_examined = True
-        if statement.has_nested_counters:
-            # Such a statement is neither cheap nor quick, and running EXPLAIN on it is unsafe.
-            # EXPLAIN would reset SQLite's changes() on this node only. Restoring changes() would
-            # flush FTS4 tables, which modifies last_insert_rowid().
+        if statement.has_nested_counters:  # Loading the counters can be slow.
             return
         if not statement.changes_rows and leading_word(sql) != "SELECT":
             return

@@ -13,8 +13,9 @@ has its own VFS.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from enum import Enum
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -24,9 +25,7 @@ from raftsql.engine.authorizer import Authorizer
 from raftsql.engine.errors import StateMachineStopped, with_code
 from raftsql.engine.functions import FunctionHost, add_functions, integer_of
 from raftsql.sql.admission import MAX_LENGTH
-from raftsql.sql.allowlist import (
-    LOCAL_FUNCTIONS,
-)
+from raftsql.sql.allowlist import FORBIDDEN_FUNCTIONS, LOCAL_FUNCTIONS, Explanation
 from raftsql_common.sqlite_config import CHECKSUM_VFS, DB_CONFIG, LIMITS, PRAGMAS, load_checksum_vfs
 
 FORMAT_VERSION: Final = 5
@@ -118,23 +117,26 @@ class PinnedEnvironment(FunctionHost):
             "random", lambda *_: self.draw().random(), 0, flags=innocuous
         )
         connection.create_scalar_function("randomblob", self.randomblob, 1, flags=innocuous)
-        for name in LOCAL_FUNCTIONS:
-            for arguments in (0, 1, 2):
-                connection.create_scalar_function(name.lower(), _reject_call, arguments)
+        _disable_functions(connection, LOCAL_FUNCTIONS)
 
 
-def _reject_call(*_: apsw.SQLiteValue) -> apsw.SQLiteValue:
-    """Raise an error in place of a function whose result differs between nodes.
+def _disable_functions(connection: apsw.Connection, reasons: Mapping[str, Explanation]) -> None:
+    """Replace functions with stubs that raise an error, and that the schema may not call.
 
-    The authorizer rejects such functions too, but SQLite does not call the authorizer for column
-    defaults.
-
-    The replacement is not marked innocuous, so SQLite rejects it anywhere in the schema.
+    The authorizers reject these functions too, but SQLite does not call an authorizer for every
+    default and check, and internal statements have no authorizer.
     """
-    raise with_code(
-        apsw.SQLError("this function is not allowed in a write: its result differs between nodes"),
-        apsw.SQLITE_ERROR,
-    )
+    for name, explanation in reasons.items():
+        stub = partial(_reject_call, f"{name.lower()}() is not allowed: {explanation.reason}")
+        # SQLite prefers a function with a fixed number of arguments.
+        for arguments in (-1, 0, 1, 2):
+            connection.create_scalar_function(
+                name.lower(), stub, arguments, flags=apsw.SQLITE_DIRECTONLY
+            )
+
+
+def _reject_call(message: str, *_: apsw.SQLiteValue) -> apsw.SQLiteValue:
+    raise with_code(apsw.SQLError(message), apsw.SQLITE_ERROR)
 
 
 def open_writer(
@@ -183,6 +185,7 @@ def open_connection(path: Path, kind: ConnectionKind, *, vfs: str = "") -> apsw.
         connection.limit(limit, maximum)
     for option, setting in DB_CONFIG.items():
         connection.config(option, setting)
+    _disable_functions(connection, FORBIDDEN_FUNCTIONS)
     # On macOS, a plain fsync does not flush the drive's cache. Other systems ignore this pragma.
     connection.execute("PRAGMA fullfsync = ON")
     if writes:

@@ -66,7 +66,7 @@ class ClientCounters:
         self._running = statement
         if self._authorizer.schema.virtual:
             self._saw_virtual_tables = True
-        if statement.has_nested_counters and self._connection.changes() != self.changes:
+        if statement.has_nested_counters:
             self._set_native_changes()
 
     def finish_statement(self, *, ran: bool = True) -> None:
@@ -110,11 +110,16 @@ class ClientCounters:
         SQLite has no API to set the counter. This method therefore runs a statement that changes
         the required number of rows. The statement timeout applies, because the client controls that
         number.
+
+        The statement runs even if the counter already has the right value. It flushes full-text
+        tables, so it must not depend on a counter that an EXPLAIN may have reset on one node.
         """
         connection, authorizer = self._connection, self._authorizer
+        rowid = connection.last_insert_rowid()
         internal, authorizer.internal = authorizer.internal, True
         try:
             connection.execute(_CHANGE_ROWS, (self.changes,))
         finally:
             authorizer.internal = internal
+            connection.set_last_insert_rowid(rowid)
         self._total_offset -= connection.changes()

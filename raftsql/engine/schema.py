@@ -15,10 +15,10 @@ from typing import Any, Final
 import apsw
 
 from raftsql.sql.access import CATALOG_TABLES, fold_name
-from raftsql.sql.allowlist import COUNTER_FUNCTIONS, SCHEMA_PRAGMAS
+from raftsql.sql.allowlist import COUNTER_FUNCTIONS, SCHEMA_PRAGMAS, table_rejection
 from raftsql.sql.classify import alter_action_index
 from raftsql.sql.references import joined_tables, tables_read
-from raftsql_common.tokens import matching_parentheses, quoted, tokenize, word
+from raftsql_common.tokens import ascii_upper, matching_parentheses, quoted, tokenize, word
 
 _ROWID_NAMES: Final = ("rowid", "_rowid_", "oid")
 """The aliases of the rowid. A column with one of these names hides that alias."""
@@ -43,8 +43,8 @@ MISPLACED: Final = (
 )
 
 INVALID_CONTENT: Final = (
-    "full-text table {} cannot read its external content from full-text table {}, not even through"
-    " a view; use an ordinary table as the content"
+    "full-text table {} cannot read its external content from {}, not even through a view;"
+    " use an ordinary table as the content"
 )
 
 HIDES_PRAGMA: Final = (
@@ -140,12 +140,21 @@ class Schema:
 
     @cached_property
     def full_text(self) -> set[str]:
-        """The full-text tables."""
+        """The full-text tables, and the virtual tables that read their indexes."""
         return {
             fold_name(name)
             for _, name, _, sql in self._objects
             if _FULL_TEXT.search(sql) and word(tokenize(sql), 1) == "VIRTUAL"
         } & self.virtual
+
+    @cached_property
+    def fts5(self) -> list[str]:
+        """The FTS5 tables, in their original case."""
+        return [
+            name
+            for kind, name, _, sql in self._objects
+            if kind == "table" and self.kinds[name] == "virtual" and _module_of(sql) == "FTS5"
+        ]
 
     @cached_property
     def computed(self) -> set[str]:
@@ -225,15 +234,18 @@ class Schema:
 
     @property
     def invalid_content(self) -> tuple[str, str] | None:
-        """The first full-text table whose external content reads a full-text table, and that table.
+        """The first full-text table with forbidden external content, and the table that it reads.
 
-        A cycle would overflow SQLite's stack. Without a cycle, the content could still include a
-        cursor ID, which differs between nodes.
+        SQLite reads the content with its own statements, which the checks for writes don't see.
+        Content from a full-text table or an integrity check could form a cycle, which would
+        overflow SQLite's stack. It could also include cursor IDs or page numbers, which differ
+        between nodes.
         """
         for kind, name, _, sql in self._objects:
             if kind == "table" and fold_name(name) in self.full_text:
                 content = self._read_through(set(self._content_tables(sql)))
-                if others := content & self.full_text:
+                local = {t for t in content if table_rejection(ascii_upper(t), in_write=True)}
+                if others := local | content & (self.full_text | CATALOG_TABLES):
                     return name, min(others)
         return None
 
@@ -258,11 +270,17 @@ class Schema:
         while names:
             result |= names
             read: set[str] = set()
-            for kind, name, table, sql in self._objects:
-                if kind == "view" and fold_name(name) in names:
-                    read |= _base_tables(kind, table, sql)
+            for name in names & self.views.keys():
+                read.update(map(fold_name, tables_read(self.views[name])))
             names = read - result
         return result
+
+
+def _module_of(sql: str) -> str:
+    """Return the uppercase module name in a CREATE VIRTUAL TABLE statement."""
+    tokens = tokenize(sql)
+    names = (token.key for index, token in enumerate(tokens) if word(tokens, index - 1) == "USING")
+    return ascii_upper(next(names, ""))
 
 
 def _calls_counter(sql: str) -> bool:

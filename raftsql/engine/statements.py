@@ -66,13 +66,6 @@ READ_RESULT_TOO_LARGE: Final = Failed(
     " rows; use LIMIT to read them in batches, or read them before the first write",
 )
 
-_EXPOSES_CURSOR: Final = Failed(
-    ErrorCode.NONDETERMINISTIC,
-    0,
-    "the hidden column of a full-text table contains a cursor ID, which differs between nodes; use"
-    " it only in `table MATCH …` or as the first argument of a function such as bm25()",
-)
-
 
 class _Result:
     """Accumulates the row count and the returned rows of one or more runs of a statement."""
@@ -253,13 +246,11 @@ class Statements:
         return statement
 
     def _start_new(self, statement: CompiledStatement) -> None:
-        # Reject this in a query too, because the cursor ID could decide whether the query fails.
-        if statement.exposes_cursor:
-            raise StatementFailure(_EXPOSES_CURSOR, ran=False)
         if statement.inexact_function is not None:
             self._start_inexact(statement.inexact_function, statement)
         if self._authorizer.dropped is not None and not statement.explains:
             self.foreign_keys.check_drop(self._authorizer.dropped)
+        self._note_search(statement)
         self.state.start_statement(statement)
         self.counters.start_statement(statement)
 
@@ -271,8 +262,14 @@ class Statements:
             self._start_inexact(statement.inexact_function, statement)
         if not statement.is_examined:
             self.compiler.examine(sql, parameters, statement)
+        self._note_search(statement)
         self.state.start_statement(statement)
         self.counters.start_statement(statement)
+
+    def _note_search(self, statement: CompiledStatement) -> None:
+        """Keep a query out of the log if it could use a cursor ID, which differs between nodes."""
+        if statement.reads and statement.columns and self.schema.fts5:
+            self.was_inexact = True
 
     def _start_inexact(self, function: str, statement: CompiledStatement) -> None:
         """Reject a call to an inexact function, except from a query in an interactive transaction.

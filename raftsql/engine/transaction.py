@@ -26,7 +26,7 @@ from raftsql.engine.replay import digest_in_transaction, replay_statements
 from raftsql.engine.statements import COMMAND_ERRORS
 from raftsql.engine.writer import setting_pragmas
 from raftsql.raft.messages import Entry
-from raftsql.sql.classify import find_inexact_function
+from raftsql.sql.classify import find_inexact_function, leading_word
 from raftsql.sql.commands import (
     Batch,
     Counters,
@@ -179,7 +179,13 @@ class OpenTransaction:
         savepoint makes every node flush the tables.
         """
         state = self._writer.statements.state
-        if state.needs_flush and find_inexact_function(tokenize(statement.sql)) is not None:
+        if state.needs_flush and (
+            find_inexact_function(tokenize(statement.sql)) is not None
+            or (
+                self._writer.statements.schema.fts5
+                and leading_word(statement.sql) in ("SELECT", "VALUES", "WITH", "PRAGMA")
+            )
+        ):
             for sql in ("SAVEPOINT raftsql_flush", "RELEASE raftsql_flush"):
                 result = self.execute(Statement(sql), clock_ms=clock_ms, seed=seed, check=check)
                 if isinstance(result, Failed):

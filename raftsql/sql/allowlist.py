@@ -71,7 +71,7 @@ DETERMINISTIC_FUNCTIONS: Final = (
     jsonb_remove jsonb_replace jsonb_set lag last_insert_rowid last_value lead length like
     likelihood likely ln log log10 log2 lower ltrim match matchinfo max median min mod nth_value
     ntile nullif octet_length offsets percent_rank percentile percentile_cont percentile_disc pi
-    pow power printf quote radians rank replace round row_number rtreecheck rtreedepth rtreenode
+    pow power printf quote radians rank replace round row_number rtreedepth rtreenode
     rtrim sign sin sinh snippet sqrt string_agg substr substring subtype sum tan tanh total
     total_changes trim trunc typeof unhex unicode unistr unistr_quote unlikely upper vec_bit
     vec_int8 vec_length vec_quantize_binary vec_slice vec_to_json vec_type vec_version zeroblob
@@ -155,6 +155,9 @@ FORBIDDEN_FUNCTIONS: Final = {
     "FTS5": _DEBUGGING,
     "GEOPOLY_DEBUG": _DEBUGGING,
     "SQLITE_LOG": _DEBUGGING,
+    "RTREECHECK": Explanation(
+        "a view can make it call itself, which crashes SQLite", "use PRAGMA integrity_check"
+    ),
     "OPTIMIZE": Explanation(
         "it writes from inside a SELECT, which is not replicated",
         "use INSERT INTO docs(docs) VALUES ('optimize')",

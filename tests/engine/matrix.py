@@ -116,10 +116,7 @@ TABLES = [
     Case("pure", "INSERT INTO f5 SELECT k, v FROM log LIMIT 50"),
     Case("pinned", "INSERT INTO f5 VALUES ('random', random()), ('now', datetime('now'))"),
     Case("pure", "UPDATE f5 SET body = 'running runs' WHERE rowid = 3"),
-    Case("pure", "INSERT INTO log(k, v) SELECT title, bm25(f5) FROM f5('runs OR random')"),
-    Case(
-        "pure", "INSERT INTO log(k, v) SELECT 's', snippet(f5, 1, '[', ']', '', 5) FROM f5('run')"
-    ),
+    Case("pure", "INSERT INTO log(k, v) SELECT title, rank FROM f5('runs OR random')"),
     Case("pure", "DELETE FROM f5 WHERE rowid = 2"),
     Case("pure", "INSERT INTO f5(f5) VALUES ('optimize')"),
     Case("pure", "INSERT INTO f5(f5) VALUES ('rebuild')"),

@@ -11,7 +11,7 @@ import pytest
 
 from raftsql.engine.connection import ConnectionKind, open_connection
 from raftsql.engine.reader import Reader
-from raftsql.sql.allowlist import LOCAL_FUNCTIONS
+from raftsql.sql.allowlist import REJECTED_FUNCTIONS
 from raftsql.sql.commands import ZERO_COUNTERS
 from tests.support.engine import Harness
 
@@ -88,7 +88,7 @@ def test_overridden_functions_match_stock_sqlite(
             call = f"{name}({', '.join(arguments)})"
             sql = "SELECT " + NONDETERMINISTIC.get(name, "{0}").format(call)
             # The writer connection rejects functions whose results depend on the build of SQLite.
-            expected = apsw.SQLError if name.upper() in LOCAL_FUNCTIONS else outcome(stock, sql)
+            expected = apsw.SQLError if name.upper() in REJECTED_FUNCTIONS else outcome(stock, sql)
             assert outcome(connection, sql) == expected, sql
 
 

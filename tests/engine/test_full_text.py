@@ -20,7 +20,7 @@ from raftsql.engine.apply import StateMachine
 from raftsql.engine.connection import ConnectionKind, open_connection
 from raftsql.sql.commands import Done, ErrorCode, Failed, decode_result
 from tests.engine.test_transaction import ON, Pair, pair
-from tests.support.engine import Harness, Log
+from tests.support.engine import Harness, Log, rows
 from tests.support.marks import sample
 
 __all__ = ["pair"]
@@ -315,7 +315,6 @@ CURSOR_ID_USES = (
     "INSERT INTO t SELECT x.f FROM f AS x",
     "INSERT INTO t SELECT abs(f) FROM f",
     "INSERT INTO t SELECT f.'f' FROM f",
-    "INSERT INTO t SELECT 1 FROM f JOIN (SELECT 4 AS f) USING (f)",
     "INSERT INTO t SELECT bm25(a) FROM f WHERE f MATCH 'x'",
     "INSERT INTO t SELECT bm25(f + 0) FROM f WHERE f MATCH 'x'",
     "INSERT INTO t SELECT bm25(g) FROM (SELECT a AS g FROM f WHERE f MATCH 'x')",
@@ -329,9 +328,15 @@ CURSOR_ID_USES = (
     " (SELECT * FROM (SELECT 0 AS 'f') FULL JOIN f USING ('f')) SELECT x FROM c",
     "INSERT INTO t SELECT bm25(f) FROM (SELECT a AS 'f' FROM f WHERE f MATCH 'x')",
     "INSERT INTO t SELECT bm25(f) FROM (SELECT a 'f' FROM f WHERE f MATCH 'x')",
-    "INSERT INTO t SELECT bm25(f) FROM (SELECT match 'f' FROM f('x'), (SELECT 1 AS match))",
     "INSERT INTO t WITH c(b, 'f') AS (SELECT 1, a FROM f('x')) SELECT bm25(f) FROM c",
-    "INSERT INTO t SELECT count(*) FROM found, shown",
+    "INSERT INTO t SELECT bm25(f) FROM f WHERE f MATCH 'x'",
+    "INSERT INTO t SELECT highlight(f, 0, '<', '>') FROM f('x')",
+    "INSERT INTO t SELECT bm25(f.oid) FROM f('x'), oid",
+    "INSERT INTO t SELECT oid FROM oid",
+    "UPDATE f SET a = f",
+    "UPDATE f SET a = f FROM t",
+    "; /* */ ;INSERT INTO t SELECT f FROM f",
+    "INSERT INTO t SELECT x'ff' UNION ALL SELECT x'fe' || f FROM f",
 )
 
 
@@ -345,6 +350,8 @@ def searched(harness: Any) -> Any:
         "INSERT INTO f VALUES ('x y', 4), ('y', 5)",
         "CREATE VIEW shown(z) AS WITH c AS (SELECT f FROM f) SELECT * FROM c",
         "CREATE TRIGGER r AFTER INSERT ON u BEGIN INSERT INTO t SELECT f FROM f; END",
+        'CREATE VIRTUAL TABLE oid USING "Fts5"(a)',
+        "CREATE VIRTUAL TABLE terms USING fts5vocab(f, row)",
         "CREATE VIRTUAL TABLE old USING fts4(a)",
         "CREATE VIEW found AS SELECT rank AS best FROM f('x')",
     )
@@ -381,14 +388,14 @@ def test_view_and_trigger_with_same_name_are_both_checked(
 @pytest.mark.parametrize(
     "sql",
     [
-        "INSERT INTO t SELECT bm25(f) FROM f WHERE f MATCH 'x'",
-        "INSERT INTO t SELECT highlight(f, 0, '<', '>') FROM f('x')",
-        "INSERT INTO t SELECT snippet(f.f, 0, '', '', '', 3) FROM f WHERE f.f MATCH 'x'",
+        "; INSERT INTO t VALUES (x'ff')",
+        "INSERT INTO t SELECT f.a FROM f AS f WHERE f MATCH 'x'",
+        "INSERT INTO t SELECT term FROM terms",
+        "DELETE FROM f WHERE f = 'x'",
         "INSERT INTO t SELECT rank FROM f('x') ORDER BY rank",
         "INSERT INTO t SELECT snippet(old) FROM old WHERE old MATCH 'x'",
         "INSERT INTO t SELECT hex(matchinfo(old)) || offsets(old) FROM old WHERE old MATCH 'x'",
         "INSERT INTO t SELECT count(*) FROM f JOIN u USING (a)",
-        "WITH c AS (SELECT bm25(f) FROM f('x')) INSERT INTO t SELECT * FROM c",
         "INSERT INTO t SELECT best FROM found",
         "INSERT INTO t SELECT 'f' FROM f WHERE f MATCH 'f' AND a <> 'f' AND a NOT IN ('f', 'F')",
         "INSERT INTO t SELECT coalesce(a, 'f') AS z FROM f WHERE f MATCH 'x'",
@@ -402,6 +409,62 @@ def test_view_and_trigger_with_same_name_are_both_checked(
 def test_allows_full_text_search_in_write(searched: Any, sql: str) -> None:
     for _ in range(3):  # The result must not depend on the statement cache.
         assert isinstance(searched.sql(sql), Done)
+
+
+@pytest.mark.parametrize(
+    ("query", "expected"),
+    [
+        ("SELECT a FROM f WHERE f MATCH 'x'", "x y"),
+        ("SELECT bm25(f) < 0 FROM f('x')", 1),
+        ("SELECT snippet(f, 0, '<', '>', '', 3) FROM f('x')", "<x> y"),
+        ("SELECT median(g) FROM f", 4.5),
+        ("SELECT max(term) FROM terms", "y"),
+        ("SELECT name FROM pragma_table_info('t')", "a"),
+    ],
+)
+def test_view_can_use_functions_and_virtual_tables(
+    searched: Any, query: str, expected: Any
+) -> None:
+    assert isinstance(searched.sql(f"CREATE VIEW v AS {query}"), Done)
+    assert searched.rows("SELECT * FROM v") == [(expected,)]
+
+
+def test_view_cannot_overflow_stack_with_rtreecheck(harness: Any) -> None:
+    harness.script(
+        "CREATE TABLE r(id, x, y)",
+        "CREATE TABLE r_rowid(rowid, nodeno)",
+        "CREATE VIEW r_node(nodeno, data) AS SELECT 1, rtreecheck('r')",
+    )
+    with pytest.raises(apsw.SQLError, match="rtreecheck"):
+        harness.rows("SELECT * FROM r_node")
+
+
+@pytest.mark.parametrize("table", ["pragma_integrity_check", "dbstat", "sqlite_master"])
+def test_rejects_external_content_that_differs_between_nodes(harness: Any, table: str) -> None:
+    harness.sql(f"CREATE VIEW v(rowid, a) AS SELECT 1, count(*) FROM {table}")
+    result = harness.sql("CREATE VIRTUAL TABLE f USING fts4(a, content=v)")
+    assert isinstance(result, Failed)
+    assert "cannot read its external content" in result.message
+
+
+def test_rejected_write_does_not_affect_counters(pair: Pair) -> None:
+    pair.both(
+        pair.leader.log.script(
+            VIRTUAL,
+            "CREATE VIRTUAL TABLE old USING fts4(a)",
+            "CREATE TABLE seen(changes, id)",
+            "CREATE VIEW v(a) AS SELECT 1",
+            "CREATE TRIGGER r INSTEAD OF INSERT ON v"
+            " BEGIN INSERT INTO seen VALUES (changes(), last_insert_rowid()); END",
+        )
+    )
+    transaction = pair.leader.machine.begin_transaction(ON)
+    pair.run(transaction, "INSERT INTO old(rowid, a) VALUES (7, 'alpha')")
+    assert isinstance(pair.run(transaction, "INSERT INTO seen SELECT f, f FROM f"), Failed)
+    pair.run(transaction, "INSERT INTO v VALUES (1)")
+    pair.commit(transaction)
+    for node in pair.leader, pair.follower:
+        assert rows(node.path, "SELECT * FROM seen") == [(1, 7)]
 
 
 @pytest.mark.parametrize("name", ["Docs", "Ärger"])

@@ -69,14 +69,13 @@ A virtual table stores its data in shadow tables, such as `docs_data` and `docs_
 index, foreign key, trigger, view or other virtual table may not refer to a shadow table, because that can crash SQLite.
 Indexes and foreign keys may not refer to SQLite's internal `sqlite_` tables either. A table or view may not have the
 name of a PRAGMA function that reads the schema, such as `pragma_table_info`. The external content of a full-text table
-(its `content` option) may not come from a full-text table, directly or through a view.
+(its `content` option) may not come from a full-text table, `sqlite_schema` or a table that writes cannot read, directly
+or through a view.
 
-A full-text table has a hidden column with the same name as the table. A write may use that column only before `MATCH`,
-as the first argument of a function such as `bm25` or `snippet`, and in a command such as
-`INSERT INTO docs(docs) VALUES ('optimize')`.
-
-Nodes turn off SQLite's `trusted_schema` setting, so a view or trigger cannot use `MATCH` or functions such as `bm25`.
-Write `SELECT rank FROM docs('word')` there instead.
+An FTS5 table has a hidden column with the same name as the table. Its value is a cursor ID, which differs between nodes.
+A write can search with `MATCH`, read `rank`, and run a command such as `INSERT INTO docs(docs) VALUES ('optimize')`. It
+cannot read the hidden column, or call `bm25`, `highlight`, `snippet` or `fts5_get_locale` on an FTS5 table, even through
+a view or trigger. Queries and the views that they read have no such restriction.
 
 If the database has virtual tables, a write cannot call `total_changes()`. Use a separate SELECT.
 """
