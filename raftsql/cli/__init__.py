@@ -27,3 +27,4 @@ URL: Final[Flags] = {
     }
 }
 JSON: Final = switch("--json", "Print the result as JSON")
+YES: Final = switch("--yes", "Do not ask for confirmation. Required without a terminal")

@@ -24,7 +24,7 @@ from typing import IO, Any, Final
 
 import apsw
 
-from raftsql.cli import JSON, URL, add_arguments, switch
+from raftsql.cli import JSON, URL, YES, add_arguments, switch
 from raftsql.cli.cluster import report_errors
 from raftsql.engine.authorizer import INTERNAL_PREFIX
 from raftsql.engine.backup import checksum_of, dump, remove_internals
@@ -62,7 +62,7 @@ from raftsql_shell.backup import (
     send,
 )
 from raftsql_shell.credentials import parse_and_prompt
-from raftsql_shell.output import CommandError, Progress, reason
+from raftsql_shell.output import CommandError, Progress, confirm, reason
 from raftsql_shell.reports import differences
 
 
@@ -244,7 +244,7 @@ def _restore_flags(parser: argparse.ArgumentParser) -> None:
     _point_in_time_flags(parser, required=False)
     add_arguments(
         parser,
-        switch("--yes", "Do not ask for confirmation")
+        YES
         | switch("--changed", "Ignore the page checksums of a backup that another tool has edited"),
     )
 
@@ -363,10 +363,7 @@ _SQL_WORDS: Final = (b"PRAGMA ", b"BEGIN", b"CREATE ", b"INSERT ", b"--", b"/*")
 def _confirm(name: str) -> None:
     if not sys.stdin.isatty():
         raise CommandError("restore replaces the whole database; pass --yes to confirm")
-    print(f"Replace the cluster's whole database with {name}? [y/N] ", end="", file=sys.stderr)
-    sys.stderr.flush()
-    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-        raise CommandError("canceled; nothing was changed")
+    confirm(f"Replace the cluster's whole database with {name}?")
 
 
 DIFFERENT: Final = 1

@@ -15,13 +15,22 @@ from collections.abc import Callable
 from typing import Any, Final, TypeAlias
 
 import raftsql
-from raftsql.cli import JSON, URL, Flags, add_arguments, switch
+from raftsql.cli import JSON, URL, YES, Flags, add_arguments, switch
+from raftsql.cli.health import summarize
 from raftsql.server.settings import integer
 from raftsql_driver.errors import Error, InterfaceError, ProgrammingError, Unavailable
 from raftsql_shell.admin import AdminClient, Unreachable
 from raftsql_shell.credentials import expand_url, parse_and_prompt
+from raftsql_shell.formats import DisplayOptions, formatted
+from raftsql_shell.members import (
+    MEMBER_COLUMNS,
+    Member,
+    confirm_removal,
+    member_rows,
+    tolerance_warning,
+)
 from raftsql_shell.output import CommandError
-from raftsql_shell.reports import describe_holder, member_role
+from raftsql_shell.reports import describe_holder
 from raftsql_shell.shell import FAILED, UNREACHABLE, USAGE
 
 STATUS_SECONDS: Final = 4.0
@@ -98,39 +107,24 @@ Output: TypeAlias = tuple[Any, str]
 
 def _status(admin: AdminClient, options: argparse.Namespace) -> Output:
     status = admin.call("Status", seconds=STATUS_SECONDS)
-    fields = {name: value for name, value in status.items() if name not in ("members", "removed")}
-    lines = [f"{name:26}{_format(value)}" for name, value in fields.items()]
-    return status, "\n".join([*lines, _members(status)[1]])
+    if options.json:
+        return status, ""  # The fields describe one node, so the others are not contacted.
+    responses = admin.statuses()
+    closest = admin.closest_to_leader(responses)
+    if any(node.timed_out for node in responses):  # The leader's view is seconds old by now.
+        closest.state = admin.status(closest.address).state or closest.state
+    view = closest.state
+    by_node = {node.state["node_id"]: node.state for node in responses if node.state}
+    lines = summarize(status, view, by_node)
+    if view["members"]:
+        lines += ["", _members(view["members"])[1]]
+    return status, "\n".join(lines)
 
 
-def _format(value: Any) -> str:
-    """Format a status value as text. Nested lists, such as histograms, appear only with --json."""
-    if value is None:
-        return "-"
-    if isinstance(value, bool):
-        return "yes" if value else "no"
-    if isinstance(value, dict):
-        scalars = {name: item for name, item in value.items() if not isinstance(item, list | dict)}
-        return ", ".join(f"{k.replace('_', ' ')} {_format(v)}" for k, v in scalars.items())
-    return str(value)
-
-
-def _members(response: dict[str, Any]) -> Output:
-    members = response["members"]
-    lines = [
-        f"{'node':>6}  {'address':24}{'role':10}{'match':>12}  {'version':10}{'build':10}"
-        "last contact"
-    ]
-    for member in members:
-        role, match_index = member_role(member), _format(member["match_index"])
-        contact_ms = member["last_contact_ms"]
-        contact = "-" if contact_ms is None else f"{contact_ms} ms ago"
-        build = (member.get("fingerprint") or "-").split()[-1]
-        lines.append(
-            f"{member['node_id']:>6}  {member['address']:23} {role:10}{match_index:>12}"
-            f"  {member.get('version') or '-':10}{build:10}{contact}"
-        )
-    return members, "\n".join(lines)
+def _members(members: list[Member]) -> Output:
+    display = DisplayOptions(mode="column", null="")
+    table = "".join(formatted(MEMBER_COLUMNS, iter([member_rows(members)]), display))
+    return members, table.rstrip("\n")
 
 
 def _transfer(admin: AdminClient, options: argparse.Namespace) -> Output:
@@ -164,15 +158,21 @@ def _snapshot(admin: AdminClient, options: argparse.Namespace) -> Output:
 
 
 def _promote(admin: AdminClient, options: argparse.Namespace) -> Output:
-    return _members(admin.call("SetMemberRole", node=options.node, learner=False))
+    return _members(admin.call("SetMemberRole", node=options.node, learner=False)["members"])
 
 
 def _demote(admin: AdminClient, options: argparse.Namespace) -> Output:
-    return _members(admin.call("SetMemberRole", node=options.node, learner=True))
+    return _members(admin.call("SetMemberRole", node=options.node, learner=True)["members"])
 
 
 def _remove(admin: AdminClient, options: argparse.Namespace) -> Output:
-    return _members(admin.call("RemoveMember", node=options.node))
+    if not options.yes:
+        if not sys.stdin.isatty():
+            raise CommandError(f"removing node {options.node} is permanent; pass --yes to confirm")
+        confirm_removal(admin.leader(), options.node)
+    remaining, table = _members(admin.call("RemoveMember", node=options.node)["members"])
+    warning = tolerance_warning(remaining) if options.yes else ""
+    return remaining, f"{table}\n{warning}".rstrip("\n")
 
 
 def _number_argument(name: str, description: str, *, optional: bool = False) -> Flags:
@@ -183,10 +183,10 @@ def _number_argument(name: str, description: str, *, optional: bool = False) -> 
 
 COMMANDS: Final[dict[str, tuple[Flags, Callable[[AdminClient, argparse.Namespace], Output]]]] = {
     "status": ({}, _status),
-    "members": ({}, lambda admin, _: _members(admin.leader())),
+    "members": ({}, lambda admin, _: _members(admin.leader()["members"])),
     "promote": (_number_argument("node", "ID of the learner to promote"), _promote),
     "demote": (_number_argument("node", "ID of the voter to demote"), _demote),
-    "remove": (_number_argument("node", "ID of the node to remove"), _remove),
+    "remove": (_number_argument("node", "ID of the node to remove") | YES, _remove),
     "transfer": (
         _number_argument(
             "node", "ID of the new leader (default: an up-to-date voter)", optional=True

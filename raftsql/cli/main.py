@@ -23,7 +23,7 @@ INTERRUPTED: Final = 130
 COMMANDS = {
     "serve": "Run a node",
     "up": "Run a local cluster for development",
-    "status": "Show the status of a node",
+    "status": "Show the health of the cluster, or all details of a node with --json",
     "members": "List the members of the cluster",
     "promote": "Promote a learner to a voter",
     "demote": "Demote a voter to a learner",

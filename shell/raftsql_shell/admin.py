@@ -28,6 +28,7 @@ from raftsql_proto import admin_pb2, users_pb2
 from raftsql_proto.admin_pb2_grpc import AdminStub
 from raftsql_proto.users_pb2_grpc import UsersStub
 from raftsql_shell.channels import explain_unavailable, load_credentials, open_channel
+from raftsql_shell.members import no_such_node
 from raftsql_shell.messages import to_dict
 from raftsql_shell.output import CommandError
 from raftsql_shell.reports import NO_LEADER
@@ -113,9 +114,9 @@ class AdminClient:
     def leader(self) -> dict[str, Any]:
         """Return the leader's status. If the leader is unreachable, return another node's
         status."""
-        return self._closest_to_leader(self.statuses()).state
+        return self.closest_to_leader(self.statuses()).state
 
-    def _closest_to_leader(self, statuses: list[NodeStatus]) -> NodeStatus:
+    def closest_to_leader(self, statuses: list[NodeStatus]) -> NodeStatus:
         """Return the status of the leader if it responded.
 
         Otherwise, return the status of another node, preferring a node that knows the leader's
@@ -134,10 +135,9 @@ class AdminClient:
         for status in statuses:
             if status.state.get("node_id") == node:
                 return status.address
-        members = {m["node_id"]: m for m in self._closest_to_leader(statuses).state["members"]}
+        members = {m["node_id"]: m for m in self.closest_to_leader(statuses).state["members"]}
         if node not in members:
-            node_ids = ", ".join(map(str, sorted(members))) or "not known yet"
-            raise CommandError(f"no such node: {node}; the members are {node_ids}")
+            raise no_such_node(node, list(members.values()))
         address: str = members[node]["address"]
         if any(status.address == address and status.timed_out for status in statuses):
             return address  # The node may only be busy.
@@ -233,7 +233,7 @@ class AdminClient:
         Any node can serve a backup or a restore, so the leader's advertised address doesn't have to
         be reachable.
         """
-        status = self._closest_to_leader(self._query_all(self._known))
+        status = self.closest_to_leader(self._query_all(self._known))
         if not status.state["leader_address"]:
             raise Unreachable(NO_LEADER)
         return status.address

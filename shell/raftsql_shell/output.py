@@ -278,6 +278,16 @@ def format_error(message: str, sql: str, position: int, *, line: int = 0, name: 
     return text
 
 
+def confirm(question: str) -> None:
+    """Ask a question on the terminal. Raise CommandError unless the answer is yes."""
+    print(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)
+    answer = sys.stdin.readline()
+    if not answer:  # Ctrl-D leaves the cursor on the question's line.
+        print(file=sys.stderr)
+    if answer.strip().lower() not in ("y", "yes"):
+        raise CommandError("canceled; nothing was changed")
+
+
 def pluralize(number: int, noun: str) -> str:
     """Format a count with a singular or plural noun: "1 row", "2,000 rows"."""
     return f"{number:,} {noun}{'' if number == 1 else 's'}"

@@ -11,10 +11,6 @@ from typing import Any, Final
 NO_LEADER: Final = "no leader is known; is a majority of the nodes running?"
 
 
-def member_role(member: dict[str, Any]) -> str:
-    return "leader" if member["leader"] else "voter" if member["voter"] else "learner"
-
-
 def describe_holder(holder: dict[str, Any]) -> str:
     """Describe the transaction that holds the write lock.
 

@@ -87,7 +87,7 @@ def test_emptied_bootstrap_node_reports_foreign_cluster(
     command = f"raftsql remove 1 --url {alone['unready_reason'].split('--join ')[1]}"
     assert command in alone["unready_reason"]
     assert first.output().count("clients may read the wrong data from this node") == 1
-    assert run_admin("remove", "1", url=f"{second.address},{third.address}")[0] == 0
+    assert run_admin("remove", "1", "--yes", url=f"{second.address},{third.address}")[0] == 0
     first.wait_for(lambda s: s["ready"], "the warning to clear")
 
 
@@ -97,7 +97,7 @@ def test_removed_node_is_notified_and_cannot_rejoin(cluster: Cluster) -> None:
     first, second, third = cluster.start_nodes(3)
     removed_id = third.status()["node_id"]
     for _ in range(2):  # Removal is idempotent.
-        code, output = run_admin("remove", str(removed_id), url=second.url)
+        code, output = run_admin("remove", str(removed_id), "--yes", url=second.url)
         assert code == 0, output
     third.wait_for(lambda s: s["role"] == "removed", "the removal")
     assert "was removed from the cluster" in third.output()
@@ -108,7 +108,7 @@ def test_removed_node_is_notified_and_cannot_rejoin(cluster: Cluster) -> None:
     third.start()
     third.wait_for(lambda s: s["role"] in ("removed", "follower", "learner"), "the restart")
     third.kill()
-    code, output = run_admin("remove", "77", url=first.url)
+    code, output = run_admin("remove", "77", "--yes", url=first.url)
     assert code == 1
     assert "77" in output
     # The ID cannot be reused, even with an empty data directory.
@@ -124,7 +124,7 @@ def test_removed_leader_gives_up_leadership(cluster: Cluster) -> None:
     leader = cluster.leader()
     number = leader.status()["node_id"]
     other = next(node for node in cluster.nodes if node is not leader)
-    code, output = run_admin("remove", str(number), url=other.url)
+    code, output = run_admin("remove", str(number), "--yes", url=other.url)
     assert code == 0, output
     leader.wait_for(lambda s: s["role"] == "removed", "the removal")
     other.wait_for(lambda s: s["leader"] not in (None, number), "another leader")
@@ -145,7 +145,7 @@ def test_rejects_wiped_node_with_its_old_id(cluster: Cluster) -> None:
     wiped.flags = ["--join", first.address]
     assert wiped.start().wait_for_exit() == 1
     assert f"`raftsql remove {number}`" in wiped.output()
-    assert run_admin("remove", str(number), url=first.url)[0] == 0
+    assert run_admin("remove", str(number), "--yes", url=first.url)[0] == 0
     wiped.start().wait_until_ready()
     assert wiped.status()["node_id"] not in (1, 2, number)
 
@@ -265,7 +265,7 @@ def test_status_works_without_quorum(cluster: Cluster) -> None:
     nodes[0].wait_for(lambda s: s["role"] != "leader", "the leader to step down")
     with pytest.raises(client.Error):
         client.connect(nodes[0].url, autocommit=True, timeout=1).execute("CREATE TABLE t (x)")
-    code, output = run_admin("remove", "2", url=nodes[0].url)
+    code, output = run_admin("remove", "2", "--yes", url=nodes[0].url)
     assert code == 1
     assert "no leader is known" in output
 
@@ -287,9 +287,10 @@ def test_rejects_removal_that_would_lose_quorum(
     # Retry, because a busy machine may cause an election meanwhile.
     reason = "remaining voters"
     wait_until(
-        lambda: reason in run_admin("remove", str(healthy), url=first.url)[1], "the rejection"
+        lambda: reason in run_admin("remove", str(healthy), "--yes", url=first.url)[1],
+        "the rejection",
     )
-    assert run_admin("remove", str(down), url=first.url)[0] == 0
+    assert run_admin("remove", str(down), "--yes", url=first.url)[0] == 0
     write(first.url, "CREATE TABLE t (x)")
 
 
@@ -308,7 +309,7 @@ def test_removes_failed_leader_through_follower(cluster: Cluster, paused: bool) 
         lost.pause()
     else:
         lost.kill()
-    code, output = run_admin("remove", str(number), url=queried.url)
+    code, output = run_admin("remove", str(number), "--yes", url=queried.url)
     assert code == 0, output
     assert number not in members(queried)
 

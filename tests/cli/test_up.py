@@ -279,7 +279,7 @@ def test_restarts_cluster_whose_first_node_was_removed(tmp_path: Path) -> None:
     port = three_free_ports()
     process, url = start(tmp_path, port, "--nodes", "2")
     try:
-        result = raftsql("remove", "1", "--url", url)
+        result = raftsql("remove", "1", "--yes", "--url", url)
         assert result.returncode == 0, result.stderr
     finally:
         assert stop(process, signal.SIGINT) == 0

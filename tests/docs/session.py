@@ -302,8 +302,8 @@ def console_commands(text: str) -> Iterator[tuple[str, str]]:
 
 
 def mask_varying(text: str) -> str:
-    """Replace numbers, checksums, build IDs and node roles with 0, and remove column padding."""
-    masked = re.sub(r"\b(?:[0-9a-f]{8,}|leader|follower|voter)\b|\d+", "0", text)
+    """Replace numbers, checksums, build IDs and node roles with 0, and remove column widths."""
+    masked = re.sub(r"\b(?:[0-9a-f]{8,}|leader|follower|voter)\b|\d+|-{3,}", "0", text)
     return "\n".join(" ".join(line.split()) for line in masked.splitlines())
 
 

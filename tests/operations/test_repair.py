@@ -207,7 +207,7 @@ def test_operator_can_keep_leader_by_removing_other_voters(tmp_path: Path) -> No
     with AdminCluster(tmp_path / "nodes", 3) as nodes:
         leader, waiting, stopped = dispute(nodes)
         for number in (stopped, waiting):
-            removed = nodes.run("remove", str(number), url=nodes.addresses[leader - 1])
+            removed = nodes.run("remove", str(number), "--yes", url=nodes.addresses[leader - 1])
             assert removed.code == 0, removed.err
         nodes.stop(waiting)
         assert update_balances(nodes, "true") == 10

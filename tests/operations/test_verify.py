@@ -54,7 +54,7 @@ def test_diverged_node_can_be_replaced(tmp_path: Path) -> None:
         nodes.start(follower)
         nodes.wait_until_caught_up(follower)
         (difference,) = nodes.verify()["differences"]
-        assert nodes.run("remove", str(difference["nodes"][0])).code == 0
+        assert nodes.run("remove", str(difference["nodes"][0]), "--yes").code == 0
         nodes.stop(follower)
         new_node = nodes.add_node()
         nodes.wait_until(

@@ -85,6 +85,7 @@ class Admin(AdminServicer):
             "commit_index": 43 + server.extra_entries,
             "write_lock_holder": server.lock_holder if is_leader else None,
             "members": self.members(),
+            "removed": sorted(server.removed),
         }
         return to_message(admin_pb2.StatusResponse, status)
 

@@ -3,20 +3,26 @@
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from raftsql_shell.commands import command
 from raftsql_shell.commands.sql import parse_seconds, repeat
 from raftsql_shell.formats import Row
+from raftsql_shell.members import (
+    MEMBER_COLUMNS,
+    Member,
+    confirm_removal,
+    member_rows,
+    tolerance_warning,
+)
 from raftsql_shell.output import CommandError
-from raftsql_shell.reports import NO_LEADER, describe_holder, differences, member_role
+from raftsql_shell.reports import NO_LEADER, describe_holder, differences
 
 if TYPE_CHECKING:
     from raftsql_shell.admin import NodeStatus
     from raftsql_shell.shell import Shell
 
 STATUS_COLUMNS: Final = ("node", "address", "role", "term", "applied", "lag", "latency ms")
-MEMBER_COLUMNS: Final = ("node", "address", "role", "match", "last contact ms")
 
 
 @command(".status [--watch] [SECONDS]")
@@ -65,14 +71,8 @@ def status_rows(statuses: list[NodeStatus]) -> list[Row]:
     return sorted(rows, key=lambda row: (row[0] is None, row[0] or 0, row[1]))
 
 
-def _show_members(shell: Shell, response: dict[str, Any]) -> None:
-    rows = []
-    for member in response["members"]:
-        role, last_contact = member_role(member), member.get("last_contact_ms")
-        rows.append(
-            (member["node_id"], member["address"], role, member.get("match_index"), last_contact)
-        )
-    shell.table(MEMBER_COLUMNS, rows)
+def _show_members(shell: Shell, members: list[Member]) -> None:
+    shell.table(MEMBER_COLUMNS, member_rows(members), blank=True)
 
 
 @command(".members")
@@ -82,7 +82,7 @@ def members(shell: Shell) -> None:
     `match` is the highest log index that the leader knows to be replicated on the member.
     `last contact` is the time since the leader last received a message from the member.
     """
-    _show_members(shell, shell.session.admin.leader())
+    _show_members(shell, shell.session.admin.leader()["members"])
 
 
 @command(".leader")
@@ -122,7 +122,8 @@ def promote(shell: Shell, node: str) -> None:
 
     To add a new node to the cluster, start it with `raftsql serve --join ADDRESS`.
     """
-    _show_members(shell, shell.session.admin.call("SetMemberRole", node=_parse_node_id(node)))
+    response = shell.session.admin.call("SetMemberRole", node=_parse_node_id(node))
+    _show_members(shell, response["members"])
 
 
 @command(".demote NODE")
@@ -132,16 +133,25 @@ def demote(shell: Shell, node: str) -> None:
     A learner receives all data and serves reads, but does not count toward the majority.
     """
     response = shell.session.admin.call("SetMemberRole", node=_parse_node_id(node), learner=True)
-    _show_members(shell, response)
+    _show_members(shell, response["members"])
 
 
-@command(".remove NODE")
-def remove(shell: Shell, node: str) -> None:
+@command(".remove NODE [--yes]")
+def remove(shell: Shell, node: str, yes: str = "") -> None:
     """Remove a node from the cluster permanently.
 
-    The ID of a removed node cannot be reused.
+    The ID of a removed node cannot be reused. The prompt asks for confirmation unless you pass
+    --yes. In a script, --yes is required.
     """
-    _show_members(shell, shell.session.admin.call("RemoveMember", node=_parse_node_id(node)))
+    node_id = _parse_node_id(node)
+    if not yes:
+        if not shell.interactive:
+            raise CommandError(f"removing node {node_id} is permanent; add --yes to confirm")
+        confirm_removal(shell.session.admin.leader(), node_id)
+    remaining = shell.session.admin.call("RemoveMember", node=node_id)["members"]
+    _show_members(shell, remaining)
+    if yes and (warning := tolerance_warning(remaining)):
+        shell.note(warning)
 
 
 @command(".snapshot [NODE]")

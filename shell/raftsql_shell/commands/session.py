@@ -15,6 +15,7 @@ from raftsql_shell.formats import FORMATS, MODES
 from raftsql_shell.output import (
     CommandError,
     Progress,
+    confirm,
     did_you_mean,
     expand_path,
     pager_command,
@@ -319,20 +320,12 @@ def restore_(shell: Shell, file: str, yes: str = "") -> None:
 
     path = expand_path(file)
     _require_no_transaction(shell)
-    if not yes and not _confirmed(shell, f"Replace the whole database with {path}?"):
-        raise CommandError("restore canceled; use .restore FILE --yes to skip the confirmation")
+    if not yes:
+        if not shell.interactive:
+            raise CommandError(".restore replaces the whole database; add --yes to confirm")
+        confirm(f"Replace the whole database with {path}?")
     index = backup.restore(shell.session.admin, path)
     shell.note(f"restored {path} at index {index}")
-
-
-def _confirmed(shell: Shell, question: str) -> bool:
-    if not shell.interactive:
-        return False
-    try:
-        return input(f"{question} [y/N] ").strip().lower() in ("y", "yes")
-    except EOFError:  # Ctrl-D.
-        shell.note("")
-        return False
 
 
 @command(".edit [SQL]", raw=True)

@@ -1,0 +1,106 @@
+"""The summary that `raftsql status` prints: a verdict, the problems, and a few facts.
+
+A member that this machine can't reach may still be working, for example behind a forwarded port.
+The leader's view of that member decides.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, TypeAlias
+
+from raftsql_shell.members import Member, is_silent, tolerated_failures
+from raftsql_shell.output import pluralize
+from raftsql_shell.reports import NO_LEADER, describe_holder
+
+Status: TypeAlias = dict[str, Any]
+"""The status of one node. See `StatusResponse` in admin.proto."""
+
+
+def summarize(own: Status, view: Status, statuses: Mapping[int, Status]) -> list[str]:
+    """Return the lines of the summary.
+
+    Args:
+        own: The status of the node in the URL.
+        view: The status of the leader, or of another node if no leader responded.
+        statuses: The status of each member that responded, by node ID.
+    """
+    if not own["members"]:
+        return [f"starting: {own['unready_reason']}"]
+    faults = {
+        member["node_id"]: fault
+        for member in view["members"]
+        if (fault := _fault(member, statuses.get(member["node_id"])))
+    }
+    problems = [f"node {node} {fault}" for node, fault in faults.items()]
+    if own["role"] == "removed":
+        problems.insert(0, f"node {own['node_id']} was removed from the cluster; stop it")
+    problems += _cluster_problems(view, statuses.values())
+    unchecked = [
+        f"node {member['node_id']} did not respond to this command at {member['address']}"
+        for member in view["members"]
+        if member["node_id"] not in {*statuses, *faults}
+    ]
+    voters = [member["node_id"] for member in view["members"] if member["voter"]]
+    working = sum(node not in faults for node in voters)
+    if any(status.get("repair_reason") for status in statuses.values()):
+        verdict = "needs repair: see docs/operations/runbooks/divergence.md"
+    elif not view["leader"]:
+        verdict = f"unavailable: {NO_LEADER}"
+    elif view["role"] != "leader":
+        verdict = f"unknown: the leader at {view['leader_address']} did not respond"
+    else:
+        verdict = f"{'degraded' if problems else 'healthy'}: {_tolerance(len(voters), working)}"
+    return [
+        verdict,
+        *(f"  {problem}" for problem in problems + unchecked),
+        "",
+        *(f"{name:12}{value}" for name, value in _facts(own, view)),
+    ]
+
+
+def _fault(member: Member, status: Status | None) -> str:
+    """Return what is wrong with a member, as a predicate, or an empty string."""
+    if status and status.get("repair_reason"):
+        return f"needs repair: {status['repair_reason']}"
+    if status and not status["ready"]:
+        return f"is not ready: {status['unready_reason']}"
+    if is_silent(member):
+        return f"has not responded to the leader for {_duration(member['last_contact_ms'] / 1000)}"
+    return ""
+
+
+def _cluster_problems(leader: Status, statuses: Iterable[Status]) -> Iterator[str]:
+    if leader["archive"] and leader["archive"]["failure"]:
+        yield f"archiving is failing: {leader['archive']['failure']}"
+    if any(status["last_verify"] and not status["last_verify"]["equal"] for status in statuses):
+        yield "the last verification found different data; run `raftsql verify`"
+
+
+def _tolerance(voters: int, working: int) -> str:
+    failures = tolerated_failures(voters, working)
+    margin = f"tolerates {pluralize(failures, 'failure')}" if failures > 0 else "no fault tolerance"
+    return f"{working} of {pluralize(voters, 'voter')} working, {margin}"
+
+
+def _facts(own: Status, view: Status) -> Iterator[tuple[str, str]]:
+    uptime = _duration(own["uptime_seconds"])
+    yield "node", f"{own['node_id']} at {own['address']}, {own['role']}, up for {uptime}"
+    if view["leader"]:
+        yield "leader", f"{view['leader']} at {view['leader_address']}, term {view['term']}"
+    megabytes = (own["database_bytes"] + own["wal_bytes"]) / (1 << 20)
+    yield "database", f"{megabytes:,.1f} MB, applied up to entry {own['applied_index']}"
+    if holder := view["write_lock_holder"]:
+        yield "write lock", describe_holder(holder)
+    if (archive := view["archive"]) and archive["index"]:
+        yield "archive", f"{archive['destination']}, up to entry {archive['index']}"
+    if own["console"]:
+        yield "console", own["console"]
+
+
+def _duration(seconds: float) -> str:
+    """Format a duration in the largest unit that occurs at least twice."""
+    for unit, length in (("days", 86_400), ("h", 3_600), ("min", 60)):
+        if seconds >= 2 * length:
+            return f"{seconds // length:.0f} {unit}"
+    return f"{seconds:.0f} s"

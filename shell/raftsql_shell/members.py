@@ -1,0 +1,82 @@
+"""The members table and the checks before a removal, for the shell and the admin commands."""
+
+from __future__ import annotations
+
+from typing import Any, Final, TypeAlias
+
+from raftsql_shell.formats import Row
+from raftsql_shell.output import CommandError, confirm, pluralize
+
+Member: TypeAlias = dict[str, Any]
+"""A member as a node reports it. See `MemberStatus` in admin.proto."""
+
+MEMBER_COLUMNS: Final = ("node", "address", "role", "match", "version", "build", "last contact ms")
+
+SILENT_MS: Final = 1_000
+"""The time without a message after which a member is presumed to be down."""
+
+
+def member_rows(members: list[Member]) -> list[Row]:
+    """Return a row of MEMBER_COLUMNS for each member. Unknown values are None."""
+    return [
+        (
+            member["node_id"],
+            member["address"],
+            "leader" if member["leader"] else "voter" if member["voter"] else "learner",
+            member["match_index"],
+            member["version"],
+            member["fingerprint"].split()[-1] if member["fingerprint"] else None,
+            member["last_contact_ms"],
+        )
+        for member in members
+    ]
+
+
+def is_silent(member: Member) -> bool:
+    """Return whether the leader has lost contact with a member. Only the leader knows this."""
+    return (member["last_contact_ms"] or 0) > SILENT_MS
+
+
+def tolerated_failures(voters: int, working: int) -> int:
+    """Return how many more voters may fail. The result is negative if the majority is lost."""
+    return working - (voters // 2 + 1)
+
+
+def confirm_removal(status: dict[str, Any], node: int) -> None:
+    """Ask the user whether to remove a node, with a warning if no fault tolerance would remain.
+
+    `status` is the leader's status, if possible.
+
+    Raises:
+        CommandError: The user declined, or the node was never a member.
+    """
+    if node in status["removed"]:
+        return  # Removing the node again changes nothing.
+    members = {member["node_id"]: member for member in status["members"]}
+    if node not in members:
+        raise no_such_node(node, status["members"])
+    question = f"Permanently remove node {node} at {members.pop(node)['address']}?"
+    if risk := _risk(list(members.values())):
+        question = f"warning: without node {node}, the cluster will have {risk}\n{question}"
+    confirm(question)
+
+
+def tolerance_warning(members: list[Member]) -> str:
+    """Return a warning if these members can't tolerate a failure, or else an empty string."""
+    risk = _risk(members)
+    return risk and f"warning: the cluster now has {risk}"
+
+
+def _risk(members: list[Member]) -> str:
+    """Describe the voters if they can't tolerate a failure. Otherwise return an empty string."""
+    voters = [member for member in members if member["voter"]]
+    silent = sum(map(is_silent, voters))
+    if tolerated_failures(len(voters), len(voters) - silent) > 0:
+        return ""
+    down = f" ({silent} not responding)" if silent else ""
+    return f"{pluralize(len(voters), 'voter')}{down} and no fault tolerance"
+
+
+def no_such_node(node: int, members: list[Member]) -> CommandError:
+    node_ids = ", ".join(str(member["node_id"]) for member in members) or "not known yet"
+    return CommandError(f"no such node: {node}; the members are {node_ids}")

@@ -1,0 +1,93 @@
+"""The summary that `raftsql status` prints."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from raftsql.cli.health import Status, summarize
+from raftsql_proto import admin_pb2
+from raftsql_shell.messages import to_dict
+
+
+def three_nodes() -> dict[int, Status]:
+    """Return the statuses of a healthy cluster that node 1 leads."""
+    members = [
+        admin_pb2.MemberStatus(node_id=node, address=f"h{node}:1", voter=True, leader=node == 1)
+        for node in (1, 2, 3)
+    ]
+    common = to_dict(admin_pb2.StatusResponse(members=members, ready=True, leader=1))
+    common["leader_address"] = "h1:1"
+    return {
+        node: common | {"node_id": node, "role": "leader" if node == 1 else "follower"}
+        for node in (1, 2, 3)
+    }
+
+
+def health(statuses: dict[int, Status], *, through: int = 1) -> list[str]:
+    """Return the verdict and the problems."""
+    lines = summarize(statuses[through], statuses.get(1, statuses[through]), statuses)
+    return [line.strip() for line in lines[: lines.index("")]]
+
+
+def test_healthy_cluster_has_no_problems() -> None:
+    assert health(three_nodes()) == ["healthy: 3 of 3 voters working, tolerates 1 failure"]
+
+
+def test_silent_voter_uses_up_fault_tolerance() -> None:
+    statuses = three_nodes()
+    del statuses[3]
+    statuses[1]["members"][2]["last_contact_ms"] = 900_000
+    verdict, problem = health(statuses)
+    assert verdict == "degraded: 2 of 3 voters working, no fault tolerance"
+    assert problem.startswith("node 3 ")
+    assert "15 min" in problem
+
+
+def test_member_that_only_the_leader_reaches_counts_as_working() -> None:
+    statuses = three_nodes()
+    del statuses[3]
+    verdict, note = health(statuses)
+    assert verdict.startswith("healthy: 3 of 3")
+    assert "h3:1" in note
+
+
+def test_health_is_unknown_without_the_leaders_view() -> None:
+    statuses = three_nodes()
+    del statuses[1]
+    assert health(statuses, through=2)[0].startswith("unknown")
+
+
+def test_cluster_without_leader_is_unavailable() -> None:
+    alone = three_nodes()[2] | {"leader": None, "ready": False, "unready_reason": "no leader"}
+    assert health({2: alone}, through=2)[0].startswith("unavailable")
+
+
+@pytest.mark.parametrize(
+    ("node", "fields", "verdict", "problem"),
+    [
+        (3, {"ready": False, "repair_reason": "entry 7 differs"}, "needs repair", "entry 7"),
+        (3, {"ready": False, "unready_reason": "it lags"}, "degraded: 2 of 3", "it lags"),
+        (2, {"last_verify": {"equal": False}}, "degraded: 3 of 3", "raftsql verify"),
+        (
+            1,
+            {"archive": {"destination": "/a", "index": None, "failure": "disk full"}},
+            "degraded: 3 of 3",
+            "disk full",
+        ),
+    ],
+)
+def test_reports_problem_of_any_node(
+    node: int, fields: dict[str, Any], verdict: str, problem: str
+) -> None:
+    statuses = three_nodes()
+    statuses[node] |= fields
+    first, second = health(statuses)
+    assert first.startswith(verdict)
+    assert problem in second
+
+
+def test_node_without_cluster_says_what_it_waits_for() -> None:
+    own = to_dict(admin_pb2.StatusResponse(unready_reason="waiting for 2 nodes"))
+    assert summarize(own, own, {}) == ["starting: waiting for 2 nodes"]
