@@ -11,8 +11,7 @@ in one of two ways:
 A large write arrives as several entries, and takes effect at the last one (`chunks`).
 
 All other commands, such as those for sessions and users, are logged first and then applied in a
-transaction of their own. VACUUM is also logged first, but runs outside any transaction, as SQLite
-requires.
+transaction of their own. VACUUM is also logged first, but runs outside any transaction (`vacuum`).
 
 An error that may be specific to this node stops the state machine.
 """
@@ -27,7 +26,6 @@ from typing import Final
 import apsw
 import msgspec
 
-from raftsql.engine import system_tables
 from raftsql.engine.changes import end_watch, extend_watch
 from raftsql.engine.chunks import StagedChunks, is_chunk
 from raftsql.engine.errors import (
@@ -36,7 +34,6 @@ from raftsql.engine.errors import (
     Diverged,
     StateMachineStopped,
     fatal_error_for,
-    stop_if_exhausted,
 )
 from raftsql.engine.headers import (
     COMMAND,
@@ -48,12 +45,11 @@ from raftsql.engine.headers import (
     header_of,
     kind_of,
 )
-from raftsql.engine.interrupt import no_limit
 from raftsql.engine.pipeline import Pipeline
 from raftsql.engine.replay import replay
 from raftsql.engine.snapshot import check_all_pages, check_last_page
-from raftsql.engine.statements import COMMAND_ERRORS
 from raftsql.engine.transaction import DONE, OpenTransaction
+from raftsql.engine.vacuum import remove_copy, vacuum
 from raftsql.engine.writer import Writer
 from raftsql.raft.messages import Entry, Position
 from raftsql.sql.access import InvalidAccessChange, decode_change
@@ -77,10 +73,6 @@ MAX_BATCH_ENTRIES: Final = 2_000
 """Maximum number of entries in one SQLite transaction. Sessions hold the results of all these
 entries in memory until the transaction ends."""
 
-_IN_SESSION: Final = frozenset({CommandKind.VACUUM, CommandKind.QUERY_OUTCOME})
-"""The command kinds whose results are stored in the client's session, so that a retry gets the same
-result. WRITE results are stored too, but are handled separately."""
-
 NOT_APPLIED: Final = encode(
     Failed(ErrorCode.NOT_APPLIED, 0, "the transaction was rolled back; run it again")
 )
@@ -97,6 +89,7 @@ class StateMachine(Writer):
     @classmethod
     def open(cls, path: Path, *, vfs: str = "") -> StateMachine:
         """Open or create the database. Tests pass `vfs` to simulate a faulty disk."""
+        remove_copy(path)
         check_last_page(path)
         try:
             machine = cls(path, vfs)
@@ -298,12 +291,15 @@ class StateMachine(Writer):
     def _apply_command(self, entry: Entry) -> bytes:
         """Apply a command other than WRITE in its own transaction, and return its packed result."""
         header = header_of(entry.payload)
-        session = header.session if header.kind in _IN_SESSION else 0
+        # The result of VACUUM can differ between nodes, so it must not be stored in the session. A
+        # retry just runs VACUUM again.
+        session = header.session if header.kind == CommandKind.QUERY_OUTCOME else 0
         numbers = session, header.sequence, header.acknowledged
         result = self.sessions.lookup(*numbers) if session else None
         is_new = result is None
-        if is_new and header.kind == CommandKind.VACUUM:
-            result = self._vacuum(entry, header)
+        if header.kind == CommandKind.VACUUM:
+            self.use_settings(header.settings)
+            result = encode(vacuum(self, decode_pair(memoryview(entry.payload)[HEADER_BYTES:])[0]))
         self.begin()
         self.advance_clock(header.clock_ms)
         if result is None:
@@ -314,30 +310,6 @@ class StateMachine(Writer):
         if session and is_new:
             self.sessions.record(entry.index, *numbers, result)
         self.commit(entry)
-        return result
-
-    def _vacuum(self, entry: Entry, header: Header) -> bytes:
-        """Run VACUUM, and then store the log position in a separate transaction.
-
-        If the node crashes between the two commits, VACUUM runs again after the restart, which is
-        harmless.
-        """
-        sql, parameters = decode_pair(memoryview(entry.payload)[HEADER_BYTES:])
-        statements, authorizer = self.statements, self.authorizer
-        result = DONE
-        self.use_settings(header.settings)
-        with system_tables.listed(self.connection):
-            authorizer.internal, authorizer.vacuuming = False, True
-            self.interrupter.start(no_limit)
-            try:
-                statements.vacuum(sql, parameters)
-            except COMMAND_ERRORS as error:
-                stop_if_exhausted(error)
-                result = encode(statements.failure(error, sql))
-            finally:
-                authorizer.internal, authorizer.vacuuming = True, False
-                self.interrupter.finish()
-        statements.state.load()
         return result
 
     def _change_state(self, entry: Entry, header: Header) -> bytes:

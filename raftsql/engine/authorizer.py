@@ -104,8 +104,6 @@ class Authorizer:
         """The uppercase names of the functions that exist on the connection."""
         self.internal = True
         """Whether raftsql is running an internal statement instead of a client's statement."""
-        self.vacuuming = False
-        """Whether VACUUM is running. VACUUM needs to attach a database and copy every table."""
         self.savepoints = False
         """Whether the client may use savepoints, which is the case in an interactive
         transaction."""
@@ -160,8 +158,6 @@ class Authorizer:
         """Authorize one action of a client's statement, on the leader or in a replay."""
         if self.internal:
             return OK
-        if self.vacuuming:
-            return DENY if action == apsw.SQLITE_ATTACH and first != "" else OK
         name, through = fold_name(first or ""), None if source is None else fold_name(source)
         # Sort the tables, so that every node reports the same error.
         for table in sorted(self._unreported.pop(through, ())) if self.compiling else ():

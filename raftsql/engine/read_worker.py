@@ -35,7 +35,7 @@ from raftsql.engine.reader import (
     ReadCancelled,
     Reader,
 )
-from raftsql.engine.temporary_files import ReserveVFS, shares_disk
+from raftsql.engine.temporary_files import ReserveVFS, use_directory
 from raftsql.raft.messages import ORIGIN, Position
 from raftsql.sql.access import Permissions
 from raftsql.sql.admission import MAX_LENGTH
@@ -273,8 +273,9 @@ def serve(node: socket.socket, path: Path, max_memory_bytes: int, reserve_bytes:
     _limit_memory(max_memory_bytes)
     incoming = platform.poll()
     incoming.register(node.fileno(), platform.POLLIN)
-    vfs = ReserveVFS(path.parent, reserve_bytes) if shares_disk(path) else None
-    session = WorkerSession(path, lambda: bool(incoming.poll(0)), vfs=vfs.name if vfs else "")
+    use_directory(path.parent)
+    vfs = ReserveVFS(path.parent, reserve_bytes)
+    session = WorkerSession(path, lambda: bool(incoming.poll(0)), vfs=vfs.name)
     with suppress(EOFError, ConnectionError):
         while True:
             (length,) = HEADER.unpack(receive(node, HEADER.size))

@@ -30,13 +30,6 @@ PAGES_PER_STEP: Final = 1_000
 """The number of pages to copy between progress reports: 4 MB, which takes about 3 ms."""
 
 
-def live_bytes(path: Path) -> int:
-    """Return the size that VACUUM would give the database."""
-    with closing(open_connection(path, ConnectionKind.READER)) as connection:
-        pages = connection.pragma("page_count") - connection.pragma("freelist_count")
-        return int(pages * connection.pragma("page_size"))
-
-
 def copy(
     path: Path,
     target: Path,

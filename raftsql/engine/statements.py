@@ -40,7 +40,6 @@ from raftsql.engine.like import WriterLike
 from raftsql.engine.rowids import MAX_ROWID, ROWID_TOO_HIGH, RowidGuard
 from raftsql.engine.schema import FAIL, Schema
 from raftsql.engine.schema_state import SchemaState
-from raftsql.sql.access import CHANGES_SCHEMA
 from raftsql.sql.allowlist import INEXACT
 from raftsql.sql.commands import Counters, Done, ErrorCode, Failed, Parameters, Statement, Value
 
@@ -174,11 +173,6 @@ class Statements:
                 rowid = self.connection.last_insert_rowid()
         counted = self.counters.counted_since(counters.total_changes, changes)
         return Done(changes, rowid, counted=counted)
-
-    def vacuum(self, sql: str, parameters: Parameters) -> None:
-        """Run VACUUM, outside of any transaction."""
-        self.compiler.check_permissions(CompiledStatement(uses=frozenset({(CHANGES_SCHEMA, "")})))
-        self.compiler.compile(sql, parameters, self.state.start_statement)
 
     def _autocommit_result(
         self, statement: CompiledStatement, result: _Result, counters: Counters

@@ -9,8 +9,6 @@ Creating the tables and setting their type briefly requires a writable schema.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
@@ -51,11 +49,7 @@ INSERT INTO sqlite_raftsql_position VALUES (0, 0, 0, x'');
 """
 """The SQL that creates the system tables. The history table holds the change feed."""
 
-_SET_TYPE: Final = "UPDATE sqlite_schema SET type = '{}' WHERE name GLOB 'sqlite_raftsql_*';"
-
-_ANY_LISTED: Final = (
-    "SELECT 1 FROM sqlite_schema WHERE name GLOB 'sqlite_raftsql_*' AND type != 'TABLE'"
-)
+_SET_TYPE: Final = "UPDATE sqlite_schema SET type = 'TABLE' WHERE name GLOB 'sqlite_raftsql_*';"
 
 # The position table has one row per batch of commands, with the batch's last index and the results
 # that clients may retry. The newest row is the applied position. An older row stays until all its
@@ -101,11 +95,9 @@ def create(connection: apsw.Connection) -> None:
                 f"database {connection.filename} has format version {value}, but this release"
                 f" needs version {FORMAT_VERSION}; use the release of raftsql that created it"
             )
-        if connection.execute(_ANY_LISTED).fetchall():  # A crash has interrupted a VACUUM.
-            _define(connection, _SET_TYPE.format("TABLE"))
         return
     connection.execute("BEGIN IMMEDIATE")
-    _define(connection, TABLES + _SET_TYPE.format("TABLE"))
+    _define(connection, TABLES + _SET_TYPE)
     set_fact(connection, FORMAT, b"%d" % FORMAT_VERSION)
     connection.execute("COMMIT")
 
@@ -118,19 +110,6 @@ def _define(connection: apsw.Connection, tables: str) -> None:
     finally:
         connection.config(apsw.SQLITE_DBCONFIG_WRITABLE_SCHEMA, 0)
         connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)
-
-
-@contextmanager
-def listed(connection: apsw.Connection) -> Iterator[None]:
-    """Temporarily set the type of the system tables to lowercase `table`.
-
-    VACUUM doesn't copy tables of the type `TABLE`.
-    """
-    _define(connection, _SET_TYPE.format("table"))
-    try:
-        yield
-    finally:
-        _define(connection, _SET_TYPE.format("TABLE"))
 
 
 _PLACEHOLDER_TABLES: Final = "".join(

@@ -1,4 +1,4 @@
-"""Keeps the temporary files of queries from filling the database's disk.
+"""Puts SQLite's temporary files on the database's disk, and keeps queries from filling that disk.
 
 SQLite writes large sorts and subqueries to temporary files. Any user's query can fill the disk with
 such files, and a node whose disk is full has to stop. A progress handler can't enforce a limit,
@@ -7,8 +7,8 @@ because a few steps can write gigabytes. Instead, a VFS checks the free disk spa
 
 from __future__ import annotations
 
-import os
 import shutil
+from contextlib import closing
 from pathlib import Path
 from typing import Any, Final
 
@@ -20,12 +20,13 @@ CHECK_BYTES: Final = 1 << 20
 """Number of bytes that are written between two measurements of the free space."""
 
 
-def shares_disk(database: Path) -> bool:
-    """Return whether SQLite's temporary files are on the same file system as the database."""
-    # SQLite searches in this order: https://sqlite.org/tempfiles.html#tempdir
-    candidates = os.getenv("SQLITE_TMPDIR"), os.getenv("TMPDIR"), "/var/tmp", "/usr/tmp", "/tmp"
-    usable = (path for path in candidates if path and os.access(path, os.W_OK | os.X_OK))
-    return Path(next(usable, ".")).stat().st_dev == database.parent.stat().st_dev
+def use_directory(directory: Path) -> None:
+    """Make all SQLite connections of this process create their temporary files in `directory`.
+
+    The files have no names, so a crash leaves nothing behind.
+    """
+    with closing(apsw.Connection(":memory:")) as connection:
+        connection.pragma("temp_store_directory", str(directory.absolute()))
 
 
 class ReserveVFS(apsw.VFS):

@@ -80,7 +80,7 @@ class Writer:
 
     def __init__(self, path: Path, vfs: str) -> None:
         self.path = path
-        self._vfs = vfs
+        self.vfs = vfs
         self.build = build_id()
         self.guard = Guard(self)
         self.is_stopped = False
@@ -105,7 +105,7 @@ class Writer:
         """The in-memory replicated state as of the last commit."""
 
     def _connect(self) -> None:
-        self.connection, self.pinned, self.authorizer = open_writer(self.path, base=self._vfs)
+        self.connection, self.pinned, self.authorizer = open_writer(self.path, base=self.vfs)
         self.connection.set_busy_handler(self._on_busy)
         system_tables.create(self.connection)
         self.statements = Statements(self.connection, self.authorizer, self.interrupter)

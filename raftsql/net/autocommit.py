@@ -102,9 +102,7 @@ class Autocommit:
         if is_fenced or machine.sessions.has_result(run.session, run.sequence):
             self._repeat_result(run)
             return
-        if disk_full := self._replica_loop.disk_space.rejection(
-            admitted.statements, is_maintenance=admitted.kind is StatementKind.MAINTENANCE
-        ):
+        if disk_full := self._replica_loop.disk_space.rejection(admitted.statements):
             requests.respond(run.id, disk_full)
             return
         if not identity.is_anonymous:

@@ -157,9 +157,7 @@ class StreamTransactions:
         identity, requests, control = self._identity, self._requests, admitted.info.control
         reads, is_control = admitted.kind is StatementKind.READ, control is not Control.NONE
         if not (reads or is_control) and (
-            disk_full := self._disk_space.rejection(
-                admitted.statements, is_maintenance=admitted.kind is StatementKind.MAINTENANCE
-            )
+            disk_full := self._disk_space.rejection(admitted.statements)
         ):
             requests.respond(run.id, disk_full)
             return

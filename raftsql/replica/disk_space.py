@@ -1,10 +1,10 @@
 """Keeps writes from filling the disks.
 
-A node whose disk is full has to stop. Each node therefore keeps a disk reserve, which only DELETE
-and DROP statements may use. Two checks protect the reserve:
+A node whose disk is full has to stop. Each node therefore keeps a disk reserve, which only DELETE,
+DROP and VACUUM may use. Two checks protect the reserve:
 
 - Before a write starts: every node reports to the leader whether its reserve is intact. If too few
-  voters have an intact reserve, the leader accepts only DELETE and DROP.
+  voters have an intact reserve, the leader accepts only those statements.
 - While a write executes on the leader: `DiskSpace.watch` samples the free space, and fails the
   write when it reaches the reserve. Sampling the file system covers everything that SQLite writes
   there, including temporary files. The WAL counts twice, because a checkpoint will copy it.
@@ -18,7 +18,7 @@ from __future__ import annotations
 import logging
 import shutil
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -46,14 +46,10 @@ With a divisor of 16, the log keeps 1/16 of the reserve. DELETE and DROP may use
 class DiskSpace:
     """Measures this node's free disk space, and decides whether a write may proceed."""
 
-    def __init__(self, database: Path, node: Node, live_bytes: Callable[[], int]) -> None:
-        """Create a monitor for the disk that holds `database`.
-
-        `live_bytes` returns the size of the database in bytes, excluding its free pages.
-        """
+    def __init__(self, database: Path, node: Node) -> None:
+        """Create a monitor for the disk that holds `database`."""
         self._database = database
         self._node = node
-        self._live_bytes = live_bytes
         self.min_free_bytes = 0
         """The configured amount of disk space to keep free (the reserve), in bytes."""
         self.reserve_bytes = 0
@@ -82,18 +78,8 @@ class DiskSpace:
         self._node.low_on_disk = is_low
         self.cluster_is_low = self._node.disks_are_full
 
-    def rejection(
-        self, statements: Sequence[Statement | Batch], *, is_maintenance: bool
-    ) -> Failed | None:
+    def rejection(self, statements: Sequence[Statement | Batch]) -> Failed | None:
         """Return an error if there is too little disk space to start these statements."""
-        if is_maintenance and all(leading_word(item.sql) == "VACUUM" for item in statements):
-            needed = 2 * self._live_bytes()
-            if needed < self.free_bytes:
-                return None
-            return disk_full(
-                f"VACUUM needs {needed >> 20} MiB, and {self.free_bytes >> 20} MiB are free",
-                "Free disk space",
-            )
         if not self.cluster_is_low or frees_space(statements):
             return None
         return disk_full(
@@ -126,8 +112,8 @@ class DiskSpace:
 
 
 def frees_space(statements: Sequence[Statement | Batch]) -> bool:
-    """Return whether all statements are DELETE or DROP, which may use the reserved disk space."""
-    return all(leading_word(statement.sql) in ("DELETE", "DROP") for statement in statements)
+    """Return whether all statements are DELETE, DROP or VACUUM, which may use the reserve."""
+    return all(leading_word(each.sql) in ("DELETE", "DROP", "VACUUM") for each in statements)
 
 
 def wal_file_bytes(database: Path) -> int:

@@ -17,17 +17,16 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final, NamedTuple
 
-import apsw
 import msgspec
 
 from raftsql.engine import restore
 from raftsql.engine.errors import MALFORMED
 from raftsql.engine.headers import HEADER_BYTES
 from raftsql.engine.restore import install, sibling_path
-from raftsql.engine.snapshot import Disk, copy, live_bytes
+from raftsql.engine.snapshot import Disk, copy
 from raftsql.raft.messages import Entry, Position, SnapshotMeta
 from raftsql.raft.node import Node
-from raftsql.replica.background_jobs import BackgroundJobs, Checksums, JobCancelled
+from raftsql.replica.background_jobs import BackgroundJobs, Checksums
 from raftsql.replica.compaction import Checkpoints
 from raftsql.replica.database_file import open_machine
 from raftsql.replica.executor import SerialExecutor
@@ -275,14 +274,6 @@ class DatabaseInstaller:
         except OSError:  # The last background sync can fail after `copy` has returned.
             target.unlink(missing_ok=True)
             raise
-
-    def live_bytes(self) -> int:
-        """Return the size that the database would have after VACUUM, or 0 if it is unreadable."""
-        try:
-            with self.jobs.run():
-                return live_bytes(self._stores.database)
-        except (JobCancelled, apsw.Error):
-            return 0
 
     def install_received(self, snapshot: SnapshotMeta) -> bool:
         """Replace the database with the leader's snapshot.

@@ -132,7 +132,7 @@ class ReplicaLoop:
         self.installer = DatabaseInstaller(
             stores, node, database, self.checkpoints, fetch=self._fetch_restore, fail=self.fail
         )
-        self.disk_space: DiskSpace = DiskSpace(stores.database, node, self.installer.live_bytes)
+        self.disk_space: DiskSpace = DiskSpace(stores.database, node)
         self.watch_disk = self.disk_space.watch
         self.applier = Applier(
             replica, database, self.installer, self.checkpoints, self.node_metrics, wake=self.wake

@@ -19,6 +19,7 @@ from typing import Final
 
 import msgspec
 
+from raftsql.engine import temporary_files
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.restore import begin, finish_install, install
 from raftsql.engine.snapshot import Disk
@@ -57,6 +58,7 @@ class Stores(msgspec.Struct):
 
 def open_stores(datadir: DataDir, files: Files, shared: SharedDatabase | None = None) -> Stores:
     keep_utc()
+    temporary_files.use_directory(datadir.directory)
     finish_install(datadir.database, Disk())
     installed = datadir.read_install_marker()
     must_exist = files.exists(datadir.database)

@@ -118,21 +118,21 @@ class _File(apsw.VFSFile):
     def __init__(self, disk: FaultyDisk, name: Any, flags: list[int]) -> None:
         self._disk = disk
         filename = name.filename() if isinstance(name, apsw.URIFilename) else name
-        self._path = filename or ""
+        self.path = filename or ""
         super().__init__("", name, flags)
-        if self._path:
-            disk.unsynced.setdefault(self._path, [])
+        if self.path:
+            disk.unsynced.setdefault(self.path, [])
 
     def write_through(self, data: bytes, offset: int) -> None:
         super().xWrite(data, offset)
         self._record(offset, data)
 
     def _record(self, offset: int, data: bytes | None) -> None:
-        if self._path:
-            self._disk.unsynced[self._path].append((offset, data))
+        if self.path:
+            self._disk.unsynced[self.path].append((offset, data))
 
     def xRead(self, amount: int, offset: int) -> bytes:
-        self._disk.before_read(self._path)
+        self._disk.before_read(self.path)
         return super().xRead(amount, offset)
 
     def xWrite(self, data: bytes, offset: int) -> None:
@@ -146,9 +146,9 @@ class _File(apsw.VFSFile):
 
     def xSync(self, flags: int) -> None:
         self._disk.before()  # Durability is simulated, so no real sync is needed.
-        if self._path:
-            self._disk.synced[self._path] = Path(self._path).read_bytes()
-            self._disk.unsynced[self._path] = []
+        if self.path:
+            self._disk.synced[self.path] = Path(self.path).read_bytes()
+            self._disk.unsynced[self.path] = []
 
 
 def restored(files: dict[str, bytes], directory: Path) -> Path:

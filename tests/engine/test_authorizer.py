@@ -103,13 +103,6 @@ def test_allows_internal_statements() -> None:
     assert authorizer.writing(*attach) == apsw.SQLITE_DENY
 
 
-def test_vacuum_may_attach_only_its_temporary_database() -> None:
-    authorizer = Authorizer(apsw.Connection(":memory:"))
-    authorizer.internal, authorizer.vacuuming = False, True
-    assert authorizer.writing(apsw.SQLITE_ATTACH, "", None, None, None) == apsw.SQLITE_OK
-    assert authorizer.writing(apsw.SQLITE_ATTACH, "copy.db", None, None, None) == apsw.SQLITE_DENY
-
-
 @pytest.mark.parametrize(
     "sql",
     [

@@ -56,14 +56,6 @@ def test_system_tables_are_hidden_from_table_listings(harness: Harness) -> None:
         assert harness.rows(listing) == [("t",)]
 
 
-def test_create_hides_tables_again_after_interrupted_vacuum(connection: apsw.Connection) -> None:
-    with system_tables.listed(connection):
-        listing = "SELECT count(*) FROM sqlite_schema WHERE type = 'table'"
-        assert connection.execute(listing).fetchall() == [(4,)]
-        system_tables.create(connection)
-        assert connection.execute(listing).fetchall() == [(0,)]
-
-
 def test_set_fact_replaces_value(connection: apsw.Connection) -> None:
     system_tables.set_fact(connection, system_tables.MEMBERSHIP, b"one")
     system_tables.set_fact(connection, system_tables.MEMBERSHIP, b"two")

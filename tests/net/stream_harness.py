@@ -10,7 +10,6 @@ from typing import Any
 import msgspec
 
 from raftsql.engine.reader import Page, ServerCursor
-from raftsql.engine.snapshot import live_bytes
 from raftsql.net.admission import Admission
 from raftsql.net.client_stream import ClientStream
 from raftsql.net.metrics import RequestMetrics
@@ -47,7 +46,7 @@ class FakeReplicaLoop:
         self.timeout_policy = TimeoutPolicy()
         self.read_executor = FakeReadExecutor(stage)
         path = self.machine.path
-        self.disk_space = DiskSpace(path, self.node, lambda: live_bytes(path))
+        self.disk_space = DiskSpace(path, self.node)
         self.disk_space.refresh()
 
     def now_ms(self) -> int:

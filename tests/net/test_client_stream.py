@@ -70,13 +70,12 @@ def test_write_then_read(harness: StreamHarness) -> None:
     assert harness.execute("SELECT y FROM t") == [["a"]]
 
 
-def test_rejects_vacuum_without_enough_disk_space(harness: StreamHarness) -> None:
+def test_vacuum_may_use_disk_reserve(harness: StreamHarness) -> None:
+    harness.service.replica_loop.disk_space.cluster_is_low = True
     assert harness.execute("VACUUM") == Done(-1, 0)
-    harness.service.replica_loop.disk_space.free_bytes = 0
-    rejected = harness.execute("VACUUM")
+    rejected = harness.execute("REINDEX")
     assert isinstance(rejected, Failed)
     assert rejected.code == apsw.SQLITE_FULL
-    assert harness.execute("REINDEX") == Done(-1, 0)
 
 
 def test_executemany_and_script(harness: StreamHarness) -> None:

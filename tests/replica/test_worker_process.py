@@ -6,6 +6,9 @@ import asyncio
 import os
 import shutil
 import signal
+import sys
+from contextlib import closing, suppress
+from glob import glob
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -89,7 +92,6 @@ async def test_temporary_files_of_a_query_cannot_use_the_disk_reserve(
 ) -> None:
     # The node sees a huge disk. Its worker sees the real one, which is smaller than the reserve.
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=2**62, free=2**62))
-    monkeypatch.setenv("SQLITE_TMPDIR", str(tmp_path))
     sort = (
         "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT {})"
         " SELECT count(DISTINCT randomblob(10000)) FROM n"
@@ -102,3 +104,28 @@ async def test_temporary_files_of_a_query_cannot_use_the_disk_reserve(
         assert isinstance(failed, Failed)
         assert failed.code == apsw.SQLITE_FULL
         assert await node.rows(sort.format(10)) == [[10]]
+
+
+def unlinked_files(directory: Path) -> int:
+    """Return the number of files in `directory` that have no name, but are open in some process."""
+    targets = []
+    for descriptor in glob("/proc/[0-9]*/fd/*"):
+        with suppress(OSError):
+            targets.append(str(Path(descriptor).readlink()))
+    return sum(t.startswith(f"{directory}/") and t.endswith(" (deleted)") for t in targets)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+async def test_temporary_files_are_in_data_directory(tmp_path: Path) -> None:
+    sort = (
+        "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 1000)"
+        " SELECT randomblob(10000) FROM n ORDER BY 1"
+    )
+    async with running(tmp_path / "d") as node:
+        _, first_page = node.ask(sort, page_rows=1)
+        await first_page
+        assert unlinked_files(tmp_path / "d") == 1, "the worker's file"
+        with closing(apsw.Connection(":memory:")) as connection:
+            cursor = connection.execute(sort)
+            assert unlinked_files(tmp_path / "d") == 2, "the file of the node's own process"
+            cursor.close(force=True)
