@@ -67,10 +67,12 @@ format: $(STAMP) ## Format the code and sort the imports
 	$(BIN)/ruff check --select I --fix .
 	$(BIN)/ruff format .
 
-lint: $(STAMP) ## Check formatting, lint rules, import layers and the generated gRPC code
+lint: $(STAMP) ## Check formatting, lint rules, imports and the generated gRPC code
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	PYTHONPATH=.:driver:shell:proto $(BIN)/lint-imports --no-cache
+	$(BIN)/deptry raftsql driver shell proto
+	$(BIN)/deptry benchmarks examples tests tools --non-dev-dependency-groups dev,bench,docs,ecosystem
 	$(BIN)/python tools/genproto.py --check
 
 # The runs for macOS and Windows look only for missing parts of the standard library. Skipping the
