@@ -403,18 +403,6 @@ def test_expired_page_raises_operational_error(server: FakeServer, table: Connec
         cursor.fetchall()
 
 
-def test_script_is_atomic(server: FakeServer) -> None:
-    connection = connect(server.url, autocommit=True)
-    connection.executescript("CREATE TABLE t(a UNIQUE); INSERT INTO t VALUES(1);")
-    with pytest.raises(errors.IntegrityError):
-        connection.executescript("INSERT INTO t VALUES(2); INSERT INTO t VALUES(1)")
-    assert server.query("SELECT a FROM t") == [(1,)]
-    connection.executescript("BEGIN; INSERT INTO t VALUES(3); COMMIT; PRAGMA foreign_keys=off")
-    assert server.query("SELECT a FROM t") == [(1,), (3,)]
-    assert connection.execute("PRAGMA foreign_keys").fetchone() == (0,)
-    connection.close()
-
-
 def test_settings_are_sent_with_each_statement(server: FakeServer) -> None:
     connection = connect(server.url, autocommit=True)
     assert connection.execute("PRAGMA foreign_keys").fetchall() == [(1,)]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -197,3 +197,14 @@ def test_script_joins_enclosing_transaction_block(url: str) -> None:
     assert connection.execute("SELECT count(*) FROM block").fetchone() == (0,)
     connection.execute("DROP TABLE block")
     connection.close()
+
+
+def test_script_is_atomic(url: str) -> None:
+    with closing(raftsql.connect(url, autocommit=True)) as connection:
+        connection.executescript("CREATE TABLE once(a UNIQUE); INSERT INTO once VALUES(1);")
+        with pytest.raises(raftsql.IntegrityError):
+            connection.executescript("INSERT INTO once VALUES(2); INSERT INTO once VALUES(1)")
+        assert connection.execute("SELECT a FROM once").fetchall() == [(1,)]
+        connection.executescript("BEGIN; INSERT INTO once VALUES(3); COMMIT; PRAGMA foreign_keys=0")
+        assert connection.execute("SELECT a FROM once").fetchall() == [(1,), (3,)]
+        assert connection.execute("PRAGMA foreign_keys").fetchone() == (0,)

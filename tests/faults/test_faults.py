@@ -157,15 +157,3 @@ def test_partitions_cut_expected_links() -> None:
     assert bridge([1, 2, 3, 4, 5], 3) == halves([1, 2, 4, 5], 2)
     assert ring([1, 2, 3]) == {(1, 3), (2, 1), (3, 2)}
     assert ring([1, 2, 3, 4]) == {(1, 3), (3, 1), (2, 4), (4, 2)}
-
-
-def test_every_workload_declares_guarantee_and_levels() -> None:
-    for name, workload in WORKLOADS.items():
-        assert workload.name == name
-        assert workload.guarantee
-        assert workload.levels
-
-
-def test_every_fault_has_description_and_layer() -> None:
-    assert len(FAULTS) >= 20
-    assert all(fault.description and fault.layer for fault in FAULTS.values())

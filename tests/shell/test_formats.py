@@ -7,7 +7,6 @@ import json
 import tracemalloc
 from collections.abc import Iterator
 from io import StringIO
-from itertools import repeat
 
 import msgspec
 import pytest
@@ -26,7 +25,6 @@ from raftsql_shell.formats import (
     truncate,
 )
 from raftsql_shell.statements import literal
-from tests.support.marks import sample
 
 VALUES = st.one_of(
     st.none(),
@@ -123,19 +121,21 @@ def test_does_not_truncate_long_value_after_sample() -> None:
 
 def peak_bytes(mode: str, batches: int) -> int:
     """Return the peak memory used to format the given number of batches."""
-    batch: list[Row] = [(k, f"name {k}", k * 1.5, None) for k in range(1000)]
+    rows = ([(k, f"{k:x>2000}", k * 1.5, None) for k in range(50)] for _ in range(batches))
     tracemalloc.start()
-    for _ in formatted(["a", "b", "c", "d"], repeat(batch, batches), DisplayOptions(mode)):
+    for _ in formatted(["a", "b", "c", "d"], rows, DisplayOptions(mode)):
         pass
     _, peak = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     return peak
 
 
-@pytest.mark.parametrize("mode", sample(MODES, 5))
-def test_streams_result_in_constant_memory(mode: str) -> None:
-    small = peak_bytes(mode, 12)
-    assert peak_bytes(mode, 36) - small < 24_000 * 8, "memory grows with the number of rows"
+@pytest.mark.parametrize("mode", MODES)
+def test_streams_result_in_constant_memory(mode: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftsql_shell.formats.SAMPLE_ROWS", 100)
+    small = peak_bytes(mode, 4)
+    # The 20 additional batches hold 2 MB of text.
+    assert peak_bytes(mode, 24) - small < 500_000, "memory grows with the number of rows"
 
 
 def test_json_escapes_column_names() -> None:

@@ -6,7 +6,6 @@ To run more seeds, use `python -m tests.simulator.replicas --seeds 1000`.
 from __future__ import annotations
 
 from collections import Counter
-from functools import cache
 
 import pytest
 
@@ -23,12 +22,10 @@ SEEDS = (*range(1, 25), 41, 59)
 
 CORRUPTION_SEEDS = (4, 5, 7, 8, 12, 15, 23, 26, 38)
 
-simulate_cached = cache(simulate)
 
-
-@pytest.mark.parametrize("seed", sample(SEEDS, 4))
+@pytest.mark.parametrize("seed", SEEDS[:4])
 def test_guarantees_hold_under_random_faults(seed: int) -> None:
-    outcome = simulate_cached(seed)
+    outcome = simulate(seed)
     assert outcome.failure is None, (
         f"{outcome.failure}\npython -m tests.simulator.replicas --seed {seed}\n{outcome.details}"
     )
@@ -53,19 +50,13 @@ def test_corruption_does_not_spread_when_nodes_restart_with_other_builds(seed: i
 
 
 @pytest.mark.slow
-def test_most_simulations_make_progress() -> None:
-    """At least 80% of the simulations complete a write.
-
-    In the remaining simulations, nodes may crash too often for any write to succeed.
-    """
-    outcomes = [simulate_cached(seed) for seed in SEEDS]
+def test_guarantees_hold_and_clients_make_progress_for_many_seeds() -> None:
+    outcomes = [simulate(seed) for seed in SEEDS]
+    assert {outcome.seed: outcome.failure for outcome in outcomes if outcome.failure} == {}
+    # In a few simulations, nodes crash too often for any write to succeed.
     assert sum(outcome.counts > 0 for outcome in outcomes) >= 0.8 * len(outcomes)
     assert min(sum(o.transactions for o in outcomes), sum(o.reads for o in outcomes)) > 500
-
-
-@pytest.mark.slow
-def test_concurrent_commits_end_in_every_possible_way() -> None:
-    endings = sum((simulate_cached(seed).concurrent_commits for seed in SEEDS), Counter[str]())
+    endings = sum((outcome.concurrent_commits for outcome in outcomes), Counter[str]())
     assert set(endings) == {
         "succeeded",
         "conflicted",
