@@ -92,9 +92,8 @@ def pytest_xdist_auto_num_workers() -> int:
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
     """A cluster without any nodes. The test starts, stops and kills nodes itself."""
-    cluster = Cluster(tmp_path)
-    yield cluster
-    cluster.close()
+    with Cluster(tmp_path) as cluster:
+        yield cluster
 
 
 @pytest.fixture(scope="module")

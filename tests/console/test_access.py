@@ -17,7 +17,8 @@ from raftsql.console.app import ROUTES
 from raftsql.server import http_connections
 from raftsql.sql.access import Role
 from raftsql_proto import users_pb2
-from tests.support.console import PASSWORD, Browser, Served, served, until
+from tests.support.console import PASSWORD, Browser, Served, served
+from tests.support.waiting import until
 
 BODIES: dict[str, Any] = {
     "/api/query": {"sql": "SELECT 1"},

@@ -16,7 +16,8 @@ from pyrage.x25519 import Identity
 from raftsql.console import admin
 from raftsql.server.archive import Archive, Segment, SegmentContent
 from tests.support.archive import archive_flags
-from tests.support.console import SECONDS, Browser, abort_connections, served, until
+from tests.support.console import SECONDS, Browser, abort_connections, served
+from tests.support.waiting import until
 
 
 async def test_backup_downloads_database(tmp_path: Path) -> None:

@@ -17,9 +17,10 @@ from raftsql.server.web import HttpServer
 from raftsql.sql import classify
 from raftsql_common import tokens as sql_tokens
 from raftsql_common.tokens import Token, iter_tokens
-from tests.support.console import Browser, served, until
+from tests.support.console import Browser, served
 from tests.support.ports import free_port
 from tests.support.server import create_server
+from tests.support.waiting import until
 
 
 async def test_validation_reports_relevant_spans(tmp_path: Path) -> None:

@@ -16,6 +16,7 @@ from tests.support.admin_cluster import AdminCluster
 from tests.support.console import Browser, abort_connections
 from tests.support.nodes import call_admin
 from tests.support.ports import free_ports
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.e2e
 
@@ -61,13 +62,6 @@ async def record_events(browser: Browser, seen: list[tuple[float, str, Any]]) ->
     stream = await browser.open("GET", "/api/events")
     async for name, data in stream.events():
         seen.append((time.monotonic(), name, data))
-
-
-async def until(condition: Any, what: str, seconds: float = 30.0) -> None:
-    deadline = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < deadline, f"timed out waiting for {what}"
-        await asyncio.sleep(0.01)
 
 
 def clusters(seen: list[tuple[float, str, Any]]) -> list[tuple[float, Any]]:
@@ -201,13 +195,12 @@ async def test_serves_state_and_stale_reads_without_majority(nodes: Consoles) ->
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(660)
-async def test_streams_ten_million_rows_in_limited_memory(nodes: Consoles) -> None:
+async def test_streams_large_result_in_limited_memory(nodes: Consoles) -> None:
     leader = nodes.leader()
     browser = await nodes.browser(leader)
     sql = (
-        "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 10000000)"
-        " SELECT i FROM n"
+        "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 200000)"
+        " SELECT hex(zeroblob(500)) FROM n"
     )
     before = nodes.status(leader)["memory_bytes"]
     memory = [before]
@@ -225,14 +218,14 @@ async def test_streams_ten_million_rows_in_limited_memory(nodes: Consoles) -> No
         term = nodes.status(leader)["term"]
         stream = await browser.open("POST", "/api/query", {"sql": sql, "timeout": 600})
         count = size = 0
-        async with asyncio.timeout(600):
-            async for chunk in stream.chunks():
-                size += len(chunk)
-                count += chunk.count(b"],") + chunk.count(b"]]}")
+        async for chunk in stream.chunks():
+            size += len(chunk)
+            count += chunk.count(b"],") + chunk.count(b"]]}")
     finally:
         stop.set()
         sampler.join()
-    assert count == 10_000_000
+    assert count == 200_000
+    assert size > 128 << 20
     assert max(memory) - before < 64 << 20
     assert nodes.status(leader)["term"] == term
 

@@ -15,7 +15,8 @@ from raftsql.console import monitor
 from raftsql.console.monitor import MAX_EVENTS, PolledMember, cluster_state, quantile_ms, rates
 from raftsql.raft.ready import RoleChange, RoleName
 from raftsql.server.status import MemberStatus, NodeStatus
-from tests.support.console import served, until
+from tests.support.console import served
+from tests.support.waiting import until
 
 
 def local_status(leader: int = 2) -> NodeStatus:

@@ -11,7 +11,8 @@ from urllib.parse import quote
 
 import pytest
 
-from tests.support.console import Browser, served, until
+from tests.support.console import Browser, served
+from tests.support.waiting import until
 
 
 def path_of(table: str) -> str:

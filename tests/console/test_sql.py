@@ -9,7 +9,8 @@ from raftsql.console.sql import MAX_STATEMENTS, TIMEOUT_SECONDS, locate_error, v
 from raftsql.sql.classify import Mode
 from raftsql_common.tokens import ScriptStatement
 from raftsql_driver.errors import OperationalError
-from tests.support.console import abort_connections, served, until
+from tests.support.console import abort_connections, served
+from tests.support.waiting import until
 
 
 async def test_streams_rows_and_summary_of_each_statement(tmp_path: Path) -> None:

@@ -15,7 +15,8 @@ from raftsql.net import database_service
 from raftsql.server.node import NodeServer
 from raftsql_proto.database_pb2 import ExecuteRequest, QueryRequest
 from raftsql_proto.database_pb2_grpc import DatabaseStub
-from tests.support.console import served, until
+from tests.support.console import served
+from tests.support.waiting import until
 
 ENDLESS = QueryRequest(
     sql="WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) "

@@ -18,9 +18,10 @@ from pyrage.x25519 import Identity
 
 import raftsql
 from tests.docs.markdown import ROOT
-from tests.docs.session import PEER_PORT_OFFSET, Session, consecutive_free_ports
+from tests.docs.session import PEER_PORT_OFFSET, Session
 from tests.support.archive import write_key_file
 from tests.support.nodes import launch, wait_until, wait_until_archived
+from tests.support.ports import consecutive_free_ports
 
 BOOKS = (
     "CREATE TABLE author(id INTEGER PRIMARY KEY, name TEXT, born INTEGER);"

@@ -8,7 +8,6 @@ line, and a line containing only `…` matches any number of lines.
 from __future__ import annotations
 
 import os
-import random
 import re
 import shlex
 import signal
@@ -25,7 +24,7 @@ from typing import Any
 from tests.docs.markdown import ROOT, Block
 from tests.support import nodes
 from tests.support.nodes import WAIT_TIMEOUT_SECONDS, status_of, wait_until
-from tests.support.ports import is_free
+from tests.support.ports import consecutive_free_ports
 from tests.support.terminal import Terminal
 
 COMMAND_SECONDS = 60.0
@@ -268,21 +267,6 @@ class Session:
         start = next(k for k, line in enumerate(lines) if line.startswith("raftsql> "))
         end = max(k for k, line in enumerate(lines) if re.match(r"raftsql\*?>$", line))
         assert_output(block.text, "\n".join(lines[start:end]))
-
-
-def consecutive_free_ports(count: int, *, offset: int = 0) -> list[int]:
-    """Return `count` consecutive free ports.
-
-    The ports have four digits, which keeps output tables aligned as in the documentation. If
-    `offset` is given, `port + offset` is also free for each port.
-    """
-    starts = list(range(5200, 9990, 10))
-    random.shuffle(starts)  # Avoid collisions between parallel test workers.
-    for start in starts:
-        ports = list(range(start, start + count))
-        if all(is_free(port) and (not offset or is_free(port + offset)) for port in ports):
-            return ports
-    raise AssertionError("no free ports")
 
 
 def logical_lines(text: str) -> list[str]:

@@ -19,9 +19,10 @@ import pytest
 import raftsql
 from tests.docs.markdown import ROOT, Block, blocks, name_of, pages
 from tests.docs.scenarios import SETUP, STARTS_OWN_NODES
-from tests.docs.session import PROGRAMS, Session, consecutive_free_ports, logical_lines
+from tests.docs.session import PROGRAMS, Session, logical_lines
 from tests.docs.skipped import SKIPPED
 from tests.support.nodes import Cluster
+from tests.support.ports import consecutive_free_ports
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
 
@@ -29,26 +30,18 @@ CHECKED_ELSEWHERE = ("screen",)
 """Markers of the blocks that tests/shell/test_screens.py checks."""
 STARTS_NODES = re.compile(r"^(?:\$ )?raftsql (?:up|serve)\b(?!:|.*--print-config)", re.MULTILINE)
 STATIC = ("toml", "text", "plain", "sql", "json", "proto", "http")
-PACKAGES = "alembic|dbos|django|fastapi|flask|langgraph|numpy|pandas|polars|sqlalchemy|sqlmodel"
-"""Optional packages.
-
-If a block imports an optional package that is not installed, the rest of the page is skipped.
-"""
 
 
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """A three-node cluster for the pages that don't start their own."""
-    cluster = Cluster(tmp_path_factory.mktemp("nodes"))
-    try:
+    with Cluster(tmp_path_factory.mktemp("nodes")) as cluster:
         addresses = [f"127.0.0.1:{port}" for port in consecutive_free_ports(3)]
-        first = cluster.node(address=addresses[0]).start().wait_until_ready()
-        for address in addresses[1:]:
+        cluster.node(address=addresses[0]).start().wait_until_ready()
+        for address in addresses[1:]:  # One at a time, so that the node IDs follow the ports.
             cluster.node("--join", addresses[0], address=address).start().wait_until_ready()
-        first.wait_for(lambda s: sum(m["voter"] for m in s["members"]) == 3, "three voters")
+        cluster.start()
         yield cluster
-    finally:
-        cluster.close()
 
 
 def drop_all(url: str) -> None:
@@ -99,7 +92,9 @@ def _page_params() -> list[Any]:
     The README is a smoke test. Pages that start their own clusters are marked as slow.
     """
     slow = [name for name, setup in SETUP.items() if setup in STARTS_OWN_NODES]
-    marks = dict.fromkeys([*slow, "docs/operations/security.md"], pytest.mark.slow)
+    marks = dict.fromkeys(
+        [*slow, "docs/operations/security.md", "docs/guides/recipes.md"], pytest.mark.slow
+    )
     marks["README.md"] = pytest.mark.smoke
     return [pytest.param(page, marks=marks.get(name_of(page), ())) for page in pages()]
 
@@ -142,8 +137,6 @@ def _run_part(session: Session, part: Block) -> None:
         if part.kind == "sh" and (check := static_check(part.text)):
             check(part.text)
         else:
-            for module in re.findall(rf"^(?:import|from) ({PACKAGES})\b", part.text, re.MULTILINE):
-                pytest.importorskip(module)
             session.run_block(part)
     except BaseException as error:
         error.add_note(f"at {part.location}")

@@ -28,6 +28,7 @@ from raftsql_driver.generators import next_id
 from raftsql_driver.steps import Lost, Pause, Request, Send, Wait
 from raftsql_driver.transport_async import AsyncStream, shared_cluster
 from tests.driver.fake import Connection, FakeServer, Node
+from tests.support.waiting import until
 
 
 async def test_only_equal_addresses_share_cluster(server: FakeServer) -> None:
@@ -58,9 +59,7 @@ async def test_idle_streams_close_after_delay(
     await asyncio.sleep(0.05)
     assert cluster.streams
     await again.close()
-    async with asyncio.timeout(5):
-        while cluster.streams:  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
+    await until(lambda: not cluster.streams)
 
 
 async def test_concurrent_double_close_keeps_shared_stream_open(

@@ -14,6 +14,7 @@ from raftsql_driver import errors
 from raftsql_driver.connection_async import AsyncConnection, AsyncCursor
 from raftsql_driver.pool import AsyncConnectionPool, ConnectionPool
 from tests.driver.fake import FakeServer
+from tests.support.waiting import until
 
 KINDS = {"threads": ConnectionPool, "tasks": AsyncConnectionPool}
 ASYNC_TYPES = (AsyncConnection, AsyncCursor, AsyncConnectionPool)
@@ -25,12 +26,6 @@ async def call_method(function: Any, *args: Any, **options: Any) -> Any:
     if isinstance(function.__self__, ASYNC_TYPES):
         return await function(*args, **options)
     return await asyncio.to_thread(function, *args, **options)
-
-
-async def until(condition: Callable[[], Any]) -> None:
-    async with asyncio.timeout(20):
-        while not condition():  # noqa: ASYNC110 - a thread changes it, and sets no event
-            await asyncio.sleep(0)
 
 
 def callback(pool: Any, body: Callable[[Any], Any]) -> Any:

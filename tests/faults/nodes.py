@@ -6,7 +6,6 @@ import os
 import random
 import signal
 import sys
-import time
 from pathlib import Path
 from typing import Any, Final
 
@@ -15,7 +14,8 @@ from tests.faults.knobs import Knobs
 from tests.faults.lifecycle import Event, EventKind, EventLog
 from tests.faults.network import Link, Network
 from tests.faults.node import EVENTS_FILE
-from tests.support.nodes import Nodes, launch
+from tests.support.nodes import Nodes
+from tests.support.waiting import wait_until
 
 WAIT_S: Final = 60.0
 """Maximum time in seconds for the nodes to converge after all faults are healed."""
@@ -79,10 +79,7 @@ class FaultyNodes(Nodes):
             command += ["--join", ",".join(self.addresses[:number])]
         environment = {**os.environ, **self.network.environment(number)}
         self.event_log.record(number, EventKind.STARTED)
-        log = self.directory / f"node{number}.log"
-        self.processes[number] = launch(
-            self.network.wrap(number, command), log, environment, PROJECT
-        )
+        self.node(number).launch(self.network.wrap(number, command), environment, PROJECT)
 
     @property
     def members(self) -> list[int]:
@@ -150,20 +147,18 @@ class FaultyNodes(Nodes):
 
     def wait_until_caught_up(self) -> None:
         """Wait until all members report the same leader and the same applied index."""
-        deadline = time.monotonic() + WAIT_S
         statuses: list[dict[str, Any]] = []
-        while time.monotonic() < deadline:
+
+        def have_converged() -> bool:
             for number in self.members:
-                if not self.is_up(number):
-                    raise AssertionError(f"node {number} has exited: {self.exit_reason(number)}")
-            statuses = self.detect_removed()
-            if (
-                all(statuses)
-                and len({(status["leader"], status["applied_index"]) for status in statuses}) == 1
-            ):
-                return
-            time.sleep(0.05)
-        raise AssertionError(f"the nodes did not converge: {statuses}")
+                assert self.is_up(number), f"node {number} has exited: {self.exit_reason(number)}"
+            statuses[:] = self.detect_removed()
+            return all(statuses) and len({(s["leader"], s["applied_index"]) for s in statuses}) == 1
+
+        try:
+            wait_until(have_converged, "the nodes to converge", WAIT_S)
+        except AssertionError as error:
+            raise AssertionError(f"{error}: {statuses}") from None
 
     def detect_removed(self) -> list[dict[str, Any]]:
         """Stop each node that reports its own removal, and return the statuses of the remaining

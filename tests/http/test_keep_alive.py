@@ -14,7 +14,8 @@ import pytest
 from raftsql.net.loopback import LoopbackStream
 from tests.http.client import execute
 from tests.http.test_limits import basic, request_of, sql_of
-from tests.support.console import PASSWORD, Served, served, until
+from tests.support.console import PASSWORD, Served, served
+from tests.support.waiting import until
 
 COUNT = (
     "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT 1 FROM n LIMIT {}) SELECT count(*) FROM n"

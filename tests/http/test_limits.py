@@ -18,8 +18,9 @@ from raftsql.server.settings import SettingsError
 from raftsql_common import tokens
 from tests.http.client import Client, execute
 from tests.security.test_attacks import ATTACKS
-from tests.support.console import PASSWORD, Served, served, until
+from tests.support.console import PASSWORD, Served, served
 from tests.support.server import parse_settings
+from tests.support.waiting import until
 
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT i FROM n"
 

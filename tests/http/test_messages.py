@@ -17,6 +17,7 @@ from raftsql.http.messages import StreamedResponse, while_connected
 from raftsql.net.auth import CallRejected
 from raftsql.net.throttle import Throttle
 from raftsql_driver import errors
+from tests.support.waiting import until
 
 
 class FakeConnection:
@@ -75,8 +76,7 @@ async def test_streams_all_chunks_and_cleans_up() -> None:
 async def test_disconnect_aborts_response() -> None:
     connection, content = FakeConnection(), Content(endless=True)
     task = asyncio.create_task(streamed_response(content)({}, connection.receive, connection.send))
-    while len(connection.sent) < 3:  # noqa: ASYNC110
-        await asyncio.sleep(0)
+    await until(lambda: len(connection.sent) >= 3)
     connection.disconnected.set()
     await asyncio.wait_for(task, 10)
     assert (content.closed, content.done_calls) == (True, 1)

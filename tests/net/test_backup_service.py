@@ -16,6 +16,7 @@ from raftsql.net import backup_service
 from raftsql.net.backup_service import BackupError, Backups, NodeChecksum, comparison_report
 from tests.support.admin_cluster import query_file
 from tests.support.single_node import SingleNode
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -34,9 +35,7 @@ def copies(solo: SingleNode) -> list[Path]:
 
 
 async def until_copies_removed(solo: SingleNode) -> None:
-    async with asyncio.timeout(10):
-        while copies(solo):  # noqa: ASYNC110
-            await asyncio.sleep(0.005)
+    await until(lambda: not copies(solo))
 
 
 async def test_streams_file_followed_by_its_digest(solo: SingleNode, tmp_path: Path) -> None:

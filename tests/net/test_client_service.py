@@ -27,7 +27,8 @@ from raftsql_common import frames
 from raftsql_common.frames import PREAMBLE, CloseReason, Statement, encode
 from tests.support.grpc_calls import without_users
 from tests.support.raw_client import greeting, message
-from tests.support.running_replica import RunningReplica, running, until
+from tests.support.running_replica import RunningReplica, running
+from tests.support.waiting import until
 
 TIMEOUT_SECONDS = 10.0
 

@@ -17,7 +17,8 @@ from raftsql.raft import leader
 from raftsql.raft.progress import Progress
 from raftsql.sql.commands import Done, ErrorCode, Failed, encode
 from raftsql_common import frames
-from tests.support.running_replica import running, until
+from tests.support.running_replica import running
+from tests.support.waiting import until
 
 TIMEOUT_SECONDS = 60
 

@@ -17,8 +17,9 @@ from raftsql_common.frames import Page
 from raftsql_driver.connection_async import AsyncConnection
 from raftsql_driver.errors import AuthenticationFailed, Unavailable
 from raftsql_proto import admin_pb2
-from tests.support.console import served, until
+from tests.support.console import served
 from tests.support.server import create_server
+from tests.support.waiting import until
 
 
 async def test_runs_statements_and_transactions(tmp_path: Path) -> None:

@@ -28,6 +28,7 @@ from raftsql_proto import admin_pb2
 from tests.support.fake_nodes import DIALER
 from tests.support.single_node import SingleNode
 from tests.support.snapshots import digest, page_checksum
+from tests.support.waiting import until
 
 ME = NodeInfo(
     cluster=1, node=1, identity="solo", fingerprint="", address="127.0.0.1:1", dialer=DIALER
@@ -72,9 +73,7 @@ async def run(restores: Restores, parts: AsyncIterator[Any]) -> admin_pb2.Restor
 
 async def until_files_removed(solo: SingleNode) -> None:
     directory = solo.replica_loop.stores.datadir.directory
-    async with asyncio.timeout(10):
-        while [*directory.glob("restores/*"), *directory.glob("*-restoring")]:  # noqa: ASYNC110
-            await asyncio.sleep(0.005)
+    await until(lambda: not [*directory.glob("restores/*"), *directory.glob("*-restoring")])
 
 
 async def test_restore_replaces_database(solo: SingleNode, source_file: Path) -> None:
@@ -264,9 +263,7 @@ async def started(solo: SingleNode, source_file: Path) -> tuple[Restores, thread
     solo.replica_loop.database.submit(lambda: free.wait(20), short=False)
     before = solo.replica_loop.node.log.last.index
     task = asyncio.create_task(run(first, parts_of(source_file)))
-    async with asyncio.timeout(20):
-        while solo.replica_loop.node.log.committed == before:  # noqa: ASYNC110
-            await asyncio.sleep(0.001)
+    await until(lambda: solo.replica_loop.node.log.committed > before)
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task

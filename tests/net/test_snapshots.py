@@ -30,8 +30,8 @@ from raftsql.storage.files import Files
 from raftsql_proto import peers_pb2 as wire
 from tests.net.test_file_transfer import me, served
 from tests.support.admin_cluster import query_file
-from tests.support.running_replica import until
 from tests.support.single_node import SingleNode
+from tests.support.waiting import until
 
 
 @dataclass

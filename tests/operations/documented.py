@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.support.admin_cluster import FAST
-from tests.support.nodes import Cluster, Node, wait_until
+from tests.support.nodes import Cluster, Node
 
 
 def voters(node: Node) -> list[int]:
@@ -23,10 +23,6 @@ def documented(directory: Path) -> Iterator[Cluster]:
         cluster.node(*FAST, "--bootstrap-expect", "3", "--log-tail-entries", "1")
     for node in cluster.nodes:
         node.flags += ["--join", ",".join(peer.address for peer in cluster.nodes)]
-    try:
-        for node in cluster.nodes:
-            node.start()
-        wait_until(lambda: len(voters(cluster.nodes[0])) == 3, "three voters")
+    with cluster:
+        cluster.start()
         yield cluster
-    finally:
-        cluster.close()

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 import raftsql
-from tests.support.nodes import PROGRAM, Nodes, launch
+from tests.support.nodes import PROGRAM, Nodes
 
 pytestmark = [pytest.mark.e2e, pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")]
 
@@ -33,8 +33,7 @@ def run_on_windows(*command: str | Path) -> subprocess.CompletedProcess[str]:
 class MacNodes(Nodes):
     def start(self, number: int) -> None:
         variables = environment("macos") | {"FULL_SYNC_LOG": str(self.directory / "syncs")}
-        log = self.directory / f"node{number}.log"
-        self.processes[number] = launch(self.command(number), log, variables)
+        self.node(number).launch(self.command(number), variables)
 
 
 @pytest.fixture

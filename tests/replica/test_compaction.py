@@ -16,7 +16,8 @@ from raftsql.replica.requests import Write
 from raftsql.replica.transactions import Mode, TransactionRequest
 from raftsql.sql.commands import CommandKind, Settings, Statement
 from raftsql.storage.journal import SEGMENT_BYTES
-from tests.support.running_replica import FutureResponder, RunningReplica, running, until
+from tests.support.running_replica import FutureResponder, RunningReplica, running
+from tests.support.waiting import until
 
 
 async def test_compaction_keeps_tail_and_data_survives_restart(

@@ -12,7 +12,8 @@ from raftsql.replica import database_file
 from raftsql.replica.requests import Write
 from raftsql.replica.transactions import Mode, TransactionRequest
 from raftsql.sql.commands import CommandKind, Done, Settings, Statement
-from tests.support.running_replica import FutureResponder, running, until
+from tests.support.running_replica import FutureResponder, running
+from tests.support.waiting import until
 
 
 @pytest.mark.parametrize("is_proposed", [False, True], ids=["before proposal", "after proposal"])

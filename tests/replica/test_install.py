@@ -30,9 +30,9 @@ from raftsql.sql.commands import (
     encode_command,
 )
 from tests.support.engine import logged_write
-from tests.support.running_replica import until
 from tests.support.single_node import SingleNode
 from tests.support.snapshots import digest, take_snapshot
+from tests.support.waiting import until
 
 
 @pytest.fixture

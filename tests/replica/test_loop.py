@@ -21,8 +21,9 @@ from raftsql.replica.install import FetchedSnapshot
 from raftsql.replica.requests import Read, RequestError, Write
 from raftsql.replica.transactions import Mode, TransactionRequest
 from raftsql.sql.commands import CommandKind, Consistency, ErrorCode, Settings, Statement
-from tests.support.running_replica import FutureResponder, RunningReplica, opened, running, until
+from tests.support.running_replica import FutureResponder, RunningReplica, opened, running
 from tests.support.snapshots import take_snapshot
+from tests.support.waiting import until
 
 
 async def test_writes_survive_restart(tmp_path: Path) -> None:

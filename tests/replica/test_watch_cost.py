@@ -13,7 +13,8 @@ import pytest
 from raftsql.engine.changes import ChangeFilter, filter_error
 from raftsql.replica import watches
 from raftsql.replica.watches import Poll
-from tests.support.running_replica import running, until
+from tests.support.running_replica import running
+from tests.support.waiting import until
 
 
 def test_repeated_table_is_looked_up_once() -> None:

@@ -17,8 +17,9 @@ import pytest
 
 from raftsql.replica.requests import Read, RequestError
 from raftsql.sql.commands import ErrorCode, Failed
-from tests.support.running_replica import FutureResponder, RunningReplica, running, until
+from tests.support.running_replica import FutureResponder, RunningReplica, running
 from tests.support.usage import family
+from tests.support.waiting import until
 
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n"
 IN_WORKER = "SELECT (SELECT count(*) FROM t)"

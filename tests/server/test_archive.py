@@ -55,6 +55,7 @@ from tests.support.archive import KEY, write_key_file
 from tests.support.engine import logged_write
 from tests.support.marks import sample
 from tests.support.single_node import SingleNode
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -555,11 +556,9 @@ async def test_compaction_waits_for_archive_up_to_limit(archived: ArchivedCluste
     for max_bytes, base in ((1 << 20, entries[2]), (100, entries[-1])):
         loop.log_compaction.archived = entries[2]
         loop.log_compaction.limits = LogLimits(1, 0, max_bytes)
-        # With these limits, the node also starts compactions of its own.
-        while (in_flight := loop.log_compaction.compact()) is None:  # noqa: ASYNC110
-            await asyncio.sleep(0.001)
-        await in_flight
-        await asyncio.sleep(0)  # If the future was already done, its callback hasn't run yet.
+        previous = loop.node.log.base.index
+        await until(loop.log_compaction.compact)  # The node also starts compactions of its own.
+        await until(lambda previous=previous: loop.node.log.base.index > previous)
         assert loop.node.log.base.index == base
 
 

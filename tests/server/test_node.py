@@ -27,6 +27,7 @@ from tests.support.server import (
     running,
     wait_until_leader,
 )
+from tests.support.waiting import until
 
 
 async def test_introduces_itself_but_rejects_joins_before_start(tmp_path: Path) -> None:
@@ -96,9 +97,7 @@ async def test_updates_priority_when_member_restarts(tmp_path: Path) -> None:
         assert server.peers.membership().members[2].priority == 3
         address = server.settings.listen
     async with running(tmp_path, "--advertise", address, "--priority", "5") as server:
-        async with asyncio.timeout(20):
-            while server.peers.membership().members[1].priority != 5:  # noqa: ASYNC110
-                await asyncio.sleep(0.001)
+        await until(lambda: server.peers.membership().members[1].priority == 5)
 
 
 async def test_link_follows_peer_back_to_its_original_address(tmp_path: Path) -> None:
@@ -143,9 +142,7 @@ async def test_keeps_link_to_removed_node_until_removal_commits(tmp_path: Path) 
         server.peers.membership_changed()
         assert 2 in server.peers.links._links
         server.replica_loop.wake()
-        async with asyncio.timeout(20):
-            while 2 in server.peers.links._links:  # noqa: ASYNC110
-                await asyncio.sleep(0.001)
+        await until(lambda: 2 not in server.peers.links._links)
 
 
 async def test_demotion_cancels_automatic_promotion(tmp_path: Path) -> None:

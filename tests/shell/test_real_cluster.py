@@ -10,35 +10,30 @@ import pytest
 
 from raftsql_driver.conninfo import parse
 from raftsql_shell.admin import AdminClient
-from tests.shell.nodes import Nodes
 from tests.shell.test_scripting import run
+from tests.support import endless_query
+from tests.support.nodes import Cluster, Node
 from tests.support.terminal import Terminal
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 
 
 @pytest.fixture
-def node(tmp_path: Path) -> Iterator[Nodes]:
-    nodes = Nodes(1, tmp_path)
-    try:
-        nodes.wait_for_leader()
-        yield nodes
-    finally:
-        nodes.stop()
+def node(tmp_path: Path) -> Iterator[Node]:
+    with Cluster(tmp_path) as cluster:
+        yield cluster.bootstrap(*endless_query.FLAGS)
 
 
 @pytest.fixture
-def three_nodes(tmp_path: Path) -> Iterator[Nodes]:
-    nodes = Nodes(3, tmp_path)
-    try:
-        nodes.wait_for_leader()
-        yield nodes
-    finally:
-        nodes.stop()
+def three_nodes(tmp_path: Path) -> Iterator[Cluster]:
+    with Cluster(tmp_path) as cluster:
+        cluster.start_nodes(3)
+        yield cluster
 
 
 @pytest.mark.smoke
-def test_dump_and_backup_recreate_database(node: Nodes, tmp_path: Path) -> None:
+def test_dump_and_backup_recreate_database(node: Node, tmp_path: Path) -> None:
     script = (
         "CREATE TABLE t(a INTEGER PRIMARY KEY AUTOINCREMENT, b TEXT, c BLOB);\n"
         "INSERT INTO t(b, c) VALUES ('it''s', x'00ff'), (NULL, NULL), ('a' || char(0), 1.5);\n"
@@ -65,16 +60,16 @@ def test_dump_and_backup_recreate_database(node: Nodes, tmp_path: Path) -> None:
     assert run(node.url, "-c", ".dump").stdout == before
 
 
-def test_node_survives_clients_that_abandon_backup(node: Nodes) -> None:
+def test_node_survives_clients_that_abandon_backup(node: Node) -> None:
     run(node.url, "-c", "CREATE TABLE t(a)")
     for _ in range(20):
         assert next(AdminClient(parse(node.url)).backup()) is not None
     assert run(node.url, "-c", ".tables").stdout == "table\nt\n"
-    assert node.processes[node.addresses[0]].poll() is None
+    assert node.process.poll() is None
 
 
 @pytest.mark.smoke
-def test_csv_import_and_export_round_trip(node: Nodes, tmp_path: Path) -> None:
+def test_csv_import_and_export_round_trip(node: Node, tmp_path: Path) -> None:
     content = "id,name\n" + "".join(f"{k},name {k}\n" for k in range(20_000))
     (tmp_path / "t.csv").write_text(content)
     result = run(
@@ -86,7 +81,7 @@ def test_csv_import_and_export_round_trip(node: Nodes, tmp_path: Path) -> None:
     assert counted.stdout == "20000\n"
 
 
-def test_check_shows_validation_result_from_cluster(node: Nodes) -> None:
+def test_check_shows_validation_result_from_cluster(node: Node) -> None:
     result = run(node.url, "-c", ".check INSERT INTO t VALUES(random())")
     assert result.stdout.startswith("pinned")
     result = run(node.url, "-c", ".check ATTACH 'x' AS y")
@@ -94,32 +89,32 @@ def test_check_shows_validation_result_from_cluster(node: Nodes) -> None:
     assert "^^^^^^" in result.stdout
 
 
-ENDLESS = "WITH RECURSIVE c(x) AS (VALUES(1) UNION ALL SELECT x + 1 FROM c) SELECT count(*) FROM c;"
+def start_endless_query(terminal: Terminal, node: Node) -> None:
+    terminal.type(f"{endless_query.ENDLESS};").see("FROM c;")
+    busy = node.cpu_seconds() + endless_query.BUSY_CPU_SECONDS
+    terminal.type("\r")
+    wait_until(lambda: node.cpu_seconds() > busy, "the query to start")
 
 
 @pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="needs /proc for CPU times")
-def test_ctrl_c_stops_endless_query_on_node(node: Nodes) -> None:
-    (address,) = node.addresses
+def test_ctrl_c_stops_endless_query_on_node(node: Node) -> None:
     terminal = Terminal(node.url).prompted()
     try:
-        terminal.type(ENDLESS).see("FROM c;").type("\r")
-        node.wait_until_busy(address)
+        start_endless_query(terminal, node)
         terminal.insist("\x03", "canceled")
-        node.wait_until_idle(address)
+        endless_query.assert_read_worker_is_free(node.url)
         terminal.enter("SELECT 'still ' || 'alive' AS x;").see("still alive │")
     finally:
         terminal.close()
 
 
 @pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="needs /proc for CPU times")
-def test_ctrl_c_rolls_back_transaction(node: Nodes) -> None:
-    (address,) = node.addresses
+def test_ctrl_c_rolls_back_transaction(node: Node) -> None:
     terminal = Terminal(node.url).prompted()
     try:
         terminal.enter("CREATE TABLE t(a);").see("done")
         terminal.enter("BEGIN; INSERT INTO t VALUES(1);").see("raftsql*>")
-        terminal.prompted().type(ENDLESS).see("FROM c;").type("\r")
-        node.wait_until_busy(address)
+        start_endless_query(terminal.prompted(), node)
         terminal.insist("\x03", "the transaction was rolled back")
         terminal.enter("SELECT count(*) AS left_over FROM t;").see("│         0 │")
         terminal.enter("INSERT INTO t VALUES(2);").see("1 row changed")
@@ -127,15 +122,17 @@ def test_ctrl_c_rolls_back_transaction(node: Nodes) -> None:
         terminal.close()
 
 
-def test_prompt_continues_after_connected_leader_is_killed(three_nodes: Nodes) -> None:
-    leader = three_nodes.wait_for_leader()
-    others = [address for address in three_nodes.addresses if address != leader]
-    terminal = Terminal(f"raftsql://{','.join([leader, *others])}/").prompted()
+def test_prompt_continues_after_connected_leader_is_killed(three_nodes: Cluster) -> None:
+    leader = three_nodes.leader()
+    others = [node.address for node in three_nodes.nodes if node is not leader]
+    terminal = Terminal(f"raftsql://{','.join([leader.address, *others])}/").prompted()
     try:
-        terminal.see(f"{leader} │ leader │")
+        terminal.see(f"{leader.address} │ leader │")
         terminal.enter("CREATE TABLE t(a);").see("done").prompted()
-        three_nodes.kill(leader)
-        terminal.see(f"{leader} is not responding; switched to node").see("is now the leader")
+        leader.kill()
+        terminal.see(f"{leader.address} is not responding; switched to node").see(
+            "is now the leader"
+        )
         terminal.enter("INSERT INTO t VALUES(1), (2);").see("2 rows changed")
         terminal.enter("SELECT sum(a) AS total FROM t;").see("│     3 │")
         terminal.enter(".status").see("no response from")
@@ -143,32 +140,32 @@ def test_prompt_continues_after_connected_leader_is_killed(three_nodes: Nodes) -
         terminal.close()
 
 
-def test_statement_during_election_reaches_new_leader(three_nodes: Nodes) -> None:
-    leader = three_nodes.wait_for_leader()
+def test_statement_during_election_reaches_new_leader(three_nodes: Cluster) -> None:
+    leader = three_nodes.leader()
     terminal = Terminal(three_nodes.url).prompted()
     try:
         terminal.enter("CREATE TABLE t(a);").see("done").prompted()
         terminal.type("INSERT INTO t VALUES(1), (2);")
-        three_nodes.kill(leader)
+        leader.kill()
         terminal.type("\r").see("2 rows changed")
         terminal.enter("SELECT count(*) AS counted FROM t;").see("│       2 │")
     finally:
         terminal.close()
 
 
-def test_verify_reports_identical_nodes(three_nodes: Nodes) -> None:
+def test_verify_reports_identical_nodes(three_nodes: Cluster) -> None:
     result = run(three_nodes.url, "-c", "CREATE TABLE t(a)", "-c", ".verify", "-c", ".members")
     assert result.returncode == 0
     assert "all nodes are equal" in result.stderr
     assert result.stdout.count("leader") == 1
 
 
-def test_snapshot_and_metrics_commands(three_nodes: Nodes) -> None:
+def test_snapshot_and_metrics_commands(three_nodes: Cluster) -> None:
     run(three_nodes.url, "-c", "CREATE TABLE t(a)", "-c", "INSERT INTO t VALUES(1)")
     for number in ("1", "2", "3"):
         result = run(three_nodes.url, "--format", "json", "-c", f".snapshot {number}")
         snapshot = json.loads(result.stdout)[0]
-        assert snapshot["node"] in three_nodes.addresses
+        assert snapshot["node"] in [node.address for node in three_nodes.nodes]
         assert snapshot["snapshot index"] > 0
     result = run(three_nodes.url, "--format", "json", "-c", ".metrics")
     counted = {row["metric"]: row["value"] for row in json.loads(result.stdout)}

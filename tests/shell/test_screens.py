@@ -14,8 +14,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.shell.nodes import Nodes
 from tests.shell.test_scripting import run
+from tests.support.admin_cluster import STABLE_LEADER
+from tests.support.nodes import Cluster
+from tests.support.ports import consecutive_free_ports
 from tests.support.terminal import Terminal
 
 pytestmark = [pytest.mark.e2e, pytest.mark.smoke]
@@ -39,22 +41,21 @@ Screen = Callable[[Terminal], Terminal]
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Three nodes, with node 3 as the leader."""
-    nodes = Nodes(3, tmp_path_factory.mktemp("screens"), short=True)
-    try:
-        leader = nodes.wait_for_leader()
-        run(f"raftsql://{leader}/", "-c", BOOKS, "-c", ".transfer 3")
-        yield nodes
-    finally:
-        nodes.stop()
+    with Cluster(tmp_path_factory.mktemp("screens")) as cluster:
+        addresses = [f"127.0.0.1:{port}" for port in consecutive_free_ports(3)]
+        flags = (*STABLE_LEADER, "--join", ",".join(addresses), "--bootstrap-expect", "3")
+        for address in addresses:
+            cluster.node(*flags, address=address)
+        cluster.start()
+        run(cluster.leader().url, "-c", BOOKS, "-c", ".transfer 3")
+        yield cluster
 
 
 @pytest.fixture
-def terminal(cluster: Nodes) -> Iterator[Terminal]:
-    first = next(
-        address for address in cluster.addresses if cluster.status(address)["node_id"] == 1
-    )
+def terminal(cluster: Cluster) -> Iterator[Terminal]:
+    first = next(node.address for node in cluster.nodes if node.status()["node_id"] == 1)
     terminal = Terminal(f"raftsql://{first}/", columns=96, lines=26)
     yield terminal.prompted().see("leader: node 3")
     terminal.close()
@@ -89,10 +90,10 @@ SCREENS: dict[str, Screen] = {
 }
 
 
-def normalize(text: str, cluster: Nodes) -> str:
+def normalize(text: str, cluster: Cluster) -> str:
     """Replace the values that vary between runs with fixed values of the same width."""
-    for address in cluster.addresses:
-        number = cluster.status(address)["node_id"]
+    for node in cluster.nodes:
+        address, number = node.address, node.status()["node_id"]
         text = text.replace(address, f"127.0.0.1:400{number}")
     text = re.sub(r"\d+\.\d{3} s\b", "0.004 s", text)
     text = re.sub(r"\bterm \d+", "term 3", text)
@@ -127,7 +128,7 @@ def _compare(name: str, shown: str, request: pytest.FixtureRequest) -> None:
 
 @pytest.mark.parametrize("name", SCREENS)
 def test_documented_screen_matches_output(
-    name: str, cluster: Nodes, terminal: Terminal, request: pytest.FixtureRequest
+    name: str, cluster: Cluster, terminal: Terminal, request: pytest.FixtureRequest
 ) -> None:
     terminal = SCREENS[name](terminal)
     if name != "status":

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import ssl
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -220,10 +220,3 @@ def abort_connections() -> None:
     for writer in _opened:
         writer.transport.abort()
     _opened.clear()
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    """Poll until a condition is true. Raises TimeoutError after SECONDS."""
-    async with asyncio.timeout(SECONDS):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.005)

@@ -1,12 +1,8 @@
 """Real node processes on loopback addresses.
 
-There are two ways to run a cluster:
-
-- `Cluster` starts empty. A test adds `Node` objects, each with its own flags.
-- `Nodes` is a context manager that starts identical nodes, which are identified by number.
-
-Both classes kill their node processes on close. To wait for a state change, use `wait_until`, which
-polls a condition and fails after a timeout.
+`Cluster` is the only way to start them. A test adds `Node` objects, each with its own flags.
+Helpers for a particular kind of cluster configure a `Cluster`. For example, `Nodes` gives all nodes
+the same flags and identifies them by number.
 """
 
 from __future__ import annotations
@@ -30,16 +26,11 @@ from tests.support import usage
 from tests.support.fork_server import ForkedProcess, ForkServer
 from tests.support.ports import free_port, free_ports
 from tests.support.raw_client import RawClient
+from tests.support.waiting import WAIT_TIMEOUT_SECONDS, wait_until
 
 T = TypeVar("T")
 Process: TypeAlias = subprocess.Popen[bytes] | ForkedProcess
 
-WAIT_TIMEOUT_SECONDS: Final = 60.0
-"""Default timeout in seconds for any wait.
-
-The timeout exists only to detect hangs, so it is generous enough for a busy machine.
-"""
-POLL_SECONDS: Final = 0.05
 PROGRAM: Final = (sys.executable, "-m", "raftsql")
 
 fork_server: ForkServer | None = None
@@ -47,19 +38,6 @@ fork_server: ForkServer | None = None
 
 Other programs leave this variable as None, and start processes with `subprocess`.
 """
-
-
-def wait_until(condition: Callable[[], T], what: str, seconds: float = WAIT_TIMEOUT_SECONDS) -> T:
-    """Poll `condition` and return its first truthy result.
-
-    `what` describes the condition in the timeout error.
-    """
-    deadline = time.monotonic() + seconds
-    while True:
-        if result := condition():
-            return result
-        assert time.monotonic() < deadline, f"timed out after {seconds} s waiting for {what}"
-        time.sleep(POLL_SECONDS)
 
 
 def launch(
@@ -188,8 +166,17 @@ class Node:
     def start(self) -> Node:
         """Start the process without waiting for it to accept requests."""
         assert self.process is None, "the node is already running"
-        self.process = launch(self.command(), self.log)
+        self.launch(self.command())
         return self
+
+    def launch(
+        self,
+        command: Sequence[str],
+        environment: Mapping[str, str] | None = None,
+        directory: Path | None = None,
+    ) -> None:
+        """Start the node with another command line, environment or working directory."""
+        self.process = launch(command, self.log, environment, directory)
 
     def output(self) -> str:
         """Return everything that the node has printed, including before restarts."""
@@ -217,6 +204,10 @@ class Node:
         self.wait_for(lambda s: s["leader"] and s["applied_index"] > 0, "a leader")
         return self
 
+    def cpu_seconds(self) -> float:
+        """Return the CPU time used by the node and its child processes."""
+        return sum(map(usage.cpu_seconds, usage.family([self._running().pid])))
+
     def is_leader(self) -> bool:
         return self.status().get("role") == "leader"
 
@@ -225,7 +216,7 @@ class Node:
         self._running().kill()
         self.wait_for_exit()
 
-    def stop(self, seconds: float = 10.0) -> int:
+    def stop(self, seconds: float = WAIT_TIMEOUT_SECONDS) -> int:
         """Send SIGTERM, wait for the process to exit, and return its exit code."""
         self._running().send_signal(signal.SIGTERM)
         return self.wait_for_exit(seconds)
@@ -254,33 +245,49 @@ class Node:
 
 
 class Cluster:
-    """A group of nodes that can have different flags.
+    """A group of nodes whose data directories share one parent directory.
 
-    All data directories share one parent directory.
+    Leaving the cluster's context kills the nodes.
     """
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.nodes: list[Node] = []
 
-    def node(self, *flags: str, address: str = "", name: str = "") -> Node:
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def node(self, *flags: str, address: str = "", name: str = "", url: str = "") -> Node:
         """Add a node without starting it."""
         directory = self.directory / (name or f"node{len(self.nodes) + 1}")
-        node = Node(directory, *flags, address=address)
+        node = Node(directory, *flags, address=address, url=url)
         self.nodes.append(node)
         return node
+
+    def start(self) -> None:
+        """Start the nodes that are not running, and wait until all of them are voters."""
+
+        def is_complete(status: dict[str, Any]) -> bool:
+            return sum(member["voter"] for member in status["members"]) == len(self.nodes)
+
+        for node in self.nodes:
+            if node.process is None:
+                node.start()
+        for node in self.nodes:
+            node.wait_until_ready().wait_for(is_complete, f"{len(self.nodes)} voters")
 
     def bootstrap(self, *flags: str) -> Node:
         """Start the first node and wait until it is ready."""
         return self.node(*flags).start().wait_until_ready()
 
     def start_nodes(self, count: int, *flags: str) -> list[Node]:
-        """Start `count` nodes and wait until all of them are voters."""
-        first = self.node(*flags).start()
-        others = [self.node(*flags, "--join", first.address).start() for _ in range(count - 1)]
-        for node in (first, *others):
-            node.wait_until_ready()
-        first.wait_for(lambda s: sum(m["voter"] for m in s["members"]) == count, f"{count} voters")
+        """Start `count` nodes with the same flags, and wait until all of them are voters."""
+        first = self.node(*flags)
+        others = [self.node(*flags, "--join", first.address) for _ in range(count - 1)]
+        self.start()
         return [first, *others]
 
     @property
@@ -300,7 +307,7 @@ class Cluster:
 
 
 class Nodes:
-    """A cluster of identical nodes, numbered from 1.
+    """A `Cluster` of identical nodes, numbered from 1, that starts when its context is entered.
 
     The data is stored in a temporary directory by default.
     """
@@ -315,21 +322,21 @@ class Nodes:
             self._temporary = tempfile.TemporaryDirectory(prefix="raftsql-nodes-")
             directory = Path(self._temporary.name)
         self.directory = directory
-        self.processes: dict[int, Process] = {}
+        self._cluster = Cluster(directory)
 
     def __enter__(self) -> Self:
         self.directory.mkdir(exist_ok=True)
         try:
             for number in range(1, len(self.addresses) + 1):
                 self.start(number)
-            self.wait_for_leader(voters=len(self.addresses))
+            self._cluster.start()
         except BaseException:
             self.__exit__()
             raise
         return self
 
     def __exit__(self, *_: object) -> None:
-        kill_all(list(self.processes.values()))
+        self._cluster.close()
         if self._temporary is not None:
             self._temporary.cleanup()
 
@@ -337,13 +344,26 @@ class Nodes:
     def url(self) -> str:
         return f"raftsql://{','.join(self.addresses)}/"
 
+    @property
+    def processes(self) -> dict[int, Process]:
+        """The latest process of each node, which may have exited."""
+        return {n: node.process for n, node in enumerate(self._cluster.nodes, 1) if node.process}
+
+    def node(self, number: int) -> Node:
+        """Return node `number`, and add it to the cluster if it is new."""
+        while number > len(self.addresses):
+            self.addresses.append(f"127.0.0.1:{free_port()}")
+        for address in self.addresses[len(self._cluster.nodes) : number]:
+            self._cluster.node(address=address)
+        return self._cluster.nodes[number - 1]
+
     def data(self, number: int) -> Path:
         """Return a node's data directory."""
         return self.directory / f"node{number}"
 
     def log(self, number: int) -> str:
         """Return everything that a node has printed, including before restarts."""
-        return (self.directory / f"node{number}.log").read_text(errors="replace")
+        return self.node(number).output()
 
     def command(self, number: int) -> list[str]:
         """Return a node's command line."""
@@ -362,10 +382,7 @@ class Nodes:
 
         If the number has not been used before, a new node joins the cluster.
         """
-        while number > len(self.addresses):
-            self.addresses.append(f"127.0.0.1:{free_port()}")
-        log = self.directory / f"node{number}.log"
-        self.processes[number] = launch(self.command(number), log)
+        self.node(number).launch(self.command(number))
 
     def kill(self, number: int) -> None:
         """Send SIGKILL to a node and wait for it to exit."""
@@ -374,7 +391,7 @@ class Nodes:
     def stop(self, number: int) -> None:
         """Send SIGTERM to a node and wait for it to exit."""
         self.processes[number].send_signal(signal.SIGTERM)
-        self.processes[number].wait(20)
+        self.processes[number].wait(WAIT_TIMEOUT_SECONDS)
 
     def status(self, number: int) -> dict[str, Any]:
         return status_of(self.addresses[number - 1])
@@ -412,4 +429,4 @@ class Nodes:
 
     def cpu_seconds(self, number: int) -> float:
         """Return the CPU time used by a node and its child processes."""
-        return sum(map(usage.cpu_seconds, usage.family([self.processes[number].pid])))
+        return self.node(number).cpu_seconds()

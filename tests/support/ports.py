@@ -20,6 +20,21 @@ def free_ports(count: int) -> list[int]:
     return [free_port() for _ in range(count)]
 
 
+def consecutive_free_ports(count: int, *, offset: int = 0) -> list[int]:
+    """Return up to ten consecutive free ports with four digits, like those in the documentation.
+
+    If `offset` is given, `port + offset` is also free for each port.
+    """
+    # The odd thousands are left for the peer ports, which are 1,000 above the client ports.
+    starts = [start for start in range(4100, 9000, 10) if start // 1000 % 2 == 0][_worker::_workers]
+    random.SystemRandom().shuffle(starts)
+    for start in starts:
+        ports = list(range(start, start + count))
+        if all(is_free(port) and is_free(port + offset) for port in ports):
+            return ports
+    raise AssertionError("no free ports")
+
+
 def is_free(port: int) -> bool:
     """Return whether the port can be bound."""
     with socket.socket() as probe:

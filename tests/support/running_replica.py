@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -29,6 +29,7 @@ from raftsql.sql.commands import (
 from raftsql.storage.datadir import DataDir, Identity, is_data_dir
 from raftsql.storage.files import Files
 from raftsql_common.frames import decode_rows
+from tests.support.waiting import until
 
 TIMEOUT_SECONDS = 20.0
 
@@ -120,13 +121,6 @@ class RunningReplica:
         """Wait until the node is the leader and has applied its first entry."""
         replica_loop = self.replica_loop
         await until(lambda: replica_loop.replica.leads and replica_loop.node.log.applied >= 2)
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    """Wait until a condition is true."""
-    async with asyncio.timeout(TIMEOUT_SECONDS):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.001)
 
 
 def opened(directory: Path) -> Stores:

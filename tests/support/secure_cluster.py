@@ -13,7 +13,7 @@ from raftsql_driver.conninfo import parse
 from raftsql_proto import users_pb2
 from raftsql_shell.admin import AdminClient
 from tests.support.certificates import Authority
-from tests.support.nodes import Node, call_admin, wait_until
+from tests.support.nodes import Cluster, call_admin
 from tests.support.ports import free_port
 
 PASSWORDS = {"root": "root's own word", "ann": "ann's own word", "eva": "eva's own word"}
@@ -46,13 +46,14 @@ class Secured:
         self.strangers = Authority(directory, "of-strangers")
         ports = [free_port_pair() for _ in range(count)]
         joins = ",".join(f"127.0.0.1:{port}" for port in ports)
-        self.nodes = []
+        self._cluster = Cluster(directory)
+        self.nodes = self._cluster.nodes
         for number, port in enumerate(ports, start=1):
             flags = self.flags(number)
             if number > 1:
                 flags += ["--join", joins]
             address, url = f"127.0.0.1:{port}", self.url(port, "root")
-            self.nodes.append(Node(directory / f"node{number}", *flags, address=address, url=url))
+            self._cluster.node(*flags, address=address, url=url)
 
     def flags(self, number: int) -> list[str]:
         """Return a node's command-line flags for TLS and the audit log."""
@@ -85,9 +86,7 @@ class Secured:
 
     def start(self) -> Secured:
         """Start the nodes, and wait until all of them are voters."""
-        for node in self.nodes:
-            node.start().wait_until_ready()
-        wait_until(lambda: len(self.voters()) == len(self.nodes), "every node to become a voter")
+        self._cluster.start()
         return self
 
     def voters(self) -> list[Any]:
@@ -139,5 +138,4 @@ class Secured:
 
     def stop(self) -> None:
         """Stop all nodes."""
-        for node in self.nodes:
-            node.close()
+        self._cluster.close()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -25,6 +24,7 @@ from raftsql.storage.files import Files
 from raftsql_proto import peers_pb2 as wire
 from tests.support.fake_nodes import DIALER
 from tests.support.ports import free_port
+from tests.support.waiting import until
 
 
 def parse_configuration(*flags: str, **environment: str) -> Configuration:
@@ -71,8 +71,5 @@ def join_request(*, learner: bool = True, priority: int = 0, **changes: Any) -> 
 async def wait_until_leader(server: NodeServer) -> None:
     assert server.replica_loop is not None
     replica = server.replica_loop.replica
-    async with asyncio.timeout(20):
-        while not (replica.is_confirmed_leader and server.authenticator.knows_users()):  # noqa: ASYNC110
-            await asyncio.sleep(0.001)
-        while replica.node.log.applied < replica.node.log.last.index:  # noqa: ASYNC110
-            await asyncio.sleep(0.001)
+    await until(lambda: replica.is_confirmed_leader and server.authenticator.knows_users())
+    await until(lambda: replica.node.log.applied == replica.node.log.last.index)

@@ -22,6 +22,7 @@ from raftsql.sql.commands import CommandKind, Restore, Statement, decode_result,
 from raftsql.storage.datadir import DataDir, Identity, is_data_dir
 from raftsql.storage.files import Files
 from raftsql_common.frames import decode_rows
+from tests.support.waiting import until
 
 WAIT_SECONDS = 20.0
 
@@ -73,8 +74,7 @@ class SingleNode:
     async def start(self) -> SingleNode:
         self.replica_loop.start()
         self.replica_loop.maintenance.cancel()  # Only the test writes to the log.
-        while not self.replica_loop.replica.leads:  # noqa: ASYNC110
-            await asyncio.sleep(0.001)
+        await until(lambda: self.replica_loop.replica.leads)
         return self
 
     async def __aenter__(self) -> SingleNode:

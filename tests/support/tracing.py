@@ -6,7 +6,6 @@ its own provider. All providers send their spans to the same exporter.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import cache
@@ -27,8 +26,7 @@ from raftsql.server.settings import ServeSettings
 from raftsql.storage.files import Files
 from tests.support.ports import free_port
 from tests.support.server import parse_settings
-
-STARTUP_TIMEOUT_SECONDS = 30.0
+from tests.support.waiting import until
 
 
 def provider(spans: InMemorySpanExporter) -> TracerProvider:
@@ -66,9 +64,7 @@ async def cluster(
                 "--data-dir", str(directory / f"node{number}"), "--listen", address, *join
             )
             servers.append(await stack.enter_async_context(_node(settings, spans, tls)))
-        async with asyncio.timeout(STARTUP_TIMEOUT_SECONDS):
-            while not _is_ready(servers):  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
+        await until(lambda: _is_ready(servers))
         yield servers
 
 

@@ -22,11 +22,7 @@ class Consoles:
         try:
             for _ in range(count):
                 self._start()
-            first = self.nodes[0]
-            first.wait_for(
-                lambda status: sum(member["voter"] for member in status["members"]) == count,
-                f"{count} voters",
-            )
+            self.cluster.start()
         except BaseException:
             self.cluster.close()
             raise

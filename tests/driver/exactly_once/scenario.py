@@ -27,7 +27,7 @@ LEADER_FAULTS: Final = {"kill": 5, "terminate": 1, "pause": 2}
 The pause outlasts the election timeout, so another leader has been elected when the node resumes.
 """
 PAUSE_S: Final = 1.2
-WAIT_S: Final = 30.0
+
 """Maximum time in seconds for a killed node to restart."""
 
 
@@ -115,14 +115,8 @@ class Scenario:
 
     def _wait_for_all(self) -> None:
         """Wait until every node responds. If a node has exited, fail with the end of its log."""
-        deadline = time.monotonic() + WAIT_S
-        for number, process in self.nodes.processes.items():
-            while not self.nodes.status(number):
-                has_exited = process.poll() is not None
-                if has_exited or time.monotonic() > deadline:
-                    log_tail = (self.nodes.directory / f"node{number}.log").read_text()[-2000:]
-                    raise AssertionError(f"node {number} is not responding:\n{log_tail}")
-                time.sleep(0.05)
+        for number in self.nodes.processes:
+            self.nodes.node(number).wait_for(bool, f"node {number} to respond")
 
     def _threads(self, first: int, stop: threading.Event) -> None:
         failures: list[BaseException] = []
