@@ -160,8 +160,8 @@ exactly-once: $(STAMP) ## Check retried writes while dropping responses and kill
 faults: $(STAMP) ## Inject faults into real nodes and check the histories (MINUTES=60)
 	$(BIN)/python -m tests.faults --mixed --minutes $(MINUTES) --report build/faults
 
-faults-mutants: $(STAMP) ## Check that the fault tests detect every injected bug
-	$(BIN)/python -m tests.faults --injected-bugs --weak-levels --jobs 2
+faults-mutants: $(STAMP) ## Check that the fault tests detect every injected bug (or only BUGS=a,b)
+	$(BIN)/python -m tests.faults --injected-bugs $(if $(BUGS),--inject $(BUGS),--weak-levels) --jobs 2
 
 soak: $(STAMP) ## Check for resource leaks under steady load (SOAK_MINUTES=30)
 	$(BIN)/python -m tests.faults.soak --minutes $(SOAK_MINUTES) --json build/soak.json --plot build/soak.svg

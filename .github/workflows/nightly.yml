@@ -9,35 +9,36 @@ permissions:
   contents: read
 
 jobs:
-  long:
-    name: make ${{ matrix.target }}
+  nightly:
     runs-on: ubuntu-latest
-    timeout-minutes: 150
-    strategy:
-      fail-fast: false
-      matrix:
-        target:
-          - faults MINUTES=60
-          - faults-mutants
-          - exactly-once MINUTES=20
-          - fuzz MINUTES=15
-          - simulate mutants SEEDS=5000
-          - soak
+    timeout-minutes: 350
     steps:
       - uses: actions/checkout@v5
       - uses: astral-sh/setup-uv@v7
       - run: sudo apt-get update && sudo apt-get install -y nftables
       - run: make .venv/.stamp PYTHON=3.13 && mkdir -p build
       # The fault tests need root to create network namespaces.
-      - run: sudo make ${{ matrix.target }}
+      - run: sudo --preserve-env env "PATH=$PATH" make test-nightly MINUTES=30
       - if: failure()
         run: sudo chown -R "$USER" build
       - if: failure()
         uses: actions/upload-artifact@v5
         with:
-          name: report-${{ strategy.job-index }}
+          name: reports
           path: build
           if-no-files-found: ignore
+
+  flaky-tests:
+    name: make test, ten times on a busy machine
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+      - uses: astral-sh/setup-uv@v7
+      - run: |
+          timeout 90m sh -c 'while :; do :; done' &
+          for _ in $(seq 10); do make test PYTHON=3.13; done
+          kill $!
 
   # Users don't install with constraints.txt, so they may get versions that it doesn't list yet.
   newest-dependencies:
@@ -47,4 +48,4 @@ jobs:
       - uses: actions/checkout@v5
       - uses: astral-sh/setup-uv@v7
       - run: make constraints UPGRADE=1 && git diff constraints.txt
-      - run: make test PYTHON=3.15
+      - run: make test-full PYTHON=3.15

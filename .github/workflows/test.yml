@@ -25,7 +25,7 @@ jobs:
   test:
     name: Python ${{ matrix.python }}
     runs-on: ubuntu-latest
-    timeout-minutes: 45
+    timeout-minutes: 30
     strategy:
       fail-fast: false
       matrix:
@@ -35,16 +35,7 @@ jobs:
       - uses: astral-sh/setup-uv@v7
       # Without the age command, the test that decrypts a backup with it is skipped.
       - run: sudo apt-get update && sudo apt-get install -y age
-      - run: make test PYTHON=${{ matrix.python }}
-
-  suites:
-    name: Fuzzers, floods, SQLAlchemy and Django
-    runs-on: ubuntu-latest
-    timeout-minutes: 45
-    steps:
-      - uses: actions/checkout@v5
-      - uses: astral-sh/setup-uv@v7
-      - run: make --keep-going fuzz test-floods test-sqlalchemy test-django ROUNDS=--ci PYTHON=3.13
+      - run: make test-full PYTHON=${{ matrix.python }}
 
   # Much of the test suite needs Linux, for example to read /proc or to create network namespaces.
   macos:
@@ -55,7 +46,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: astral-sh/setup-uv@v7
       - run: make .venv/.stamp PYTHON=3.13
-      - run: .venv/bin/pytest -q -n 3 -m "not e2e and not slow" tests/platforms tests/storage tests/engine tests/driver
+      - run: .venv/bin/pytest -q -n auto -m "not (e2e or slow or nightly)" tests/platforms tests/storage tests/engine tests/driver
       - name: Use a three-node cluster
         run: |
           .venv/bin/raftsql up > url.txt &
