@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import difflib
+import fnmatch
 import ipaddress
 import json
 import os
@@ -22,6 +23,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from raftsql.replica.timeouts import DEFAULT_TIMEOUTS, MAX_TIMEOUT_MS
+from raftsql.server import units
 
 T = TypeVar("T")
 
@@ -71,13 +73,17 @@ DATA_DIR: Final = Path("raftsql-data")
 
 
 class SettingType(msgspec.Struct, frozen=True):
-    """The type of a setting, which consists of a parser and a placeholder for --help."""
+    """The type of a setting, which consists of a parser, a placeholder and a formatter."""
 
     read: Callable[[Any], Any]
     metavar: str
+    format: Callable[[Any], str] = str
 
 
-def integer(unit: str = "", *, minimum: int = 1, maximum: int = 1 << 53) -> SettingType:
+MAX_INTEGER: Final = 1 << 53
+
+
+def integer(unit: str = "", *, minimum: int = 1, maximum: int = MAX_INTEGER) -> SettingType:
     """Return the setting type for an integer from `minimum` to `maximum`."""
 
     def read(raw: object) -> int:
@@ -86,19 +92,32 @@ def integer(unit: str = "", *, minimum: int = 1, maximum: int = 1 << 53) -> Sett
         except ValueError:
             expected = f"a whole number of {unit}" if unit else "a whole number"
             raise ValueError(f"invalid value: {raw!r}; expected {expected}") from None
-        if number < minimum:
-            raise ValueError(f"{number} is too small; the minimum is {minimum}")
-        if number > maximum:
-            raise ValueError(f"{number} is too large; the maximum is {maximum}")
-        return number
+        return _in_range(number, minimum, maximum, str)
 
-    return SettingType(read, "MS" if unit == "milliseconds" else "N")
+    return SettingType(read, "N")
 
 
-MS: Final = integer("milliseconds")
-SECONDS: Final = integer("seconds")
+def quantity(unit: units.Unit, *, minimum: int = 1) -> SettingType:
+    """Return the setting type for a size or a duration, which is stored as a number of `unit`."""
+
+    def read(raw: object) -> int:
+        return _in_range(unit.parse(str(raw)), minimum, MAX_INTEGER, unit.format)
+
+    return SettingType(read, "SIZE" if unit is units.BYTES else "DURATION", unit.format)
+
+
+def _in_range(number: int, minimum: int, maximum: int, show: Callable[[int], str]) -> int:
+    if number < minimum:
+        raise ValueError(f"{show(number)} is too small; the minimum is {show(minimum)}")
+    if number > maximum:
+        raise ValueError(f"{show(number)} is too large; the maximum is {show(maximum)}")
+    return number
+
+
+MS: Final = quantity(units.MILLISECONDS)
+SECONDS: Final = quantity(units.SECONDS)
 ENTRIES: Final = integer("entries")
-BYTES: Final = integer("bytes")
+BYTES: Final = quantity(units.BYTES)
 
 
 def choice(*names: str) -> SettingType:
@@ -190,7 +209,7 @@ class ServeSettings:
     http_sql: bool = _setting(False, SWITCH, "Serve SQL over HTTP on the --http address")
     console: bool = _setting(False, SWITCH, "Serve the web console on the --http address")
     console_idle_timeout_seconds: int = _setting(
-        1_800, SECONDS, "Time in seconds after which an idle console session is logged out"
+        1_800, SECONDS, "Time after which an idle console session is logged out"
     )
     node_id: int | None = _setting(
         None, integer(), "ID of this node (default: assigned when the node joins)"
@@ -215,8 +234,8 @@ class ServeSettings:
     )
     min_free_bytes: int = _reloadable(
         2 << 30,
-        integer("bytes", minimum=0),
-        "Disk space in bytes that writes must leave free, but at most a fifth of the disk",
+        quantity(units.BYTES, minimum=0),
+        "Disk space that writes must leave free, but at most a fifth of the disk",
     )
     max_read_workers: int = _reloadable(
         16,
@@ -225,16 +244,16 @@ class ServeSettings:
     )
     max_read_memory_bytes: int = _setting(
         1 << 30,
-        integer("bytes", minimum=64 << 20),
-        "Maximum memory of one read worker process in bytes. SQLite may use half of it",
+        quantity(units.BYTES, minimum=64 << 20),
+        "Maximum memory of one read worker process. SQLite may use half of it",
     )
-    heartbeat_interval_ms: int = _setting(75, MS, "Heartbeat interval in milliseconds")
+    heartbeat_interval_ms: int = _setting(75, MS, "Heartbeat interval")
     election_timeout_ms: int = _setting(
-        750, MS, "Minimum time in milliseconds without a leader before a voter starts an election"
+        750, MS, "Minimum time without a leader before a voter starts an election"
     )
-    lease_ms: int = _setting(300, MS, "Leader lease duration in milliseconds")
+    lease_ms: int = _setting(300, MS, "Leader lease duration")
     max_drift_ms: int = _setting(
-        30, integer("milliseconds", minimum=0), "Maximum clock drift per lease in milliseconds"
+        30, quantity(units.MILLISECONDS, minimum=0), "Maximum clock drift per lease"
     )
     max_log_entries: int = _reloadable(
         200_000, ENTRIES, "Compact the Raft log when it exceeds this number of entries"
@@ -245,12 +264,12 @@ class ServeSettings:
     max_log_bytes: int = _reloadable(
         512 << 20,
         BYTES,
-        "Compact the Raft log when it exceeds this size in bytes, keeping at most a quarter",
+        "Compact the Raft log when it exceeds this size, keeping at most a quarter",
     )
     transfer_bytes_per_second: int = _setting(
         0,
-        integer("bytes", minimum=0),
-        "Maximum rate in bytes per second for sending snapshots and restored files to other nodes,"
+        quantity(units.BYTES, minimum=0),
+        "Maximum rate per second for sending snapshots and restored files to other nodes,"
         " or 0 for no limit",
     )
     archive_to: str = _reloadable(
@@ -266,15 +285,15 @@ class ServeSettings:
         (), RECIPIENTS, "Public age keys to encrypt the archive to (default: no encryption)"
     )
     archive_interval_seconds: int = _reloadable(
-        10, SECONDS, "Interval in seconds between uploads of new writes to the archive"
+        10, SECONDS, "Interval between uploads of new writes to the archive"
     )
     archive_retention_days: int = _reloadable(
-        7, integer("days"), "Number of days for which the archive can restore any point in time"
+        7, quantity(units.DAYS), "Time for which the archive can restore any point in time"
     )
     verify_interval_seconds: int = _reloadable(
         3_600,
-        integer("seconds", minimum=0),
-        "Interval in seconds between comparisons of all nodes' checksums, or 0 to disable them",
+        quantity(units.SECONDS, minimum=0),
+        "Interval between comparisons of all nodes' checksums, or 0 to disable them",
     )
     max_ready_lag_entries: int = _reloadable(
         1_000, ENTRIES, "Maximum number of committed but unapplied entries before /readyz fails"
@@ -331,27 +350,27 @@ class ServeSettings:
         "Record OpenTelemetry spans for traced requests. OTEL_* variables configure the exporter",
     )
     statement_timeout_ms: int = _reloadable(
-        DEFAULT_TIMEOUTS.statement_ms, MS, "Maximum execution time of a statement in milliseconds"
+        DEFAULT_TIMEOUTS.statement_ms, MS, "Maximum execution time of a statement"
     )
     transaction_timeout_ms: int = _reloadable(
         DEFAULT_TIMEOUTS.transaction_ms,
         MS,
-        "Maximum time in milliseconds that a transaction may keep other writers waiting",
+        "Maximum time that a transaction may keep other writers waiting",
     )
     idle_transaction_timeout_ms: int = _reloadable(
         DEFAULT_TIMEOUTS.idle_ms,
         MS,
-        "Maximum time in milliseconds that a transaction may be idle while other writers wait",
+        "Maximum time that a transaction may be idle while other writers wait",
     )
     max_timeout_ms: int = _reloadable(
         MAX_TIMEOUT_MS,
         MS,
-        "Maximum value in milliseconds to which a connection may raise its own timeouts",
+        "Maximum value to which a connection may raise its own timeouts",
     )
     slow_statement_ms: int = _reloadable(
         1_000,
-        integer("milliseconds", minimum=0),
-        "Log statements that take longer than this many milliseconds, or 0 to log none",
+        quantity(units.MILLISECONDS, minimum=0),
+        "Log statements that take longer than this, or 0 to log none",
     )
 
     @property
@@ -364,13 +383,41 @@ SETTINGS: Final = tuple(
     Setting(item.name, default=item.default, **item.metadata) for item in fields(ServeSettings)
 )
 
+_GROUPS: Final = {
+    "Common settings": (
+        "data_dir", "listen", "advertise", "join", "bootstrap_expect", "secret_file", "insecure",
+    ),
+    "HTTP and the console": ("http*", "console*", "monitoring_http", "max_ready_lag_entries"),
+    "Security": ("tls_*", "peer_port_offset", "auth", "local_reads_group", "audit_log"),
+    "Point-in-time recovery": ("archive_*",),
+    "Logging and tracing": ("log_level", "log_format", "slow_statement_ms", "tracing"),
+    "Membership and elections": (
+        "node_id", "learner", "priority", "heartbeat_*", "election_*", "lease_ms", "max_drift_ms",
+    ),
+    "Statements and transactions": ("mode", "*_timeout_ms", "max_read_*"),
+    "Storage and replication": ("*",),
+}  # fmt: skip
+"""The headings in --help and in the reference, with patterns for the names of their settings."""
+
+
+def grouped_settings() -> dict[str, list[Setting]]:
+    """Return the settings by heading. Each setting is in the first group that matches its name."""
+    remaining = {setting.name: setting for setting in SETTINGS}
+    return {
+        title: [remaining.pop(name) for p in patterns for name in fnmatch.filter(remaining, p)]
+        for title, patterns in _GROUPS.items()
+    }
+
 
 def check(settings: ServeSettings) -> None:
     """Raise SettingsError if the settings conflict with each other or are unsafe."""
     if settings.heartbeat_interval_ms * 2 >= settings.lease_ms:
         raise SettingsError("lease_ms must be more than twice heartbeat_interval_ms")
     if settings.lease_ms > settings.election_timeout_ms:
-        raise SettingsError("lease_ms must not exceed election_timeout_ms")
+        raise SettingsError(
+            "lease_ms must not exceed election_timeout_ms, which is"
+            f" {MS.format(settings.election_timeout_ms)}; raise both, or shorten the lease"
+        )
     if settings.max_drift_ms >= settings.lease_ms:
         raise SettingsError("max_drift_ms must be less than lease_ms")
     if settings.bootstrap_expect and settings.bootstrap_expect > 1 and not settings.join:
@@ -519,8 +566,18 @@ class Configuration(msgspec.Struct, frozen=True):
     """Warnings about probable configuration mistakes, to be logged."""
 
 
+_EPILOG: Final = (
+    "A SIZE accepts the units KB, MB, GB and TB, which are powers of 1024. A DURATION accepts ms,"
+    " s, min, h and d. A plain number is in the unit that the setting's name contains. Each setting"
+    " can also be given as an environment variable, such as RAFTSQL_DATA_DIR, or in the --config"
+    " file."
+)
+
+
 def add_flags(parser: argparse.ArgumentParser) -> None:
     """Add a flag for every setting. A flag that is not given is parsed as None."""
+    parser.usage = "%(prog)s [options]"
+    parser.epilog = _EPILOG
     parser.add_argument(
         "--config", type=Path, metavar="FILE",
         help="TOML file with settings (default: $RAFTSQL_CONFIG)",
@@ -529,20 +586,20 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
         "--print-config", action="store_true",
         help="Print the effective settings and the source of each, and exit",
     )  # fmt: skip
-    for setting in SETTINGS:
-        default_text = _shown_default(setting)
-        text = setting.help + (f" (default: {default_text})" if default_text else "")
-        if setting.kind is SWITCH:
-            parser.add_argument(setting.flag, action="store_true", default=None, help=setting.help)
-        else:
-            parser.add_argument(
-                setting.flag, metavar=setting.kind.metavar, help=text.replace("%", "%%")
-            )
+    for title, settings in grouped_settings().items():
+        add = parser.add_argument_group(title).add_argument
+        for setting in settings:
+            default_text = _shown_default(setting)
+            text = setting.help + (f" (default: {default_text})" if default_text else "")
+            if setting.kind is SWITCH:
+                add(setting.flag, action="store_true", default=None, help=setting.help)
+            else:
+                add(setting.flag, metavar=setting.kind.metavar, help=text.replace("%", "%%"))
 
 
 def _shown_default(setting: Setting) -> str:
     is_unset = setting.default is False or setting.default in (None, (), "")
-    return "" if is_unset else str(setting.default)
+    return "" if is_unset else setting.kind.format(setting.default)
 
 
 def resolve(flags: argparse.Namespace, environment: Mapping[str, str]) -> Configuration:
@@ -659,9 +716,14 @@ def merge_reloaded(
 
 
 def table() -> str:
-    """Return the settings as a Markdown table for docs/reference/configuration.md."""
+    """Return the settings as Markdown tables for docs/reference/configuration.md."""
+    groups = grouped_settings().items()
+    return "\n\n".join(f"### {title}\n\n{_table(settings)}" for title, settings in groups)
+
+
+def _table(settings: list[Setting]) -> str:
     rows = ["| Setting | Description | Default | Reloadable |", "|---|---|---|---|"]
-    for setting in SETTINGS:
+    for setting in settings:
         default_text = _shown_default(setting)
         default = f"`{default_text}`" if default_text else ("off" if setting.kind is SWITCH else "")
         help_text = setting.help

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from itertools import chain
 from pathlib import Path
 
 import pytest
 
+from raftsql.cli.main import main
 from raftsql.server.settings import (
     SETTINGS,
+    grouped_settings,
     requires_login,
 )
 from tests.support.server import parse_settings, settings_error
@@ -42,6 +45,63 @@ def test_reads_file_named_by_environment(tmp_path: Path) -> None:
 def test_every_setting_has_help_and_a_field(setting) -> None:  # type: ignore[no-untyped-def]
     assert setting.help
     assert hasattr(parse_settings(), setting.name)
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "value"),
+    [
+        ("max_log_bytes", "512MB", 512 << 20),
+        ("max_log_bytes", "1.5 gib", 3 << 29),
+        ("max_log_bytes", "0.1KB", 102),
+        ("max_log_bytes", "4096", 4096),
+        ("election_timeout_ms", "2s", 2_000),
+        ("election_timeout_ms", "900", 900),
+        ("verify_interval_seconds", "1.5h", 5_400),
+        ("verify_interval_seconds", "0", 0),
+        ("archive_retention_days", "48h", 2),
+    ],
+)
+def test_sizes_and_durations_accept_units(tmp_path: Path, name: str, text: str, value: int) -> None:
+    file = tmp_path / "node.toml"
+    file.write_text(f'{name} = "{text}"')
+    assert getattr(parse_settings("--config", str(file)), name) == value
+    assert getattr(parse_settings("--" + name.replace("_", "-"), text), name) == value
+
+
+@pytest.mark.parametrize(
+    ("flag", "text", "hint"),
+    [
+        ("--max-log-bytes", "MB", "512MB"),
+        ("--max-log-bytes", "2s", "512MB"),
+        ("--max-log-bytes", "1.5", "512MB"),
+        ("--max-log-bytes", "9" * 30 + "TB", "the maximum is"),
+        ("--max-read-memory-bytes", "1MB", "the minimum is 64MiB"),
+        ("--lease-ms", "2MB", "2s"),
+        ("--lease-ms", "-2s", "the minimum is 1ms"),
+        ("--verify-interval-seconds", "500ms", "whole number of seconds"),
+    ],
+)
+def test_rejects_invalid_size_or_duration_with_hint(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], flag: str, text: str, hint: str
+) -> None:
+    assert main(["serve", "--data-dir", str(tmp_path / "node"), f"{flag}={text}"]) == 2
+    (error,) = capsys.readouterr().err.splitlines()
+    assert error.startswith(f"raftsql serve: {flag}: ")
+    assert hint in error
+    assert not (tmp_path / "node").exists()
+
+
+def test_defaults_in_help_are_valid_values() -> None:
+    for setting in SETTINGS:
+        if setting.kind.metavar in ("SIZE", "DURATION"):
+            assert setting.kind.read(setting.kind.format(setting.default)) == setting.default
+
+
+def test_groups_list_every_setting_once_with_common_ones_first() -> None:
+    groups = [[setting.name for setting in group] for group in grouped_settings().values()]
+    assert sorted(chain(*groups)) == sorted(setting.name for setting in SETTINGS)
+    assert {"data_dir", "listen", "join"} <= set(groups[0])
+    assert all(groups)
 
 
 def test_error_names_source_of_invalid_value(tmp_path: Path) -> None:
