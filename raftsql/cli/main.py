@@ -23,7 +23,7 @@ INTERRUPTED: Final = 130
 COMMANDS = {
     "serve": "Run a node",
     "up": "Run a local cluster for development",
-    "status": "Show the health of the cluster, or all details of a node with --json",
+    "status": "Show the health of the cluster and list its members",
     "members": "List the members of the cluster",
     "promote": "Promote a learner to a voter",
     "demote": "Demote a voter to a learner",
@@ -61,6 +61,13 @@ _SERVER_COMMANDS: Final = frozenset(
     }
 )
 """The commands that require `raftsql[server]`. Other commands require only `raftsql[shell]`."""
+
+_HINTS: Final = {
+    "dump": "use `raftsql backup --sql FILE`",
+    "init": "`raftsql up` starts a local cluster, and `raftsql serve` starts one node",
+    "shell": "run `raftsql` without a command to open the SQL shell",
+}
+"""Hints for commands that other databases have."""
 
 _PROMPT_PACKAGES: Final = frozenset({"prompt_toolkit", "pygments"})
 
@@ -157,19 +164,32 @@ def _main(arguments: list[str]) -> int:
         code = _command(arguments)
         sys.stdout.flush()
         return code
-    if arguments and arguments[0].isidentifier():
-        import difflib  # Imported only for a probable typo. The argument may also be a host name.
-
-        for suggestion in difflib.get_close_matches(arguments[0], COMMANDS, n=1, cutoff=0.7):
-            print(
-                f"raftsql: unknown command {arguments[0]!r}; did you mean {suggestion}? "
-                f"(To connect to a host with that name, use raftsql://{arguments[0]}/)",
-                file=sys.stderr,
-            )
-            return 2
+    if arguments and (problem := _unknown_command(arguments[0])):
+        print(f"raftsql: {problem}", file=sys.stderr)
+        return 2
     from raftsql_shell.program import main as shell
 
     return shell(arguments, COMMANDS)
+
+
+def _unknown_command(word: str) -> str:
+    """Return an error message if `word` is a mistaken command rather than a host or an option."""
+    if word.startswith("-") or not word.replace("-", "_").isidentifier():
+        return ""
+    import difflib  # Imported here because most command lines have a URL or no argument.
+    import socket
+
+    for suggestion in difflib.get_close_matches(word, COMMANDS, n=1, cutoff=0.7):
+        return (
+            f"unknown command {word!r}; did you mean {suggestion}? "
+            f"(To connect to a host with that name, use raftsql://{word}/)"
+        )
+    try:
+        socket.getaddrinfo(word, None)
+    except (OSError, UnicodeError):
+        hint = _HINTS.get(word, "`raftsql --help` lists the commands")
+        return f"unknown command or host {word!r}; {hint}"
+    return ""
 
 
 def _print_version() -> None:
@@ -212,7 +232,6 @@ def _command(arguments: list[str]) -> int:
 
 
 def _serve(parser: argparse.ArgumentParser, arguments: list[str]) -> int:
-    gc.disable()  # Imports create no garbage. `serve.run` enables the collector again.
     from raftsql.server import settings
 
     settings.add_flags(parser)
@@ -225,6 +244,7 @@ def _serve(parser: argparse.ArgumentParser, arguments: list[str]) -> int:
     if options.print_config:
         print(settings.format_configuration(configuration))
         return 0
+    gc.disable()  # Imports create no garbage. `serve.run` enables the collector again.
     from raftsql.server import serve
 
     return serve.run(configuration, lambda: settings.resolve(options, os.environ))

@@ -9,6 +9,7 @@ import socket
 import subprocess
 import sys
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -108,15 +109,33 @@ def press_ctrl_d(_prompt: str) -> str:
 
 
 @pytest.mark.parametrize(
-    ("typo", "command"), [("stat", "status"), ("statsu", "status"), ("server", "serve")]
+    ("typo", "command"), [("stat", "status"), ("stauts", "status"), ("server", "serve")]
 )
 def test_suggests_command_for_typo(
     typo: str, command: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main([typo]) == 2
-    stderr = capsys.readouterr().err
+    (stderr,) = capsys.readouterr().err.splitlines()
     assert f"did you mean {command}?" in stderr
     assert f"raftsql://{typo}/" in stderr
+
+
+@pytest.mark.parametrize(
+    ("word", "hint"), [("dump", "backup --sql"), ("init", "raftsql up"), ("add-node", "--help")]
+)
+def test_word_that_is_neither_command_nor_host_gets_hint(
+    word: str, hint: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("socket.getaddrinfo", Mock(side_effect=socket.gaierror))
+    assert main([word, "argument"]) == 2
+    (error,) = capsys.readouterr().err.splitlines()
+    assert f"unknown command or host {word!r}" in error
+    assert hint in error
+
+
+def test_shell_connects_to_bare_host_name(logins: list[tuple[str, str, str]]) -> None:
+    assert main(["localhost"]) == 3
+    assert logins == [("localhost:4001", "", "")]
 
 
 @pytest.mark.parametrize("number", ["three", "0", "-3", str(1 << 64)])
