@@ -9,6 +9,7 @@ certificates that only this cluster trusts.
 from __future__ import annotations
 
 import argparse
+import os
 import shlex
 import signal
 import socket
@@ -28,8 +29,8 @@ from raftsql.storage.files import Files
 PEER_PORT_OFFSET = 1_000
 """The default offset from a node's client port to its peer port in `raftsql serve`."""
 
-CONSOLE_PORT_OFFSET = 4_000
-"""The offset from a node's port to its console port."""
+HTTP_PORT_OFFSET = 4_000
+"""The offset from a node's port to its HTTP port, which serves the console and SQL."""
 
 START_TIMEOUT_SECONDS = 30.0
 
@@ -60,7 +61,9 @@ FLAGS: Final[Flags] = {
         "help": "Directory for the data and logs of all nodes (default: raftsql-data)",
     },
     **switch("--tls", "Use TLS, with certificates for localhost generated in the data directory"),
-    **switch("--console", f"Serve each node's web console on its port + {CONSOLE_PORT_OFFSET}"),
+    **switch("--console", f"Serve each node's web console on its port + {HTTP_PORT_OFFSET}"),
+    **switch("--http-sql", f"Serve SQL over HTTP on each node's port + {HTTP_PORT_OFFSET}"),
+    **switch("--local-reads", "Let processes of your Unix group read the nodes' database files"),
     **switch("--shell", "Open the SQL shell, and stop the cluster when the shell exits"),
 }
 
@@ -76,7 +79,8 @@ def run(name: str, parser: argparse.ArgumentParser, arguments: list[str]) -> int
     """Start the nodes, wait until they accept writes, print the URL, and run until stopped."""
     add_arguments(parser, FLAGS)
     options = parser.parse_args(arguments)
-    offsets = [PEER_PORT_OFFSET] * options.tls + [CONSOLE_PORT_OFFSET] * options.console
+    has_http = options.console or options.http_sql
+    offsets = [PEER_PORT_OFFSET] * options.tls + [HTTP_PORT_OFFSET] * has_http
     if problem := _port_problem(options, max(offsets, default=0)):
         print(f"raftsql up: {problem}", file=sys.stderr)
         return 2
@@ -127,26 +131,38 @@ def _run(options: argparse.Namespace, ports: list[int], nodes: Nodes) -> int:
         )
     certificates = certificates_in(directory / "certificates") if options.tls else None
     url = _url(addresses, certificates)
-    consoles = [f"127.0.0.1:{port + CONSOLE_PORT_OFFSET}" for port in ports]
+    http_addresses = [f"127.0.0.1:{port + HTTP_PORT_OFFSET}" for port in ports]
     # Wait only for new nodes to become voters. Existing nodes may have been demoted or removed.
     new = {
         address
         for number, address in enumerate(addresses, 1)
         if not (directory / f"node{number}" / "identity").exists()
     }
-    for number, console in enumerate(consoles, 1):
+    for number, http_address in enumerate(http_addresses, 1):
         flags = certificates.flags() if certificates is not None else []
-        if options.console:
-            flags += ["--http", console, "--console"]
-        nodes.append(_start(number, addresses, directory, flags))
+        nodes.append(_start(number, addresses, directory, flags + _features(options, http_address)))
     _wait_until_writable(nodes, url, directory, new)
     print(url, flush=True)
+    http_url = f"{'https' if options.tls else 'http'}://{http_addresses[0]}"
     if options.console:
-        scheme = "https" if options.tls else "http"
-        print(f"console of node 1: {scheme}://{consoles[0]}/console/", flush=True)
+        print(f"console of node 1: {http_url}/console/", flush=True)
+    if options.http_sql:
+        print(f"SQL over HTTP on node 1: {http_url}/query", flush=True)
+    if options.local_reads:
+        print(f"local reads from node 1: replica={(directory / 'node1').absolute()}", flush=True)
     if options.shell:
         return _shell(url, nodes, directory)
     return _supervise(nodes, directory, threading.Event(), sys.stderr)
+
+
+def _features(options: argparse.Namespace, http_address: str) -> list[str]:
+    """Return the flags of `raftsql serve` for the optional features that were requested."""
+    flags = ["--console"] * options.console + ["--http-sql"] * options.http_sql
+    if flags:
+        flags += ["--http", http_address]
+    if options.local_reads:
+        flags += ["--local-reads-group", str(os.getegid())]
+    return flags
 
 
 def _orphaned_pids(directory: Path) -> str:

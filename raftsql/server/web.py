@@ -16,8 +16,8 @@ import uvicorn
 from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 from starlette.applications import Starlette
 from starlette.requests import Request
-from starlette.responses import PlainTextResponse, Response
-from starlette.routing import Route
+from starlette.responses import PlainTextResponse, RedirectResponse, Response
+from starlette.routing import BaseRoute, Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from raftsql.net.tls import HTTP1
@@ -70,11 +70,16 @@ def application(node: NodeServer, console: Console | None, sql: Api | None) -> A
     async def metrics(_: Request) -> Response:
         return PlainTextResponse(node.metrics(), media_type=CONTENT_TYPE_PLAIN_0_0_4)
 
-    console_routes = []
+    async def to_console(_: Request) -> Response:
+        return RedirectResponse("/console/")
+
+    console_routes: list[BaseRoute] = []
     if console is not None:
         from raftsql.console.app import mount
 
         console_routes.append(mount(console))
+        if sql is None:  # Otherwise the SQL API lists all endpoints there.
+            console_routes.append(Route("/", to_console))
     routes = Starlette(
         routes=[
             Route("/livez", livez),

@@ -7,7 +7,7 @@ import signal
 import socket
 import subprocess
 import sys
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from urllib.parse import quote
 from urllib.request import urlopen
@@ -238,9 +238,26 @@ def test_prints_console_url(tmp_path: Path) -> None:
         name, _, page = process.stdout.readline().strip().partition(": ")
         assert "console" in name
         first = int(parse(url).nodes[0].rpartition(":")[2])
-        assert page == f"http://127.0.0.1:{first + up.CONSOLE_PORT_OFFSET}/console/"
-        with urlopen(page, timeout=20) as response:
+        assert page == f"http://127.0.0.1:{first + up.HTTP_PORT_OFFSET}/console/"
+        with urlopen(page.removesuffix("console/"), timeout=20) as response:
+            assert response.url == page, "the root must redirect to the console"
             assert b"<html" in response.read()
+    finally:
+        assert stop(process, signal.SIGTERM) == 0
+
+
+def test_enables_sql_over_http_and_local_reads(tmp_path: Path) -> None:
+    process, url = start(tmp_path, 0, "--nodes", "1", "--http-sql", "--local-reads")
+    try:
+        assert url, process.communicate(timeout=20)[1]
+        assert process.stdout is not None
+        endpoint = process.stdout.readline().strip().partition(": ")[2]
+        replica = process.stdout.readline().strip().partition("replica=")[2]
+        urlopen(endpoint, b'{"sql": "CREATE TABLE t AS SELECT 7"}', timeout=20).close()
+        with closing(client.connect(url, replica=replica, consistency="session")) as connection:
+            connection.read_barrier()
+            cursor = connection.execute("SELECT * FROM t")
+            assert (cursor.fetchall(), cursor.is_local) == ([(7,)], True)
     finally:
         assert stop(process, signal.SIGTERM) == 0
 
