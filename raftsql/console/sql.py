@@ -32,13 +32,14 @@ from raftsql.http.messages import (
     while_connected,
 )
 from raftsql.net.loopback import release
-from raftsql.sql.admission import StatementInfo, statement_info
+from raftsql.sql.admission import statement_info
 from raftsql.sql.classify import (
     Deterministic,
     Mode,
     Pinned,
     Rejected,
     StatementKind,
+    ValidationResult,
     rejection_message,
 )
 from raftsql_common.tokens import WORD, ScriptStatement, split, tokenize
@@ -331,20 +332,23 @@ def validate_script(sql: str, mode: Mode) -> list[dict[str, Any]]:
     validated = []
     for statement in islice(split(sql), MAX_STATEMENTS):
         info = statement_info(statement.text, mode)
+        validation = info.validation
+        if isinstance(validation, Pinned) and info.kind is StatementKind.READ:
+            validation = Deterministic()  # A query runs on one node, and is never replicated.
         validated.append(
             {
                 "start": statement.start,
                 "end": statement.end,
                 "kind": info.kind.value,
-                "status": STATUS_NAMES[type(info.validation)],
-                "spans": _spans(info, statement.start),
+                "status": STATUS_NAMES[type(validation)],
+                "spans": _spans(validation, statement),
             }
         )
     return validated
 
 
-def _spans(info: StatementInfo, start: int) -> list[dict[str, Any]]:
-    match info.validation:
+def _spans(validation: ValidationResult, statement: ScriptStatement) -> list[dict[str, Any]]:
+    match validation:
         case Pinned(calls):
             spans = [(c.position, len(c.name), PINNED, "") for c in calls]
         case Rejected(_, position, length, reason, hint):
@@ -353,9 +357,9 @@ def _spans(info: StatementInfo, start: int) -> list[dict[str, Any]]:
             spans = []
     return [
         {
-            "start": start + position,
-            "end": start + position + length,
-            "text": info.text[position : position + length][:200],
+            "start": statement.start + position,
+            "end": statement.start + position + length,
+            "text": statement.text[position : position + length][:200],
             "reason": reason,
             "hint": hint,
         }

@@ -150,6 +150,11 @@ def test_validation_spans_are_relative_to_whole_script() -> None:
     assert [span["text"] for span in statements[1]["spans"]] == ["random", "datetime"]
 
 
+def test_validation_does_not_call_a_query_replicated() -> None:
+    (query,) = validate_script("SELECT random()", Mode.PINNED)
+    assert (query["status"], query["spans"]) == ("pure", [])
+
+
 def test_validation_honors_strict_mode() -> None:
     sql = "INSERT INTO t VALUES (random())"
     assert validate_script(sql, Mode.PINNED)[0]["status"] == "pinned"

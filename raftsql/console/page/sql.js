@@ -438,7 +438,7 @@ class Validator {
         ` ${reason}.${hint ? ` Instead, ${hint}.` : ''}`)),
       flagged.length > MAX_MESSAGES ? h('p', {}, `and ${flagged.length - MAX_MESSAGES} more`) : null,
       statements.length > 0 && flagged.length === 0
-        ? h('p', {}, h('b', { class: 'pure' }, 'pure'), 'the result is the same on every node') : null);
+        ? h('p', {}, h('b', { class: 'pure' }, 'pure'), 'no time or random number needs to be replicated') : null);
   }
 }
 

@@ -94,7 +94,7 @@ def _action(page: Browser, nodes: Consoles) -> None:
 def _sql(page: Browser, nodes: Consoles) -> None:
     page.open(nodes.pages[0], "#sql").run_sql(QUERY)
     page.until(lambda: len(page.cells()) == 4, "four rows")
-    page.see("the same on every node", ".validation")
+    page.see("needs to be replicated", ".validation")
 
 
 def _error(page: Browser, nodes: Consoles) -> None:

@@ -279,7 +279,7 @@ def test_marks_pinned_and_rejected_spans(page: Browser) -> None:
     assert "ATTACH" in marked(page, "rejected")
     assert "Instead, " in page.text(".validation")
     page.write("SELECT 1")
-    page.see("the same on every node", ".validation")
+    page.see("needs to be replicated", ".validation")
 
 
 @pytest.mark.nightly
