@@ -243,6 +243,8 @@ OperationalError."""
 
 def from_sqlite(code: int, message: str, position: int = -1) -> DatabaseError:
     """Return the exception for an error that SQLite reported."""
+    if message == 'near "%": syntax error':  # Probably SQL for psycopg or a MySQL driver.
+        message += "; placeholders are ? and :name, not %s and %(name)s"
     error = _BY_CODE.get(code & 0xFF, OperationalError)(message)
     error.sqlite_errorcode = code
     error.sqlite_errorname = NAMES.get(code) or NAMES.get(code & 0xFF, "unknown")

@@ -1,4 +1,4 @@
-"""Connection pools for threads and for asyncio, with the same API as psycopg_pool.
+"""Connection pools for threads and for asyncio, with a subset of psycopg_pool's API.
 
 Connections share their sockets and are cheap to create, so a pool doesn't improve performance. A
 pool limits the number of concurrent transactions, and serves waiting callers in order of arrival.
@@ -215,7 +215,7 @@ platform.register_at_fork(after_in_child=_after_fork_in_child)
 
 
 class ConnectionPool(_Pool[Connection, None]):
-    """A thread-safe pool of connections, with the same API as psycopg_pool.
+    """A thread-safe pool of connections, with a subset of psycopg_pool's API.
 
     Use a pool to limit the number of concurrent transactions. A pool doesn't improve performance.
     Connections are created on demand. `with pool:` opens the pool, and closes it after the block.

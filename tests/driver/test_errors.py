@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pickle
 import sqlite3
+from contextlib import closing
 
 import pytest
 
@@ -55,6 +56,17 @@ def test_error_code_and_name_match_sqlite3() -> None:
     database.close()
     ours = from_sqlite(theirs.value.sqlite_errorcode, "")
     assert ours.sqlite_errorname == theirs.value.sqlite_errorname
+
+
+@pytest.mark.parametrize(
+    ("sql", "has_hint"), [("SELECT %s", True), ("SELECT %(name)s", True), ("SELECT )", False)]
+)
+def test_suggests_question_mark_for_percent_placeholder(sql: str, has_hint: bool) -> None:
+    with closing(sqlite3.connect(":memory:")) as database, pytest.raises(sqlite3.Error) as caught:
+        database.execute(sql)
+    message = str(from_sqlite(sqlite3.SQLITE_ERROR, str(caught.value)))
+    assert message.startswith(str(caught.value))
+    assert ("?" in message) == has_hint
 
 
 def test_error_includes_position_in_statement() -> None:
