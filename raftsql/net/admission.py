@@ -199,9 +199,9 @@ def rejection_error(info: StatementInfo) -> Failed:
             message = f'near "{token}": syntax error'
         case _:
             return Failed(ErrorCode.NONDETERMINISTIC, 0, info.message, validation.position)
-    return Failed(
-        ErrorCode.SQL, apsw.SQLITE_ERROR, f"{message}. {info.message}", validation.position
-    )
+    if validation.alternative != classify.ANY_STATEMENT:
+        message += f"; {validation.alternative}"
+    return Failed(ErrorCode.SQL, apsw.SQLITE_ERROR, message, validation.position)
 
 
 def validation_frame(request: int, info: StatementInfo) -> ValidationResult:

@@ -114,6 +114,9 @@ def rejection_message(text: str, rejected: Rejected) -> str:
 UNKNOWN_STATEMENT: Final = "unknown statement type"
 """The reason for rejecting SQL that does not start like any SQLite statement."""
 
+ANY_STATEMENT: Final = "start with SELECT, INSERT, UPDATE, DELETE or CREATE"
+"""The alternative to an unknown statement that has no equivalent here, such as a typo."""
+
 _ALTERNATIVES: Final = {
     "COPY": "use the shell's .import and .once commands",
     "DESC": "use PRAGMA table_info(name)",
@@ -220,10 +223,8 @@ def classify(tokens: list[Token]) -> Classification:
             reject(tokens, 0, first, _ATTACHED_DATABASE)
         case first:
             label = first if first.isascii() and 0 < len(first) <= 40 else "the statement"
-            default = "start with SELECT, INSERT, UPDATE, DELETE or CREATE"
-            reject(
-                tokens, 0, label, Explanation(UNKNOWN_STATEMENT, _ALTERNATIVES.get(first, default))
-            )
+            alternative = _ALTERNATIVES.get(first, ANY_STATEMENT)
+            reject(tokens, 0, label, Explanation(UNKNOWN_STATEMENT, alternative))
 
 
 _LOCAL_FILE: Final = Explanation("it writes a file on only one node", "run `raftsql backup FILE`")

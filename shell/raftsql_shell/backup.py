@@ -30,7 +30,7 @@ PART_BYTES: Final = 960 << 10
 
 
 def backup(admin: AdminClient, path: Path, *, force: bool) -> Any:
-    """Back up the database to `path`, and return the metadata that `receive` returns."""
+    """Back up the database to `path`, and return the backup's log index, size and digest."""
     check_unencrypted_name(str(path))
     path = path.resolve()  # If the path is a symbolic link, replace its target.
     check_target(path, force=force)
@@ -147,11 +147,11 @@ def check_unencrypted_name(name: str) -> None:
 def check_name(path: Path) -> None:
     """Reject a backup destination if a SQLite WAL or journal file exists for that path.
 
-    SQLite would apply the leftover file to the new backup, and corrupt the backup.
+    SQLite would corrupt the new backup by applying the leftover file to it.
     """
     if unmerged := _unmerged_file(path):
         raise CommandError(
-            f"{unmerged} exists, and SQLite would apply it to the backup and corrupt the backup;"
+            f"{unmerged} exists, and SQLite would corrupt the backup by applying that file;"
             f" choose another path, or close the old database and move {unmerged.name} elsewhere"
         )
 

@@ -42,7 +42,7 @@ def main(arguments: Sequence[str], subcommands: Mapping[str, str] | None = None)
         print(f"raftsql: {error}", file=sys.stderr)
         return USAGE
     except errors.Error as error:
-        print(f"raftsql: cannot connect: {error}", file=sys.stderr)
+        print(f"raftsql: {error}", file=sys.stderr)
         return UNREACHABLE
     try:
         return _run(session, options)

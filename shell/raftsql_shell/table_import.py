@@ -127,7 +127,7 @@ class Import:
         try:
             rows, columns = self._prepare_table()
         except LineError as error:
-            raise self._failure(error.line, str(error)) from None
+            raise self._failure(f"line {error.line}", str(error)) from None
         column_list = ",".join(quote_name(column) for column in columns)
         placeholders = ",".join("?" * len(columns))
         sql = f"INSERT INTO {quote_name(self._table)}({column_list}) VALUES({placeholders})"
@@ -244,7 +244,7 @@ class Import:
         if chunk and not (bad and self._options.atomic):
             yield chunk
         if bad is not None:
-            raise self._failure(bad.line, str(bad)) from None
+            raise self._failure(f"line {bad.line}", str(bad)) from None
 
     def _send(self, sql: str, chunk: list[NumberedRow]) -> None:
         first, last = chunk[0][0], chunk[-1][0]
@@ -262,13 +262,13 @@ class Import:
             self.rows += written
             line = chunk[written][0]
             is_exact = line == last or error.row == written
-            reason = str(error) if is_exact else f"between this line and line {last}: {error}"
+            place = f"line {line}" if is_exact else f"lines {line} to {last}"
             is_open = self._connection.in_transaction and not self._connection.transaction_lost
             rolled_back = in_transaction and not is_open
-            raise self._failure(line, reason, rolled_back=rolled_back) from error
+            raise self._failure(place, str(error), rolled_back=rolled_back) from error
         self.rows += len(chunk)
 
-    def _failure(self, line: int, reason: str, *, rolled_back: bool = False) -> CommandError:
+    def _failure(self, place: str, reason: str, *, rolled_back: bool = False) -> CommandError:
         """Return the error for a failed import, stating which rows were imported."""
         rows = pluralize(self.rows, "earlier row")
         if self._options.atomic:
@@ -279,7 +279,7 @@ class Import:
             outcome = f"stopped with {rows} in the open transaction"
         else:
             outcome = f"stopped with {rows} imported"
-        return CommandError(f"{self._path.name}, line {line}: {reason}; {outcome}")
+        return CommandError(f"{self._path.name}, {place}: {reason}; {outcome}")
 
 
 # File parsers. Files are decoded line by line, so that a decoding error has a line number.

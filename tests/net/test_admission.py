@@ -171,3 +171,8 @@ def test_syntax_errors_use_sqlite_wording(validator: Admission, sql: str, prefix
     failed = rejected(validator, single(sql))
     assert (failed.error_code, failed.code) == (ErrorCode.SQL, 1)
     assert failed.message.startswith(prefix)
+
+
+def test_syntax_error_has_hint_only_for_statement_of_another_database(validator: Admission) -> None:
+    assert rejected(validator, single("selec 1")).message == 'near "selec": syntax error'
+    assert "; use DELETE FROM" in rejected(validator, single("TRUNCATE t")).message

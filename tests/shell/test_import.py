@@ -131,7 +131,7 @@ def test_reports_line_range_of_constraint_violation(
     server: ShellServer, table: CapturingShell, tmp_path: Path
 ) -> None:
     output = load(table, tmp_path / "t.csv", "1,x\n2,y\n2,z\n")
-    assert "t.csv, line 1: between this line and line 3: UNIQUE constraint failed: t.a" in output
+    assert "t.csv, lines 1 to 3: UNIQUE constraint failed: t.a" in output
     assert " 0 earlier rows imported" in output
     assert rows(server) == []
 
@@ -324,7 +324,7 @@ def test_failed_import_reports_true_row_count(
     table.session.connection.commit()
     assert len(rows(server)) == loaded
     assert f"with {loaded:,} earlier rows" in output
-    assert f"line {loaded + 1}:" in output
+    assert (f"line {loaded + 1}:" if in_transaction else f"lines {loaded + 1} to ") in output
 
 
 def test_import_reports_no_rows_if_its_transaction_is_lost(

@@ -117,7 +117,7 @@ def test_invalid_url_exits_with_2() -> None:
 def test_unreachable_cluster_exits_with_3() -> None:
     result = run("raftsql://127.0.0.1:9/?connect_timeout=2", "-c", "SELECT 1")
     assert (result.returncode, result.stdout) == (3, "")
-    assert "cannot connect" in result.stderr
+    assert result.stderr.count("cannot connect") == 1
 
 
 def test_reads_url_from_environment(server: ShellServer) -> None:
