@@ -47,6 +47,10 @@ FAILOVERS = {
     "failover-freeze": "Failover, leader frozen",
 }
 TITLES = {scenario.name: scenario.title for scenario in plan.comparisons()} | FAILOVERS
+SUMMARY = [
+    "insert-1", "insert-processes", "insert-tasks", "read-1", "read-processes", "tpc-b", *FAILOVERS,
+]  # fmt: skip
+"""The scenarios in the README. They must include workloads in which raftsql loses."""
 TRANSACTIONS = [each.name for each in plan.comparisons() if CONCURRENT in each.systems]
 LARGE_OPERATIONS = {"backup": "Backup", "restore": "Restoring a backup", "join": "Joining a node"}
 
@@ -101,77 +105,63 @@ def _median(cell: Cell | None) -> str:
     return "" if cell is None else "failed" if cell.error else number(cell.median)
 
 
-def _is_better(cell: Cell | None, ours: Cell | None) -> bool:
-    if cell is None or cell.error or ours is None:
-        return False
-    if ours.error:
-        return True
-    return cell.median < ours.median if cell.unit == "s" else cell.median > ours.median
-
-
 def _cells(results: Results, scenario: str) -> list[Cell]:
     return [cell for cell in results.cells if cell.scenario == scenario]
 
 
-def conditions(results: Results) -> str:
-    """Return a paragraph with the conditions of the runs that compared systems."""
-    keys = {cell.run for cell in results.cells if cell.scenario in TITLES}
+def _setup(results: Results, scenarios: Iterable[str]) -> tuple[dict[str, str], str] | None:
+    """Return the conditions of the latest measurement of these scenarios, and a description."""
+    keys = sorted({cell.run for scenario in scenarios for cell in _cells(results, scenario)})
     if not keys:
+        return None
+    run = results.runs[keys[-1]]
+    lengths = dict.fromkeys(results.runs[key]["Turns"] for key in keys)
+    repetitions = " or ".join(length.replace(" of ", " runs of ") for length in lengths)
+    return run, (
+        "Each system ran three nodes. All nodes and Python clients shared one machine with "
+        f"{run['Cores']} cores. Each rate is the median of {repetitions}."
+    )
+
+
+def conditions(results: Results) -> str:
+    """Return a paragraph with the conditions under which the systems were compared."""
+    if (setup := _setup(results, TITLES)) is None:
         return NOT_MEASURED
-    run = results.runs[max(keys)]
-    lengths = dict.fromkeys(results.runs[key]["Turns"] for key in sorted(keys))
-    turns = " or ".join(length.replace(" of ", " turns of ") for length in lengths)
+    run, description = setup
+    date = max(cell.run for cell in results.cells if cell.scenario in TITLES).split()[0]
     versions = [name for name in run if name.startswith((RAFTSQL, RQLITE, ETCD, POSTGRESQL))]
     text = (
-        f"Measured on {max(keys).split()[0]} with {', '.join(versions)}. Each system ran three "
-        "nodes, and stored every write on two of them before acknowledging it. All nodes and "
-        f"Python clients shared one machine with {run['Cores']} cores and one disk. The data sets "
-        f"fit in memory. Each rate is the median of {turns}."
+        f"Measured on {date} with {', '.join(versions)}. {description} Every write was stored on "
+        "two nodes before it was acknowledged. The nodes shared one disk, and the data sets fit "
+        "in memory."
     )
     if round_trip := run.get(f"Idle round trip, {DELAYED}"):
         text += (
-            ' The "1 ms" network delays client and peer links. In the latest run, its idle round'
-            f" trip was {round_trip}."
+            ' The "1 ms" network delays client and peer links. In the latest measurement, its idle'
+            f" round trip was {round_trip}."
         )
     return text
 
 
 def summary(results: Results) -> str:
-    """Return the main comparison. Every result that beats raftsql is bold."""
+    """Return the README's comparison: the SUMMARY scenarios on the delayed network."""
 
-    def text(scenario: str, system: str) -> str:
-        parts = []
-        for network in NETWORKS:
-            if cell := results.find(scenario, network, system):
-                is_loss = _is_better(cell, results.find(scenario, network, RAFTSQL))
-                is_peer = not system.startswith(RAFTSQL)
-                parts.append(f"**{_median(cell)}**" if is_loss and is_peer else _median(cell))
-        return " / ".join(parts)
+    def result(scenario: str, system: str) -> str:
+        # rqlite is represented by whichever of its clients was faster.
+        clients = [RQLITE, RQLITE_RAW] if system == RQLITE else [system]
+        cells = [cell for each in clients if (cell := results.find(scenario, DELAYED, each))]
+        best = max(cells, key=lambda cell: 0 if cell.error else cell.median, default=None)
+        return _median(best) or "n/a"
 
-    rows = []
-    for scenario, title in TITLES.items():
-        if not (cells := _cells(results, scenario)):
-            continue
-        rows.append([f"{title} ({cells[0].unit})", *(text(scenario, s) for s in plan.REPLICATED)])
-        for system in dict.fromkeys(cell.system for cell in cells):
-            if system not in plan.REPLICATED:
-                family, _, variant = system.partition(", ")
-                values = [text(scenario, system) if s == family else "" for s in plan.REPLICATED]
-                if system == SQLITE:
-                    rows.append([f"↳ plain SQLite file: {text(scenario, system)}", *values])
-                else:
-                    rows.append([f"↳ {variant}", *values])
-    if not rows:
+    rows = [
+        [f"{TITLES[scenario]} ({ours.unit})", *(result(scenario, s) for s in plan.REPLICATED)]
+        for scenario in SUMMARY
+        if (ours := results.find(scenario, DELAYED, RAFTSQL))
+    ]
+    if not rows or (setup := _setup(results, SUMMARY)) is None:
         return NOT_MEASURED
-    legend = (
-        "Each cell shows **loopback / 1 ms round trip**. A result is bold if it beats raftsql's "
-        "default configuration, even if the difference is within the spread of the turns. "
-        "raftsql's default reads rely on a leader lease. rqlite and etcd were measured with "
-        "linearizable reads, which contact a majority, as raftsql's quorum reads do. The TPC "
-        "workloads are derived from the specifications, are not audited, and are not comparable "
-        "with published TPC results."
-    )
-    return "\n\n".join([conditions(results), legend, table(["Workload", *plan.REPLICATED], rows)])
+    comparison = table(["Workload", *plan.REPLICATED], rows)
+    return f"{comparison}\n\n{setup[1]} The network had a simulated round trip of 1 ms."
 
 
 def targets(results: Results) -> str:

@@ -31,18 +31,18 @@ def test_page_is_up_to_date(page: str) -> None:
     assert (ROOT / page).read_text() == expected, "run `make bench-docs`"
 
 
-def test_summary_marks_losses_and_failures() -> None:
+def test_summary_shows_one_network_with_failures_and_faster_rqlite_client() -> None:
+    def delayed(system: str, *values: float, error: str = "") -> Cell:
+        return Cell("insert-1", DELAYED, system, "today", values=list(values), error=error)
+
     cells = [
-        cell("ycsb-a", RAFTSQL, 100, 200, 900),
-        cell("ycsb-a", RQLITE, 300),
-        cell("ycsb-a", ETCD, error="timeout"),
-        cell("failover-kill", RAFTSQL, 2, unit="s"),
-        cell("failover-kill", RQLITE, 3, unit="s"),
-        cell("failover-kill", ETCD, 1, unit="s"),
+        cell("insert-1", RAFTSQL, 5_000),
+        delayed(RAFTSQL, 100, 200, 900),
+        delayed(RQLITE, 150),
+        delayed(RQLITE_RAW, 300),
+        delayed(ETCD, error="timeout"),
     ]
-    summary = report.summary(Results(RUNS, cells))
-    assert "| 200 | **300** | failed |" in summary
-    assert "| 2 | 3 | **1** |" in summary
+    assert "| 200 | 300 | failed | n/a |" in report.summary(Results(RUNS, cells))
 
 
 @pytest.mark.parametrize(("rate", "outcome"), [(100, "1.50x | met"), (300, "0.50x | **missed**")])
