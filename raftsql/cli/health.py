@@ -7,7 +7,7 @@ The leader's view of that member decides.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from raftsql_shell.members import Member, is_silent, tolerated_failures
 from raftsql_shell.output import pluralize
@@ -15,6 +15,8 @@ from raftsql_shell.reports import NO_LEADER, describe_holder
 
 Status: TypeAlias = dict[str, Any]
 """The status of one node. See `StatusResponse` in admin.proto."""
+
+_NEEDS_REPAIR: Final = "needs repair"
 
 
 def summarize(own: Status, view: Status, statuses: Mapping[int, Status]) -> list[str]:
@@ -43,8 +45,8 @@ def summarize(own: Status, view: Status, statuses: Mapping[int, Status]) -> list
     ]
     voters = [member["node_id"] for member in view["members"] if member["voter"]]
     working = sum(node not in faults for node in voters)
-    if any(status.get("repair_reason") for status in statuses.values()):
-        verdict = "needs repair: see docs/operations/runbooks/divergence.md"
+    if any(fault.startswith(_NEEDS_REPAIR) for fault in faults.values()):
+        verdict = f"{_NEEDS_REPAIR}: see docs/operations/runbooks/divergence.md"
     elif not view["leader"]:
         verdict = f"unavailable: {NO_LEADER}"
     elif view["role"] != "leader":
@@ -62,7 +64,9 @@ def summarize(own: Status, view: Status, statuses: Mapping[int, Status]) -> list
 def _fault(member: Member, status: Status | None) -> str:
     """Return what is wrong with a member, as a predicate, or an empty string."""
     if status and status.get("repair_reason"):
-        return f"needs repair: {status['repair_reason']}"
+        return f"{_NEEDS_REPAIR}: {status['repair_reason']}"
+    if member.get("stuck"):
+        return f"{_NEEDS_REPAIR}: it can't apply the log"
     if status and not status["ready"]:
         return f"is not ready: {status['unready_reason']}"
     if is_silent(member):

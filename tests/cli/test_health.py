@@ -53,6 +53,15 @@ def test_member_that_only_the_leader_reaches_counts_as_working() -> None:
     assert "h3:1" in note
 
 
+def test_reports_stuck_member_that_only_the_leader_reaches() -> None:
+    statuses = three_nodes()
+    del statuses[3]
+    statuses[1]["members"][2]["stuck"] = True
+    verdict, problem = health(statuses)
+    assert verdict.startswith("needs repair")
+    assert problem.startswith("node 3 ")
+
+
 def test_health_is_unknown_without_the_leaders_view() -> None:
     statuses = three_nodes()
     del statuses[1]

@@ -263,6 +263,9 @@ def test_status_works_without_quorum(cluster: Cluster) -> None:
     assert status["role"] in ("leader", "follower", "candidate")
     assert {"term", "node_id", "applied_index", "leader", "members"} <= status.keys()
     nodes[0].wait_for(lambda s: s["role"] != "leader", "the leader to step down")
+    nodes[0].wait_for(lambda s: s["leader"] is None, "the node to notice that there is no leader")
+    code, output = run_admin("status", url=nodes[0].url)
+    assert (code, output.partition(":")[0]) == (0, "unavailable")
     with pytest.raises(client.Error):
         client.connect(nodes[0].url, autocommit=True, timeout=1).execute("CREATE TABLE t (x)")
     code, output = run_admin("remove", "2", "--yes", url=nodes[0].url)
