@@ -195,6 +195,9 @@ class StateMachine(Writer):
                 results.append(self._apply_command(entry))
                 if kind is CommandKind.VERIFY:
                     verify(entry)
+        if unwound := self.pipeline.unwound_results:
+            pairs = zip(entries, results, strict=False)
+            results = [unwound.pop(entry.index, result) for entry, result in pairs]
         return results
 
     def skip(self, entry: Entry) -> None:

@@ -5,6 +5,10 @@ the text. SQLite calls the authorizer while compiling any statement, after expan
 triggers. If the validator couldn't parse a view or trigger, the authorizer still checks the
 definition whenever a write uses it.
 
+Only the leader checks a statement. Queries are not replicated, so a query on the writer connection
+may use everything that a reader allows. Whether a statement is a query is known only once it is
+compiled. Until then, the authorizer allows such an action and notes it in `write_rejection`.
+
 SQLite does not call the authorizer everywhere:
 
 - For column defaults, and for checks that already exist, the writer connection replaces the
@@ -62,6 +66,8 @@ OK: Final = apsw.SQLITE_OK
 
 DENY: Final = apsw.SQLITE_DENY
 
+IGNORE: Final = apsw.SQLITE_IGNORE
+
 _PRAGMAS_WITH_ARGUMENT: Final = SCHEMA_PRAGMAS | WRITE_PRAGMAS
 
 
@@ -85,6 +91,8 @@ _ROW_CHANGES: Final = frozenset({apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQ
 
 _TABLE_USES: Final = _ROW_CHANGES | {apsw.SQLITE_READ}
 
+_QUERY_ACTIONS: Final = frozenset({apsw.SQLITE_READ, apsw.SQLITE_FUNCTION, apsw.SQLITE_PRAGMA})
+
 _RESTRUCTURING_READS: Final = frozenset(
     {(use, table) for use in _TABLE_USES for table in CATALOG_TABLES}
     | {(apsw.SQLITE_READ, "pragma_quick_check"), (apsw.SQLITE_PRAGMA, "quick_check")}
@@ -104,12 +112,12 @@ class Authorizer:
         """The uppercase names of the functions that exist on the connection."""
         self.internal = True
         """Whether raftsql is running an internal statement instead of a client's statement."""
+        self.replaying = False
+        """Whether a statement from the log is running. The leader has already checked it."""
         self.savepoints = False
         """Whether the client may use savepoints, which is the case in an interactive
         transaction."""
         self.schema = Schema()
-        self.readers_are_stale = False
-        """Whether the schema or the statistics may have changed since readers last loaded them."""
         self.start()
 
     def start(self, sql: str = "") -> None:
@@ -125,7 +133,12 @@ class Authorizer:
         """Whether SQLite is still compiling the client's statement. Any later authorizer calls come
         from the internal statements of virtual tables."""
         self._actions = 0
+        self.runs_query = False
+        """Whether the statement has been compiled, and is a query."""
         self.rejection: str | None = None
+        """The reason why an action was denied."""
+        self.write_rejection: str | None = None
+        """The reason to reject the statement unless it is a query."""
         self.changes_schema = False
         """Whether the statement changes the schema or the query planner's statistics."""
         self.restructures = False
@@ -133,19 +146,23 @@ class Authorizer:
         schema."""
         self.uses_counters = False
         """Whether the statement calls last_insert_rowid(), changes() or total_changes()."""
-        self.inexact_function: str | None = None
-        """The name of a function that the statement calls and whose result can differ between
-        processors, if any. See `INEXACT_FUNCTIONS`."""
+        self.row_changes: set[tuple[int, str]] = set()
+        """The tables that the statement changes, each with the INSERT, UPDATE or DELETE action."""
         self.fires_triggers = False
         """Whether the statement may fire a trigger."""
         self.moves_savepoints = False
         """Whether the statement is a SAVEPOINT, RELEASE or ROLLBACK TO."""
-        self.writes_virtual = False
-        """Whether the statement or one of its triggers writes to a virtual table."""
         self.target: str | None = None
         """The first table that the statement inserts into."""
         self.dropped: str | None = None
         """The table that the statement drops."""
+
+    def run(self, *, is_query: bool) -> None:
+        """Prepare for the first step of a statement that has been compiled and checked."""
+        if not self.compiling:  # The observations belong to another statement.
+            self.restructures = False
+        self.compiling = self.changes_schema = False
+        self.runs_query, self.rejection = is_query, None
 
     def writing(
         self,
@@ -159,7 +176,10 @@ class Authorizer:
         if self.internal:
             return OK
         name, through = fold_name(first or ""), None if source is None else fold_name(source)
-        # Sort the tables, so that every node reports the same error.
+        if action == apsw.SQLITE_ANALYZE and name in self.schema.segments:
+            return IGNORE  # Statistics of full-text segments would differ between nodes.
+        if self.replaying:
+            return OK
         for table in sorted(self._unreported.pop(through, ())) if self.compiling else ():
             text = "\n".join(self.schema.definitions(through)) or self._text
             column = (
@@ -170,13 +190,14 @@ class Authorizer:
         self._observe(action, name, second, source)
         if action == apsw.SQLITE_DROP_TABLE and self.compiling:
             self.dropped = first
-        if action == apsw.SQLITE_ANALYZE and name in self.schema.segments:
-            return (
-                apsw.SQLITE_IGNORE
-            )  # Statistics of full-text segments would differ between nodes.
         reason = self._rejection(action, name, second, schema, source)
         if reason is None:
             return OK
+        may_be_query = self.runs_query or (self.compiling and self._actions <= MAX_ACTIONS)
+        if may_be_query and action in _QUERY_ACTIONS and not name.startswith(INTERNAL_PREFIX):
+            self.write_rejection = self.write_rejection or reason
+            if (verdict := authorize_query(action, name, second, schema)) != DENY:
+                return verdict
         self.rejection = self.rejection or reason
         return DENY
 
@@ -188,16 +209,14 @@ class Authorizer:
         if source is not None and fold_name(source) in self.schema.triggers:
             self.fires_triggers = True
         changes_rows = action in _ROW_CHANGES
-        if changes_rows and name in self.schema.virtual:
-            self.writes_virtual = True
+        if changes_rows and self.compiling:
+            self.row_changes.add((action, name))
         if action in _RESTRUCTURING:
             self.restructures = True
         if action in _SCHEMA or (changes_rows and name.startswith("sqlite_stat")):
-            self.changes_schema = self.readers_are_stale = True
+            self.changes_schema = True
         elif action == apsw.SQLITE_FUNCTION and ascii_upper(second or "") in COUNTER_FUNCTIONS:
             self.uses_counters = True
-        elif _is_inexact_call(action, second):
-            self.inexact_function = second
         elif action == apsw.SQLITE_SAVEPOINT:
             self.moves_savepoints = True
 
@@ -215,13 +234,11 @@ class Authorizer:
                 )
         elif action == apsw.SQLITE_PRAGMA and name == "data_version":
             return None  # FTS5 checks whether its own cache is still valid.
-        if _is_inexact_call(action, second):
-            return None  # `Statements` decides, once it knows whether the statement is a query.
         if self.restructures:
             if (action, name) in _RESTRUCTURING_READS:
                 return None
             if action == apsw.SQLITE_FUNCTION:  # ALTER TABLE calls SQLite's internal functions.
-                is_rejected = ascii_upper(second or "") in REJECTED_FUNCTIONS
+                is_rejected = ascii_upper(second or "") in REJECTED_FUNCTIONS | INEXACT_FUNCTIONS
                 return _function_rejection(second) if is_rejected else None
         elif self.compiling and action in _TABLE_USES and name in self.schema.segments:
             return f"a write cannot use {name}: its internal layout differs between nodes"
@@ -230,10 +247,6 @@ class Authorizer:
             # If the statement needs the default, SQLite itself rejects an unknown function.
             return None
         return _write_rejection(action, name, second, schema)
-
-
-def _is_inexact_call(action: int, name: str | None) -> bool:
-    return action == apsw.SQLITE_FUNCTION and ascii_upper(name or "") in INEXACT_FUNCTIONS
 
 
 def uses_of(action: int, name: str, second: str | None) -> set[Use]:
@@ -256,7 +269,7 @@ def authorize_query(action: int, name: str, second: str | None, schema: str | No
     """Authorize one action of a client's query on a reader. `name` is lowercase."""
     if action in _TABLE_USES:
         if (name, second) == ("pragma_database_list", "file"):
-            return apsw.SQLITE_IGNORE  # Return NULL instead of the path of the database file.
+            return IGNORE  # Return NULL instead of the path of the database file.
         # SQLite reports no schema name if the query reads none of the table's columns.
         is_placeholder = schema == "temp" or (schema is None and not second)
         return DENY if name.startswith(INTERNAL_PREFIX) and not is_placeholder else OK
@@ -280,10 +293,7 @@ def _write_rejection(action: int, name: str, second: str | None, schema: str | N
         if ascii_upper(name) in (REPLICATED_PRAGMAS if second is None else _PRAGMAS_WITH_ARGUMENT):
             return None
         if second is None:
-            return (
-                f"PRAGMA {name} returns a value that differs between nodes; run it outside a write"
-                " transaction"
-            )
+            return f"a write cannot use PRAGMA {name}, because its value differs between nodes"
         return f"PRAGMA {name} cannot be replicated"
     if action in (apsw.SQLITE_TRANSACTION, apsw.SQLITE_SAVEPOINT):
         return "transaction control statements are not allowed inside a write"

@@ -29,6 +29,7 @@ from typing import Final
 
 import apsw
 from msgspec import Raw
+from msgspec.structs import replace
 
 from raftsql.engine.errors import StateMachineStopped, disk_full
 from raftsql.engine.headers import COMMAND, HEADER_BYTES, MEMBERSHIP, kind_of
@@ -40,8 +41,9 @@ from raftsql.sql.commands import (
     ErrorCode,
     Failed,
     LoggedStatement,
-    Work,
     WriteBody,
+    decode_logged_statement,
+    encode,
     texts_in,
 )
 from raftsql_common.spool import Spool
@@ -60,12 +62,14 @@ the number of distinct statements."""
 
 _DISK_HINT: Final = "Free disk space, or split the work into several transactions"
 
-_RECORD: Final = struct.Struct("<BqQI?q")
-"""The fixed-size fields of a `LoggedStatement` in a spool. The statement's body follows these
-fields."""
+_LENGTH: Final = struct.Struct("<I")
+"""The start of a statement in a spool: the length of its packed fields. The fields and the body
+follow. The body is kept apart, because it may be too large to copy."""
 
-_NONE: Final = -1
-"""The value in a record that stands for None."""
+_NO_BODY: Final = Raw(encode(None))
+
+_FIELDS_BYTES: Final = 48
+"""An estimate of the size of a `LoggedStatement` without its body."""
 
 
 def needs_chunks(body: bytes) -> bool:
@@ -100,7 +104,7 @@ class StatementLog:
         If the statement can't be added, return an error that must fail the write.
         """
         before = self.size
-        self.size += _RECORD.size + len(statement.body)
+        self.size += _FIELDS_BYTES + len(statement.body)
         self._count += 1
         self.inline.append(statement)
         if self.size <= CHUNK_BYTES:
@@ -126,15 +130,8 @@ class StatementLog:
             self.spool = Spool(self._directory)
         summary = self._summary
         for statement in self.inline:
-            fields = _RECORD.pack(
-                statement.work,
-                statement.clock_ms,
-                statement.seed,
-                statement.digest,
-                statement.failed,
-                _NONE if statement.settings is None else statement.settings,
-            )
-            self.spool.append(fields, memoryview(statement.body))
+            fields = encode(replace(statement, body=_NO_BODY))
+            self.spool.append(_LENGTH.pack(len(fields)) + fields, memoryview(statement.body))
             for sql, times in texts_in(statement.work, statement.body):
                 text = sql[:MAX_SUMMARY_CHARACTERS]
                 if text in summary or len(summary) < MAX_SUMMARY_TEXTS:
@@ -205,12 +202,10 @@ def is_chunk(entry: Entry) -> bool:
 
 def _statements_in(spool: Spool) -> Iterator[LoggedStatement]:
     for record in spool:
-        work, clock_ms, seed, digest, failed, settings = _RECORD.unpack_from(record)
-        body = Raw(memoryview(record)[_RECORD.size :])
-        yield LoggedStatement(
-            Work(work), body, clock_ms, seed, digest, failed,
-            None if settings == _NONE else settings,
-        )  # fmt: skip
+        view = memoryview(record)
+        body_start = _LENGTH.size + _LENGTH.unpack_from(record)[0]
+        fields = decode_logged_statement(view[_LENGTH.size : body_start])
+        yield replace(fields, body=Raw(view[body_start:]))
 
 
 def _too_large() -> Failed:

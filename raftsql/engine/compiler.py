@@ -4,6 +4,8 @@ SQLite calls the authorizer only while it compiles a statement. The first use of
 therefore bypasses SQLite's statement cache, and the authorizer's observations are cached as a
 `CompiledStatement`. Later uses rely on the cached `CompiledStatement`. This cache is cleared after
 a change of the schema, the permissions or the connection's settings.
+
+Only the leader uses this module. A replay doesn't check or cache anything.
 """
 
 from __future__ import annotations
@@ -16,20 +18,20 @@ from typing import Final
 import apsw
 
 from raftsql.engine.authorizer import Authorizer
-from raftsql.engine.connection import InternalQuery, hide_addresses
+from raftsql.engine.connection import InternalQuery, hide_local_details
 from raftsql.engine.cost import is_cheap
 from raftsql.engine.cursor_ids import check_cursor_ids
-from raftsql.engine.errors import SQL_ERRORS, StatementFailure
-from raftsql.engine.rowids import hides_rowids
-from raftsql.engine.schema import HAS_ROWID_SQL, added_column_query, defines_indexable_expression
+from raftsql.engine.errors import SQL_ERRORS, StatementFailure, rejected
+from raftsql.engine.schema import added_column_query, defines_indexable_expression
 from raftsql.sql.access import NO_USERS, WRITES, Access, Use
+from raftsql.sql.allowlist import INEXACT
 from raftsql.sql.classify import (
     find_inexact_function,
     is_blank,
     leading_word,
     without_leading_blank,
 )
-from raftsql.sql.commands import Column, ErrorCode, Failed, Parameters
+from raftsql.sql.commands import Column, Effects, ErrorCode, Failed, Parameters
 from raftsql_common.tokens import tokenize
 
 MAX_CACHED_STATEMENTS: Final = 4_096
@@ -38,6 +40,8 @@ MAX_CACHED_CHARACTERS: Final = 16 << 20
 """Maximum total length of the cached statements."""
 
 _ROW_CHANGING_WORDS: Final = frozenset({"INSERT", "REPLACE", "UPDATE", "DELETE", "WITH"})
+
+_QUERY: Final = Effects(is_query=True)
 
 _SEVERAL_STATEMENTS: Final = Failed(
     ErrorCode.SQL,
@@ -60,23 +64,18 @@ class CompiledStatement:
     """The properties of a statement, as observed while it was compiled."""
 
     columns: list[Column] | None = None
-    changes_rows: bool = False
-    """Whether the statement is an INSERT, UPDATE or DELETE."""
+    effects: Effects = field(default_factory=Effects)
     inserts: bool = False
-    reads: bool = True
-    """Whether the statement is read-only."""
     explains: bool = False
-    """Whether the statement is an EXPLAIN. EXPLAIN statements are never cached, because SQLite
-    reads freed memory if it runs a prepared EXPLAIN after a schema change."""
-    uses_counters: bool = False
-    """Whether the statement calls changes(), total_changes() or last_insert_rowid()."""
-    has_nested_counters: bool = False
-    """Whether the statement may fire a trigger that calls one of the counter functions."""
-    writes_virtual: bool = False
-    """Whether the statement writes to a virtual table, which may buffer rows in memory."""
-    inexact_function: str | None = None
-    """The name of an inexact function that the statement calls or stores in the schema, or None.
-    The result of an inexact function can differ between processors."""
+    """Whether the statement is an EXPLAIN."""
+    is_cacheable: bool = True
+    """Whether a later use may rely on this object. That is unsafe for an EXPLAIN, because SQLite
+    reads freed memory if it runs a prepared EXPLAIN after a schema change. A PRAGMA takes effect
+    when it is compiled."""
+    reads_local_state: bool = False
+    """Whether the statement is a query whose result can differ between nodes."""
+    calls_counters: bool = False
+    """Whether the statement calls a counter function directly, or through a view or a trigger."""
     target: str | None = None
     """The table that the statement inserts into."""
     uses: frozenset[Use] = frozenset()
@@ -86,19 +85,10 @@ class CompiledStatement:
     a PRAGMA or a call to a counter function does."""
     allowed_users: set[int] = field(default_factory=set)
     """The IDs of the users who have already passed the permission check for this statement."""
-    is_plain: bool = False
-    """Whether the statement only changes rows, without RETURNING, counters or schema changes."""
     is_examined: bool = False
-    """Whether `Compiler.examine` has inspected the statement's bytecode. Until then, `is_cheap` and
-    `is_quick` are not known."""
+    """Whether `Compiler.examine` has run. Until then, `is_cheap` is not known."""
     is_cheap: bool = False
     """Whether the statement may run in the event loop. See `raftsql.engine.cost`."""
-    is_quick: bool = False
-    """Whether the statement can take the fast path, `Statements._run_quick`.
-
-    Such a statement only changes rows (see `is_plain`), fires no trigger, and needs no update hook
-    to check its rowids.
-    """
 
 
 class Compiler:
@@ -148,12 +138,7 @@ class Compiler:
     # The cache.
 
     def lookup(self, sql: str) -> CompiledStatement | None:
-        """Return the cached statement for `sql`, or None if it is not cached or not permitted.
-
-        A permission failure is reported as a cache miss, so the caller compiles the statement.
-        Compiling can raise a parameter error before the permission error. Every node must report
-        the same error, regardless of the contents of its cache.
-        """
+        """Return the cached statement for `sql`, or None if it is not cached or not permitted."""
         statement = self.cache.get(sql)
         if statement is None or self.user in statement.allowed_users:
             return statement
@@ -161,7 +146,7 @@ class Compiler:
 
     def remember(self, sql: str, statement: CompiledStatement) -> None:
         """Cache a statement that has left the schema unchanged."""
-        if statement.explains:
+        if not statement.is_cacheable:
             return
         if (
             len(self.cache) >= MAX_CACHED_STATEMENTS
@@ -218,7 +203,7 @@ class Compiler:
 
         with suppress(apsw.ExecTraceAbort):
             self.compile(sql, apsw._null_bindings, stop)  # type: ignore[attr-defined] # As apsw.ext.
-        if compiled[0].reads:
+        if compiled[0].effects.is_query:
             self.remember(sql, compiled[0])
         return compiled[0]
 
@@ -253,10 +238,14 @@ class Compiler:
         if not is_blank(sql, len(text)):
             raise StatementFailure(_SEVERAL_STATEMENTS, ran=False)
         statement = CompiledStatement() if is_blank(text) else self._observe(cursor, text)
+        authorizer, is_query = self._authorizer, statement.effects.is_query
+        # SQLite ignores some denials, and the statement would then do something else in a replay.
+        reason = authorizer.rejection or authorizer.write_rejection or _stored_inexact_call(text)
+        if reason is not None and not is_query:
+            raise StatementFailure(rejected(reason), ran=False)
         self.check_permissions(statement)
-        if not statement.reads and self._authorizer.schema.fts5:
+        if not is_query and not cursor.is_readonly and authorizer.schema.fts5:
             self._check_cursor_ids(text)
-        self._authorizer.compiling = False
         return statement
 
     def _check_cursor_ids(self, sql: str) -> None:
@@ -269,29 +258,43 @@ class Compiler:
 
     def _observe(self, cursor: apsw.Cursor, text: str) -> CompiledStatement:
         word, authorizer = leading_word(text), self._authorizer
-        hide_addresses(cursor)
+        hide_local_details(cursor, text)
         columns = [Column(c[0], c[1]) for c in cursor.description_full]
         changes_rows = word in _ROW_CHANGING_WORDS and not cursor.is_readonly
+        # SQLite marks PRAGMA journal_mode as a write, even when it only reads the value.
+        reads = bool(columns) and (cursor.is_readonly or word == "PRAGMA")
+        is_query = reads or bool(cursor.is_explain)
         # The authorizer does not report the calls in checks and defaults.
-        may_use_counters = authorizer.uses_counters or authorizer.schema.uses_counters
+        uses_counters = authorizer.uses_counters or authorizer.schema.uses_counters
         inserts = changes_rows and word not in ("UPDATE", "DELETE")
         # PRAGMA foreign_key_check does not report parent tables.
-        tables = None if may_use_counters or word == "PRAGMA" else self._tables(inserts=inserts)
+        tables = None if uses_counters or word == "PRAGMA" else self._tables(inserts=inserts)
+        changed = authorizer.row_changes
+        writes_virtual = any(table in authorizer.schema.virtual for _, table in changed)
+        effects = (
+            _QUERY
+            if is_query
+            else Effects(
+                changes_rows=changes_rows,
+                uses_counters=uses_counters,
+                has_nested_counters=authorizer.schema.uses_counters and authorizer.fires_triggers,
+                writes_virtual=writes_virtual,
+                changes_schema=authorizer.changes_schema,
+                moves_savepoints=authorizer.moves_savepoints,
+                clears_table=may_clear_table(text) and len(changed) == 1 and not writes_virtual,
+            )
+        )
         return CompiledStatement(
             columns=columns or None,
-            changes_rows=changes_rows,
+            effects=effects,
             inserts=inserts,
-            reads=cursor.is_readonly or bool(cursor.is_explain),
             explains=bool(cursor.is_explain),
-            uses_counters=authorizer.uses_counters,
-            has_nested_counters=authorizer.schema.uses_counters and authorizer.fires_triggers,
-            writes_virtual=authorizer.writes_virtual,
-            inexact_function=authorizer.inexact_function or _stored_inexact_function(word, text),
+            is_cacheable=not cursor.is_explain and word != "PRAGMA",
+            reads_local_state=authorizer.write_rejection is not None,
+            calls_counters=authorizer.uses_counters,
             target=authorizer.target,
             uses=frozenset(authorizer.uses),
             tables=tables,
-            is_plain=changes_rows
-            and not (columns or may_use_counters or authorizer.changes_schema),
         )
 
     def _tables(self, *, inserts: bool) -> Tables | None:
@@ -302,15 +305,15 @@ class Compiler:
         return Tables(used, frozenset(table for access, table in uses if access == WRITES), inserts)
 
     def examine(self, sql: str, parameters: Parameters, statement: CompiledStatement) -> None:
-        """Inspect a statement's bytecode to set `is_cheap` and `is_quick`.
+        """Inspect a statement's bytecode to set `is_cheap`.
 
         Getting the bytecode requires compiling the statement again, which pays off only for a
         statement that is used more than once.
         """
         statement.is_examined = True
-        if statement.has_nested_counters:  # Loading the counters can be slow.
+        if statement.effects.has_nested_counters:  # Loading the counters can be slow.
             return
-        if not statement.changes_rows and leading_word(sql) != "SELECT":
+        if not statement.effects.changes_rows and leading_word(sql) != "SELECT":
             return
         try:
             program = self._query(
@@ -319,21 +322,22 @@ class Compiler:
         except SQL_ERRORS:  # This is only an optimization, so it must never fail the statement.
             return
         statement.is_cheap = is_cheap(program)
-        if statement.is_plain:
-            sets_rowid = (
-                statement.inserts
-                and "CONFLICT" not in sql.upper()
-                and self._query(HAS_ROWID_SQL, [statement.target]) == [(1,)]
-            )
-            statement.is_quick = not hides_rowids(program, sets_rowid=sets_rowid)
 
 
-def _stored_inexact_function(word: str, sql: str) -> str | None:
-    """Return the name of an inexact function in a CREATE or ALTER statement, or None.
+def may_clear_table(sql: str) -> bool:
+    """Return whether a statement is a DELETE without WHERE."""
+    return leading_word(sql) == "DELETE" and "WHERE" not in sql.upper()
+
+
+def _stored_inexact_call(sql: str) -> str | None:
+    """Return the reason to reject a CREATE or ALTER statement that calls an inexact function.
 
     The tokens are searched because SQLite doesn't call the authorizer for most parts of a
-    definition. `word` is the first keyword of `sql`.
+    definition.
     """
-    tokens = tokenize(sql) if word in ("CREATE", "ALTER") else []
+    tokens = tokenize(sql) if leading_word(sql) in ("CREATE", "ALTER") else []
     index = find_inexact_function(tokens)
-    return None if index is None else tokens[index].key
+    if index is None:
+        return None
+    name = tokens[index].key.lower()
+    return f"{name}() is not allowed: {INEXACT.reason}. Instead, {INEXACT.alternative}."

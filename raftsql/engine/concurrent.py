@@ -221,7 +221,7 @@ class ConcurrentTransaction:
         result = self._run(statement, self._clock_ms, seed, previous_rowid, check)
         if self._open_attempt.aborted:
             return result
-        self._last_rowid = writer.connection.last_insert_rowid()
+        self._last_rowid = self._open_attempt.counters.last_insert_rowid
         step = _Step(
             sql, statement, self._clock_ms, seed, _digest(result), self._tables(statement.sql),
             reservation, explicit_table, previous_rowid,
@@ -443,11 +443,12 @@ class ConcurrentTransaction:
     def _run(
         self, statement: Statement | Batch, clock_ms: int, seed: int, last_rowid: int, check: Check
     ) -> Done | Failed:
+        attempt = self._open_attempt
         if self._partial is not None:
             # Every result includes last_insert_rowid(), and a partial attempt may have skipped the
             # INSERT that set the value.
-            self._writer.connection.set_last_insert_rowid(last_rowid)
-        return self._open_attempt.execute(statement, clock_ms=clock_ms, seed=seed, check=check)
+            attempt.counters = replace(attempt.counters, last_insert_rowid=last_rowid)
+        return attempt.execute(statement, clock_ms=clock_ms, seed=seed, check=check)
 
 
 def _digest(result: Done | Failed) -> bytes:

@@ -14,6 +14,7 @@ has its own VFS.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import closing
 from enum import Enum
 from functools import partial
 from pathlib import Path
@@ -25,10 +26,11 @@ from raftsql.engine.authorizer import Authorizer
 from raftsql.engine.errors import StateMachineStopped, with_code
 from raftsql.engine.functions import FunctionHost, add_functions, integer_of
 from raftsql.sql.admission import MAX_LENGTH
-from raftsql.sql.allowlist import FORBIDDEN_FUNCTIONS, LOCAL_FUNCTIONS, Explanation
+from raftsql.sql.allowlist import BUILD_FUNCTIONS, FORBIDDEN_FUNCTIONS, LOCAL_FUNCTIONS, Explanation
+from raftsql.sql.classify import leading_word
 from raftsql_common.sqlite_config import CHECKSUM_VFS, DB_CONFIG, LIMITS, PRAGMAS, load_checksum_vfs
 
-FORMAT_VERSION: Final = 5
+FORMAT_VERSION: Final = 6
 """The version of the database format. A release can't open a database of another format, so a
 change that must support rolling upgrades uses the cluster version instead (`sql/commands.py`)."""
 
@@ -102,6 +104,17 @@ class PinnedEnvironment(FunctionHost):
         self.vfs.clock_ms = clock_ms
         self._seed, self._random = seed, None
 
+    def next_seed(self) -> None:
+        """Restart the random numbers for the next statement of a script.
+
+        A replay skips the script's queries, which must therefore not affect later numbers.
+        """
+        self._seed, self._random = self._seed + 1, None
+
+    @property
+    def seed(self) -> int:
+        return self._seed
+
     def randomblob(self, *arguments: apsw.SQLiteValue) -> bytes:
         """Compute SQL's `randomblob(N)`, which returns at least one byte."""
         count = integer_of(arguments[0])
@@ -118,6 +131,25 @@ class PinnedEnvironment(FunctionHost):
         )
         connection.create_scalar_function("randomblob", self.randomblob, 1, flags=innocuous)
         _disable_functions(connection, LOCAL_FUNCTIONS)
+
+
+def _allow_in_queries(connection: apsw.Connection, authorizer: Authorizer) -> None:
+    """Let queries call the functions that describe the build, which are disabled for writes."""
+
+    def call(name: str, *arguments: apsw.SQLiteValue) -> apsw.SQLiteValue:
+        if not authorizer.runs_query:
+            _reject_call(f"{name.lower()}() is not allowed: {LOCAL_FUNCTIONS[name].reason}")
+        with closing(add_functions(apsw.Connection(":memory:"))) as original:
+            placeholders = ", ".join("?" * len(arguments))
+            value: apsw.SQLiteValue = original.execute(
+                f"SELECT {name}({placeholders})", arguments
+            ).get
+        return value
+
+    for name, count in BUILD_FUNCTIONS.items():
+        connection.create_scalar_function(
+            name.lower(), partial(call, name), count, flags=apsw.SQLITE_DIRECTONLY
+        )
 
 
 def _disable_functions(connection: apsw.Connection, reasons: Mapping[str, Explanation]) -> None:
@@ -148,6 +180,7 @@ def open_writer(
     connection = open_connection(path, ConnectionKind.WRITER, vfs=pinned.vfs.vfs_name)
     pinned.install(connection)
     authorizer = Authorizer(connection)
+    _allow_in_queries(connection, authorizer)
     connection.authorizer = authorizer.writing
     return connection, pinned, authorizer
 
@@ -213,11 +246,17 @@ def _set_format(connection: apsw.Connection) -> None:
     assert mode == [("wal",)], f"cannot switch the database to WAL mode: {mode}"
 
 
-def hide_addresses(cursor: apsw.Cursor) -> None:
-    """Remove memory addresses from the cursor's rows if its current statement is an EXPLAIN."""
-    cursor.row_trace = _without_address if cursor.is_explain == 1 else None
+def hide_local_details(cursor: apsw.Cursor, sql: str) -> None:
+    """Remove memory addresses and file paths from the rows of the cursor's current statement."""
+    lists_files = leading_word(sql) in ("PRAGMA", "EXPLAIN") and "database_list" in sql.lower()
+    cursor.row_trace = None
+    if cursor.is_explain == 1 or lists_files:
+        cursor.row_trace = partial(_without_local_details, lists_files)
 
 
-def _without_address(_: apsw.Cursor, row: tuple[Any, ...]) -> tuple[Any, ...]:
-    """Strip the memory address from `vtab:…` operands in an EXPLAIN row."""
+def _without_local_details(
+    lists_files: bool, _: apsw.Cursor, row: tuple[Any, ...]
+) -> tuple[Any, ...]:
+    if lists_files:
+        row = tuple("" if str(value).startswith("/") else value for value in row)
     return tuple("vtab" if str(value).startswith("vtab:") else value for value in row)

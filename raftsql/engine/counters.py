@@ -13,10 +13,9 @@ from typing import Final
 import apsw
 
 from raftsql.engine.authorizer import Authorizer
-from raftsql.engine.compiler import CompiledStatement
 from raftsql.engine.errors import with_code
 from raftsql.sql.admission import MAX_INTEGER
-from raftsql.sql.commands import Counters
+from raftsql.sql.commands import Counters, Effects
 
 _TOTAL_WITH_VIRTUAL_TABLES: Final = (
     "total_changes() is not allowed in a write while the database has virtual tables, because their"
@@ -45,7 +44,7 @@ class ClientCounters:
         """Whether a virtual table existed at the start of any statement since `load`.
         total_changes() includes the internal changes of virtual tables even after they are
         dropped."""
-        self._running: CompiledStatement | None = None
+        self._running: Effects | None = None
         for name, function in ("changes", self._changes), ("total_changes", self._total_changes):
             connection.create_scalar_function(name, function, 0, flags=apsw.SQLITE_INNOCUOUS)
 
@@ -61,12 +60,18 @@ class ClientCounters:
         """The client's total_changes()."""
         return self._connection.total_changes() + self._total_offset
 
-    def start_statement(self, statement: CompiledStatement) -> None:
+    @property
+    def current(self) -> Counters:
+        """The client's counters, which `load` can restore."""
+        total = min(self.total, MAX_INTEGER)  # A client can send any number.
+        return Counters(self._connection.last_insert_rowid(), self.changes, total)
+
+    def start_statement(self, effects: Effects) -> None:
         """Prepare for the first step of a statement."""
-        self._running = statement
+        self._running = effects
         if self._authorizer.schema.virtual:
             self._saw_virtual_tables = True
-        if statement.has_nested_counters:
+        if effects.has_nested_counters and self._connection.changes() != self.changes:
             self._set_native_changes()
 
     def finish_statement(self, *, ran: bool = True) -> None:
@@ -96,9 +101,9 @@ class ClientCounters:
         return self.changes
 
     def _total_changes(self, *_: apsw.SQLiteValue) -> int:
-        if self._saw_virtual_tables:
+        if self._saw_virtual_tables and not self._authorizer.runs_query:
             raise with_code(apsw.SQLError(_TOTAL_WITH_VIRTUAL_TABLES), apsw.SQLITE_ERROR)
-        return min(self.total, MAX_INTEGER)  # A client can send any number.
+        return self.current.total_changes
 
     def _set_native_changes(self) -> None:
         """Copy the client's changes() into SQLite, for a statement whose triggers may call it.

@@ -84,7 +84,7 @@ def is_corruption(error: apsw.Error) -> bool:
 
 
 class Diverged(StateMachineStopped):
-    """A replayed statement has a different result here than on the leader."""
+    """A replayed statement has a different effect here than on the leader."""
 
 
 class BuildMismatch(Diverged):
@@ -206,6 +206,11 @@ def disk_full(problem: str, hint: str) -> Failed:
     return Failed(ErrorCode.SQL, apsw.SQLITE_FULL, message)
 
 
+def rejected(reason: str) -> Failed:
+    """Return the error for a statement that the authorizer doesn't allow."""
+    return Failed(ErrorCode.NONDETERMINISTIC, apsw.SQLITE_AUTH, reason)
+
+
 def invalid_text(error: UnicodeDecodeError) -> Failed:
     """Return the error for a TEXT value that is not valid UTF-8.
 
@@ -226,7 +231,7 @@ def result_for_error(error: Exception, sql: str, *, rejection: str | None) -> Fa
     If the authorizer rejected the statement, `rejection` is the authorizer's reason.
     """
     if rejection is not None:
-        return Failed(ErrorCode.NONDETERMINISTIC, apsw.SQLITE_AUTH, rejection)
+        return rejected(rejection)
     if isinstance(error, UnicodeDecodeError):
         return invalid_text(error)
     if isinstance(error, KeyError):  # The message is only the parameter's name.

@@ -1,10 +1,13 @@
-"""Decodes the header of a command in the log. An unknown version or kind stops the node."""
+"""Decodes the headers and requests of commands. An unknown version or kind stops the node."""
 
 from __future__ import annotations
 
-from typing import Any, Final
+import time
+from collections.abc import Callable
+from typing import Any, Final, TypeVar
 
 import msgspec
+from msgspec import Raw
 
 from raftsql.engine.errors import StateMachineStopped
 from raftsql.raft.messages import EntryKind
@@ -20,6 +23,14 @@ WRITE: Final = int(CommandKind.WRITE)
 _KINDS: Final = {int(kind): kind for kind in CommandKind}
 
 HEADER_BYTES: Final = HEADER.size
+
+LARGE_BODY_BYTES: Final = 8 << 20
+
+PAUSE_SECONDS: Final = 0.1
+"""The time for which the writer thread pauses after decoding a body larger than
+`LARGE_BODY_BYTES`."""
+
+T = TypeVar("T")
 
 decode_pair = msgspec.msgpack.Decoder(tuple[str, list[Any] | dict[str, Any] | None]).decode
 """A decoder that returns a `Statement` as an (SQL, parameters) tuple. Decoding a tuple is twice as
@@ -62,3 +73,15 @@ def _unknown(detail: str) -> StateMachineStopped:
         f"the log contains a command of unknown {detail}; run the same release of raftsql as the"
         " other nodes"
     )
+
+
+def decode_large(decode: Callable[[bytes | Raw], T], body: bytes | Raw) -> T:
+    """Decode a request that may be large.
+
+    Decoding a large value holds the GIL for a long time, and so does binding the value afterward.
+    This function pauses after decoding a large body, so that the event loop can send heartbeats.
+    """
+    decoded = decode(body)
+    if len(body) > LARGE_BODY_BYTES:
+        time.sleep(PAUSE_SECONDS)
+    return decoded

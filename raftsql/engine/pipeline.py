@@ -1,7 +1,7 @@
 """Executes writes on the leader before they are logged.
 
 The leader executes each write in its open SQLite transaction, and then creates a command for the
-log. The command contains the statements with their clock, seed and result digest. Other connections
+log. The command contains the statements with their clock, seed and row digest. Other connections
 don't see the write until SQLite commits, which happens only after Raft has committed the command. A
 write that fails is rolled back, and its command contains only the error. A statement that times
 out, fills the disk or crashes SQLite therefore never reaches a follower.
@@ -19,22 +19,22 @@ from collections.abc import Sequence
 from typing import Final, Protocol
 
 import msgspec
-from msgspec import Raw, Struct
+from msgspec import Struct
 
 from raftsql.engine.chunks import StatementLog, needs_chunks
 from raftsql.engine.compiler import CompiledStatement
 from raftsql.engine.cost import MAX_CHEAP_BYTES, MAX_CHEAP_STATEMENTS
-from raftsql.engine.errors import MALFORMED, is_exhaustion
+from raftsql.engine.errors import MALFORMED, Diverged, is_exhaustion
 from raftsql.engine.headers import COMMAND, HEADER_BYTES, decode_pair, header_of
 from raftsql.engine.interrupt import ABANDONED, Check
-from raftsql.engine.replay import replay, result_digest, sql_of
+from raftsql.engine.replay import replay
 from raftsql.engine.reservations import AutocommitWrite, RowidReservations
+from raftsql.engine.sessions import storable
 from raftsql.engine.statements import COMMAND_ERRORS
 from raftsql.engine.writer import Writer
 from raftsql.raft.messages import Entry
 from raftsql.sql.commands import (
     PRAGMA_SETTINGS,
-    ZERO_COUNTERS,
     CommandKind,
     Counters,
     Done,
@@ -46,6 +46,7 @@ from raftsql.sql.commands import (
     decode_write,
     encode,
     encode_command,
+    texts_in,
 )
 
 MAX_RESULT_BYTES: Final = 16 << 20
@@ -109,6 +110,9 @@ class Pipeline:
         """Whether a SQLite transaction is open that contains `executed` and `transaction`."""
         self.reservations = RowidReservations(writer)
         self._result_bytes = 0
+        self.unwound_results: dict[int, bytes] = {}
+        """The results of this leader's committed commands that have to be replayed, by log index.
+        The log doesn't contain large results."""
 
     @property
     def next_index(self) -> int:
@@ -152,20 +156,20 @@ class Pipeline:
             if result is ABANDONED:
                 return None
             packed, count = encode(result), 1 if is_cheap else None
-            if not has_effect:
+            body = WriteBody([], storable(packed))
+            if not (has_effect and writer.statements.has_effect):
                 if not self.executed:
                     self.open()  # There is nothing to replay, so later writes may join.
-                return self.append(write, WriteBody([], result=packed), packed, clock_ms, count)
-            digest, failed = result_digest(result, packed), isinstance(result, Failed)
-            logged = LoggedStatement(write.work, Raw(request.body), clock_ms, seed, digest, failed)
-            counters = None if write.counters == ZERO_COUNTERS else write.counters
+                return self.append(write, body, packed, clock_ms, count)
+            failed = isinstance(result, Failed)
+            logged = writer.statements.logged(write.work, request.body, failed=failed)
             if needs_chunks(request.body):
-                return self._append_large(write, logged, counters, packed)
-            body = WriteBody([logged], counters, build=writer.build)
+                return self._append_large(write, logged, packed)
+            body = WriteBody([logged], body.result, build=writer.build)
             return self.append(write, body, packed, clock_ms, count)
 
     def _append_large(
-        self, write: WriteRequest, logged: LoggedStatement, counters: Counters | None, result: bytes
+        self, write: WriteRequest, logged: LoggedStatement, result: bytes
     ) -> Executed:
         """Add the command of an autocommit write that is too large for one log entry."""
         assert not self.executed, "a large write is a batch of its own"
@@ -174,8 +178,8 @@ class Pipeline:
             chunks.close()
             self.unwind()
             result = encode(failed)
-            return self.append(write, WriteBody([], result=result), result, clock_ms, None)
-        body = WriteBody([], counters, build=self.writer.build)
+            return self.append(write, WriteBody([], result), result, clock_ms, None)
+        body = WriteBody([], storable(result), build=self.writer.build)
         return self.append(write, body, result, clock_ms, None, chunks)
 
     def _run(
@@ -198,7 +202,7 @@ class Pipeline:
         except msgspec.MsgspecError:
             result, keep = MALFORMED, False
         except COMMAND_ERRORS as error:
-            sql = sql_of(write.work, write.body)
+            sql = "" if write.work is Work.SCRIPT else texts_in(write.work, write.body)[0][0]
             result = statements.failure(error, sql)
             keep = write.work is Work.EXECUTE and statements.may_keep_rows(error, sql)
             is_undone = is_cheap and not keep and statements.was_undone(error)
@@ -267,7 +271,7 @@ class Pipeline:
             if writer.recorder is not None:
                 writer.recorder.set_index(index)
             if session and (body.statements or self.known_result(write) is None):
-                writer.sessions.record(index, session, sequence, acknowledged, result)
+                writer.sessions.record(index, session, sequence, acknowledged, body.result)
         self._result_bytes = len(result) + (self._result_bytes if self.executed else 0)
         self.executed.append(Executed(payload, result, cheap_statements, chunks))
         return self.executed[-1]
@@ -282,7 +286,12 @@ class Pipeline:
             body = decode_write(memoryview(command.payload)[HEADER_BYTES:])
             replay(writer, index, header_of(command.payload), body)
         if self.transaction is not None:
-            self.transaction.restore()
+            try:
+                self.transaction.restore()
+            except Diverged:  # Nothing was logged, so only the transaction has to fail.
+                writer.roll_back()
+                self.discard(len(self.executed))
+                self.open()
         self.is_open = True
 
     # Committing and rolling back.
@@ -326,7 +335,7 @@ class Pipeline:
             if not self.executed or entry.payload != self.executed[0].payload:
                 self.discard()
                 return
-            del self.executed[0]
+            self.unwound_results[entry.index] = self.executed.pop(0).result
 
     def evict(self) -> None:
         """Roll back the open transaction if it is a concurrent transaction that may be evicted.

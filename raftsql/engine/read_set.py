@@ -30,7 +30,6 @@ from raftsql.sql.commands import (
     SETTINGS_MASK,
     Column,
     CommandKind,
-    ErrorCode,
     Failed,
     Parameters,
     changes_data,
@@ -186,7 +185,7 @@ def tables_written(
         cached = cache.get(sql)
         if cached is None and leading_word(sql) in _SAVEPOINTS:
             continue
-        if cached is None or not cached.changes_rows or cached.writes_virtual:
+        if cached is None or not cached.effects.changes_rows or cached.effects.writes_virtual:
             return None
         tables.update(table for operation, table in cached.uses if operation == WRITES)
     return frozenset(tables)
@@ -222,12 +221,12 @@ def find_changed_read(
             if (
                 not read.is_comparable
                 or read.cursor in read_set.open_cursors
-                or cached.uses_counters  # The counters here are not the client's.
+                or cached.calls_counters  # The counters here are not the client's.
                 or rows > MAX_COMPARED_ROWS
                 or size > MAX_COMPARED_BYTES
             ):
                 return read
-            cursor = statements.connection.execute(read.sql, read.parameters)
+            cursor = statements.query(read.sql, read.parameters)
             try:
                 if read.failed is not None:
                     deque(islice(cursor, MAX_PAGE_ROWS), maxlen=0)  # It failed in its first page.
@@ -243,10 +242,6 @@ def find_changed_read(
 
 
 def _is_same_failure(read: RecordedRead, current: Failed) -> bool:
-    if current.error_code is ErrorCode.NONDETERMINISTIC and read.failed is None:
-        # The writer connection rejects queries about the local node. If such a query reads no
-        # table, no write can change its result.
-        return not tables_read(read.sql)
     before = read.failed
     return before is not None and (before.code, before.message) == (current.code, current.message)
 
@@ -257,6 +252,8 @@ def _may_read(
     """Return whether a query may read any of the `written` tables."""
     if cached.explains:
         return False  # A query plan contains no table data.
+    if cached.reads_local_state and not tables_read(sql):
+        return False  # The query describes the node or the connection.
     if leading_word(sql) == "PRAGMA":
         return True  # For example, foreign_key_check doesn't report the parent tables.
     reads = {table for operation, table in cached.uses if operation == READS}

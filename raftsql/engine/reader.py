@@ -471,18 +471,11 @@ class Reader:
         reads = cursor.is_readonly or self._pragma != ""
         if not cursor.is_explain and not (reads and described):
             raise _NotOneQuery("the statement is not a query, so it cannot run as a read")
-        connection.hide_addresses(cursor)
-        if self._pragma == "database_list":
-            cursor.row_trace = _without_path
+        connection.hide_local_details(cursor, sql)
         if len(self._columns_by_text) >= STATEMENT_CACHE_SIZE:
             self._columns_by_text.clear()
         self._columns_by_text[sql] = _columns(described)
         self._text = sql
-
-
-def _without_path(_: apsw.Cursor, row: Row) -> Row:
-    """Remove the file path from a row of PRAGMA database_list."""
-    return tuple("" if str(value).startswith("/") else value for value in row)
 
 
 def _may_show_schema(sql: str) -> bool:

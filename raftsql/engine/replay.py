@@ -1,111 +1,46 @@
-"""Runs logged statements, and compares their results with the leader's.
+"""Runs logged statements, and compares their effects with the leader's.
 
-The leader has already executed every statement in the log, so a replay needs no limits and never
-has to undo anything. A replay restores the statement's clock and seed, and executes the statement
-with the same function as the leader (`run`). The digest of the result is then compared with the
-leader's digest. A different result means that the data of this node or of the leader is corrupt.
+The leader has already checked and executed every statement in the log, and has logged the client's
+result. A replay therefore makes no decisions. It runs no validator, permission check or cost
+analysis, has no limits, and never undoes anything. It restores a request's settings, clock, seed
+and counters, and runs the SQL. `Effects` tell it what else the leader did around each statement.
 
-If another build has executed a write, a different result may also be caused by the build. An equal
-result is not proof of equal data either, because that build may have stored different values. The
-database therefore records that it has unverified writes (`Writer.has_unverified_writes`).
+A replay compares only whether a request succeeded and which rows it changed (`changed_rows.py`).
+Error messages, column names and returned rows can depend on a connection's state, even if the data
+is equal.
+
+A replay doesn't use `Compiler` or fill its cache. A client's statement is therefore authorized even
+if a replay has already prepared the same SQL.
 """
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Iterable
-from typing import Final, TypeVar
-
-from msgspec import Raw
+import logging
+from collections import deque
+from collections.abc import Iterable, Sequence
+from contextlib import nullcontext
+from typing import Any, Final
 
 from raftsql.engine.errors import BuildMismatch, Diverged, stop_if_exhausted
-from raftsql.engine.headers import Header, decode_pair
+from raftsql.engine.headers import Header, decode_large, decode_pair
 from raftsql.engine.interrupt import no_limit
 from raftsql.engine.statements import COMMAND_ERRORS, Statements
 from raftsql.engine.writer import Writer
 from raftsql.sql.commands import (
     ZERO_COUNTERS,
-    Counters,
-    Done,
-    Failed,
+    Effects,
     LoggedStatement,
     Work,
     WriteBody,
     decode_many,
     decode_script,
-    digest_of,
-    encode,
     texts_in,
 )
 
+log = logging.getLogger("raftsql.engine")
+
 SHOWN_CHARACTERS: Final = 200
-"""Maximum length of the SQL in an error message."""
-
-
-LARGE_BODY_BYTES: Final = 8 << 20
-PAUSE_SECONDS: Final = 0.1
-"""The time for which the writer thread pauses after decoding a body larger than
-`LARGE_BODY_BYTES`."""
-
-T = TypeVar("T")
-
-
-def _decode(decode: Callable[[bytes | Raw], T], body: bytes | Raw) -> T:
-    """Decode a request.
-
-    Decoding a large value holds the GIL for a long time, and so does binding the value afterward.
-    This function pauses after decoding a large body, so that the event loop can send heartbeats.
-    """
-    decoded = decode(body)
-    if len(body) > LARGE_BODY_BYTES:
-        time.sleep(PAUSE_SECONDS)
-    return decoded
-
-
-def run(statements: Statements, work: Work, body: bytes | Raw, counters: Counters) -> Done:
-    """Run the request of an autocommit write. Raise one of `COMMAND_ERRORS` if it fails."""
-    if work is Work.EXECUTE:
-        sql, parameters = _decode(decode_pair, body)
-        return statements.command(sql, parameters, counters)
-    if work is Work.MANY:
-        many = _decode(decode_many, body)
-        return statements.many(many.sql, many.rows, counters)
-    return statements.script(_decode(decode_script, body), counters)
-
-
-def run_in_transaction(statements: Statements, work: Work, body: bytes | Raw) -> Done:
-    """Run a statement of an interactive transaction. Raise one of `COMMAND_ERRORS` if it fails."""
-    if work is Work.EXECUTE:
-        return statements.execute_in_transaction(*_decode(decode_pair, body))
-    many = _decode(decode_many, body)
-    return statements.many_in_transaction(many.sql, many.rows)
-
-
-def result_digest(result: Done | Failed, packed: bytes | None = None) -> int:
-    """Return the digest of `result`. If the result is already encoded, pass the bytes as `packed`.
-
-    Error messages are excluded from the digest, because they may differ between versions of
-    raftsql, APSW and Python. An entry may be replayed by a different version during an upgrade, or
-    in a restore from an archive.
-    """
-    if isinstance(result, Failed):
-        return digest_of(encode((result.error_code, result.code, result.row)))
-    return digest_of(packed or encode(result))
-
-
-def digest_in_transaction(statements: Statements, result: Done | Failed) -> int:
-    """Return the digest of the statement that has just run in an interactive transaction.
-
-    The rows of a query are left out, because only writes have to be deterministic.
-    """
-    if isinstance(result, Done) and statements.was_read:
-        result = Done(result.changes, result.last_insert_rowid)
-    return result_digest(result)
-
-
-def sql_of(work: Work, body: bytes | Raw) -> str:
-    """Return the SQL of a request, for locating an error in it. Return "" for a script."""
-    return "" if work is Work.SCRIPT else texts_in(work, body)[0][0]
+"""Maximum length of the SQL in a log message."""
 
 
 def replay(
@@ -138,23 +73,20 @@ def replay(
                 " session rejects the write or already has a result for it"
             )
         return known
-    result = body.result
     if logged:
-        counters = body.counters or ZERO_COUNTERS
-        writer.start_write(header.settings, counters if body.interactive else None, index)
+        writer.start_write(header.settings, index=index)
         is_other_build = body.build != writer.build
         if is_other_build:
             writer.record_unverified_write(index)
         try:
-            last = replay_statements(
-                writer, logged, None if body.interactive else counters,
-                compare_results or is_other_build,
-            )  # fmt: skip
+            replay_statements(writer, logged, compare_results or is_other_build)
             if writer.statements.deferred_key_error() is not None:
                 raise Diverged(
                     f"the write in entry {index} succeeded on the leader, but violates a deferred"
                     " foreign key on this node"
                 )
+            if writer.statements.flush_error() is not None:
+                raise Diverged(f"a virtual table cannot store the rows of entry {index}")
         except Diverged as error:
             if not is_other_build:
                 raise
@@ -162,64 +94,74 @@ def replay(
                 f"entry {index} was executed by build {body.build:08x}, and can't be replayed by"
                 f" build {writer.build:08x}, because {error}"
             ) from error
-        result = result or last
     if session:
-        sessions.record(index, session, sequence, header.acknowledged, result)
-    return result
+        sessions.record(index, session, sequence, header.acknowledged, body.result)
+    return body.result
 
 
 def replay_statements(
-    writer: Writer,
-    logged: Iterable[LoggedStatement],
-    counters: Counters | None = None,
-    compare_results: bool = True,
-) -> bytes:
-    """Replay statements, and compare their results with the leader's.
-
-    For an autocommit write, `counters` holds the client's counters, and the return value is the
-    packed result. For an interactive transaction, `counters` is None and the return value is empty.
-    """
-    statements, packed = writer.statements, b""
-    result: Done | Failed
-    for statement in logged:
-        if statement.settings is not None:
-            writer.use_settings(statement.settings)
+    writer: Writer, logged: Iterable[LoggedStatement], compare_results: bool = True
+) -> None:
+    """Replay requests, and raise Diverged if one has a different effect than on the leader."""
+    statements = writer.statements
+    for request in logged:
+        if request.settings is not None:
+            writer.use_settings(request.settings)
             continue
-        work, body = statement.work, statement.body
-        writer.pinned.set(statement.clock_ms, statement.seed)
+        writer.pinned.set(request.clock_ms, request.seed)
+        statements.counters.load(request.counters or ZERO_COUNTERS)
+        statements.rows.reset()
+        writer.authorizer.run(is_query=False)
+        writer.authorizer.replaying = True
         writer.interrupter.start(no_limit)
+        problem = None
         try:
-            if counters is None:
-                result = run_in_transaction(statements, work, body)
-            else:
-                result = run(statements, work, body, counters)
+            _run_request(writer, request)
         except COMMAND_ERRORS as error:
             stop_if_exhausted(error)
-            result = statements.failure(error, sql_of(work, body))
+            problem = statements.failure(error, "").message
+        finally:
+            writer.authorizer.replaying = False
         writer.interrupter.finish()
-        if counters is None:
-            digest = digest_in_transaction(statements, result)
-        else:
+        if problem is not None and not (request.failed and writer.connection.in_transaction):
+            raise _diverged(request, "fails on this node, unlike on the leader", problem)
+        if problem is None and request.failed:
+            raise _diverged(request, "succeeds on this node, but failed on the leader")
+        if compare_results and statements.rows.digest != request.digest:
+            raise _diverged(request, "changes different rows on this node than on the leader")
+
+
+def _run_request(writer: Writer, request: LoggedStatement) -> None:
+    statements = writer.statements
+    if request.work is Work.EXECUTE:
+        sql, parameters = decode_large(decode_pair, request.body)
+        _run(statements, sql, [parameters or ()], request.effects[0])
+    elif request.work is Work.MANY:
+        many = decode_large(decode_many, request.body)
+        _run(statements, many.sql, many.rows, request.effects[0])
+    else:
+        script = decode_large(decode_script, request.body)
+        for statement, effects in zip(script, request.effects, strict=True):
+            if not effects.is_query:
+                _run(statements, statement.sql, [statement.parameters or ()], effects)
+            writer.pinned.next_seed()
+
+
+def _run(statements: Statements, sql: str, rows: Sequence[Any], effects: Effects) -> None:
+    """Run a statement for each row of parameters."""
+    cursor, can_cache = statements.cursor, not effects.changes_schema
+    statements.like.prepare(sql, statements.schema)
+    for group in [rows] if effects.is_repeatable else ([row] for row in rows):
+        if not effects.continues_buffer:
             statements.state.flush()
-            digest = result_digest(result, packed := encode(result))
-        failed = isinstance(result, Failed)
-        if (
-            (compare_results and digest != statement.digest)
-            or failed != statement.failed
-            or (failed and not writer.connection.in_transaction)
-        ):
-            raise _diverged(statement, result)
-    return packed
+        statements.start_statement(effects)
+        with statements.foreign_keys.settings_for(sql) if effects.changes_schema else nullcontext():
+            deque(cursor.executemany(sql, group, can_cache=can_cache), maxlen=0)
+        statements.finish_statement(effects)
 
 
-def _diverged(statement: LoggedStatement, result: Done | Failed) -> Diverged:
-    outcome = result.message if isinstance(result, Failed) else f"row count {result.changes}"
-    return Diverged(
-        f"a statement has a different result than on the leader ({outcome}): {_shown(statement)}"
-    )
-
-
-def _shown(statement: LoggedStatement) -> str:
-    """Return the SQL of a statement for an error message."""
-    sql = "; ".join(text for text, _ in texts_in(statement.work, statement.body))
-    return sql[:SHOWN_CHARACTERS]
+def _diverged(request: LoggedStatement, difference: str, detail: str = "") -> Diverged:
+    """Return the error for a difference. Any client may see it, so the SQL is only logged."""
+    sql = "; ".join(text for text, _ in texts_in(request.work, request.body))[:SHOWN_CHARACTERS]
+    log.error("a statement %s: %s%s", difference, sql, detail and f" ({detail})")
+    return Diverged(f"a statement {difference}")

@@ -19,10 +19,9 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Final, NamedTuple
 
+from raftsql.engine.changed_rows import MAX_ROWID
 from raftsql.engine.chunks import CHUNK_BYTES, needs_chunks
 from raftsql.engine.compiler import CompiledStatement
-from raftsql.engine.replay import run
-from raftsql.engine.rowids import MAX_ROWID
 from raftsql.engine.schema import HAS_ROWID_SQL
 from raftsql.engine.statements import COMMAND_ERRORS, Statements
 from raftsql.engine.writer import Writer
@@ -212,7 +211,7 @@ class RowidReservations:
                 write.body = packed
             elif statement is not original:
                 self._contest_target(original.sql)
-        return run(statements, write.work, write.body, counters)
+        return statements.run(write.work, write.body, counters)
 
     def _avoid_in(self, script: list[Statement], spare_bytes: int) -> Iterator[Statement]:
         """Rewrite a script in place. Each statement is rewritten just before it runs, because the

@@ -21,13 +21,13 @@ import apsw
 
 from raftsql.engine import snapshot, system_tables
 from raftsql.engine.authorizer import DENY, INTERNAL_PREFIX, OK, SAMPLES
+from raftsql.engine.changed_rows import max_rowid
 from raftsql.engine.changes import begin_history
 from raftsql.engine.connection import CHECKSUM_BYTES, ConnectionKind, open_connection
 from raftsql.engine.errors import StateMachineStopped, code_of
 from raftsql.engine.functions import add_functions
 from raftsql.engine.headers import header_of
 from raftsql.engine.reader import PROGRESS_STEPS
-from raftsql.engine.rowids import MAX_ROWID
 from raftsql.engine.schema import (
     HIDES_PRAGMA,
     INVALID_CONTENT,
@@ -310,11 +310,11 @@ def _rowid_problems(connection: apsw.Connection) -> Iterator[RestoreProblem]:
     for name in tables_with_prefix(connection, ""):
         number = rowid_name(connection, name)
         highest = f"SELECT 1 FROM main.{quoted(name)} WHERE {number} > ?"
-        if number is not None and connection.execute(highest, (MAX_ROWID,)).fetchall():
+        if number is not None and connection.execute(highest, (max_rowid(name),)).fetchall():
             yield RestoreProblem(
                 f"table {_truncate(name)}",
-                f"it contains rowid {MAX_ROWID + 1}, after which SQLite assigns rowids at random;"
-                " change that rowid",
+                f"it contains a rowid above {max_rowid(name)}, so SQLite could assign rowids at"
+                " random; change that rowid",
             )
 
 

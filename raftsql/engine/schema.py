@@ -15,7 +15,12 @@ from typing import Any, Final
 import apsw
 
 from raftsql.sql.access import CATALOG_TABLES, fold_name
-from raftsql.sql.allowlist import COUNTER_FUNCTIONS, SCHEMA_PRAGMAS, table_rejection
+from raftsql.sql.allowlist import (
+    COUNTER_FUNCTIONS,
+    INTERNAL_PREFIX,
+    SCHEMA_PRAGMAS,
+    table_rejection,
+)
 from raftsql.sql.classify import alter_action_index
 from raftsql.sql.references import joined_tables, tables_read
 from raftsql_common.tokens import ascii_upper, matching_parentheses, quoted, tokenize, word
@@ -36,6 +41,8 @@ _SHADOW_SUFFIXES: Final = (
 have shadow tables if tables with the first two suffixes of a group exist."""
 
 _SEGMENT_SUFFIXES: Final = ("_data", "_idx", "_segments", "_segdir", "_stat")
+
+_DATA_SUFFIXES: Final = ("_content", "_node", "_parent", "_rowid")
 
 MISPLACED: Final = (
     "{} cannot refer to {}, which is internal to SQLite or to a virtual table: indexes, foreign"
@@ -155,6 +162,20 @@ class Schema:
             for kind, name, _, sql in self._objects
             if kind == "table" and self.kinds[name] == "virtual" and _module_of(sql) == "FTS5"
         ]
+
+    @cached_property
+    def data_tables(self) -> frozenset[str]:
+        """The tables whose rows change in the same way on every node, in their original case.
+
+        System tables and the indexes of full-text tables are left out. Their rows depend on where
+        a node ends its SQLite transactions.
+        """
+        return frozenset(
+            name
+            for name, kind in self.kinds.items()
+            if (kind == "table" and not ascii_upper(name).startswith(INTERNAL_PREFIX))
+            or (kind == "shadow" and name.endswith(_DATA_SUFFIXES))
+        )
 
     @cached_property
     def computed(self) -> set[str]:

@@ -14,11 +14,10 @@ from contextlib import suppress
 import apsw
 
 from raftsql.engine.authorizer import Authorizer
-from raftsql.engine.compiler import CompiledStatement
 from raftsql.engine.connection import InternalQuery
 from raftsql.engine.errors import StatementFailure
 from raftsql.engine.schema import HIDES_PRAGMA, INVALID_CONTENT, MISPLACED, OBJECTS_SQL, Schema
-from raftsql.sql.commands import ErrorCode, Failed
+from raftsql.sql.commands import Effects, ErrorCode, Failed
 
 
 class SchemaState:
@@ -34,6 +33,8 @@ class SchemaState:
         """Callbacks that run after the schema is loaded."""
         self.needs_reload = False
         """Whether SQLite has to reload the schema when the transaction ends."""
+        self.readers_are_stale = False
+        """Whether the schema or the statistics may have changed since readers last loaded them."""
         self.needs_flush = False
         """Whether a virtual table may have buffered rows."""
         self.wrote_virtual = False
@@ -54,43 +55,42 @@ class SchemaState:
         for listener in self.listeners:
             listener()
 
-    def start_statement(self, statement: CompiledStatement) -> None:
+    def start_statement(self, effects: Effects) -> None:
         """Prepare for the first step of a statement."""
-        if statement.writes_virtual:
+        if effects.writes_virtual:
             self.needs_flush = self.wrote_virtual = True
-        if self._authorizer.changes_schema:
-            self.needs_reload = True
-        if self._authorizer.moves_savepoints:
+        if effects.changes_schema:
+            self.needs_reload = self.readers_are_stale = True
+        if effects.moves_savepoints:
             self.has_savepoints = True
             # Flush now. If ROLLBACK TO removes a virtual table, flushing it at COMMIT would fail.
             self.flush()
 
-    def follow_statement(self) -> None:
-        """Reload the schema if the last statement may have changed the schema.
+    def follow_statement(self, effects: Effects) -> None:
+        """Reload the schema after a statement that may have changed it.
 
         ROLLBACK TO can change the schema, and so can an FTS3 table that creates a shadow table.
 
         Raises:
-            StatementFailure: The new schema is not allowed.
+            StatementFailure: The new schema hides a function that the listeners need.
         """
-        if self._authorizer.moves_savepoints:
+        if effects.moves_savepoints:
             self.after_undo()
-        if self._authorizer.changes_schema or self.needs_reload:
-            self.needs_reload = True
+        if effects.changes_schema:
+            self.needs_reload = self.readers_are_stale = True
+        if self.needs_reload:
             schema = Schema(self._query(OBJECTS_SQL))
-            if name := schema.hidden_pragma:  # The listeners could not read such a schema.
-                raise StatementFailure(
-                    Failed(ErrorCode.NONDETERMINISTIC, 0, HIDES_PRAGMA.format(name)), ran=True
-                )
+            if name := schema.hidden_pragma:
+                raise _rejection(HIDES_PRAGMA.format(name))
             self._use(schema)
-            if misplaced := schema.misplaced:
-                raise StatementFailure(
-                    Failed(ErrorCode.NONDETERMINISTIC, 0, MISPLACED.format(*misplaced)), ran=True
-                )
-            if tables := schema.invalid_content:
-                raise StatementFailure(
-                    Failed(ErrorCode.NONDETERMINISTIC, 0, INVALID_CONTENT.format(*tables)), ran=True
-                )
+
+    def check_schema(self) -> None:
+        """Raise StatementFailure if the last statement has created a schema that is not allowed."""
+        schema = self._authorizer.schema
+        if misplaced := schema.misplaced:
+            raise _rejection(MISPLACED.format(*misplaced))
+        if tables := schema.invalid_content:
+            raise _rejection(INVALID_CONTENT.format(*tables))
 
     def after_undo(self) -> None:
         """Schedule a schema reload after a rollback, if necessary.
@@ -119,9 +119,15 @@ class SchemaState:
         """Make virtual tables write their buffered rows, by opening a savepoint.
 
         Full-text tables would otherwise buffer rows until the transaction ends. Flushing after each
-        write makes their shadow tables and last_insert_rowid() the same on every node.
+        write makes their shadow tables the same on every node.
         """
         if self.needs_flush:
             self.needs_flush = False
+            rowid = self._connection.last_insert_rowid()  # FTS3 and FTS4 overwrite it.
             self._query("SAVEPOINT raftsql_flush")
             self._query("RELEASE raftsql_flush")
+            self._connection.set_last_insert_rowid(rowid)
+
+
+def _rejection(message: str) -> StatementFailure:
+    return StatementFailure(Failed(ErrorCode.NONDETERMINISTIC, 0, message), ran=True)

@@ -503,3 +503,8 @@ def _acknowledged_bytes(client: Session, acknowledged: int) -> int:
     else:
         records = (record for n, record in results.items() if first <= n <= acknowledged)
     return _memory_of(records)
+
+
+def storable(result: bytes) -> bytes:
+    """Return a packed result as it is logged and stored for a retry."""
+    return result if len(result) <= MAX_STORED_RESULT_BYTES else DISCARDED_RESULT

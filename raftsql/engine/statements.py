@@ -1,14 +1,16 @@
-"""Runs clients' statements on the writer connection, on the leader and in a replay.
+"""Runs clients' statements on the leader's writer connection.
 
-All clients share the writer connection, and every node must compute the same result for a
-statement. `Statements` runs the statement and builds its result. The class coordinates five
-components:
+`Statements` runs a request, builds its result, and describes it for the log (`logged`). All clients
+share the writer connection, and a replay must change the same rows on every node. The class
+coordinates five components:
 
 - `Compiler` checks a new statement and its user's permissions, and caches it.
 - `ClientCounters` gives each client its own changes() and last_insert_rowid().
 - `SchemaState` keeps the schema and the virtual tables in memory the same on every node.
 - `ForeignKeys` applies the client's foreign key settings.
-- `RowidGuard` prevents random rowids.
+- `ChangedRows` computes the digest of the changed rows, and prevents random rowids.
+
+A replay (`replay.py`) uses the last four, between `start_statement` and `finish_statement`.
 
 A statement that fails raises one of `COMMAND_ERRORS`, and `failure` converts the exception to the
 statement's result. The caller owns the SQLite transaction and rolls back.
@@ -21,10 +23,13 @@ from operator import length_hint
 from typing import Any, Final
 
 import apsw
+from msgspec import Raw
 from msgspec.structs import replace
 
 from raftsql.engine.authorizer import Authorizer
-from raftsql.engine.compiler import CompiledStatement, Compiler
+from raftsql.engine.changed_rows import ROWID_TOO_HIGH, ChangedRows
+from raftsql.engine.compiler import CompiledStatement, Compiler, may_clear_table
+from raftsql.engine.connection import PinnedEnvironment
 from raftsql.engine.counters import ClientCounters
 from raftsql.engine.errors import (
     SQL_ERRORS,
@@ -32,16 +37,32 @@ from raftsql.engine.errors import (
     code_of,
     invalid_text,
     is_exhaustion,
+    rejected,
     result_for_error,
 )
 from raftsql.engine.foreign_keys import ForeignKeys
+from raftsql.engine.headers import decode_large, decode_pair
 from raftsql.engine.interrupt import Interrupter
 from raftsql.engine.like import WriterLike
-from raftsql.engine.rowids import MAX_ROWID, ROWID_TOO_HIGH, RowidGuard
 from raftsql.engine.schema import FAIL, Schema
 from raftsql.engine.schema_state import SchemaState
-from raftsql.sql.allowlist import INEXACT
-from raftsql.sql.commands import Counters, Done, ErrorCode, Failed, Parameters, Statement, Value
+from raftsql.sql.access import CHANGES_SCHEMA
+from raftsql.sql.commands import (
+    ZERO_COUNTERS,
+    Batch,
+    Counters,
+    Done,
+    Effects,
+    ErrorCode,
+    Failed,
+    LoggedStatement,
+    Parameters,
+    Statement,
+    Value,
+    Work,
+    decode_many,
+    decode_script,
+)
 
 COMMAND_ERRORS: Final = (*SQL_ERRORS, StatementFailure)
 
@@ -76,7 +97,7 @@ class _Result:
         self.rows: list[list[Value]] = []
         self._size = 0
 
-    def fetch(self, cursor: apsw.Cursor, statement: CompiledStatement) -> None:
+    def fetch(self, cursor: apsw.Cursor, *, is_query: bool) -> None:
         try:
             for row in cursor:
                 self._size += 8 * len(row)
@@ -84,11 +105,11 @@ class _Result:
                     if isinstance(value, str | bytes):
                         self._size += len(value)
                 if self._size > MAX_ROWS_BYTES:
-                    too_large = READ_RESULT_TOO_LARGE if statement.reads else WRITE_RESULT_TOO_LARGE
-                    raise StatementFailure(too_large, ran=not statement.reads)
+                    too_large = READ_RESULT_TOO_LARGE if is_query else WRITE_RESULT_TOO_LARGE
+                    raise StatementFailure(too_large, ran=not is_query)
                 self.rows.append(list(row))
         except UnicodeDecodeError as error:
-            raise StatementFailure(invalid_text(error), ran=not statement.reads) from error
+            raise StatementFailure(invalid_text(error), ran=not is_query) from error
         finally:
             cursor.execute("")  # Resets an unfinished statement, which would block others.
 
@@ -100,25 +121,34 @@ class Statements:
     """Runs the statements of autocommit writes and of interactive transactions."""
 
     def __init__(
-        self, connection: apsw.Connection, authorizer: Authorizer, interrupter: Interrupter
+        self,
+        connection: apsw.Connection,
+        authorizer: Authorizer,
+        interrupter: Interrupter,
+        pinned: PinnedEnvironment,
     ) -> None:
         self.connection = connection
         self._authorizer = authorizer
         self._interrupter = interrupter
-        self._cursor = connection.cursor()
-        self._rowids = RowidGuard(connection)
+        self._pinned = pinned
+        self.cursor = connection.cursor()
+        self.rows = ChangedRows(connection)
         self.compiler = Compiler(connection, authorizer, self.execute_internal)
         self.counters = ClientCounters(connection, authorizer)
         self.foreign_keys = ForeignKeys(connection, self.execute_internal)
         self.like = WriterLike(self.execute_internal)
         self.state = SchemaState(connection, authorizer, self.execute_internal)
-        self.state.listeners.append(self.compiler.clear_cache)
-        self.was_read = self.had_effect = False
-        """`was_read` is true if the last statement of an interactive transaction was a query.
-        `had_effect` is true if the other nodes have to replay the statement."""
-        self.was_inexact = False
-        """Whether the last statement of an interactive transaction was a query whose result can
-        differ between processors."""
+        self.state.listeners += self.compiler.clear_cache, lambda: self.rows.use_schema(self.schema)
+        self.rows.use_schema(self.schema)
+        self._running: Effects | None = None
+        """The effects of the statement between `start_statement` and `finish_statement`."""
+        self._effects: list[Effects] = []
+        """The effects of each statement of the current request that has started to run."""
+        self._first_counters = ZERO_COUNTERS
+        self._first_seed = 0
+        self._is_denied = False
+        """Whether raftsql, and not SQLite, has failed the request after a write began to run. A
+        replay would not reproduce that failure."""
         self._failed_row = -1
         """The zero-based index of the parameter row that failed in a transaction, or -1."""
 
@@ -137,166 +167,161 @@ class Statements:
         finally:
             self._authorizer.internal, self._interrupter.is_paused = internal, was_paused
 
-    # Autocommit writes. Each starts from its client's counters.
+    # Requests. Each starts from its client's counters.
 
-    def command(self, sql: str, parameters: Parameters, counters: Counters) -> Done:
-        """Run one statement."""
-        self.like.prepare(sql, self.schema)
-        statement = self.compiler.lookup(sql)
-        if statement is not None and statement.is_quick:
-            return self._run_quick(sql, parameters, statement, counters)
-        self.counters.load(counters)
+    def run(self, work: Work, body: bytes, counters: Counters) -> Done:
+        """Run an autocommit write.
+
+        Raises:
+            msgspec.MsgspecError: The body is malformed.
+        """
+        if work is Work.SCRIPT:
+            return self.script(decode_large(decode_script, body), counters)
+        self._start_request(counters)
         result = _Result()
-        return self._autocommit_result(self._run(sql, parameters, result), result, counters)
-
-    def many(self, sql: str, rows: list[Any], counters: Counters) -> Done:
-        """Run a statement once for each row of parameters, and return the combined result."""
-        if not rows:
+        if work is Work.EXECUTE:
+            statement = self._run(*decode_large(decode_pair, body), result)
+        elif (many := decode_large(decode_many, body)).rows:
+            statement = self._run_many(many.sql, iter(many.rows), result, keep_rows=True)
+        else:
             return Done(0, 0)
-        self.like.prepare(sql, self.schema)
-        self.counters.load(counters)
-        result = _Result()
-        statement = self._run_many(sql, iter(rows), result, keep_rows=True)
-        return self._autocommit_result(statement, result, counters)
+        rowid = self.connection.last_insert_rowid() if statement.inserts else 0
+        return self._done(statement, result, rowid)
 
     def script(self, statements: Iterable[Statement], counters: Counters) -> Done:
-        """Run several statements, and return the sum of their changes."""
-        self.counters.load(counters)
+        """Run several statements as one autocommit write, and return the sum of their changes."""
+        self._start_request(counters)
         changes, rowid = NO_COUNT, 0
         for item in statements:
-            self.like.prepare(item.sql, self.schema)
             result = _Result()
             statement = self._run(item.sql, item.parameters, result)
-            if statement.changes_rows:
+            if statement.effects.changes_rows:
                 changes = max(changes, 0) + result.changes
             if statement.inserts:
                 rowid = self.connection.last_insert_rowid()
+            self._pinned.next_seed()
         counted = self.counters.counted_since(counters.total_changes, changes)
         return Done(changes, rowid, counted=counted)
 
-    def _autocommit_result(
-        self, statement: CompiledStatement, result: _Result, counters: Counters
-    ) -> Done:
-        done = self._done(statement, result, counters.total_changes)
-        return done if statement.inserts else replace(done, last_insert_rowid=0)
+    def run_in_transaction(self, request: Statement | Batch, counters: Counters) -> Done:
+        """Run a request of an interactive transaction.
 
-    # Statements of an interactive transaction. The counters continue from one to the next.
-
-    def execute_in_transaction(self, sql: str, parameters: Parameters) -> Done:
-        """Run one statement."""
-        self.like.prepare(sql, self.schema)
-        result, total, self.was_inexact = _Result(), self.counters.total, False
-        statement = self._run(sql, parameters, result)
-        self.was_read = statement.reads
-        # Reading a full-text table may flush its buffered rows.
-        self.had_effect = (
-            not statement.reads or self._authorizer.moves_savepoints or self.state.needs_flush
-        )
-        return self._done(statement, result, total)
-
-    def many_in_transaction(self, sql: str, rows: list[Any]) -> Done:
-        """Run a statement for each row of parameters.
-
-        If a row fails, the changes made for earlier rows are kept.
+        If a row of an `executemany` fails, the changes made for earlier rows are kept.
         """
-        self.was_read, self.was_inexact, self.had_effect = False, False, bool(rows)
+        self._start_request(counters)
+        result = _Result()
+        if isinstance(request, Statement):
+            statement = self._run(request.sql, request.parameters, result)
+            return self._done(statement, result, self.connection.last_insert_rowid())
+        rows, remaining = request.many.rows, iter(request.many.rows)
         if not rows:
-            return Done(0, self.connection.last_insert_rowid())
-        self.like.prepare(sql, self.schema)
-        result, total, remaining = _Result(), self.counters.total, iter(rows)
+            return Done(0, counters.last_insert_rowid)
         try:
-            statement = self._run_many(sql, remaining, result, keep_rows=False)
+            statement = self._run_many(request.sql, remaining, result, keep_rows=False)
         except COMMAND_ERRORS:
             self._failed_row = len(rows) - length_hint(remaining) - 1
             raise
-        return replace(self._done(statement, result, total), columns=None, rows=None)
+        done = self._done(statement, result, self.connection.last_insert_rowid())
+        return replace(done, columns=None, rows=None)
 
-    # Running.
+    def query(self, sql: str, parameters: Parameters) -> apsw.Cursor:
+        """Start a query that `Compiler.describe` has checked."""
+        self._authorizer.run(is_query=True)
+        return self.connection.execute(sql, parameters)
+
+    def vacuum(self, sql: str, parameters: Parameters) -> None:
+        """Run VACUUM, outside of any transaction."""
+        self.compiler.check_permissions(CompiledStatement(uses=frozenset({(CHANGES_SCHEMA, "")})))
+        self.compiler.compile(sql, parameters, lambda statement: None)
+
+    @property
+    def has_effect(self) -> bool:
+        """Whether the last request must be logged, because a write has started to run."""
+        return not all(effects.is_query for effects in self._effects)
+
+    def logged(self, work: Work, body: bytes, *, failed: bool) -> LoggedStatement:
+        """Describe the last request for a replay."""
+        # The first row of an `executemany` stands for all of them.
+        effects = self._effects if work is Work.SCRIPT else self._effects[:1]
+        if work is Work.MANY and any(each.changes_schema for each in self._effects):
+            effects = [replace(effects[0], changes_schema=True)]
+        counters = self._first_counters if any(each.uses_counters for each in effects) else None
+        clock_ms, digest = self._pinned.vfs.clock_ms, self.rows.digest
+        return LoggedStatement(
+            work, Raw(body), clock_ms, self._first_seed, digest, effects, counters, failed
+        )
+
+    def _start_request(self, counters: Counters) -> None:
+        self.counters.load(counters)
+        self.rows.reset()
+        self._effects, self._is_denied = [], False
+        self._first_counters, self._first_seed = counters, self._pinned.seed
+
+    def _done(self, statement: CompiledStatement, result: _Result, rowid: int) -> Done:
+        changes = result.changes if statement.effects.changes_rows else NO_COUNT
+        return Done(
+            changes,
+            rowid,
+            statement.columns,
+            result.rows if statement.columns else None,
+            self.counters.counted_since(self._first_counters.total_changes, changes),
+        )
+
+    # Running a client's statement.
 
     def _run(self, sql: str, parameters: Parameters, result: _Result) -> CompiledStatement:
-        """Run a statement once, and add its changes and rows to `result`."""
-        authorizer, cached = self._authorizer, self.compiler.lookup(sql)
-        self._rowids.start(use_hook=True)
-        try:
-            if cached is None:
-                with self.foreign_keys.settings_for(sql):
-                    cursor, statement = self.compiler.compile(sql, parameters, self._start_new)
-            else:
-                self._start_cached(sql, parameters, cached)
-                cursor, statement = self._cursor.execute(sql, parameters), cached
-            if statement.columns is not None:
-                result.fetch(cursor, statement)
-        except COMMAND_ERRORS as error:
-            self.counters.finish_statement(ran=_failed_while_running(error))
-            raise
-        self.counters.finish_statement()
-        if authorizer.moves_savepoints or authorizer.changes_schema:
-            self.state.follow_statement()
-        elif cached is None:
+        """Check and run a statement once, and add its changes and rows to `result`."""
+        self.like.prepare(sql, self.schema)
+        cached = self.compiler.lookup(sql)
+        if cached is None:
+            self.rows.observe(not may_clear_table(sql))
+            with self.foreign_keys.settings_for(sql):
+                cursor, statement = self.compiler.compile(sql, parameters, self._start_new)
+        else:
+            if not cached.is_examined:
+                self.compiler.examine(sql, parameters, cached)
+            self._start(cached)
+            cursor, statement = self.cursor.execute(sql, parameters), cached
+        if statement.columns is not None:
+            result.fetch(cursor, is_query=statement.effects.is_query)
+        effects = self._finish()
+        if effects.changes_schema:
+            self.state.check_schema()
+        elif cached is None and not effects.moves_savepoints:
             self.compiler.remember(sql, statement)
-        self._rowids.check(inserts=statement.inserts)
-        if statement.changes_rows:
+        if effects.changes_rows:
             result.changes += self.counters.changes
         return statement
 
     def _start_new(self, statement: CompiledStatement) -> None:
-        if statement.inexact_function is not None:
-            self._start_inexact(statement.inexact_function, statement)
         if self._authorizer.dropped is not None and not statement.explains:
             self.foreign_keys.check_drop(self._authorizer.dropped)
-        self._note_search(statement)
-        self.state.start_statement(statement)
-        self.counters.start_statement(statement)
+        self._start(statement)
 
-    def _start_cached(self, sql: str, parameters: Parameters, statement: CompiledStatement) -> None:
-        # The authorizer still describes the statement that was compiled last.
-        authorizer = self._authorizer
-        authorizer.moves_savepoints = authorizer.changes_schema = authorizer.restructures = False
-        if statement.inexact_function is not None:
-            self._start_inexact(statement.inexact_function, statement)
-        if not statement.is_examined:
-            self.compiler.examine(sql, parameters, statement)
-        self._note_search(statement)
-        self.state.start_statement(statement)
-        self.counters.start_statement(statement)
+    def _start(self, statement: CompiledStatement) -> None:
+        effects = statement.effects
+        if self.state.needs_flush:
+            # A query could flush the buffered rows without a replay knowing about it, and a flush
+            # inside a statement changes last_insert_rowid().
+            if not (effects.is_query or effects.uses_counters):
+                effects = replace(effects, continues_buffer=True)
+            elif failed := self.flush_error():
+                raise StatementFailure(failed, ran=True)
+        self._authorizer.run(is_query=effects.is_query)
+        self._effects.append(effects)
+        self.start_statement(effects)
 
-    def _note_search(self, statement: CompiledStatement) -> None:
-        """Keep a query out of the log if it could use a cursor ID, which differs between nodes."""
-        if statement.reads and statement.columns and self.schema.fts5:
-            self.was_inexact = True
-
-    def _start_inexact(self, function: str, statement: CompiledStatement) -> None:
-        """Reject a call to an inexact function, except from a query in an interactive transaction.
-
-        Only those queries stay out of the log. A query in a script is rejected, because a script is
-        logged as a whole.
-        """
-        is_interactive = self._authorizer.savepoints
-        if not (statement.reads and is_interactive):
-            message = (
-                f"{function.lower()}() is not allowed: {INEXACT.reason}. Instead,"
-                f" {INEXACT.alternative}."
-            )
-            failed = Failed(ErrorCode.NONDETERMINISTIC, apsw.SQLITE_AUTH, message)
-            raise StatementFailure(failed, ran=False)
-        self.was_inexact = True
-
-    def _run_quick(
-        self, sql: str, parameters: Parameters, statement: CompiledStatement, counters: Counters
-    ) -> Done:
-        """Run a simple, cached autocommit write on a fast path.
-
-        The result must be identical to the result of `_run`, because a node that has not cached the
-        statement uses `_run`.
-        """
-        connection = self.connection
-        self._rowids.start(use_hook=False)
-        connection.set_last_insert_rowid(counters.last_insert_rowid)
-        self._cursor.execute(sql, parameters)
-        self._rowids.check(inserts=statement.inserts)
-        return Done(
-            connection.changes(), connection.last_insert_rowid() if statement.inserts else 0
-        )
+    def _finish(self) -> Effects:
+        """Finish a client's statement that has succeeded in SQLite, and return its effects."""
+        if self._authorizer.changes_schema:  # An FTS3 table has created a shadow table.
+            self._effects[-1] = replace(self._effects[-1], changes_schema=True)
+        effects = self._effects[-1]
+        self.finish_statement(effects)
+        # A virtual table may have ignored a denial, which a replay would not reproduce.
+        if self._authorizer.rejection is not None and not effects.is_query:
+            raise StatementFailure(rejected(self._authorizer.rejection), ran=True)
+        self.rows.check_rowids()
+        return effects
 
     def _run_many(
         self, sql: str, rows: Iterator[Any], result: _Result, *, keep_rows: bool
@@ -306,46 +331,43 @@ class Statements:
             statement = self._run(sql, parameters, result)
             if not keep_rows:
                 result.discard_rows()
-            is_known = statement.is_examined and sql in self.compiler.cache
-            if is_known and statement.is_plain and length_hint(rows):
+            is_plain = statement.effects.is_repeatable and statement.columns is None
+            if is_plain and sql in self.compiler.cache and length_hint(rows):
                 self._run_remaining(sql, rows, statement, result)  # This exhausts `rows`.
         return statement
 
     def _run_remaining(
         self, sql: str, rows: Iterator[Any], statement: CompiledStatement, result: _Result
     ) -> None:
-        """Run a statement for the remaining rows of parameters with `executemany`.
+        """Run a statement for the remaining rows of parameters with `executemany`."""
+        changes = self.connection.changes
 
-        Each row must be counted and checked exactly as in `_run`, because different nodes switch
-        from `_run` to this method at different rows.
-        """
-        changes, check_rowids = self.connection.changes, self._rowids.check
-        # A virtual table may have left a last_insert_rowid() that is too high.
-        is_stale = self.connection.last_insert_rowid() > MAX_ROWID
-        self._rowids.start(use_hook=not statement.is_quick or is_stale)
-
-        def checked() -> Iterator[Any]:
+        def counted() -> Iterator[Any]:
             for row in rows:
                 yield row
                 result.changes += changes()
-                check_rowids(inserts=statement.inserts)
 
-        self.counters.start_statement(statement)
-        try:
-            self._cursor.executemany(sql, checked())
-        finally:
-            self.counters.finish_statement()
+        self._start(statement)
+        self.cursor.executemany(sql, counted())
+        self._finish()
 
-    def _done(self, statement: CompiledStatement, result: _Result, total: int) -> Done:
-        """Build a result. `total` is the client's total_changes() before the statement."""
-        changes = result.changes if statement.changes_rows else NO_COUNT
-        return Done(
-            changes,
-            self.connection.last_insert_rowid(),
-            statement.columns,
-            result.rows if statement.columns else None,
-            self.counters.counted_since(total, changes),
-        )
+    # The steps around each statement, on the leader and in a replay.
+
+    def start_statement(self, effects: Effects) -> None:
+        """Prepare for the first step of a statement."""
+        self._running = effects
+        self.rows.observe(not effects.clears_table)
+        self.state.start_statement(effects)
+        self.counters.start_statement(effects)
+
+    def finish_statement(self, effects: Effects) -> None:
+        """Update the state after the last step of a statement that has succeeded."""
+        self._running = None
+        self.counters.finish_statement()
+        if effects.clears_table:
+            self.rows.count += self.counters.changes
+        if effects.changes_schema or effects.moves_savepoints:
+            self.state.follow_statement(effects)
 
     # Checks at the end of a write.
 
@@ -371,6 +393,8 @@ class Statements:
 
     def failure(self, error: Exception, sql: str) -> Failed:
         """Return the result for an error, or raise StateMachineStopped if this node has failed."""
+        running, self._running = self._running, None
+        self.counters.finish_statement(ran=_failed_while_running(error))
         self.state.after_undo()
         rejection, self._authorizer.rejection = self._authorizer.rejection, None
         row, self._failed_row = self._failed_row, -1
@@ -378,17 +402,24 @@ class Statements:
             return self._interrupter.error
         if isinstance(error, StatementFailure):
             failed = error.result
-        elif self._rowids.is_exceeded:
+        elif self.rows.exceeds_max_rowid:
             failed = ROWID_TOO_HIGH
         else:
             failed = result_for_error(error, sql, rejection=rejection)
+        is_own = rejection is not None or isinstance(error, StatementFailure)
+        self._is_denied = is_own and self.has_effect
+        if running and running.changes_schema and self.connection.in_transaction:
+            self.state.load()  # After a failed ALTER TABLE, SQLite still has the altered schema.
         return failed if row < 0 else replace(failed, row=row)
 
     def must_undo(self, error: Exception) -> bool:
-        """Return whether the caller must roll back changes that a failed statement has left."""
-        if is_exhaustion(code_of(error)):
+        """Return whether the caller must roll back changes that a failed request has left.
+
+        Call `failure` first.
+        """
+        if is_exhaustion(code_of(error)) or self._is_denied or self.rows.exceeds_max_rowid:
             return True
-        return self._rowids.is_exceeded or (isinstance(error, StatementFailure) and error.ran)
+        return isinstance(error, StatementFailure) and error.ran
 
     def may_keep_rows(self, error: Exception, sql: str) -> bool:
         """Return whether SQLite may have deliberately kept a failed statement's changes.

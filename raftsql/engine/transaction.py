@@ -22,11 +22,10 @@ from raftsql.engine.cost import MAX_CHEAP_BYTES, MAX_CHEAP_STATEMENTS
 from raftsql.engine.interrupt import ABANDONED, Check
 from raftsql.engine.pipeline import Executed, Pipeline, WriteRequest
 from raftsql.engine.read_set import ReadSet, RecordedRead, find_changed_read, tables_written
-from raftsql.engine.replay import digest_in_transaction, replay_statements
+from raftsql.engine.replay import replay_statements
 from raftsql.engine.statements import COMMAND_ERRORS
 from raftsql.engine.writer import setting_pragmas
 from raftsql.raft.messages import Entry
-from raftsql.sql.classify import find_inexact_function, leading_word
 from raftsql.sql.commands import (
     Batch,
     Counters,
@@ -40,7 +39,6 @@ from raftsql.sql.commands import (
     WriteBody,
     encode,
 )
-from raftsql_common.tokens import tokenize
 
 ABORTED: Final = Failed(
     ErrorCode.SQL,
@@ -88,7 +86,8 @@ class OpenTransaction:
         self.settings = settings
         """The settings at the start of the transaction, which go into the command's header."""
         self._current_settings = settings
-        self._counters = counters
+        self.counters = counters
+        """The client's counters after its last statement."""
         self.logged = StatementLog(writer.path.parent)
         """The statements that followers have to replay."""
         self._all_cheap = True
@@ -123,7 +122,7 @@ class OpenTransaction:
     def restore(self) -> None:
         """Apply the transaction's settings to the connection, and replay its statements."""
         self._has_savepoint = False
-        self._writer.start_write(self.settings, self._counters)
+        self._writer.start_write(self.settings, allows_savepoints=True)
         replay_statements(self._writer, self.logged)
 
     def abort(self) -> None:
@@ -144,8 +143,8 @@ class OpenTransaction:
         writer = self._writer
         with writer.guard:
             self._pipeline.open()
-            if failed := self._flush_before(statement, clock_ms=clock_ms, seed=seed, check=check):
-                return failed
+            if self.aborted:
+                return ABORTED
             writer.interrupter.start(check)
             if self.is_evictable:
                 self._clock_ms = clock_ms  # A replayed statement keeps its original time.
@@ -161,36 +160,13 @@ class OpenTransaction:
             result, must_abort = self._run(statement)
             if interrupted := writer.interrupter.finish():
                 result, must_abort = interrupted, True
-            if not must_abort and (failed := self._log(statement, seed, result)):
+            if not must_abort and (failed := self._log(statement, result)):
                 result, must_abort = failed, True
             if isinstance(result, Failed) and must_abort:
                 self._pipeline.unwind()  # The statement may have changed rows.
                 self.roll_back()
                 return result if result is ABANDONED else replace(result, ended=True)
             return result
-
-    def _flush_before(
-        self, statement: Statement | Batch, *, clock_ms: int, seed: int, check: Check
-    ) -> Failed | None:
-        """Flush the full-text tables before a statement that may call an inexact function.
-
-        A query that calls such a function is not logged, because its result can differ between
-        processors. The query would therefore flush the tables on the leader only. A logged
-        savepoint makes every node flush the tables.
-        """
-        state = self._writer.statements.state
-        if state.needs_flush and (
-            find_inexact_function(tokenize(statement.sql)) is not None
-            or (
-                self._writer.statements.schema.fts5
-                and leading_word(statement.sql) in ("SELECT", "VALUES", "WITH", "PRAGMA")
-            )
-        ):
-            for sql in ("SAVEPOINT raftsql_flush", "RELEASE raftsql_flush"):
-                result = self.execute(Statement(sql), clock_ms=clock_ms, seed=seed, check=check)
-                if isinstance(result, Failed):
-                    return result
-        return None
 
     def change_settings(self, settings: Settings) -> Failed | None:
         """Apply new `STATEMENT_SETTINGS` to the remaining statements.
@@ -206,8 +182,10 @@ class OpenTransaction:
         body = encode(Statement("; ".join(pragmas)))
         with self._writer.guard:
             self._pipeline.open()
+            if self.aborted:
+                return ABORTED
             self._release_savepoint()
-            change = LoggedStatement(Work.EXECUTE, Raw(body), 0, 0, 0, settings=settings)
+            change = LoggedStatement(Work.EXECUTE, Raw(body), settings=settings)
             if failed := self.logged.append(change):
                 self.roll_back()
                 return replace(failed, ended=True)
@@ -223,32 +201,30 @@ class OpenTransaction:
     def _run(self, statement: Statement | Batch) -> tuple[Done | Failed, bool]:
         """Return the result of a statement, and whether its error aborts the transaction."""
         statements, sql = self._writer.statements, statement.sql
+        result: Done | Failed
         try:
-            if isinstance(statement, Batch):
-                return statements.many_in_transaction(sql, statement.many.rows), False
-            return statements.execute_in_transaction(sql, statement.parameters), False
+            result, must_abort = statements.run_in_transaction(statement, self.counters), False
         except COMMAND_ERRORS as error:
-            failed = statements.failure(error, sql)
+            result = statements.failure(error, sql)
             must_abort = statements.must_undo(error) or not self._writer.connection.in_transaction
-            return failed, must_abort
+        self.counters = statements.counters.current
+        return result, must_abort
 
-    def _log(self, statement: Statement | Batch, seed: int, result: Done | Failed) -> Failed | None:
-        """Record a statement for the followers to replay, unless the statement had no effect.
+    def _log(self, statement: Statement | Batch, result: Done | Failed) -> Failed | None:
+        """Record a statement for the followers to replay, unless it is a query or never started.
 
         Return an error if the transaction has become too large.
         """
-        statements, failed = self._writer.statements, isinstance(result, Failed)
-        if statements.was_inexact or not (failed or statements.had_effect):
+        statements = self._writer.statements
+        if not statements.has_effect:
             return None
         if isinstance(statement, Batch):
             work, body, is_cheap = Work.MANY, statement.body, False
         else:
             work, body = Work.EXECUTE, encode(statement)
             is_cheap = self._pipeline.is_cheap_statement(statement.sql, self.settings)
-        digest = digest_in_transaction(statements, result)
         self._all_cheap &= is_cheap
-        logged = LoggedStatement(work, Raw(body), self._clock_ms, seed, digest, failed)
-        return self.logged.append(logged)
+        return self.logged.append(statements.logged(work, body, failed=isinstance(result, Failed)))
 
     def find_changed_read(
         self,
@@ -290,6 +266,8 @@ class OpenTransaction:
         pipeline, writer = self._pipeline, self._writer
         with writer.guard:
             pipeline.open()
+            if self.aborted:
+                return ABORTED
             statements = writer.statements
             if failed := statements.deferred_key_error():
                 return failed
@@ -303,7 +281,7 @@ class OpenTransaction:
             else:
                 self._release_savepoint()
                 pipeline.transaction = None
-                body = WriteBody(self.logged.inline, self._counters, True, DONE, writer.build)
+                body = WriteBody(self.logged.inline, DONE, True, writer.build)
                 result = DONE
                 count = len(self.logged) if self.is_cheap else None
                 chunks = self.logged if self.logged.chunk_count else None

@@ -29,7 +29,6 @@ from raftsql.sql.commands import (
     STATEMENT_SETTINGS,
     USER_SHIFT,
     ClusterState,
-    Counters,
     Settings,
     encode,
 )
@@ -108,7 +107,9 @@ class Writer:
         self.connection, self.pinned, self.authorizer = open_writer(self.path, base=self.vfs)
         self.connection.set_busy_handler(self._on_busy)
         system_tables.create(self.connection)
-        self.statements = Statements(self.connection, self.authorizer, self.interrupter)
+        self.statements = Statements(
+            self.connection, self.authorizer, self.interrupter, self.pinned
+        )
         self.pinned.report_to(self.connection, self.interrupter, PROGRESS_STEPS)
         self.access = system_tables.access(self.connection)
         self.statements.compiler.set_access(self.access)
@@ -161,19 +162,17 @@ class Writer:
         if self.settings != UNSET and self.settings & DEFER:
             self._control.execute("PRAGMA defer_foreign_keys = ON")  # Every COMMIT resets it.
 
-    def start_write(self, settings: int, counters: Counters | None = None, index: int = 0) -> None:
+    def start_write(
+        self, settings: int, *, allows_savepoints: bool = False, index: int = 0
+    ) -> None:
         """Prepare the open transaction for one client's statements, and enable the authorizer.
 
-        Args:
-            counters: The counters of an interactive transaction; None for an autocommit write.
-            index: The log index of the command; 0 if it has none yet.
+        `index` is the log index of the command, or 0 if it has none yet.
         """
         if settings != self.settings:
             self.use_settings(settings)
-        if counters is not None:
-            self.statements.counters.load(counters)
         self.pinned.index = index
-        self.authorizer.internal, self.authorizer.savepoints = False, counters is not None
+        self.authorizer.internal, self.authorizer.savepoints = False, allows_savepoints
 
     def use_settings(self, settings: int) -> None:
         """Switch to the settings and the user of a command.
@@ -288,14 +287,14 @@ class Writer:
             self.recorder.save()
         self._store_unverified_index()
         self.sessions.save(last.index, last.term, self.clock_ms)
-        if self.statements.state.needs_reload and self.authorizer.readers_are_stale:
+        if self.statements.state.needs_reload and self.statements.state.readers_are_stale:
             self._invalidate_readers()
         self._control.execute("COMMIT")
         self.applied = Position(index=last.index, term=last.term)
         self._committed = (self.clock_ms, self.membership, self.access, self.watched)
         self.statements.state.end_transaction()
         if bool(self.watched.until_ms) != (self.recorder is not None):
-            self.reconnect()  # SQLite compiles statements differently with a preupdate hook.
+            self.reconnect()  # The recorder's hook and virtual table belong to a connection.
         self._restore_like()
 
     def _restore_like(self) -> None:
@@ -310,7 +309,7 @@ class Writer:
             self.connection.pragma("schema_version", version + 1)
         finally:
             self.connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)
-        self.authorizer.readers_are_stale = False
+        self.statements.state.readers_are_stale = False
 
     def roll_back(self) -> None:
         """Roll back the transaction if it is still open, and restore the state in memory."""

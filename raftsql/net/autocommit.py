@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from raftsql.engine.changed_rows import MAX_ROWID
 from raftsql.engine.reader import ConnectionCounters
-from raftsql.engine.rowids import MAX_ROWID
 from raftsql.engine.sessions import MAX_KEEP_MS, UNKNOWN, user_nonce
 from raftsql.net.admission import AdmittedRequest, settings_of, sql_error
 from raftsql.net.identity import StreamIdentity

@@ -129,13 +129,14 @@ INEXACT: Final = Explanation(
     "run a separate SELECT, and pass its result to the write as a parameter",
 )
 
+BUILD_FUNCTIONS: Final = {
+    **dict.fromkeys(words("fts5_source_id sqlite_source_id sqlite_version vec_debug"), 0),
+    **dict.fromkeys(words("sqlite_compileoption_get sqlite_compileoption_used"), 1),
+}
+"""The functions that describe the build of SQLite, and their argument counts."""
+
 LOCAL_FUNCTIONS: Final = {
-    "SQLITE_VERSION": _BUILD,
-    "SQLITE_SOURCE_ID": _BUILD,
-    "SQLITE_COMPILEOPTION_GET": _BUILD,
-    "SQLITE_COMPILEOPTION_USED": _BUILD,
-    "FTS5_SOURCE_ID": _BUILD,
-    "VEC_DEBUG": _BUILD,
+    **dict.fromkeys(BUILD_FUNCTIONS, _BUILD),
     "RAFTSQL_POSITION": Explanation(
         "it returns the log position of one node",
         "read the value before the first write and pass it as a parameter",

@@ -9,7 +9,6 @@ statements that the leader has executed. The frames and results that clients see
 from __future__ import annotations
 
 import struct
-import zlib
 from enum import IntEnum
 from typing import Annotated, Final
 
@@ -126,30 +125,8 @@ SETTINGS_MASK: Final = sum(Settings)
 """The bits of the settings field that hold the connection's settings."""
 
 
-class LoggedStatement(msgspec.Struct, array_like=True, frozen=True):
-    """A request as the leader executed it, with everything that a replay needs."""
-
-    work: Work
-    body: msgspec.Raw
-    """The packed `Statement`, `Many`, or list of `Statement`, depending on `work`."""
-    clock_ms: int
-    seed: int
-    digest: int
-    """The digest of the result on the leader. A replica with a different result has diverged."""
-    failed: bool = False
-    """Whether the statement failed on the leader. A failed statement is logged if it may have
-    changed data, which is possible with INSERT OR FAIL."""
-    settings: int | None = None
-    """The new settings for the rest of the transaction, or None for an ordinary statement. If this
-    field is set, `body` is not executed. The body then contains the equivalent PRAGMAs, for display
-    to operators."""
-
-
 class Counters(msgspec.Struct, array_like=True, frozen=True):
-    """The values of SQLite's counter functions for a client's connection, before a command.
-
-    A command includes the counters only if its statements may call a counter function.
-    """
+    """The values of SQLite's counter functions for a client's connection, before a request."""
 
     last_insert_rowid: int = 0
     changes: int = 0
@@ -159,18 +136,68 @@ class Counters(msgspec.Struct, array_like=True, frozen=True):
 ZERO_COUNTERS: Final = Counters()
 
 
+class Effects(msgspec.Struct, array_like=True, frozen=True):
+    """What a statement does, as observed by the leader. A replay doesn't analyze statements."""
+
+    changes_rows: bool = False
+    """Whether the statement is an INSERT, UPDATE or DELETE."""
+    uses_counters: bool = False
+    """Whether the statement may call changes(), total_changes() or last_insert_rowid()."""
+    has_nested_counters: bool = False
+    """Whether the statement may fire a trigger that calls one of those functions."""
+    writes_virtual: bool = False
+    """Whether the statement writes to a virtual table, which may buffer rows in memory."""
+    continues_buffer: bool = False
+    """Whether the rows of earlier statements were still buffered when the statement began."""
+    changes_schema: bool = False
+    """Whether the statement may change the schema or the query planner's statistics."""
+    moves_savepoints: bool = False
+    """Whether the statement is a SAVEPOINT, RELEASE or ROLLBACK TO."""
+    clears_table: bool = False
+    """Whether the statement is a DELETE without WHERE that changes only one table."""
+    is_query: bool = False
+    """Whether the statement only reads. A query is never replayed."""
+
+    @property
+    def is_repeatable(self) -> bool:
+        """Whether the statement can run several times in a row without any work in between."""
+        needs_work = self.uses_counters or self.changes_schema or self.clears_table
+        return self.changes_rows and not needs_work
+
+
+class LoggedStatement(msgspec.Struct, array_like=True, frozen=True):
+    """A request as the leader executed it, with everything that a replay needs."""
+
+    work: Work
+    body: msgspec.Raw
+    """The packed `Statement`, `Many`, or list of `Statement`, depending on `work`."""
+    clock_ms: int = 0
+    seed: int = 0
+    digest: int = 0
+    """The digest of the rows that the request changed on the leader."""
+    effects: list[Effects] = []
+    """One item for each statement in `body`."""
+    counters: Counters | None = None
+    """The client's counters, if a statement may use them."""
+    failed: bool = False
+    """Whether the request failed on the leader. A failed request is logged if it may have changed
+    data, which is possible with INSERT OR FAIL."""
+    settings: int | None = None
+    """The new settings for the rest of the transaction, or None for an ordinary statement. If this
+    field is set, `body` is not executed. The body then contains the equivalent PRAGMAs, for display
+    to operators."""
+
+
 class WriteBody(msgspec.Struct, array_like=True, frozen=True):
     """The body of a WRITE command. Its statements take effect atomically."""
 
     statements: list[LoggedStatement]
-    """The statements to replay. An autocommit write has one statement, and a transaction has any
-    number of statements. The list is empty for a write that was rolled back."""
-    counters: Counters | None = None
+    """The requests to replay. An autocommit write has one, and a transaction has any number. The
+    list is empty for a write that was rolled back."""
+    result: bytes
+    """The packed result, which every node stores for a retry."""
     interactive: bool = False
     """Whether the statements are those of an interactive transaction."""
-    result: bytes = b""
-    """The encoded result for the client. The field is empty for an autocommit write that nodes
-    replay, because each node computes the result during the replay."""
     build: int = 0
     """The build ID of the leader that executed the statements. See `raftsql.engine.fingerprint`."""
 
@@ -225,6 +252,8 @@ decode_script = msgspec.msgpack.Decoder(
 
 decode_write = msgspec.msgpack.Decoder(WriteBody).decode
 
+decode_logged_statement = msgspec.msgpack.Decoder(LoggedStatement).decode
+
 decode_chunked_write = msgspec.msgpack.Decoder(ChunkedWrite).decode
 
 decode_open_session = msgspec.msgpack.Decoder(OpenSession).decode
@@ -257,11 +286,6 @@ def encode_command(
     """Return the payload of a log entry: the header followed by the body."""
     header = HEADER.pack(VERSION, kind, settings, clock_ms, seed, session, sequence, acknowledged)
     return header + body
-
-
-def digest_of(result: bytes) -> int:
-    """Return the digest of a packed result. The digest detects corruption, but not tampering."""
-    return zlib.crc32(result)
 
 
 class _Text(msgspec.Struct, array_like=True):

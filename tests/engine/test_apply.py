@@ -421,7 +421,7 @@ def test_error_position_is_in_characters(harness: Any) -> None:
         "INSERT INTO t SELECT data_version FROM pragma_data_version",
         "PRAGMA journal_mode = DELETE",
         "PRAGMA foreign_keys = OFF",
-        "PRAGMA data_version",
+        "INSERT INTO t SELECT * FROM pragma_data_version",
         "SELECT load_extension('x')",
         "CREATE VIRTUAL TABLE x USING dbstat",
         "INSERT INTO t SELECT pageno FROM dbstat",

@@ -43,7 +43,7 @@ def observe(sql: str) -> Authorizer:
         ("CREATE TEMP TABLE x(a)", "not replicated"),
         ("CREATE VIRTUAL TABLE x USING dbstat", "page layout"),
         ("PRAGMA cache_size = 5", "cannot be replicated"),
-        ("PRAGMA integrity_check", "outside a write transaction"),
+        ("INSERT INTO t(a) SELECT * FROM pragma_integrity_check", "differs between nodes"),
         ("COMMIT", "transaction control"),
         ("SAVEPOINT x", "transaction control"),
         ("INSERT INTO t(a) SELECT block FROM words_data", "internal layout"),

@@ -1,22 +1,27 @@
-"""A follower replays what the leader executed, and stops if its own result differs."""
+"""A follower replays what the leader executed, and stops if its own effect differs."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import closing
+from itertools import count
 from pathlib import Path
 from typing import Any
 
 import apsw
 import pytest
 
+from raftsql.engine import changed_rows
+from raftsql.engine.authorizer import Authorizer
+from raftsql.engine.compiler import Compiler
 from raftsql.engine.connection import ConnectionKind, open_connection
 from raftsql.engine.errors import Diverged, Interrupted, StateMachineStopped, is_repairable
 from raftsql.engine.statements import Statements
 from raftsql.engine.system_tables import OutvotedLeader
+from raftsql.engine.transaction import ABORTED
 from raftsql.raft.messages import Entry
 from raftsql.sql.access import AddUser, Grant, Role
-from raftsql.sql.commands import CommandKind, Done, Failed, Settings, of_user
+from raftsql.sql.commands import CommandKind, Done, ErrorCode, Failed, Settings, of_user
 from tests.support.engine import Harness, dump, execute
 
 TABLES = (
@@ -72,13 +77,25 @@ def test_statements_replay_with_leader_clock_and_seed(harness: Harness, follower
     [
         (LOSE_ROW, "UPDATE t SET b = 0"),
         (LOSE_ROW, "INSERT INTO t DEFAULT VALUES"),
-        ("UPDATE t SET b = 9 WHERE a = 2", "UPDATE t SET c = 0 RETURNING b"),
+        ("UPDATE t SET b = 9 WHERE a = 2", "UPDATE t SET c = 0"),
+        ("UPDATE t SET b = 9 WHERE a = 2", "INSERT INTO other SELECT sum(b) FROM t"),
+        ("INSERT INTO child VALUES (1)", "DELETE FROM child"),
         (GAIN_ROW, "INSERT INTO t(a) VALUES (3)"),
         (GAIN_ROW, "INSERT OR ROLLBACK INTO t(a) VALUES (3)"),
         (LOSE_ROW, "INSERT OR FAIL INTO t(a) VALUES (5), (2)"),
         (LOSE_ROW, "INSERT INTO child VALUES (2)"),
     ],
-    ids=["row count", "rowid", "returning", "error", "rollback", "no error", "deferred key"],
+    ids=[
+        "row count",
+        "rowid",
+        "updated row",
+        "value",
+        "cleared table",
+        "error",
+        "rollback",
+        "no error",
+        "deferred key",
+    ],
 )
 def test_divergence_is_detected_at_its_entry(
     harness: Harness, follower: Harness, corruption: str, sql: str, interactive: bool
@@ -98,26 +115,168 @@ def test_divergence_is_detected_at_its_entry(
     assert follower.rows("SELECT * FROM t") == rows
 
 
-@pytest.mark.parametrize("is_cached_on_leader", [False, True])
-def test_error_does_not_depend_on_statement_cache(
-    harness: Harness, follower: Harness, is_cached_on_leader: bool
+def test_replayed_statement_is_still_authorized_for_a_client(
+    harness: Harness, follower: Harness
 ) -> None:
-    """The statement lacks both a permission and a parameter, so it could fail with either error.
-
-    All nodes must report the same error.
-    """
     root, ann = of_user(Settings.FOREIGN_KEYS, 1), of_user(Settings.FOREIGN_KEYS, 2)
-    insert = "INSERT INTO other VALUES (?)"
+    insert = "INSERT INTO other VALUES (1)"
     harness.apply(harness.log.append(CommandKind.ACCESS, AddUser("root", b"", Role.ADMIN)))
     for change in (AddUser("ann", b""), Grant("ann", Role.WRITE, "t")):
         harness.apply(harness.log.append(CommandKind.ACCESS, change, settings=root))
-    harness.sql(insert, [1], settings=root)
+    for _ in range(3):
+        harness.sql(insert, settings=root)
     follower.batch(*harness.log.entries)
-    (follower if is_cached_on_leader else harness).reopen()
-    transaction = harness.machine.begin_transaction(ann)
-    assert isinstance(execute(transaction, insert), Failed)
+    follower.log = harness.log  # The follower becomes the leader.
+    assert follower.sql(insert, settings=ann).error_code is ErrorCode.PERMISSION_DENIED
+
+
+def test_replay_checks_and_analyzes_nothing(
+    harness: Harness, follower: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    harness.script("CREATE INDEX i ON other(a)", "CREATE VIRTUAL TABLE f USING fts5(a)")
+    for _ in range(3):
+        harness.sql("INSERT INTO f VALUES ('a')")
+    harness.many("INSERT INTO other VALUES (?)", [[1], [2]])
+    for name in ("compile", "lookup", "examine", "check_permissions"):
+        monkeypatch.delattr(Compiler, name)
+    monkeypatch.delattr(Authorizer, "_rejection")
+    follower.batch(*harness.log.entries)
+    assert dump(follower.path) == dump(harness.path)
+
+
+def test_follower_stores_the_result_that_the_client_saw(
+    harness: Harness, follower: Harness
+) -> None:
+    corrupt(follower, GAIN_ROW)
+    entry = write(harness, "INSERT INTO other VALUES (1) RETURNING (SELECT count(*) FROM t)")
+    assert follower.apply(entry).rows == [[2]]
+
+
+def test_leader_returns_large_result_of_a_write_that_it_has_to_replay(harness: Harness) -> None:
+    harness.sql("CREATE TABLE t(a)")
+    entry = harness.log.sql(
+        "INSERT INTO t VALUES (1) RETURNING zeroblob(99999)", on=harness.machine
+    )
+    assert len(entry.payload) < 1000
+    harness.machine.pipeline.unwind()
+    assert harness.apply(entry).rows == [[bytes(99999)]]
+
+
+def test_divergence_does_not_reveal_the_sql(
+    harness: Harness, follower: Harness, caplog: pytest.LogCaptureFixture
+) -> None:
+    corrupt(follower, LOSE_ROW)
+    with pytest.raises(Diverged) as diverged:
+        follower.apply(write(harness, "UPDATE t SET b = 'secret'"))
+    assert "secret" not in str(diverged.value)
+    assert "secret" in caplog.text
+
+
+def test_rows_beyond_the_digest_limit_are_counted(
+    harness: Harness, follower: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(changed_rows, "MAX_DIGESTED_ROWS", 1)
+    corrupt(follower, GAIN_ROW)
+    with pytest.raises(Diverged):
+        follower.apply(write(harness, "UPDATE t SET b = 0"))
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        "SELECT * FROM sqlite_master",
+        "SELECT sqlite_version(), sqlite_compileoption_used('ENABLE_FTS5'), vec_debug()",
+        "SELECT bm25(f), total_changes() FROM f WHERE f = 'a'",
+        "SELECT count(*) FROM f_data, dbstat, pragma_page_count",
+        "SELECT random()",
+        "PRAGMA integrity_check",
+        "PRAGMA journal_mode",
+        "PRAGMA database_list",
+    ],
+)
+def test_query_between_writes_may_use_local_state_and_is_not_replayed(
+    harness: Harness, follower: Harness, query: str
+) -> None:
+    harness.sql("CREATE VIRTUAL TABLE f USING fts5(a)")
+    first, last = "INSERT INTO f VALUES ('a')", "INSERT INTO other VALUES (random())"
+    assert isinstance(harness.script(first, query, last), Done)
+    transaction = harness.machine.begin_transaction(Settings.FOREIGN_KEYS)
+    execute(transaction, first)
+    for _ in range(3):
+        rows = execute(transaction, query).rows
+        assert rows
+        assert str(harness.path) not in str(rows)
+    execute(transaction, last)
+    assert len(transaction.logged) == 2
     harness.commit(transaction)
-    assert isinstance(follower.apply(harness.log.entries[-1]), Done)
+    follower.batch(*harness.log.entries)
+    assert dump(follower.path) == dump(harness.path)
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        "SELECT count(*) FROM sqlite_raftsql_facts",
+        "SELECT value FROM sqlite_raftsql_facts",
+        "SELECT 1 FROM (SELECT 1 AS value) NATURAL JOIN sqlite_raftsql_facts",
+        "SELECT fts3_tokenizer('simple')",
+        "PRAGMA cache_size = 1",
+        "SELECT * FROM pragma_optimize",
+    ],
+)
+def test_query_between_writes_cannot_reach_what_readers_cannot(
+    harness: Harness, query: str
+) -> None:
+    transaction = harness.machine.begin_transaction(Settings.FOREIGN_KEYS)
+    assert isinstance(execute(transaction, query), Failed)
+
+
+def test_failed_alter_table_leaves_the_old_columns(harness: Harness, follower: Harness) -> None:
+    harness.sql("CREATE VIEW v AS SELECT b FROM t")
+    transaction = harness.machine.begin_transaction(Settings.FOREIGN_KEYS)
+    assert isinstance(execute(transaction, "ALTER TABLE t DROP COLUMN b"), Failed)
+    for sql in ("SELECT * FROM t", "UPDATE t SET c = 0 RETURNING *"):
+        assert [column.name for column in execute(transaction, sql).columns] == ["a", "b", "c"]
+    harness.commit(transaction)
+    follower.batch(*harness.log.entries)
+    assert dump(follower.path) == dump(harness.path)
+
+
+def test_ignored_denial_is_not_reported_for_a_later_statement(
+    harness: Harness, follower: Harness
+) -> None:
+    harness.sql("CREATE VIEW v AS SELECT * FROM sqlite_master, sqlite_raftsql_facts")
+    transaction = harness.machine.begin_transaction(Settings.FOREIGN_KEYS)
+    execute(transaction, GAIN_ROW)
+    execute(transaction, "PRAGMA table_list")
+    assert execute(transaction, GAIN_ROW).code == apsw.SQLITE_CONSTRAINT_PRIMARYKEY
+    harness.commit(transaction)
+    follower.batch(*harness.log.entries)
+    assert dump(follower.path) == dump(harness.path)
+
+
+def test_counters_survive_statements_that_are_not_logged(
+    harness: Harness, follower: Harness
+) -> None:
+    transaction = harness.machine.begin_transaction(Settings.FOREIGN_KEYS)
+    for sql in (GAIN_ROW, "INSERT INTO missing VALUES (1)", "SELECT json('{')"):
+        execute(transaction, sql)
+    harness.machine.pipeline.unwind()
+    execute(transaction, "INSERT INTO other VALUES (last_insert_rowid() || changes())")
+    harness.commit(transaction)
+    follower.batch(*harness.log.entries)
+    assert follower.rows("SELECT a FROM other") == [("31",)]
+
+
+def test_transaction_that_the_leader_cannot_repeat_is_aborted(harness: Harness) -> None:
+    harness.sql("CREATE TABLE t(a)")
+    numbers = count()
+    harness.machine.connection.create_scalar_function("pi", lambda: next(numbers), 0)
+    transaction = harness.machine.begin_transaction(Settings.FOREIGN_KEYS)
+    execute(transaction, "INSERT INTO t VALUES (pi())")
+    harness.machine.pipeline.unwind()
+    assert execute(transaction, "SELECT 1") == ABORTED
+    assert harness.sql("INSERT INTO t VALUES (1)") == Done(1, 1)
 
 
 @pytest.mark.parametrize("interactive", [False, True], ids=["autocommit", "transaction"])
@@ -201,7 +360,7 @@ def outvote_leader(follower: Harness) -> None:
 def test_results_of_outvoted_leader_are_not_compared(harness: Harness, follower: Harness) -> None:
     corrupt(follower, GAIN_ROW)
     outvote_leader(follower)
-    assert follower.apply(write(harness, "UPDATE t SET b = 0")) == Done(3, 0)
+    assert follower.apply(write(harness, "UPDATE t SET b = 0")) == Done(2, 0)
 
 
 @pytest.mark.parametrize(
@@ -233,7 +392,7 @@ def test_follower_without_space_or_memory_stops_but_has_not_diverged(
     def command(*_: Any) -> Any:
         raise apsw.exception_for(code)
 
-    monkeypatch.setattr(Statements, "command", command)
+    monkeypatch.setattr(Statements, "start_statement", command)
     with pytest.raises(StateMachineStopped) as stopped:
         follower.apply(entry)
     assert not is_repairable(stopped.value)

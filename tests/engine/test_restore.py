@@ -275,8 +275,10 @@ def live_database(directory: Path) -> Path:
         [
             Entry(1, 1, EntryKind.MEMBERSHIP, b"members"),
             command(2, CommandKind.OPEN_SESSION, request),
-            write(3, "CREATE TABLE replaced (a)", Done(-1, 0), sequence=1),
-            write(4, "INSERT INTO replaced VALUES ('kept')", Done(1, 1), sequence=2),
+            write(3, "CREATE TABLE replaced (a)", sequence=1),
+            write(
+                4, "INSERT INTO replaced VALUES ('kept')", "CREATE TABLE replaced (a)", sequence=2
+            ),
         ]
     )
     machine.close()
@@ -291,8 +293,8 @@ def command(index: int, kind: CommandKind, body: bytes, *, sequence: int = 0) ->
     return Entry(1, index, EntryKind.COMMAND, payload)
 
 
-def write(index: int, sql: str, result: Done, *, sequence: int) -> Entry:
-    payload = logged_write(sql, result, clock_ms=100 * index, session=2, sequence=sequence)
+def write(index: int, sql: str, *after: str, sequence: int) -> Entry:
+    payload = logged_write(sql, after=after, clock_ms=100 * index, session=2, sequence=sequence)
     return Entry(1, index, EntryKind.COMMAND, payload)
 
 
@@ -316,7 +318,12 @@ def test_restore_replaces_data_and_keeps_cluster_state(path: Path, tmp_path: Pat
     assert machine.membership == b"members"
     assert restore.recorded_result(live, RESTORE) == result
     again = command(6, CommandKind.QUERY_OUTCOME, b"", sequence=2)
-    fresh = write(7, "INSERT INTO fine VALUES (7, 8)", Done(1, 7), sequence=4)
+    fresh = write(
+        7,
+        "INSERT INTO fine VALUES (7, 8)",
+        "CREATE TABLE fine (a INTEGER PRIMARY KEY, b)",
+        sequence=4,
+    )
     assert decode_result(machine.apply([again])[0] or b"") == Done(1, 1)
     assert not checksum.compare(checksum.checksum_file(live), before)
     assert decode_result(machine.apply([fresh])[0] or b"") == Done(1, 7)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import apsw
 import pytest
 
-from raftsql.engine.rowids import MAX_ROWID
+from raftsql.engine.changed_rows import MAX_ROWID
 from raftsql.engine.schema import OBJECTS_SQL, Schema, _hidden_rowid, quoted, tables_with_prefix
 from raftsql.sql.commands import Done, ErrorCode, Failed
 from tests.support.engine import Harness
@@ -187,12 +187,9 @@ def test_executemany_near_limit_gets_no_random_rowids(harness: Harness, below: i
     assert harness.rows("SELECT max(a), count(*) FROM t") == [(MAX_ROWID - below, 1)]
 
 
-def test_ordinary_inserts_use_quick_path(harness: Harness) -> None:
-    harness.sql("CREATE TABLE t(a INTEGER PRIMARY KEY, b)")
-    for number in range(1, 5):
-        assert harness.sql("INSERT INTO t VALUES (?, 1)", [number]) == Done(1, number)
-        assert harness.sql("INSERT INTO t(b) VALUES (1)").changes == 1
-        harness.sql("DELETE FROM t WHERE a > ?", [number])
-    cache = harness.machine.statements.compiler.cache
-    assert cache["INSERT INTO t VALUES (?, 1)"].is_quick
-    assert cache["INSERT INTO t(b) VALUES (1)"].is_quick
+def test_sqlite_sequence_gets_no_random_rowids(harness: Harness) -> None:
+    """SQLite adds rows to that table without calling any hook."""
+    harness.sql("CREATE TABLE t(a INTEGER PRIMARY KEY AUTOINCREMENT)")
+    insert = "INSERT INTO sqlite_sequence(rowid, name, seq) VALUES (?, 'x', 1)"
+    assert isinstance(harness.sql(insert, [MAX_ROWID]), Failed)
+    assert isinstance(harness.sql(insert, [100]), Done)

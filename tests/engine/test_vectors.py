@@ -135,7 +135,6 @@ def test_check_constraint_enforces_dimension(harness: Harness) -> None:
         ("CREATE INDEX i ON t(a + {})",),
         ("UPDATE t SET a = 1 WHERE {} > 0",),
         ("DELETE FROM t RETURNING {}",),
-        ("INSERT INTO t(a) VALUES (1)", "SELECT {}"),
     ],
     ids=lambda script: script[0],
 )
@@ -167,7 +166,6 @@ def test_query_in_write_transaction_is_not_replayed(pair: Pair) -> None:
         assert is_sql_error(pair.run(transaction, fails_on_leader))
         assert is_rejected(pair.run(transaction, f"INSERT INTO u VALUES ({DISTANCE})"))
     pair.commit(transaction)
-    assert is_rejected(pair.leader.script(f"SELECT {DISTANCE} FROM u"))
 
 
 def test_hybrid_query_flushes_full_text_on_every_replica(pair: Pair) -> None:

@@ -324,13 +324,13 @@ def test_request_for_write_lock_validates_transaction(node: ReplicaHarness) -> N
 
 
 def make_statements_slow(node: ReplicaHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    execute = Statements.execute_in_transaction
+    execute = Statements.run_in_transaction
 
-    def slow(self: Statements, sql: str, parameters: Any) -> Any:
+    def slow(self: Statements, statement: Any, counters: Any) -> Any:
         node.io.now += MAX_REPLAYABLE_MS + 1
-        return execute(self, sql, parameters)
+        return execute(self, statement, counters)
 
-    monkeypatch.setattr(Statements, "execute_in_transaction", slow)
+    monkeypatch.setattr(Statements, "run_in_transaction", slow)
 
 
 def test_slow_statement_keeps_write_lock(
@@ -351,18 +351,18 @@ def test_expensive_statement_is_never_replayed_in_event_loop(
     if is_stalled:
         make_statements_slow(node, monkeypatch)
     inline: list[str] = []
-    execute, finish_jobs = Statements.execute_in_transaction, node.io.finish_jobs
+    execute, finish_jobs = Statements.run_in_transaction, node.io.finish_jobs
 
-    def record(self: Statements, sql: str, parameters: Any) -> Any:
-        inline.append(sql)
-        return execute(self, sql, parameters)
+    def record(self: Statements, statement: Any, counters: Any) -> Any:
+        inline.append(statement.sql)
+        return execute(self, statement, counters)
 
     def in_thread() -> None:
         before = len(inline)
         finish_jobs()
         del inline[before:]
 
-    monkeypatch.setattr(Statements, "execute_in_transaction", record)
+    monkeypatch.setattr(Statements, "run_in_transaction", record)
     monkeypatch.setattr(node.io, "finish_jobs", in_thread)
     for sql in unrelated, related:
         node.write("UPDATE other SET z = 0")

@@ -154,7 +154,9 @@ async def test_later_snapshot_replaces_missing_restore_file(
         missing = Restore(b"\x01" * 32, 8192)
         # Both entries are in the log already, as on a follower or a new leader.
         restore = encode_command(CommandKind.RESTORE, encode(missing), clock_ms=1, seed=1)
-        insert = logged_write("INSERT INTO t VALUES ('after')", Done(1, 2), clock_ms=1)
+        insert = logged_write(
+            "INSERT INTO t VALUES ('after')", after=["CREATE TABLE t AS SELECT 1"], clock_ms=1
+        )
         solo.replica_loop.node.propose([restore, insert])
         solo.replica_loop.wake()
         await until(lambda: solo.replica_loop.node.log.applied > index)
@@ -252,7 +254,7 @@ def restoring(index: int, **header: Any) -> Entry:
 
 def test_state_machine_can_skip_restore_entry(tmp_path: Path) -> None:
     machine = StateMachine.open(tmp_path / "database.db")
-    payload = logged_write("CREATE TABLE t(a)", Done(-1, 0), clock_ms=1)
+    payload = logged_write("CREATE TABLE t(a)", clock_ms=1)
     machine.apply([Entry(index=1, term=1, kind=EntryKind.COMMAND, payload=payload)])
     assert machine.apply([restoring(2)]) == []
     assert machine.applied.index == 1

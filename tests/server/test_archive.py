@@ -24,8 +24,9 @@ import pytest
 from pyrage.x25519 import Identity
 
 from raftsql.cli.main import main
-from raftsql.engine import apply, checksum, chunks, replay, writer
+from raftsql.engine import apply, checksum, chunks, writer
 from raftsql.engine.backup import remove_internals
+from raftsql.engine.changed_rows import ChangedRows
 from raftsql.engine.checksum import Checksum
 from raftsql.engine.connection import ConnectionKind, open_connection
 from raftsql.net.backup_service import BackupError, Backups
@@ -41,7 +42,6 @@ from raftsql.server.encryption import DecryptionError, IdentityRequired
 from raftsql.sql.access import AddUser, Role
 from raftsql.sql.commands import (
     CommandKind,
-    Done,
     Many,
     Settings,
     Statement,
@@ -292,7 +292,7 @@ async def test_ignores_segments_of_another_history(archived: ArchivedCluster) ->
     content = archived.archive().read(stray)
     other = archive.SegmentContent(
         content.cluster, archive.Position(content.before.index, 7), [7, 7, 7],
-        content.kinds, [logged_write("DELETE FROM t", Done(3, 0), clock_ms=stray.clock_ms)] * 3, {},
+        content.kinds, [logged_write("CREATE TABLE stray(a)", clock_ms=stray.clock_ms)] * 3, {},
     )  # fmt: skip
     archived.add_segment(other)
     assert archived.rebuilt(entries[-1]) == archived.checksums[entries[-1]]
@@ -688,7 +688,7 @@ async def test_base_backup_inside_segment_restores_with_another_release(
     last = await archived.sql("INSERT INTO t(b) VALUES (2)")
     await archived.send()
     monkeypatch.setattr(writer, "build_id", lambda: 1)
-    monkeypatch.setattr(replay, "result_digest", lambda *_: 0)
+    monkeypatch.setattr(ChangedRows, "digest", 0)
     with pytest.raises(ArchiveError, match=f"--entry {copied}$"):
         archived.rebuilt(last)
     assert archived.rebuilt(copied) == archived.checksums[copied]
@@ -767,7 +767,11 @@ async def test_latest_point_after_recovery_is_in_new_history(archived: ArchivedC
     await fill(archived)
     content = archived.archive().read(archived.archive().segments[1])
     clock_ms = archived.archive().point_at_time(1 << 45).clock_ms + 1000
-    payload = logged_write("INSERT INTO t(a) VALUES (70)", Done(1, 70), clock_ms=clock_ms)
+    payload = logged_write(
+        "INSERT INTO t VALUES (70, 0, 0)",
+        after=["CREATE TABLE t(a INTEGER PRIMARY KEY, b, c)"],
+        clock_ms=clock_ms,
+    )
     other = archive.SegmentContent(
         content.cluster, content.before, [1_000_000], content.kinds[:1],
         [payload], {},
@@ -858,7 +862,10 @@ async def test_time_lookup_handles_clock_going_backward(archived: ArchivedCluste
     entries = await fill(archived)
     now, before = archived.archive().point_at_time(1 << 45).clock_ms, Position(entries[-1], 2)
     for term, clocks in ((2, [5000]), (2, [5200, 5300]), (3, [5100, 5150]), (3, [5250, 9000])):
-        payloads = [logged_write("DELETE FROM u", Done(0, 0), clock_ms=now + at) for at in clocks]
+        payloads = [
+            logged_write("DELETE FROM u", after=["CREATE TABLE u(x)"], clock_ms=now + at)
+            for at in clocks
+        ]
         segment = archive.SegmentContent(
             "0000000000000001", before, [term] * len(clocks),
             bytes([EntryKind.COMMAND] * len(clocks)), payloads, {},

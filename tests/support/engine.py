@@ -12,12 +12,10 @@ from pathlib import Path
 from typing import Any
 
 import apsw
-import msgspec
 
 from raftsql.engine import system_tables
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.connection import ConnectionKind, open_connection
-from raftsql.engine.fingerprint import build_id
 from raftsql.engine.interrupt import Check
 from raftsql.engine.pipeline import Executed
 from raftsql.engine.transaction import OpenTransaction
@@ -25,7 +23,7 @@ from raftsql.raft.messages import Entry, EntryKind
 from raftsql.replica.requests import CommandReply, Write
 from raftsql.sql import commands
 from raftsql.sql.classify import leading_word
-from raftsql.sql.commands import Batch, CommandKind, Done, ErrorCode, Failed, Many, Statement, Work
+from raftsql.sql.commands import Batch, CommandKind, ErrorCode, Failed, Many, Statement, Work
 from raftsql_common.exact_rows import exact_rows
 from raftsql_common.tokens import quoted
 
@@ -53,15 +51,13 @@ def request(body: object = None, **fields: Any) -> Write:
     return Write(CommandKind.WRITE, commands.encode(body), CommandReply(), **fields)
 
 
-def logged_write(sql: str, result: Done, *, clock_ms: int, **header: Any) -> bytes:
-    """Return the log payload for a statement that had the given result on the leader."""
-    body = msgspec.Raw(commands.encode(Statement(sql)))
-    digest = commands.digest_of(commands.encode(result))
-    logged = commands.LoggedStatement(Work.EXECUTE, body, clock_ms, 1, digest)
-    write = commands.WriteBody([logged], build=build_id())
-    return commands.encode_command(
-        CommandKind.WRITE, commands.encode(write), clock_ms=clock_ms, seed=0, **header
-    )
+def logged_write(sql: str, *, after: Sequence[str] = (), clock_ms: int, **header: Any) -> bytes:
+    """Return the log payload of a leader that executed `sql` after the statements in `after`."""
+    log = Log()
+    for earlier in after:
+        log.sql(earlier)
+    body = log.sql(sql, clock_ms=clock_ms).payload[commands.HEADER.size :]
+    return commands.encode_command(CommandKind.WRITE, body, clock_ms=clock_ms, seed=0, **header)
 
 
 class Log:

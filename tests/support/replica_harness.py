@@ -446,10 +446,14 @@ class Client:
 def command(index: int, term: int, sql: str, *, rowid: int = 1) -> Entry:
     """Return a log entry for `sql`, as another leader would have logged it.
 
-    `sql` must be a CREATE statement, or an INSERT of one row with the given `rowid`.
+    `sql` may use the table `t (x INTEGER PRIMARY KEY, y)`, whose next rowid is `rowid`.
     """
-    result = Done(-1, 0) if sql.startswith("CREATE") else Done(1, rowid)
-    return Entry(term, index, EntryKind.COMMAND, logged_write(sql, result, clock_ms=2_000_000))
+    after = [
+        "CREATE TABLE t (x INTEGER PRIMARY KEY, y)",
+        f"INSERT INTO t (x) VALUES ({rowid - 1})",
+    ]
+    payload = logged_write(sql, after=after, clock_ms=2_000_000)
+    return Entry(term, index, EntryKind.COMMAND, payload)
 
 
 def noop(index: int, term: int) -> Entry:
