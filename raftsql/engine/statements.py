@@ -19,6 +19,7 @@ statement's result. The caller owns the SQLite transaction and rolls back.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from operator import length_hint
 from typing import Any, Final
 
@@ -111,7 +112,10 @@ class _Result:
         except UnicodeDecodeError as error:
             raise StatementFailure(invalid_text(error), ran=not is_query) from error
         finally:
-            cursor.execute("")  # Resets an unfinished statement, which would block others.
+            # Reset an unfinished statement, which would block others. If a comment follows the
+            # statement's semicolon, APSW raises an error after the reset.
+            with suppress(apsw.IncompleteExecutionError):
+                cursor.execute("")
 
     def discard_rows(self) -> None:
         self.rows, self._size = [], 0
