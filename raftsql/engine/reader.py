@@ -37,6 +37,7 @@ from raftsql.raft.messages import Position
 from raftsql.sql.access import READS, Permissions, fold_name
 from raftsql.sql.commands import Column, ErrorCode, Failed, Parameters
 from raftsql.sql.references import joined_tables
+from raftsql_common.tokens import quoted
 
 T = TypeVar("T")
 
@@ -310,7 +311,7 @@ class Reader:
             if page is None:
                 if not self.connection.in_transaction:
                     self.control("BEGIN")
-                    self.control("PRAGMA schema_version")
+                    self.control(_SCHEMA_SQL)
                 # The schema cannot change within a read snapshot, so this run has valid columns.
                 page = self._execute(sql, parameters, limits, schema_is_fixed=True)
                 assert page is not None, "the columns are known when the schema is fixed"
@@ -365,7 +366,7 @@ class Reader:
     ) -> Page | Failed | None:
         """Run a query.
 
-        If the result columns may be stale, return None to make the caller run it again.
+        If the result columns or an error may be stale, return None to make the caller run it again.
         """
         self._text = ""
         self._compiled = self._described = False
@@ -375,6 +376,8 @@ class Reader:
         try:
             if shows_schema:
                 self.control(_SCHEMA_SQL)
+                if "_check" in sql.lower():
+                    self._refresh_full_text()
             can_cache = self._permissions is None and not shows_schema
             cursor = self.connection.execute(sql, parameters, can_cache=can_cache)
             if not self._text:
@@ -388,6 +391,9 @@ class Reader:
             page = _first_page(sql, columns, cursor, limits)
             return page
         except (apsw.Error, TypeError, ValueError, OverflowError, KeyError) as error:
+            # SQLite checks for a stale schema after only some of the errors in compiling a query.
+            if isinstance(error, apsw.SQLError) and not (self._text or schema_is_fixed):
+                return None
             return query_failure(error, sql)
         finally:
             fails = page is None and self._compiled
@@ -395,6 +401,16 @@ class Reader:
                 self._columns_by_text.pop(self._text, None)
             if page is None and cursor is not None:
                 cursor.close(force=True)
+
+    def _refresh_full_text(self) -> None:
+        """Make FTS5 tables drop their cached index structure, by opening a cursor on each.
+
+        An integrity check would otherwise use a stale structure, and report corruption.
+        """
+        self._pin_schema()
+        for name in self._schema.fts5:
+            with suppress(Exception):
+                self.control(f"SELECT 1 FROM {quoted(name)} WHERE rowid = 0", can_cache=False)
 
     def _recompiled_columns(self, cursor: apsw.Cursor) -> list[Column] | None:
         """Return the columns of a query that SQLite recompiled during its first step.

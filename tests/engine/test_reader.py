@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import tracemalloc
+from contextlib import closing
 from pathlib import Path
 
 import apsw
@@ -143,6 +144,24 @@ def test_explain_and_pragma_see_latest_schema(harness: Harness, change: str, sql
     assert now == fresh.read(sql) != before
     used.close()
     fresh.close()
+
+
+def test_query_that_is_invalid_in_previous_schema_succeeds(harness: Harness) -> None:
+    harness.sql("CREATE TABLE t(a)")
+    with closing(Readers(harness.path)) as readers:
+        readers.read("SELECT count(*) FROM t, json_each('[]')")  # This query needs a worker.
+        harness.script("DROP TABLE t", "CREATE VIRTUAL TABLE t USING fts5(a)")
+        assert isinstance(readers.read("SELECT * FROM t('word')"), Page)
+
+
+def test_integrity_check_sees_latest_full_text_index(harness: Harness) -> None:
+    harness.sql("CREATE VIRTUAL TABLE docs USING fts5(a)")
+    with closing(Readers(harness.path)) as readers:
+        for _ in range(2):
+            harness.sql("INSERT INTO docs VALUES ('word')")
+            page = readers.read("PRAGMA integrity_check")
+            assert isinstance(page, Page)
+            assert msgspec.msgpack.decode(page.rows) == [["ok"]]
 
 
 def test_explain_hides_memory_addresses(harness: Harness) -> None:
