@@ -146,7 +146,7 @@ mutants: $(STAMP) ## Check that the simulator detects every injected bug
 	$(BIN)/python -m tests.simulator --injected-bugs
 
 fuzz: fuzz-replicas fuzz-permissions fuzz-concurrent fuzz-cluster ## Run all fuzzers (MINUTES=60 each)
-fuzz-replicas: ## Check that two replicas stay identical under random SQL
+fuzz-replicas: ## Compare three replicas and plain SQLite under random SQL
 fuzz-permissions: ## Check that random SQL cannot bypass permissions
 fuzz-concurrent: ## Check that concurrent transactions are serializable
 fuzz-cluster: ## Run random SQL on a cluster while killing nodes

@@ -2,7 +2,8 @@
 
 The fuzzers are `replicas`, `permissions`, `concurrent` and `cluster`. Each round runs in its own
 process, because a statement may crash the process. A failure is reported with the seed that
-reproduces it and the last statement or phase that was started.
+reproduces it. The report also shows the last statement or phase that was started, or for
+`replicas`, the steps that are needed for the failure.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ KINDS: Final = {
     "cluster": cluster.run_round,
 }
 MAX_ROUND_SECONDS: Final = 180
-CI_ROUNDS: Final = {"replicas": 8, "permissions": 15, "concurrent": 40, "cluster": 5}
+CI_ROUNDS: Final = {"replicas": 30, "permissions": 15, "concurrent": 40, "cluster": 5}
 """The number of rounds of each fuzzer in CI. Each fuzzer takes about a minute on two idle cores."""
 
 
@@ -88,6 +89,9 @@ def _child(kind: str, seed: int, directory: Path) -> None:
         summary = KINDS[kind](directory, seed, note)
         if "FUZZ_VERBOSE" in os.environ:
             print(f"seed {seed}: {summary}", flush=True)
+    except replicas.Reproduction as reproduction:
+        (directory / "last").write_text(str(reproduction))
+        sys.exit(1)
     except BaseException:
         (directory / "traceback").write_text(traceback.format_exc()[-2500:])
         sys.exit(1)

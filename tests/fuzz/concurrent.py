@@ -50,6 +50,7 @@ from raftsql.sql.commands import (
     decode_write,
     encode,
 )
+from tests.fuzz.comparison import assert_equal
 from tests.fuzz.concurrent_workload import (
     COMMIT,
     CONTENTS,
@@ -61,7 +62,6 @@ from tests.fuzz.concurrent_workload import (
     SerialDatabase,
     Workload,
 )
-from tests.fuzz.replicas import assert_equal
 from tests.support.engine import rows
 from tests.support.replica_harness import FakeIO, RecordingReply, ReplicaHarness
 

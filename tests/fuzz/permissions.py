@@ -18,15 +18,16 @@ import apsw
 from raftsql.engine.checksum import checksum_file
 from raftsql.engine.reader import ConnectionCounters, Page
 from raftsql.engine.schema import OBJECTS_SQL, Schema
-from raftsql.net.admission import Admission
+from raftsql.net.admission import AdmittedRequest
 from raftsql.sql.access import AddUser, Grant, Role
-from raftsql.sql.admission import StatementCache
+from raftsql.sql.admission import statement_info
 from raftsql.sql.classify import StatementKind
 from raftsql.sql.commands import CommandKind, Settings, of_user
 from raftsql_common.frames import decode_rows
 from raftsql_common.tokens import quoted
+from tests.fuzz.comparison import admit
 from tests.fuzz.grammar import Grammar
-from tests.fuzz.replicas import MAX_CHECKS, admitted
+from tests.fuzz.steps import MAX_CHECKS, Execute
 from tests.support.engine import Harness, rows
 from tests.support.readers import Readers
 
@@ -53,7 +54,7 @@ QUERIES: Final = (
 
 def run_round(directory: Path, seed: int, note: Callable[[str], None]) -> str:
     """Run one round and return a summary. Raise AssertionError if data leaks."""
-    rng, admission = Random(seed), Admission(StatementCache())
+    rng = Random(seed)
     grammar = Grammar(rng)
     databases = [Harness(directory / "one.db"), Harness(directory / "other.db")]
 
@@ -63,7 +64,7 @@ def run_round(directory: Path, seed: int, note: Callable[[str], None]) -> str:
 
     while len(databases[0].log.entries) < STATEMENTS:
         sql = grammar.generate("define" if len(grammar.columns) < 6 else "statement")
-        if admitted(admission, sql):
+        if _is_admitted_write(sql):
             write(sql, Settings.FOREIGN_KEYS, databases)
             grammar.load_schema(databases[0].path)
     granted, secret = _split_tables(databases[0].path, rng)
@@ -93,7 +94,7 @@ def run_round(directory: Path, seed: int, note: Callable[[str], None]) -> str:
     for _ in range(ATTEMPTS):
         if rng.random() < 0.3:
             sql = grammar.generate(rng.choice(["insert", "update", "delete", "search"]))
-            if not admitted(admission, sql):
+            if not _is_admitted_write(sql):
                 continue
             results = [repr(result) for result in write(sql, ANN, databases)]
             assert _checksums(databases[0], granted) == _checksums(databases[1], granted), (
@@ -101,7 +102,7 @@ def run_round(directory: Path, seed: int, note: Callable[[str], None]) -> str:
             )
         else:
             sql = grammar.expand(rng.choice(QUERIES))
-            info = admission.cache.get(sql)
+            info = statement_info(sql)
             if info.kind is not StatementKind.READ or _LOCAL.search(sql):
                 continue
             note(sql)
@@ -111,6 +112,12 @@ def run_round(directory: Path, seed: int, note: Callable[[str], None]) -> str:
         )
         allowed += "may not" not in results[0]
     return f"{allowed} of {ATTEMPTS} allowed"
+
+
+def _is_admitted_write(sql: str) -> bool:
+    request = admit(Execute(sql))
+    kinds = StatementKind.WRITE, StatementKind.DDL, StatementKind.MAINTENANCE
+    return isinstance(request, AdmittedRequest) and request.kind in kinds
 
 
 def _split_tables(path: Path, rng: Random) -> tuple[list[str], list[str]]:

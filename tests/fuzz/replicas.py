@@ -1,118 +1,125 @@
-"""Checks that two replicas agree after applying random statements in different batches.
+"""Checks that three replicas agree with each other and with plain SQLite under random SQL.
 
-The leader executes each statement. The follower replays the statements in batches of any size, and
-is sometimes restarted. Both replicas must have the same results and contents, and pass an integrity
-check.
+A client sends writes, scripts, queries and interactive transactions to the leader. Some of its
+statements fail or time out. Meanwhile the nodes apply the log in different batches, restart, and
+take turns as the leader. No node may stop, and every result and all data must be the same as in
+plain SQLite, unless raftsql rejects the statement with an explanation.
+
+- `workload.py` chooses the steps (`steps.py`), with SQL from `grammar.py`.
+- `comparison.py` runs each step on `replica_set.py` and on `reference.py`, and compares them.
+- This module shrinks the steps of a failed round. Pass the printed steps to `run_steps` to repeat
+  the failure.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable
+import tempfile
+import time
+import traceback
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from random import Random
 from typing import Final
 
-import apsw
+from tests.fuzz.comparison import Comparison
+from tests.fuzz.steps import ExecuteMany, Script, Step, Timeout
+from tests.fuzz.workload import Workload
 
-from raftsql.engine import checksum
-from raftsql.engine.connection import ConnectionKind, open_connection
-from raftsql.net.admission import Admission, AdmittedRequest
-from raftsql.raft.messages import Entry
-from raftsql.sql.admission import StatementCache
-from raftsql.sql.classify import StatementKind
-from raftsql.sql.commands import Done, Settings, Statement, decode_result, encode
-from raftsql_common.frames import Run, Work
-from tests.fuzz.grammar import Grammar
-from tests.support.engine import Harness
-
-STATEMENTS: Final = 400
-"""The number of statements in a round."""
-REPEATED: Final = 0.25
-"""The fraction of statements that repeat a recent one, which only some replicas have cached."""
-MAX_CHECKS: Final = 3_000
-"""The number of progress handler calls after which a write times out."""
-LOGGED: Final = (StatementKind.WRITE, StatementKind.DDL, StatementKind.MAINTENANCE)
-HARMLESS: Final = ("malformed inverted", "unable to validate", "CHECK constraint", "NULL value in")
-"""Prefixes of the integrity check errors to ignore, because ordinary SQL causes them in plain
-SQLite too.
-"""
+STEPS: Final = 400
+"""The number of steps in a round."""
+MAX_DATABASE_BYTES: Final = 2 << 20
+"""The database size at which a round ends early. A larger database would only slow it down."""
+MAX_SHRINK_SECONDS: Final = 20
+"""The CPU time after which shrinking stops."""
 
 
-def admitted(admission: Admission, sql: str) -> bool:
-    """Return whether a statement is a write that passes validation."""
-    request = admission.admit(Run(1, Work.EXECUTE, encode(Statement(sql))))
-    return isinstance(request, AdmittedRequest) and request.kind in LOGGED
+class Reproduction(AssertionError):
+    """A failure, with the steps that cause it."""
+
+    def __init__(self, steps: Sequence[Step], error: Exception) -> None:
+        self.steps = steps
+        lines = [
+            f"    {step},".replace(", parameters=None", "").replace("sql=", "") for step in steps
+        ]
+        report = traceback.format_exception(error, limit=-3, chain=False)
+        if isinstance(error, AssertionError):
+            report = report[-1:]
+        super().__init__("\n".join(["[", *lines, "]", "".join(report)]))
 
 
 def run_round(directory: Path, seed: int, note: Callable[[str], None]) -> str:
-    """Run one round and return a summary. Raise AssertionError if the replicas differ."""
-    rng, admission = Random(seed), Admission(StatementCache())
-    grammar = Grammar(rng)
-    leader, follower = Harness(directory / "one.db"), Harness(directory / "other.db")
-    pending: list[tuple[Entry, bytes | None, str]] = []
-    recent: deque[str] = deque(maxlen=10)
-    done = sent = 0
-    while sent < STATEMENTS:
-        if recent and rng.random() < REPEATED:
-            sql = rng.choice(recent)
-        else:
-            sql = grammar.generate("define" if len(grammar.columns) < 4 else "statement")
-        if not admitted(admission, sql):
-            continue
-        recent.append(sql)
-        note(sql)
-        sent += 1
-        settings = Settings(rng.choice([1, 1, 1, 0, 3, 5, 17, 33, 48]))
-        entry = leader.log.sql(sql, on=leader.machine, checks=MAX_CHECKS, settings=settings)
-        (result,) = leader.machine.apply([entry])
-        assert result is not None
-        done += isinstance(decode_result(result), Done)
-        pending.append((entry, result, sql))
-        if sql.startswith(("CREATE", "ALTER", "DROP")):
-            grammar.load_schema(leader.path)
-        if rng.random() < 0.08 or sent == STATEMENTS:
-            catch_up(follower, pending, rng)
-    assert_equal(leader.path, follower.path)
-    for harness in (leader, follower):
-        harness.machine.close()
-        assert not integrity_errors(harness.path), integrity_errors(harness.path)
-    return f"{sent} statements, {done} done"
-
-
-def catch_up(
-    follower: Harness, pending: list[tuple[Entry, bytes | None, str]], rng: Random
-) -> None:
-    """Apply the pending entries in batches of random size, and compare the results with the
-    leader's.
-    """
-    while pending:
-        batch = pending[: rng.choice([1, 2, 5, 50])]
-        del pending[: len(batch)]
-        actual: list[bytes | None] = []
-        while len(actual) < len(batch):
-            actual += follower.machine.apply([entry for entry, _, _ in batch[len(actual) :]])
-        for (_, expected, sql), result in zip(batch, actual, strict=True):
-            assert result == expected, f"results differ: {expected!r:.300} {result!r:.300} {sql}"
-    if rng.random() < 0.2:
-        follower.reopen()
-
-
-def assert_equal(left: Path, right: Path) -> None:
-    """Compare the checksums of two databases, as `raftsql verify` does."""
-    difference = checksum.compare(
-        checksum.checksum_file(left, cluster=True), checksum.checksum_file(right, cluster=True)
-    )
-    assert not difference, f"replicas differ: {difference}"
-
-
-def integrity_errors(path: Path) -> list[str]:
-    """Return the errors that SQLite's integrity check finds in a file."""
-    connection = open_connection(path, ConnectionKind.SERVICE)
+    """Run one round and return a summary. Raise Reproduction if a check fails or a node stops."""
+    steps: list[Step] = []
+    workload, schema_version = Workload(Random(seed)), b""
     try:
-        actual = [str(row[0]) for row in connection.execute("PRAGMA integrity_check(20)")]
-    except (apsw.Error, UnicodeError) as error:
-        return [] if "UTF-8" in str(error) or "utf-8" in str(error) else [str(error)]
-    finally:
-        connection.close(True)
-    return [item for item in actual if item != "ok" and not item.startswith(HARMLESS)]
+        with closing(Comparison(directory)) as comparison:
+            while len(steps) < STEPS and comparison.size_bytes < MAX_DATABASE_BYTES:
+                steps.append(step := workload.next_step(in_transaction=comparison.in_transaction))
+                note(str(step))
+                comparison.run(step)
+                if comparison.schema_version != schema_version:
+                    schema_version = comparison.schema_version
+                    with closing(comparison.open_reference()) as reference:
+                        workload.grammar.read_schema(reference.connection)
+            comparison.finish()
+    except Exception as error:
+        note(f"shrinking {len(steps)} steps that fail with {error!r}")
+        raise Reproduction(*shrink(steps, error)) from None
+    return ", ".join(f"{count} {name}" for name, count in sorted(comparison.counts.items()))
+
+
+def run_steps(steps: Sequence[Step]) -> None:
+    """Run steps on new nodes. Raise an exception if a check fails or a node stops."""
+    with (
+        tempfile.TemporaryDirectory(prefix="fuzz-") as directory,
+        closing(Comparison(Path(directory))) as comparison,
+    ):
+        for step in steps:
+            comparison.run(step)
+        comparison.finish()
+
+
+def shrink(steps: list[Step], error: Exception) -> tuple[list[Step], Exception]:
+    """Return fewer and simpler steps that fail in the same way, and their error."""
+    deadline = time.process_time() + MAX_SHRINK_SECONDS
+
+    def attempt(candidate: list[Step]) -> bool:
+        nonlocal steps, error
+        if time.process_time() < deadline:
+            try:
+                run_steps(candidate)
+            except Exception as other:
+                if _symptom(other) == _symptom(error):
+                    steps, error = candidate, other
+                    return True
+        return False
+
+    before = None
+    while steps != before:
+        before, size = steps, len(steps)
+        while size > 1:
+            size = (size + 1) // 2
+            for end in range(len(steps), 0, -size):
+                attempt(steps[: max(0, end - size)] + steps[end:])
+        for at in range(len(steps)):
+            any(attempt([*steps[:at], step, *steps[at + 1 :]]) for step in _simpler(steps[at]))
+    return steps, error
+
+
+def _symptom(error: Exception) -> tuple[type, str]:
+    """Return what kind of failure an error reports. The details follow the first colon."""
+    return type(error), str(error).partition(":")[0] if isinstance(error, AssertionError) else ""
+
+
+def _simpler(step: Step) -> Iterator[Step]:
+    match step:
+        case Timeout(request):
+            yield request
+        case Script(statements) if len(statements) > 1:
+            for at in range(len(statements)):
+                yield Script(statements[:at] + statements[at + 1 :])
+        case ExecuteMany(_, rows) if len(rows) > 1:
+            for at in range(len(rows)):
+                yield replace(step, rows=rows[:at] + rows[at + 1 :])

@@ -1,0 +1,176 @@
+"""Plain SQLite, which decides what a statement should return and store.
+
+A state of the database is an *image*: the bytes of a database in memory. Each write or transaction
+runs on a new connection to an image, and produces the next image. No cache or other state of a
+connection can therefore carry over, and a write that a leader change has lost is easy to undo.
+
+The connections have raftsql's limits and added functions. They also use the same clock and random
+seed as the leader, so the results of random() and CURRENT_TIMESTAMP are compared too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from dataclasses import dataclass, field
+from itertools import count
+from pathlib import Path
+from typing import Any, Final
+
+import apsw
+
+from raftsql.engine.connection import ClockVFS, ConnectionKind, open_connection
+from raftsql.engine.functions import FunctionHost, integer_of
+from raftsql.engine.seeded_random import SeededRandom
+from raftsql.sql.commands import PRAGMA_SETTINGS, Settings
+from raftsql_common.sqlite_config import DB_CONFIG, LIMITS, PRAGMAS
+from tests.fuzz.steps import MAX_CHECKS, Execute, ExecuteMany, Request, Script
+from tests.support.engine import SEGMENT_SUFFIXES
+
+_FILE_FORMAT: Final = slice(18, 20)
+"""The bytes of SQLite's file header that select WAL mode, which a database in memory can't use."""
+
+_LOCAL_NAMES: Final = frozenset({"rootpage", "table_list", "pragma_table_list"})
+"""The columns, PRAGMAs and tables that describe a connection or a file, and not the data."""
+
+
+@dataclass
+class Outcome:
+    """The result of a request. `code` is SQLite's extended result code, or 0 for success."""
+
+    code: int = 0
+    message: str = ""
+    changes: int = 0
+    last_insert_rowid: int = 0
+    columns: list[str] = field(default_factory=list)
+    rows: list[list[Any]] = field(default_factory=list)
+    is_local: bool = False
+    """Whether the rows may differ between connections that see the same data."""
+
+
+def image_of(path: Path) -> bytes:
+    """Return the image of a database file."""
+    with closing(open_connection(path, ConnectionKind.SERVICE)) as connection:
+        image = bytearray(connection.serialize("main"))
+    image[_FILE_FORMAT] = b"\1\1"
+    return bytes(image)
+
+
+class Environment(FunctionHost, ClockVFS):
+    """The clock and the random numbers of the reference connections."""
+
+    def __init__(self) -> None:
+        FunctionHost.__init__(self)
+        ClockVFS.__init__(self, "")
+        self._numbers = SeededRandom(0)
+        self.was_used = False
+        """Whether a statement has read the clock or a random number since `set`."""
+
+    def set(self, clock_ms: int, seed: int) -> None:
+        self.clock_ms, self._numbers, self.was_used = clock_ms, SeededRandom(seed), False
+
+    def draw(self) -> SeededRandom:
+        self.was_used = True
+        return self._numbers
+
+    def xCurrentTimeInt64(self) -> int:
+        self.was_used = True
+        return super().xCurrentTimeInt64()
+
+    def install(self, connection: apsw.Connection) -> None:
+        super().install(connection)
+        add, flags = connection.create_scalar_function, apsw.SQLITE_INNOCUOUS
+        add("random", lambda: self.draw().random(), 0, flags=flags)
+        add("randomblob", lambda size: self.draw().blob(integer_of(size)), 1, flags=flags)
+
+
+class Reference:
+    """An ordinary APSW connection to a private copy of an image."""
+
+    def __init__(self, image: bytes, environment: Environment, settings: Settings) -> None:
+        self.connection = connection = apsw.Connection(
+            ":memory:", vfs=environment.vfs_name, statementcachesize=0
+        )
+        connection.deserialize("main", image)
+        for limit, maximum in LIMITS.items():
+            connection.limit(limit, maximum)
+        for option, setting in DB_CONFIG.items():
+            connection.config(option, setting)
+        connection.pragma("analysis_limit", PRAGMAS["analysis_limit"])
+        environment.install(connection)
+        connection.authorizer = self._authorize
+        self._is_local = False
+        connection.execute("SELECT count(*) FROM sqlite_schema").fetchall()  # Loads the schema.
+        connection.pragma("recursive_triggers", False)
+        self._settings = Settings.FOREIGN_KEYS
+        self.use_settings(settings)
+
+    def _authorize(self, action: int, first: str | None, second: str | None, *_: object) -> int:
+        if not _LOCAL_NAMES.isdisjoint((first, second)):
+            self._is_local = True
+        # Like raftsql, keep ANALYZE from counting the segments of full-text indexes.
+        is_skipped = action == apsw.SQLITE_ANALYZE and str(first).endswith(SEGMENT_SUFFIXES)
+        return apsw.SQLITE_IGNORE if is_skipped else apsw.SQLITE_OK
+
+    def use_settings(self, settings: Settings) -> None:
+        for setting in (settings ^ self._settings) & PRAGMA_SETTINGS:
+            self.connection.execute(f"PRAGMA {setting.name} = {int(setting in settings)}")
+        self._settings = settings
+
+    def close(self) -> None:
+        self.connection.close(force=True)
+
+    @property
+    def image(self) -> bytes:
+        assert not self.connection.in_transaction, "only committed data is in the image"
+        return self.connection.serialize("main")
+
+    def write(self, request: Request) -> Outcome:
+        """Run a request outside a transaction. As in raftsql, every request is atomic."""
+        if isinstance(request, Execute):
+            return self.run(request)
+        self.connection.execute("BEGIN")
+        outcome = self.run(request)
+        if not outcome.code and (commit := self.run(Execute("COMMIT"))).code:
+            outcome = commit
+        if self.connection.in_transaction:
+            self.connection.execute("ROLLBACK")
+        return outcome
+
+    def run(self, request: Request) -> Outcome:
+        """Run the statements of a request, up to the first error."""
+        outcome, self._is_local = Outcome(), False
+        self.connection.set_progress_handler(_interrupt_after(10 * MAX_CHECKS), 1_000)
+        try:
+            match request:
+                case Execute(sql, parameters):
+                    self._execute(sql, parameters, outcome)
+                case ExecuteMany(sql, rows):
+                    for parameters in rows:
+                        self._execute(sql, parameters, outcome)
+                case Script(statements):
+                    self._execute("\n".join(statements), None, outcome)
+        except (apsw.BindingsError, TypeError) as error:
+            return Outcome(apsw.SQLITE_MISUSE, str(error))
+        except (apsw.Error, UnicodeDecodeError) as error:
+            return Outcome(getattr(error, "extendedresult", apsw.SQLITE_ERROR), str(error))
+        finally:
+            self.connection.set_progress_handler(None)
+        outcome.is_local = self._is_local
+        return outcome
+
+    def _execute(self, sql: str, parameters: Sequence[Any] | None, outcome: Outcome) -> None:
+        cursor = self.connection.cursor()
+        try:
+            for row in cursor.execute(sql, parameters):
+                outcome.columns = [name for name, _ in cursor.get_description()]
+                outcome.rows.append(list(row))
+        finally:
+            cursor.close(force=True)
+        outcome.changes += self.connection.changes()
+        outcome.last_insert_rowid = self.connection.last_insert_rowid()
+
+
+def _interrupt_after(checks: int) -> Callable[[], bool]:
+    calls = count(1)
+    return lambda: next(calls) > checks

@@ -1,0 +1,220 @@
+"""Three state machines that share one log, in one thread.
+
+This module takes the place of Raft and of the replica loop. It calls the engine in the same order
+as the replica loop does, but the caller decides when entries are committed and applied.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import count
+from pathlib import Path
+from typing import Final
+
+from raftsql.engine.apply import StateMachine
+from raftsql.engine.interrupt import Check
+from raftsql.engine.pipeline import Executed
+from raftsql.engine.reader import Page
+from raftsql.engine.transaction import OpenTransaction
+from raftsql.net.admission import AdmittedRequest
+from raftsql.raft.messages import Entry, EntryKind
+from raftsql.replica.requests import Read
+from raftsql.sql.commands import (
+    Batch,
+    CommandKind,
+    Done,
+    Failed,
+    Settings,
+    Statement,
+    decode_result,
+)
+from raftsql_common.frames import decode_rows
+from tests.support.engine import TIMED_OUT, Log, request
+from tests.support.readers import Outcome, Readers
+
+NODES: Final = 3
+
+
+class Node:
+    """A state machine, and the readers of its file."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.machine = StateMachine.open(path)
+        self._readers = Readers(path)
+
+    @property
+    def applied(self) -> int:
+        return self.machine.applied.index
+
+    def close(self) -> None:
+        self._readers.close()
+        self.machine.close()
+
+    def query(self, statement: Statement, settings: Settings) -> Done | Failed:
+        """Run a query outside a transaction, and return all of its rows."""
+        read = Read(statement.sql, statement.parameters, Outcome())
+        read.case_sensitive_like = Settings.CASE_SENSITIVE_LIKE in settings
+        page, rows = self._readers.run(read), []
+        while isinstance(page, Page):
+            rows += [list(row) for row in decode_rows(page.rows)]
+            if page.more is None:
+                return Done(-1, 0, page.columns, rows)
+            page = self._readers.next_page(page.more)
+        return page
+
+
+class ReplicaSet:
+    """A leader and two followers. Every method raises if a node stops."""
+
+    def __init__(self, directory: Path) -> None:
+        self.nodes = [Node(directory / f"node{number}.db") for number in range(NODES)]
+        self.log = Log()
+        self.transaction: OpenTransaction | None = None
+        self._leader = 0
+        self._results: dict[int, Done | Failed] = {}
+        """The result that the client has received for each write, by log index."""
+        self._previous: Settings | None = None
+        """The settings of the last transaction, or None if an autocommit write has followed it."""
+
+    @property
+    def leader(self) -> Node:
+        return self.nodes[self._leader]
+
+    def close(self) -> None:
+        for node in self.nodes:
+            node.close()
+
+    # Executing on the leader.
+
+    def write(
+        self, admitted: AdmittedRequest, settings: Settings, seed: int, checks: int
+    ) -> Done | Failed:
+        """Execute an autocommit write, and append it to the log."""
+        if self._previous is not None or not self.leader.machine.pipeline.has_room:
+            self.replicate()
+        self._previous = None
+        write = request(work=admitted.work, settings=settings)
+        write.body = admitted.body
+        command = self.leader.machine.pipeline.execute(
+            write, clock_ms=self.log.clock_ms, seed=seed, check=self._timeout(checks)
+        )
+        assert command is not None
+        return self._append(command)
+
+    def command(self, kind: CommandKind, body: object, **header: object) -> Done | Failed:
+        """Log and apply a command that is not executed first, such as VACUUM."""
+        self.replicate()
+        (packed,) = self.leader.machine.apply([self.log.append(kind, body, **header)])
+        assert packed is not None
+        result = self._results[self.leader.applied] = _decoded(packed)
+        return result
+
+    def begin(self, settings: Settings) -> None:
+        """Begin a transaction, on top of the uncommitted ones if the scheduler would allow it."""
+        if self._previous != settings or not self.leader.machine.pipeline.is_cheap:
+            self.replicate()
+        self._previous = settings
+        self.transaction = self.leader.machine.begin_transaction(settings)
+
+    def execute(
+        self, statement: Statement | Batch, settings: Settings, seed: int, checks: int
+    ) -> Done | Failed:
+        """Execute a statement in the open transaction."""
+        transaction, pipeline = self.transaction, self.leader.machine.pipeline
+        assert transaction is not None
+        is_simple = isinstance(statement, Statement) and settings == transaction.settings
+        if not (is_simple and pipeline.is_cheap_statement(statement.sql, settings)):
+            self.replicate()
+        result = transaction.change_settings(settings) or transaction.execute(
+            statement, clock_ms=self.log.clock_ms, seed=seed, check=self._timeout(checks)
+        )
+        if isinstance(result, Failed) and result.ended:
+            self.roll_back()
+        return result
+
+    def commit(self) -> Done | Failed:
+        """Append the open transaction to the log. After an error, it may remain open."""
+        assert self.transaction is not None
+        write = request(settings=self.transaction.settings)
+        command = self.transaction.commit(write, clock_ms=self.log.clock_ms)
+        if isinstance(command, Executed):
+            self.transaction = None
+            return self._append(command)
+        if command.ended:
+            self.roll_back()
+        return command
+
+    def roll_back(self) -> None:
+        if self.transaction is not None:
+            self.transaction.roll_back()
+            self.transaction = None
+
+    def _append(self, command: Executed) -> Done | Failed:
+        assert command.chunks is None, "the fuzzer's writes fit in one entry"
+        entry = self.log.plain(EntryKind.COMMAND, command.payload)
+        result = self._results[entry.index] = _decoded(command.result)
+        return result
+
+    def _timeout(self, checks: int) -> Check:
+        """Return a timeout that expires after `checks` calls.
+
+        With an odd number, SQLite is also interrupted in the way that the watchdog's thread does.
+        """
+        calls, machine = count(), self.leader.machine
+
+        def check() -> Failed | None:
+            call = next(calls)
+            if call == checks and checks % 2:
+                machine.enforce_limits()
+            return TIMED_OUT if call >= checks else None
+
+        return check
+
+    # Applying the log.
+
+    def replicate(self) -> None:
+        """Commit the whole log, and apply it on the leader."""
+        self._apply(self.leader, self.log.entries[self.leader.applied :])
+
+    def catch_up(self, number: int, batch: int) -> None:
+        """Apply the committed entries on a node, in batches of the given size."""
+        node, committed = self.nodes[number], self.leader.applied
+        while node.applied < committed:
+            self._apply(node, self.log.entries[node.applied : committed][:batch])
+
+    def _apply(self, node: Node, entries: Sequence[Entry]) -> None:
+        for entry, packed in zip(entries, node.machine.apply(entries), strict=True):
+            if packed is not None:  # A node sends this result if the client retries the write.
+                actual, expected = _decoded(packed), self._results[entry.index]
+                assert _effect(actual) == _effect(expected), (
+                    f"a replay has another result: {actual!r:.300}, instead of {expected!r:.300}"
+                )
+
+    def restart(self, number: int) -> None:
+        if number == self._leader:
+            self.elect(number, kept=0)
+        self.nodes[number].close()
+        self.nodes[number] = Node(self.nodes[number].path)
+
+    def elect(self, number: int, kept: int) -> None:
+        """Make a node the leader. Of the uncommitted entries, only the first `kept` survive."""
+        self.roll_back()
+        self.leader.machine.pipeline.discard()
+        del self.log.entries[self.leader.applied + kept :]
+        self.log.plain(EntryKind.NOOP)
+        self._leader = number
+        self.replicate()
+
+
+def _decoded(packed: bytes) -> Done | Failed:
+    result = decode_result(packed)
+    assert isinstance(result, Done | Failed)
+    return result
+
+
+def _effect(result: Done | Failed) -> str:
+    """Return the parts of a result that must be the same on all nodes."""
+    if isinstance(result, Failed):
+        return f"error {result.code}"
+    return repr((result.changes, result.last_insert_rowid, result.rows))

@@ -1,0 +1,61 @@
+"""The `replicas` fuzzer passes on the real code, and finds and shrinks injected bugs."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from raftsql.engine.connection import PinnedEnvironment
+from raftsql.engine.errors import Diverged
+from raftsql.engine.statements import Statements
+from raftsql.engine.writer import Writer
+from raftsql.sql.commands import Settings
+from tests.fuzz import replicas
+from tests.fuzz.replicas import Reproduction, run_round, run_steps, shrink
+from tests.fuzz.steps import Begin, Commit, Elect, Execute, Replicate, Step, Toggle
+
+CREATE = Execute("CREATE TABLE t(a PRIMARY KEY, b REFERENCES t)")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [1, 2])
+def test_round_passes(tmp_path: Path, seed: int) -> None:
+    run_round(tmp_path, seed, lambda _: None)
+
+
+def ignore_settings(patch: pytest.MonkeyPatch) -> None:
+    """Inject a bug that is the same on all nodes, so that only plain SQLite can reveal it."""
+    use_settings = Writer.use_settings
+    patch.setattr(Writer, "use_settings", lambda self, _: use_settings(self, Settings.FOREIGN_KEYS))
+
+
+def test_detects_difference_from_sqlite(monkeypatch: pytest.MonkeyPatch) -> None:
+    needed: list[Step] = [CREATE, Toggle("FOREIGN_KEYS"), Execute("INSERT INTO t VALUES (1, 2)")]
+    steps = [needed[0], Replicate(), needed[1], Begin(), needed[2], Commit(), Elect(1, kept=1)]
+    run_steps(steps)
+    ignore_settings(monkeypatch)
+    with pytest.raises(AssertionError, match="differs from SQLite") as failure:
+        run_steps(steps)
+    assert shrink(steps, failure.value)[0] == needed
+
+
+def test_detects_divergence(monkeypatch: pytest.MonkeyPatch) -> None:
+    pin = PinnedEnvironment.set
+    pinned_first: list[PinnedEnvironment] = []
+
+    def pin_on_leader_only(self: PinnedEnvironment, clock_ms: int, seed: int) -> None:
+        pinned_first.append(self)
+        pin(self, clock_ms, seed if self is pinned_first[0] else 0)
+
+    monkeypatch.setattr(PinnedEnvironment, "set", pin_on_leader_only)
+    with pytest.raises(Diverged):
+        run_steps([CREATE, Execute("INSERT INTO t(a) VALUES (random()) RETURNING a")])
+
+
+@pytest.mark.slow
+def test_random_steps_find_injected_bug(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(replicas, "MAX_SHRINK_SECONDS", 0)
+    monkeypatch.setattr(Statements, "must_undo", lambda *_: True)  # Errors abort transactions.
+    with pytest.raises(Reproduction, match="ended on one side"):
+        run_round(tmp_path, 1, lambda _: None)
