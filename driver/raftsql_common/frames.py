@@ -491,6 +491,11 @@ class Done(msgspec.Struct, array_like=True, frozen=True, tag=0):
     the `changes` field. The values can differ after a script, or if triggers changed rows."""
 
 
+MAX_ERROR_CHARACTERS: Final = 2_000
+"""Maximum length of an error message. SQLite quotes names and values of any size, but an error must
+fit in one log entry and one frame. The middle of a longer message is left out."""
+
+
 class Failed(msgspec.Struct, array_like=True, frozen=True, tag=1):
     """The result of a command that failed."""
 
@@ -505,6 +510,12 @@ class Failed(msgspec.Struct, array_like=True, frozen=True, tag=1):
     for earlier rows remain."""
     ended: bool = False
     """Whether the error rolled back the whole transaction, as INSERT OR ROLLBACK does."""
+
+    def __post_init__(self) -> None:
+        if len(self.message) > MAX_ERROR_CHARACTERS:
+            kept = MAX_ERROR_CHARACTERS // 2 - 1
+            shortened = f"{self.message[:kept]}…{self.message[-kept:]}"
+            msgspec.structs.force_setattr(self, "message", shortened)
 
 
 class SessionOpened(msgspec.Struct, array_like=True, frozen=True, tag=2):

@@ -23,7 +23,7 @@ import msgspec
 from raftsql.engine import system_tables
 from raftsql.engine.authorizer import INTERNAL_PREFIX
 from raftsql.engine.connection import ConnectionKind, open_connection
-from raftsql.engine.errors import fatal_error_for
+from raftsql.engine.errors import DatabaseCorrupted, is_checksum_failure
 from raftsql.engine.schema import (
     GENERATED_STORED,
     OBJECTS_SQL,
@@ -98,6 +98,10 @@ def checksum_file(
     """Return the current checksum of a database file.
 
     `on_start` is called with the log position of the read snapshot. See `compute` for `on_step`.
+
+    Raises:
+        DatabaseCorrupted: A page has failed its checksum.
+        apsw.Error: The file could not be read for another reason.
     """
     connection = open_connection(path, ConnectionKind.SERVICE, vfs=vfs)
     try:
@@ -105,7 +109,9 @@ def checksum_file(
         on_start(system_tables.position(connection)[0])
         return compute(connection, on_step, cluster=cluster)
     except apsw.Error as error:
-        raise fatal_error_for(path, error) from error
+        if is_checksum_failure(error):
+            raise DatabaseCorrupted(path, error) from error
+        raise
     finally:
         connection.close(True)
 

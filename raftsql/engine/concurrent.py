@@ -207,7 +207,7 @@ class ConcurrentTransaction:
             return failed
         writer = self._writer
         with writer.guard:
-            writer.interrupter.start(check)  # Compiling can be slow.
+            writer.interrupter.start(check, interrupts=False)  # Compiling can be slow.
             rewritten = self._pipeline.reservations.reserve(statement)
             writer.interrupter.finish()  # After an error, `check` also stops the statement.
         if rewritten is None:

@@ -4,8 +4,11 @@ An error that depends only on the data and the statement is the same on every no
 the statement's result. Running out of disk space or memory is also a result if it happens while the
 leader executes a write, because the write is rolled back and never replayed.
 
-Any other error, such as a failed read or a corrupt page, stops the state machine. Continuing could
-make this node differ from the others.
+An I/O error or a failed page checksum in a write stops the state machine. Continuing could make
+this node differ from the others.
+
+Any other error, including SQLITE_CORRUPT, may have been caused by valid SQL, and would then occur
+on every node. Such an error fails the statement, which is rolled back and never logged.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ from typing import Final
 
 import apsw
 
+from raftsql.sql.classify import leading_word
 from raftsql.sql.commands import ErrorCode, Failed
 
 
@@ -81,6 +85,11 @@ def is_corruption(error: apsw.Error) -> bool:
         apsw.SQLITE_NOTADB,
         apsw.SQLITE_CORRUPT,
     )
+
+
+def is_checksum_failure(error: BaseException) -> bool:
+    """Return whether a page has failed its checksum, which no SQL statement can cause."""
+    return code_of(error) == apsw.SQLITE_IOERR_DATA
 
 
 class Diverged(StateMachineStopped):
@@ -156,8 +165,8 @@ def is_exhaustion(code: int) -> bool:
 
 
 def stop_if_exhausted(error: Exception) -> None:
-    """Stop the state machine if a statement from the log has run out of disk space or memory."""
-    if is_exhaustion(code_of(error)):
+    """Stop the state machine if a statement from the log lacks disk space, memory or a file."""
+    if code_of(error) & 0xFF in _ENVIRONMENT_CODES:
         raise StateMachineStopped(f"SQLite failed with code {code_of(error)}: {error}") from error
 
 
@@ -184,6 +193,14 @@ BINDING_ERRORS: Final = (
 """The exceptions that APSW raises for parameters that do not match a statement."""
 
 SQL_ERRORS: Final = (apsw.Error, *BINDING_ERRORS)
+
+
+def is_unexpected(error: Exception) -> bool:
+    """Return whether SQLite has failed in a way that a replay might not reproduce."""
+    if isinstance(error, BINDING_ERRORS) or not isinstance(error, apsw.Error):
+        return False
+    return code_of(error) & 0xFF not in DETERMINISTIC_CODES
+
 
 FOREIGN_KEY_FAILED: Final = Failed(
     ErrorCode.SQL, apsw.SQLITE_CONSTRAINT_FOREIGNKEY, "FOREIGN KEY constraint failed"
@@ -239,19 +256,23 @@ def result_for_error(error: Exception, sql: str, *, rejection: str | None) -> Fa
     if isinstance(error, BINDING_ERRORS):
         return Failed(ErrorCode.SQL, apsw.SQLITE_MISUSE, f"invalid parameters: {error}")
     assert isinstance(error, apsw.Error), f"expected an SQL error, got {error!r}"
-    extended = code_of(error)
-    code = extended & 0xFF
-    # A virtual table's contents contradict each other. Users can cause that with plain SQL (FTS5's
-    # external content), and it is the same on every node. A corrupt page has a different code.
-    inconsistent = extended == apsw.SQLITE_CORRUPT_VTAB
-    # A statement writes to an R-tree that it is still reading.
-    self_locked = extended == apsw.SQLITE_LOCKED_VTAB
-    if code in DETERMINISTIC_CODES or is_exhaustion(code) or inconsistent or self_locked:
-        text = str(error)
-        if extended == apsw.SQLITE_CONSTRAINT_FOREIGNKEY and sql.lstrip()[:4].upper() == "DROP":
-            text += DROP_TABLE_HINT
-        return Failed(ErrorCode.SQL, extended, text, position_of(error, sql))
-    raise StateMachineStopped(f"SQLite failed with code {extended}: {error}") from error
+    code, text = code_of(error), str(error)
+    # An error without a code means that raftsql has misused the connection.
+    if code & 0xFF == apsw.SQLITE_IOERR or not hasattr(error, "extendedresult"):
+        raise StateMachineStopped(f"SQLite failed with code {code}: {error}") from error
+    if code == apsw.SQLITE_CONSTRAINT_FOREIGNKEY and leading_word(sql) == "DROP":
+        text += DROP_TABLE_HINT
+    return Failed(ErrorCode.SQL, code, text + corruption_hint(code), position_of(error, sql))
+
+
+def corruption_hint(code: int) -> str:
+    """Return what to append to SQLite's message if it reports corruption in intact pages."""
+    if code not in (apsw.SQLITE_CORRUPT, apsw.SQLITE_CORRUPT_INDEX):
+        return ""
+    return (
+        ", although no page checksum has failed; an index may not match its table, so run PRAGMA"
+        " integrity_check, and then REINDEX"
+    )
 
 
 def position_of(error: apsw.Error, sql: str) -> int:

@@ -52,6 +52,7 @@ class Interrupter:
         """The error with which the running statement was interrupted."""
         self.is_shutting_down = False
         """Set by any thread to interrupt the running statement and all later ones."""
+        self._interrupts = False
         self._lock = threading.Lock()
         """A lock that prevents `poll` from interrupting a later statement by mistake."""
 
@@ -73,7 +74,7 @@ class Interrupter:
         checks for an interrupt after every row.
         """
         with self._lock, suppress(apsw.ConnectionClosedError):
-            if self._has_failed() and not self.is_paused:
+            if self._has_failed() and self._interrupts and not self.is_paused:
                 connection.interrupt()
 
     def pause(self) -> bool:
@@ -82,8 +83,14 @@ class Interrupter:
             was_paused, self.is_paused = self.is_paused, True
         return was_paused
 
-    def start(self, check: Check) -> None:
-        """Apply `check` to the statements that run until `finish`."""
+    def start(self, check: Check, *, interrupts: bool = True) -> None:
+        """Apply `check` to the statements that run until `finish`.
+
+        An interrupt from `poll` can outlast its statement, and fail internal statements too. The
+        caller must therefore handle an error from any statement, and test `Writer.must_roll_back`
+        after `finish`. If `interrupts` is false, only the progress handler stops statements.
+        """
+        self._interrupts = interrupts
         self.error, self.check = None, check
 
     def finish(self) -> Failed | None:

@@ -24,7 +24,7 @@ from msgspec import Struct
 from raftsql.engine.chunks import StatementLog, needs_chunks
 from raftsql.engine.compiler import CompiledStatement
 from raftsql.engine.cost import MAX_CHEAP_BYTES, MAX_CHEAP_STATEMENTS
-from raftsql.engine.errors import MALFORMED, Diverged, is_exhaustion
+from raftsql.engine.errors import MALFORMED, Diverged
 from raftsql.engine.headers import COMMAND, HEADER_BYTES, decode_pair, header_of
 from raftsql.engine.interrupt import ABANDONED, Check
 from raftsql.engine.replay import replay
@@ -213,7 +213,9 @@ class Pipeline:
             failed = statements.deferred_key_error() or statements.flush_error()
         if failed is not None:
             result, keep = failed, False
-        if not (keep or is_undone) and not (has_savepoint and self._can_use_savepoint(result)):
+        if writer.must_roll_back or not (
+            keep or is_undone or (has_savepoint and self._can_use_savepoint(result))
+        ):
             self.unwind()
         elif has_savepoint:
             if not keep:
@@ -227,9 +229,7 @@ class Pipeline:
         statements = self.writer.statements
         statements.state.after_undo()
         # Only the end of a transaction resets the schema and the state of virtual tables.
-        if statements.state.needs_reload or is_exhaustion(result.code):
-            return False
-        return self.writer.connection.in_transaction
+        return not statements.state.needs_reload
 
     def known_result(self, write: WriteRequest) -> bytes | None:
         """Return the result of a write that must not execute, or None for a new write.

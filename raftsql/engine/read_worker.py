@@ -21,7 +21,6 @@ from typing import Final, assert_never
 import apsw
 import msgspec
 
-from raftsql.engine.errors import code_of, is_corruption
 from raftsql.engine.like import LIKE_IS_STORED, is_stored_like_error
 from raftsql.engine.reader import (
     MAX_PAGE_BYTES,
@@ -185,9 +184,10 @@ class WorkerSession:
         try:
             outcome = self._execute(self._reader_for(request), request)
         except (ReadCancelled, ReadBusy) as error:
-            outcome = Unavailable(str(error))
+            is_stored_like = is_stored_like_error(error.__cause__)
+            outcome = LIKE_IS_STORED if is_stored_like else Unavailable(str(error))
         except FatalReadError as error:
-            outcome = self._outcome_of(error)
+            outcome = Corrupted(str(error.reason(self._path)))
         except MemoryError:
             outcome = Failed(ErrorCode.SQL, apsw.SQLITE_NOMEM, "out of memory")
         self._release_unused_snapshot()
@@ -242,22 +242,6 @@ class WorkerSession:
             return Rows(page.columns, page.rows, page.length, None)
         self._cursors[number] = page.more
         return Rows(page.columns, page.rows, page.length, number)
-
-    def _outcome_of(self, error: FatalReadError) -> Failed | Unavailable | Corrupted:
-        """Convert a read error to a response. Only an error in the database file stops the node.
-
-        A query can cause other I/O errors, for example by filling the temporary directory.
-        """
-        cause = error.__cause__
-        if self._reader is self._readers.get(True) and is_stored_like_error(cause):
-            return LIKE_IS_STORED
-        if isinstance(cause, apsw.Error) and (
-            is_corruption(cause) or code_of(cause) == apsw.SQLITE_IOERR_READ
-        ):
-            return Corrupted(str(error.reason(self._path)))
-        if self._reader is None:
-            return Unavailable(str(error))
-        return Failed(ErrorCode.SQL, code_of(cause or error), str(error))
 
     def _release_unused_snapshot(self) -> None:
         if self._reader is not None and self._position is None and not self._cursors:

@@ -23,11 +23,12 @@ from raftsql.engine.authorizer import DENY, OK, authorize_query, uses_of
 from raftsql.engine.changes import watched
 from raftsql.engine.connection import STATEMENT_CACHE_SIZE, ConnectionKind, open_connection
 from raftsql.engine.errors import (
-    DETERMINISTIC_CODES,
     StateMachineStopped,
     code_of,
+    corruption_hint,
     fatal_error_for,
     invalid_text,
+    is_checksum_failure,
     position_of,
     with_code,
 )
@@ -82,11 +83,11 @@ class ReadCancelled(Exception):
 
 
 class ReadBusy(Exception):
-    """The database is temporarily unreadable. Retry later, or on another node."""
+    """This node can't read the database now. Retry later, or on another node."""
 
 
 class FatalReadError(StateMachineStopped):
-    """A read failed because of an I/O error, corruption or an unknown error. The node must stop."""
+    """A page has failed its checksum. No other error of a read may stop the node."""
 
     def reason(self, path: Path) -> StateMachineStopped:
         """Return the exception that a write would raise for the same failure."""
@@ -218,10 +219,10 @@ class Reader:
         """The name of the PRAGMA that was just compiled, or "" for any other statement."""
         try:
             self.connection = open_connection(path, ConnectionKind.READER, vfs=vfs)
+            self._install(self.connection)
+            system_tables.hide(self.connection)
         except apsw.Error as error:
-            raise FatalReadError(f"cannot open {path} for reading: {error}") from error
-        self._install(self.connection)
-        system_tables.hide(self.connection)
+            raise _exception_for(error) from error
         if case_sensitive_like:
             self.control(like.ENABLE_SQL, can_cache=False)
             # Reloading fails if an index contains LIKE. Using that index would give wrong results.
@@ -288,7 +289,7 @@ class Reader:
     def end_transaction(self) -> None:
         """Release the read snapshot, if there is one."""
         if self.connection.in_transaction:
-            self.control("COMMIT")
+            self.control("ROLLBACK")  # COMMIT would fail after SQLITE_CORRUPT.
 
     def first(
         self,
@@ -519,22 +520,17 @@ def _first_page(sql: str, columns: list[Column], cursor: apsw.Cursor, limits: Li
     return LocalCursor(sql, columns, cursor, (row, second)).fill(limits)
 
 
-_QUERY_ERROR_CODES: Final = DETERMINISTIC_CODES.union(
-    {
-        apsw.SQLITE_ABORT,
-        apsw.SQLITE_READONLY,
-        apsw.SQLITE_MISUSE,
-        # A sort ran out of memory or temporary disk space. The database itself is unaffected.
-        apsw.SQLITE_FULL,
-        apsw.SQLITE_NOMEM,
-    }
-)
+_NODE_CODES: Final = frozenset({apsw.SQLITE_INTERRUPT, apsw.SQLITE_BUSY, apsw.SQLITE_LOCKED})
+"""The primary result codes that are not a query's result, because a retry may succeed."""
 
 
 def query_failure(error: BaseException, sql: str) -> Failed:
     """Convert an error caused by the query `sql` to a `Failed` result.
 
-    For any other error, such as an I/O error, raise an exception.
+    Valid SQL can cause SQLITE_CORRUPT, and can cause write errors in temporary files.
+
+    Raises:
+        ReadCancelled, ReadBusy, FatalReadError: The error concerns this node, not the query.
     """
     if isinstance(error, UnicodeDecodeError):
         return invalid_text(error)
@@ -545,17 +541,16 @@ def query_failure(error: BaseException, sql: str) -> Failed:
     if isinstance(error, apsw.BindingsError):
         return Failed(ErrorCode.SQL, apsw.SQLITE_RANGE, str(error))
     code = code_of(error)
-    if code & 0xFF not in _QUERY_ERROR_CODES and code != apsw.SQLITE_CORRUPT_VTAB:
+    if code & 0xFF in _NODE_CODES or code in (apsw.SQLITE_IOERR_DATA, apsw.SQLITE_IOERR_READ):
         raise _exception_for(error) from error
-    return Failed(ErrorCode.SQL, code, str(error), position_of(error, sql))
+    if like.is_stored_like_error(error):
+        return like.LIKE_IS_STORED
+    return Failed(ErrorCode.SQL, code, f"{error}{corruption_hint(code)}", position_of(error, sql))
 
 
 def _exception_for(error: apsw.Error) -> Exception:
-    code = code_of(error)
-    match code & 0xFF:
-        case apsw.SQLITE_INTERRUPT:
-            return ReadCancelled("the read was canceled")
-        case apsw.SQLITE_BUSY | apsw.SQLITE_LOCKED:
-            return ReadBusy(str(error))
-        case _:
-            return FatalReadError(f"{error} ({code})")
+    if is_checksum_failure(error):
+        return FatalReadError(f"{error} ({code_of(error)})")
+    if code_of(error) & 0xFF == apsw.SQLITE_INTERRUPT:
+        return ReadCancelled("the read was canceled")
+    return ReadBusy(f"cannot read the database: {error}")

@@ -18,7 +18,7 @@ import apsw
 
 from raftsql.engine import system_tables
 from raftsql.engine.connection import CHECKSUM_BYTES, ConnectionKind, open_connection
-from raftsql.engine.errors import DatabaseCorrupted, is_corruption
+from raftsql.engine.errors import DatabaseCorrupted, is_checksum_failure
 from raftsql.engine.functions import add_functions
 from raftsql.raft.messages import SnapshotMeta
 from raftsql_common import platform
@@ -45,7 +45,7 @@ def copy(
     caller of a large copy should also sync it between steps.
 
     Raises:
-        DatabaseCorrupted: The source has a corrupted page.
+        DatabaseCorrupted: A page of the source has failed its checksum.
         OSError: The copy failed, for example because the disk is full.
     """
     assert not target.exists(), f"{target} already exists"
@@ -69,7 +69,7 @@ def copy(
         disk.sync_directory(target.parent)
     except BaseException as error:
         target.unlink(missing_ok=True)
-        if isinstance(error, apsw.Error) and is_corruption(error):
+        if isinstance(error, apsw.Error) and is_checksum_failure(error):
             raise DatabaseCorrupted(path, error) from error
         if isinstance(error, apsw.Error | OSError):
             raise OSError(f"cannot copy the database: {error}") from error

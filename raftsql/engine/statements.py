@@ -37,7 +37,7 @@ from raftsql.engine.errors import (
     StatementFailure,
     code_of,
     invalid_text,
-    is_exhaustion,
+    is_unexpected,
     rejected,
     result_for_error,
 )
@@ -153,6 +153,8 @@ class Statements:
         self._is_denied = False
         """Whether raftsql, and not SQLite, has failed the request after a write began to run. A
         replay would not reproduce that failure."""
+        self.had_unexpected_error = False
+        """Whether `is_unexpected` applied to an error in the open SQLite transaction."""
         self._failed_row = -1
         """The zero-based index of the parameter row that failed in a transaction, or -1."""
 
@@ -400,6 +402,7 @@ class Statements:
         running, self._running = self._running, None
         self.counters.finish_statement(ran=_failed_while_running(error))
         self.state.after_undo()
+        self.had_unexpected_error |= is_unexpected(error)
         rejection, self._authorizer.rejection = self._authorizer.rejection, None
         row, self._failed_row = self._failed_row, -1
         if self._interrupter.error is not None:
@@ -413,7 +416,9 @@ class Statements:
         is_own = rejection is not None or isinstance(error, StatementFailure)
         self._is_denied = is_own and self.has_effect
         if running and running.changes_schema and self.connection.in_transaction:
-            self.state.load()  # After a failed ALTER TABLE, SQLite still has the altered schema.
+            # After a failed ALTER TABLE, SQLite still has the altered schema.
+            with suppress(apsw.InterruptError):  # The caller rolls back after an interrupt.
+                self.state.load()
         return failed if row < 0 else replace(failed, row=row)
 
     def must_undo(self, error: Exception) -> bool:
@@ -421,7 +426,7 @@ class Statements:
 
         Call `failure` first.
         """
-        if is_exhaustion(code_of(error)) or self._is_denied or self.rows.exceeds_max_rowid:
+        if is_unexpected(error) or self._is_denied or self.rows.exceeds_max_rowid:
             return True
         return isinstance(error, StatementFailure) and error.ran
 

@@ -145,7 +145,7 @@ class OpenTransaction:
             self._pipeline.open()
             if self.aborted:
                 return ABORTED
-            writer.interrupter.start(check)
+            writer.interrupter.start(check, interrupts=False)
             if self.is_evictable:
                 self._clock_ms = clock_ms  # A replayed statement keeps its original time.
             else:
@@ -157,6 +157,7 @@ class OpenTransaction:
             ):
                 self._release_savepoint()
             writer.pinned.set(self._clock_ms, seed)
+            writer.interrupter.start(check)
             result, must_abort = self._run(statement)
             if interrupted := writer.interrupter.finish():
                 result, must_abort = interrupted, True
@@ -249,7 +250,7 @@ class OpenTransaction:
             writer.interrupter.start(check)
             changed = find_changed_read(writer.statements, read_set, written)
             writer.interrupter.finish()
-            if not writer.connection.in_transaction:  # A query has run out of memory.
+            if writer.must_roll_back:
                 self._pipeline.unwind()
             return changed
 

@@ -136,13 +136,12 @@ class Writer:
         return apsw.SQLITE_OK
 
     def reconnect(self) -> None:
-        """Close and reopen the writer connection.
+        """Close and reopen the writer connection, which rolls back an open transaction.
 
         The new connection is opened before the old connection is closed. If the database had no
         connection in between, the next reader would have to recover the WAL, and could find the
         database locked.
         """
-        assert not self.connection.in_transaction, "an open transaction would be lost"
         old = self.connection
         self._connect()
         old.close()
@@ -156,6 +155,7 @@ class Writer:
     def begin(self) -> None:
         """Begin SQLite's transaction."""
         self.authorizer.internal = True
+        self.statements.had_unexpected_error = False
         self._control.execute("BEGIN IMMEDIATE")
         if self.recorder is not None:
             self._control.execute(JOIN)
@@ -206,6 +206,20 @@ class Writer:
             or statements.like.is_replaced
             or self.sessions.unsaved_bytes > MAX_UNSAVED_BYTES
             or (recorder is not None and recorder.waiting_bytes > MAX_UNSAVED_BYTES)
+        )
+
+    @property
+    def must_roll_back(self) -> bool:
+        """Whether the last statement has left the SQLite transaction unusable.
+
+        SQLite rolls back after some errors, and rejects all writes after SQLITE_CORRUPT. An
+        interrupt may also affect later statements (see `roll_back`).
+        """
+        connection = self.connection
+        return (
+            not connection.in_transaction
+            or connection.is_interrupted
+            or self.statements.had_unexpected_error
         )
 
     def advance_clock(self, clock_ms: int) -> None:
@@ -314,7 +328,11 @@ class Writer:
     def roll_back(self) -> None:
         """Roll back the transaction if it is still open, and restore the state in memory."""
         self.authorizer.internal = True
-        if self.connection.in_transaction:
+        if self.connection.in_transaction and self.connection.is_interrupted:
+            # SQLite interrupts every statement, even ROLLBACK, until no statement is active. An
+            # R-tree keeps a statement active until the transaction ends.
+            self.reconnect()
+        elif self.connection.in_transaction:
             self.connection.execute("ROLLBACK")
         self.statements.state.after_undo()
         self.statements.state.end_transaction()

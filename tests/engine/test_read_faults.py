@@ -19,7 +19,7 @@ from raftsql.sql.commands import CommandKind
 from tests.engine.faulty_disk import FaultyDisk
 from tests.support.engine import Log
 from tests.support.marks import sample
-from tests.support.readers import Readers
+from tests.support.readers import Readers, Rejected
 from tests.support.snapshots import take_snapshot, validate_snapshot
 
 QUERY = "SELECT count(*), total(length(b)), total(c), group_concat(substr(b, 1, 8)) FROM t"
@@ -90,8 +90,7 @@ def query(path: Path, vfs: str) -> Any:
     readers = Readers(path, vfs=vfs)
     try:
         page = readers.read(QUERY)
-        assert isinstance(page, Page), f"a disk fault must raise an exception: {page}"
-        return page.rows
+        return page.rows if isinstance(page, Page) else OSError(page.message)
     finally:
         readers.close()
 
@@ -120,7 +119,7 @@ def outcome(perform: Callable[[Path, str], Any], path: Path, vfs: str) -> Any:
     """Return the result of an operation, or the error that a failed read caused."""
     try:
         return perform(path, vfs)
-    except (StateMachineStopped, OSError, apsw.Error) as error:
+    except (StateMachineStopped, Rejected, OSError, apsw.Error) as error:
         return error
 
 

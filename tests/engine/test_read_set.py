@@ -15,6 +15,7 @@ from raftsql.engine.read_set import RecordedRead, tables_written
 from raftsql.engine.reader import ConnectionCounters, Page
 from raftsql.raft.messages import Entry
 from raftsql.sql.commands import Counters, Failed, Settings, Statement
+from tests.engine.test_unexpected_errors import BROKEN, QUERY, break_index
 from tests.support.engine import Harness, execute, timeout_after
 from tests.support.marks import sample
 from tests.support.readers import Readers
@@ -328,3 +329,16 @@ def test_tables_written_covers_every_request_kind(client: ReadingClient) -> None
     assert tables_written([harness.log.entries[0]], cache, ON) is None, (
         "the entry changed the schema"
     )
+
+
+def test_corruption_error_in_repeated_read_does_not_affect_writes(client: ReadingClient) -> None:
+    harness = client.harness
+    harness.script(*BROKEN)
+    break_index(harness.path)
+    client.refresh()
+    assert isinstance(client.read(QUERY), Failed)
+    transaction = harness.machine.begin_transaction(ON)
+    transaction.find_changed_read(
+        client.snapshot.read_set, None, clock_ms=0, seed=1, check=timeout_after()
+    )
+    assert not isinstance(execute(transaction, "INSERT INTO other(n) VALUES (1)"), Failed)

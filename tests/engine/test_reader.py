@@ -63,12 +63,8 @@ def test_pages_respect_limits_and_contain_every_row_once(
 @pytest.mark.parametrize(
     ("error", "raised"),
     [
-        (apsw.exception_for(apsw.SQLITE_IOERR), FatalReadError),
-        (apsw.exception_for(apsw.SQLITE_CORRUPT), FatalReadError),
-        (apsw.exception_for(apsw.SQLITE_NOTADB), FatalReadError),
-        (apsw.exception_for(apsw.SQLITE_CANTOPEN), FatalReadError),
-        (apsw.exception_for(apsw.SQLITE_INTERNAL), FatalReadError),
-        (apsw.IOError("from a faulty VFS"), FatalReadError),
+        (apsw.exception_for(apsw.SQLITE_IOERR_DATA), FatalReadError),
+        (apsw.exception_for(apsw.SQLITE_IOERR_READ), ReadBusy),
         (apsw.exception_for(apsw.SQLITE_INTERRUPT), ReadCancelled),
         (apsw.exception_for(apsw.SQLITE_BUSY), ReadBusy),
         (apsw.exception_for(apsw.SQLITE_LOCKED), ReadBusy),
@@ -83,7 +79,11 @@ def test_node_errors_are_raised(error: apsw.Error, raised: type[Exception]) -> N
     "error",
     [
         apsw.exception_for(apsw.SQLITE_ERROR),
+        apsw.exception_for(apsw.SQLITE_CORRUPT),
         apsw.exception_for(apsw.SQLITE_CORRUPT_VTAB),
+        apsw.exception_for(apsw.SQLITE_IOERR_WRITE),
+        apsw.exception_for(apsw.SQLITE_CANTOPEN),
+        apsw.exception_for(apsw.SQLITE_INTERNAL),
         apsw.exception_for(apsw.SQLITE_TOOBIG),
         apsw.exception_for(apsw.SQLITE_FULL),
         apsw.exception_for(apsw.SQLITE_NOMEM),

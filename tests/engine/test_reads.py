@@ -455,7 +455,7 @@ def test_corrupted_file_raises_fatal_error(
     assert isinstance(reason, DatabaseCorrupted)
     assert f"{corrupted}: a page does not match its checksum" in str(reason)
     readers.close()
-    with pytest.raises(FatalReadError):
+    with pytest.raises(Rejected, match="cannot read the database"):
         Readers(tmp_path / "missing").read("SELECT 1")
 
 
