@@ -21,6 +21,8 @@ SQLite does not call the authorizer everywhere:
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final
 
 import apsw
@@ -164,6 +166,15 @@ class Authorizer:
         self.compiling = self.changes_schema = False
         self.runs_query, self.rejection = is_query, None
 
+    @contextmanager
+    def disabled(self) -> Iterator[None]:
+        """Allow every action within the block, without recording it."""
+        internal, self.internal = self.internal, True
+        try:
+            yield
+        finally:
+            self.internal = internal
+
     def writing(
         self,
         action: int,
@@ -234,7 +245,7 @@ class Authorizer:
                 )
         elif action == apsw.SQLITE_PRAGMA and name == "data_version":
             return None  # FTS5 checks whether its own cache is still valid.
-        if self.restructures:
+        if self.restructures and source is None:  # A cascading DROP TABLE can fire triggers.
             if (action, name) in _RESTRUCTURING_READS:
                 return None
             if action == apsw.SQLITE_FUNCTION:  # ALTER TABLE calls SQLite's internal functions.

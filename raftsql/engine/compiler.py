@@ -18,6 +18,7 @@ from typing import Final
 import apsw
 
 from raftsql.engine.authorizer import Authorizer
+from raftsql.engine.automerge import AUTOMERGE, may_set_automerge
 from raftsql.engine.connection import InternalQuery, hide_local_details
 from raftsql.engine.cost import is_cheap
 from raftsql.engine.cursor_ids import check_cursor_ids
@@ -244,17 +245,17 @@ class Compiler:
         if reason is not None and not is_query:
             raise StatementFailure(rejected(reason), ran=False)
         self.check_permissions(statement)
-        if not is_query and not cursor.is_readonly and authorizer.schema.fts5:
-            self._check_cursor_ids(text)
+        if not is_query and not cursor.is_readonly:
+            self._check_full_text(text, statement.effects)
         return statement
 
-    def _check_cursor_ids(self, sql: str) -> None:
-        authorizer = self._authorizer
-        internal, authorizer.internal = authorizer.internal, True
-        try:
-            check_cursor_ids(self._connection, sql, authorizer.schema.fts5)
-        finally:
-            authorizer.internal = internal
+    def _check_full_text(self, sql: str, effects: Effects) -> None:
+        schema = self._authorizer.schema
+        if effects.writes_virtual and may_set_automerge(sql, schema.fts3):
+            raise StatementFailure(Failed(ErrorCode.NONDETERMINISTIC, 0, AUTOMERGE), ran=False)
+        if schema.fts5:
+            with self._authorizer.disabled():
+                check_cursor_ids(self._connection, sql, schema.fts5)
 
     def _observe(self, cursor: apsw.Cursor, text: str) -> CompiledStatement:
         word, authorizer = leading_word(text), self._authorizer

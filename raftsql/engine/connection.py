@@ -13,7 +13,7 @@ has its own VFS.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import closing
 from enum import Enum
 from functools import partial
@@ -24,9 +24,15 @@ import apsw
 
 from raftsql.engine.authorizer import Authorizer
 from raftsql.engine.errors import StateMachineStopped, with_code
-from raftsql.engine.functions import FunctionHost, add_functions, integer_of
+from raftsql.engine.functions import (
+    FunctionHost,
+    add_functions,
+    disable_functions,
+    integer_of,
+    reject_call,
+)
 from raftsql.sql.admission import MAX_LENGTH
-from raftsql.sql.allowlist import BUILD_FUNCTIONS, FORBIDDEN_FUNCTIONS, LOCAL_FUNCTIONS, Explanation
+from raftsql.sql.allowlist import BUILD_FUNCTIONS, LOCAL_FUNCTIONS
 from raftsql.sql.classify import leading_word
 from raftsql_common.sqlite_config import CHECKSUM_VFS, DB_CONFIG, LIMITS, PRAGMAS, load_checksum_vfs
 
@@ -130,7 +136,7 @@ class PinnedEnvironment(FunctionHost):
             "random", lambda *_: self.draw().random(), 0, flags=innocuous
         )
         connection.create_scalar_function("randomblob", self.randomblob, 1, flags=innocuous)
-        _disable_functions(connection, LOCAL_FUNCTIONS)
+        disable_functions(connection, LOCAL_FUNCTIONS)
 
 
 def _allow_in_queries(connection: apsw.Connection, authorizer: Authorizer) -> None:
@@ -138,7 +144,7 @@ def _allow_in_queries(connection: apsw.Connection, authorizer: Authorizer) -> No
 
     def call(name: str, *arguments: apsw.SQLiteValue) -> apsw.SQLiteValue:
         if not authorizer.runs_query:
-            _reject_call(f"{name.lower()}() is not allowed: {LOCAL_FUNCTIONS[name].reason}")
+            reject_call(name, LOCAL_FUNCTIONS[name])
         with closing(add_functions(apsw.Connection(":memory:"))) as original:
             placeholders = ", ".join("?" * len(arguments))
             value: apsw.SQLiteValue = original.execute(
@@ -150,25 +156,6 @@ def _allow_in_queries(connection: apsw.Connection, authorizer: Authorizer) -> No
         connection.create_scalar_function(
             name.lower(), partial(call, name), count, flags=apsw.SQLITE_DIRECTONLY
         )
-
-
-def _disable_functions(connection: apsw.Connection, reasons: Mapping[str, Explanation]) -> None:
-    """Replace functions with stubs that raise an error, and that the schema may not call.
-
-    The authorizers reject these functions too, but SQLite does not call an authorizer for every
-    default and check, and internal statements have no authorizer.
-    """
-    for name, explanation in reasons.items():
-        stub = partial(_reject_call, f"{name.lower()}() is not allowed: {explanation.reason}")
-        # SQLite prefers a function with a fixed number of arguments.
-        for arguments in (-1, 0, 1, 2):
-            connection.create_scalar_function(
-                name.lower(), stub, arguments, flags=apsw.SQLITE_DIRECTONLY
-            )
-
-
-def _reject_call(message: str, *_: apsw.SQLiteValue) -> apsw.SQLiteValue:
-    raise with_code(apsw.SQLError(message), apsw.SQLITE_ERROR)
 
 
 def open_writer(
@@ -218,7 +205,6 @@ def open_connection(path: Path, kind: ConnectionKind, *, vfs: str = "") -> apsw.
         connection.limit(limit, maximum)
     for option, setting in DB_CONFIG.items():
         connection.config(option, setting)
-    _disable_functions(connection, FORBIDDEN_FUNCTIONS)
     # On macOS, a plain fsync does not flush the drive's cache. Other systems ignore this pragma.
     connection.execute("PRAGMA fullfsync = ON")
     if writes:

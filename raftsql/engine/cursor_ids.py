@@ -13,21 +13,18 @@ FTS3 and FTS4 need no check, because their hidden column contains a pointer, whi
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
-from dataclasses import dataclass, field
-from typing import Any, Final
+from collections.abc import Collection
+from typing import Final
 
 import apsw
 
+from raftsql.engine.bytecode import inspect_bytecode
 from raftsql.engine.errors import StatementFailure
 from raftsql.sql.classify import leading_word, without_leading_blank
 from raftsql.sql.commands import ErrorCode, Failed
-from raftsql_common.tokens import quoted
+from raftsql_common.tokens import quoted, words
 
-_AUXILIARY_FUNCTIONS: Final = frozenset({"bm25", "fts5_get_locale", "highlight", "snippet"})
-
-_UNCHANGED: Final = 1
-"""The flag of a VColumn instruction that only passes a column back to the table in an UPDATE."""
+_AUXILIARY_FUNCTIONS: Final = words("bm25 fts5_get_locale highlight snippet")
 
 _USES_CURSOR_ID: Final = Failed(
     ErrorCode.NONDETERMINISTIC,
@@ -38,21 +35,10 @@ _USES_CURSOR_ID: Final = Failed(
 )
 
 
-@dataclass
-class _Uses:
-    """What a statement's bytecode uses. A virtual table is identified by its memory address."""
-
-    tables: set[str] = field(default_factory=set)
-    columns: set[tuple[str, int]] = field(default_factory=set)
-    """The virtual tables and column numbers that the statement reads."""
-    functions: set[str] = field(default_factory=set)
-
-
 def check_cursor_ids(connection: apsw.Connection, sql: str, fts5_tables: Collection[str]) -> None:
     """Check that one statement doesn't use a cursor ID of the given tables.
 
-    The caller must disable the authorizer. The check resets SQLite's own changes(), on which no
-    statement depends (see `ClientCounters`).
+    The caller must disable the authorizer.
 
     Raises:
         StatementFailure: The statement uses a cursor ID.
@@ -60,41 +46,13 @@ def check_cursor_ids(connection: apsw.Connection, sql: str, fts5_tables: Collect
     """
     if leading_word(sql) == "PRAGMA":  # It has no expressions, and compiling it can have effects.
         return
-    uses = _uses_of(connection, without_leading_blank(sql))
+    uses = inspect_bytecode(connection, without_leading_blank(sql))
     if not uses.tables:
         return
     # SQLite resolves an auxiliary function only if its first argument is a column or the rowid of
     # the table.
     calls_auxiliary = not uses.functions.isdisjoint(_AUXILIARY_FUNCTIONS)
     for name in map(quoted, fts5_tables):
-        (hidden,) = _uses_of(connection, f"SELECT t.{name} FROM main.{name} AS t").columns
+        (hidden,) = inspect_bytecode(connection, f"SELECT t.{name} FROM main.{name} AS t").columns
         if hidden in uses.columns or (calls_auxiliary and hidden[0] in uses.tables):
             raise StatementFailure(_USES_CURSOR_ID, ran=False)
-
-
-def _uses_of(connection: apsw.Connection, sql: str) -> _Uses:
-    uses = _Uses()
-    # A trigger reuses cursor numbers, but it opens each cursor before it reads from the cursor.
-    tables: dict[int, str] = {}
-    for _, opcode, cursor, column, _, operand, flags, _ in _bytecode(connection, sql):
-        if opcode == "VOpen":
-            tables[cursor] = operand
-            uses.tables.add(operand)
-        elif opcode == "VColumn" and flags != _UNCHANGED:
-            uses.columns.add((tables[cursor], column))
-        elif opcode in ("Function", "PureFunc"):
-            uses.functions.add(operand.partition("(")[0].lower())
-    return uses
-
-
-def _bytecode(connection: apsw.Connection, sql: str) -> Iterator[Any]:
-    """Yield the instructions of a statement and its triggers, except some that load a literal."""
-    unbound = apsw._null_bindings  # type: ignore[attr-defined] # As in apsw.ext.
-    cursor = connection.execute(f"EXPLAIN {sql}", unbound, can_cache=False)
-    while True:
-        try:
-            yield next(cursor)
-        except UnicodeDecodeError:  # EXPLAIN shows a BLOB literal as text. Continue after that row.
-            continue
-        except StopIteration:
-            return

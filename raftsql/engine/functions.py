@@ -15,9 +15,9 @@ import hashlib
 import math
 import operator
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from datetime import date, datetime, time, timedelta
-from functools import cache
+from functools import cache, partial
 from importlib import resources
 from typing import Any, Final, TypeVar
 from uuid import UUID
@@ -32,8 +32,10 @@ from raftsql.sql.admission import MAX_INTEGER, MAX_LENGTH, MIN_INTEGER
 from raftsql.sql.allowlist import (
     ADDED_AGGREGATES,
     ADDED_FUNCTIONS,
+    FORBIDDEN_FUNCTIONS,
     PLAIN_AGGREGATES,
     UNSTABLE_FUNCTIONS,
+    Explanation,
 )
 
 MAX_DATE_LENGTH: Final = 100
@@ -119,6 +121,7 @@ class FunctionHost:
     def install(self, connection: apsw.Connection) -> None:
         """Register the functions on `connection`. Defaults, triggers and views may call them."""
         vectors.load_extension(connection)
+        disable_functions(connection, FORBIDDEN_FUNCTIONS)
         for name, count in ADDED_FUNCTIONS.items():
             flags = apsw.SQLITE_INNOCUOUS
             if name not in UNSTABLE_FUNCTIONS:
@@ -142,6 +145,27 @@ class FunctionHost:
             return function(*arguments) if is_date or None not in arguments else None
 
         return call
+
+
+def disable_functions(connection: apsw.Connection, reasons: Mapping[str, Explanation]) -> None:
+    """Replace functions with stubs that raise an error, and that the schema may not call.
+
+    The authorizers reject these functions too, but SQLite does not call an authorizer for every
+    default and check, and internal statements have no authorizer.
+    """
+    for name, explanation in reasons.items():
+        stub = partial(reject_call, name, explanation)
+        # SQLite prefers a function with a fixed number of arguments.
+        for arguments in (-1, 0, 1, 2):
+            connection.create_scalar_function(
+                name.lower(), stub, arguments, flags=apsw.SQLITE_DIRECTONLY
+            )
+
+
+def reject_call(name: str, explanation: Explanation, *_: apsw.SQLiteValue) -> apsw.SQLiteValue:
+    """Raise the error of a disabled function."""
+    message = f"{name.lower()}() is not allowed: {explanation.reason}"
+    raise with_code(apsw.SQLError(message), apsw.SQLITE_ERROR)
 
 
 def add_functions(connection: apsw.Connection) -> apsw.Connection:

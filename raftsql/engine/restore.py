@@ -21,10 +21,12 @@ import apsw
 
 from raftsql.engine import snapshot, system_tables
 from raftsql.engine.authorizer import DENY, INTERNAL_PREFIX, OK, SAMPLES
+from raftsql.engine.automerge import AUTOMERGE, has_automerge, may_set_automerge
+from raftsql.engine.bytecode import inspect_bytecode
 from raftsql.engine.changed_rows import max_rowid
 from raftsql.engine.changes import begin_history
 from raftsql.engine.connection import CHECKSUM_BYTES, ConnectionKind, open_connection
-from raftsql.engine.errors import StateMachineStopped, code_of
+from raftsql.engine.errors import StateMachineStopped, code_of, is_unexpected
 from raftsql.engine.functions import add_functions
 from raftsql.engine.headers import header_of
 from raftsql.engine.reader import PROGRESS_STEPS
@@ -40,6 +42,7 @@ from raftsql.engine.schema import (
 )
 from raftsql.engine.sessions import Sessions
 from raftsql.engine.snapshot import FILE_HEADER_BYTES, SQLITE_FILE, Disk
+from raftsql.engine.subtypes import INDEXES_SUBTYPE, find_subtype_index
 from raftsql.engine.transaction import DONE
 from raftsql.raft.messages import Entry, Position
 from raftsql.sql.admission import statement_info
@@ -172,7 +175,6 @@ def _harden(connection: apsw.Connection) -> None:
     for limit, maximum in LIMITS.items():
         connection.limit(limit, maximum)
     connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)
-    connection.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, 0)
     connection.config(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, 0)
     connection.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, 0)
     connection.config(apsw.SQLITE_DBCONFIG_ENABLE_LOAD_EXTENSION, 0)
@@ -232,6 +234,23 @@ def _schema_problems(connection: apsw.Connection, mode: Mode) -> Iterator[Restor
         ):
             if names:
                 yield RestoreProblem(_truncate(names[0]), message.format(*map(_truncate, names)))
+        if index := find_subtype_index(connection, schema):
+            yield RestoreProblem(
+                _truncate(index[0]), INDEXES_SUBTYPE.format(*map(_truncate, index))
+            )
+        yield from _automerge_problems(connection, schema)
+
+
+def _automerge_problems(connection: apsw.Connection, schema: Schema) -> Iterator[RestoreProblem]:
+    for name, sql in schema.triggers.items():
+        if may_set_automerge(sql, schema.fts3):
+            yield RestoreProblem(f"trigger {_truncate(name)}", AUTOMERGE)
+    for name in schema.fts3:
+        if has_automerge(connection, name):
+            reason = (
+                "FTS3 and FTS4 tables cannot use automerge; run the command 'automerge=0' on it"
+            )
+            yield RestoreProblem(f"table {_truncate(name)}", reason)
 
 
 def _problem_of(kind: Any, name: Any, table: Any, sql: Any, mode: Mode) -> str | None:
@@ -320,12 +339,44 @@ def _rowid_problems(connection: apsw.Connection) -> Iterator[RestoreProblem]:
 
 def _page_problems(connection: apsw.Connection) -> Iterator[RestoreProblem]:
     connection.execute(f"PRAGMA cache_size = -{INSPECTION_CACHE_KIB}")
-    for (message,) in connection.execute(f"PRAGMA integrity_check({MAX_INTEGRITY_ERRORS})"):
-        if _CHECKSUM_ERROR in str(message):
+    for message in _integrity_messages(connection):
+        if _CHECKSUM_ERROR in message:
             yield RestoreProblem("file", CHECKSUM_MISMATCH)
             return
-        if message != "ok" and not str(message).startswith(HARMLESS_INTEGRITY_ERRORS):
-            yield RestoreProblem("file", str(message))
+        if message != "ok" and not message.startswith(HARMLESS_INTEGRITY_ERRORS):
+            yield RestoreProblem("file", message)
+
+
+def _integrity_messages(connection: apsw.Connection) -> list[str]:
+    """Run the integrity check, which examines the file's structure first, and then each table.
+
+    If a table's expression fails for a row, check the other tables separately.
+    """
+    check = f"PRAGMA integrity_check({MAX_INTEGRITY_ERRORS})"
+    inspect_bytecode(
+        connection, check
+    )  # If the check can't be compiled, it won't examine the structure.
+    messages, is_complete = run_check(connection, check)
+    for table in () if is_complete else tables_with_prefix(connection, ""):
+        messages += run_check(connection, f"PRAGMA integrity_check({quoted(table)})")[0]
+    return messages
+
+
+def run_check(connection: apsw.Connection, pragma: str) -> tuple[list[str], bool]:
+    """Run `integrity_check` or `quick_check`. Return its messages, and whether it has finished.
+
+    The check ends early if an expression fails, such as that of a generated column that was added
+    after its rows. That is not corruption. Any other error is raised.
+    """
+    messages: list[str] = []
+    try:
+        for (message,) in connection.execute(pragma):
+            messages.append(str(message))  # The rows before an error count too.
+    except (apsw.Error, UnicodeDecodeError) as error:
+        if is_unexpected(error) and code_of(error) != apsw.SQLITE_CORRUPT_VTAB:
+            raise
+        return messages, False
+    return messages, True
 
 
 def recorded_result(live: Path, entry: Entry) -> bytes | None:

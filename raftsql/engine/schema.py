@@ -23,7 +23,14 @@ from raftsql.sql.allowlist import (
 )
 from raftsql.sql.classify import alter_action_index
 from raftsql.sql.references import joined_tables, tables_read
-from raftsql_common.tokens import ascii_upper, matching_parentheses, quoted, tokenize, word
+from raftsql_common.tokens import (
+    OPERATOR,
+    ascii_upper,
+    matching_parentheses,
+    quoted,
+    tokenize,
+    word,
+)
 
 _ROWID_NAMES: Final = ("rowid", "_rowid_", "oid")
 """The aliases of the rowid. A column with one of these names hides that alias."""
@@ -46,7 +53,8 @@ _DATA_SUFFIXES: Final = ("_content", "_node", "_parent", "_rowid")
 
 MISPLACED: Final = (
     "{} cannot refer to {}, which is internal to SQLite or to a virtual table: indexes, foreign"
-    " keys, triggers and views on such tables can crash SQLite"
+    " keys, triggers and views on such tables can crash SQLite. If the table is your own,"
+    " rename it, because SQLite reserves names such as docs_content for a virtual table docs"
 )
 
 INVALID_CONTENT: Final = (
@@ -59,7 +67,9 @@ HIDES_PRAGMA: Final = (
     " choose another name"
 )
 
-_PRAGMA_FUNCTIONS: Final = frozenset(f"pragma_{fold_name(name)}" for name in SCHEMA_PRAGMAS)
+_PRAGMA_FUNCTIONS: Final = frozenset(
+    f"pragma_{fold_name(name)}" for name in (*SCHEMA_PRAGMAS, "TABLE_LIST")
+)
 
 _FULL_TEXT: Final = re.compile(r"\busing\b.*fts[345]", re.IGNORECASE | re.DOTALL)
 
@@ -157,11 +167,27 @@ class Schema:
     @cached_property
     def fts5(self) -> list[str]:
         """The FTS5 tables, in their original case."""
+        return self._using("FTS5")
+
+    @cached_property
+    def fts3(self) -> list[str]:
+        """The FTS3 and FTS4 tables, in their original case."""
+        return self._using("FTS3", "FTS4")
+
+    def _using(self, *modules: str) -> list[str]:
         return [
             name
             for kind, name, _, sql in self._objects
-            if kind == "table" and self.kinds[name] == "virtual" and _module_of(sql) == "FTS5"
+            if kind == "table" and self.kinds[name] == "virtual" and _module_of(sql) in modules
         ]
+
+    def tables_mentioning(self, pattern: re.Pattern[str]) -> set[str]:
+        """Return the tables whose own definition, or that of an index, matches `pattern`."""
+        return {
+            fold_name(table)
+            for kind, _, table, sql in self._objects
+            if kind in ("table", "index") and pattern.search(sql)
+        }
 
     @cached_property
     def data_tables(self) -> frozenset[str]:
@@ -322,7 +348,7 @@ def _calls_like(sql: str) -> bool:
     return any(
         token.key == "LIKE"
         and (word(tokens, index) == "LIKE" or following.key == "(")
-        and following.key not in (",", ")")  # Otherwise it is a column with that name.
+        and following[:2] not in ((OPERATOR, ","), (OPERATOR, ")"))  # Otherwise it is a column.
         for index, (token, following) in enumerate(pairwise(tokens[start:]), start)
     )
 

@@ -14,9 +14,11 @@ from contextlib import suppress
 import apsw
 
 from raftsql.engine.authorizer import Authorizer
+from raftsql.engine.automerge import AUTOMERGE, may_set_automerge
 from raftsql.engine.connection import InternalQuery
 from raftsql.engine.errors import StatementFailure
 from raftsql.engine.schema import HIDES_PRAGMA, INVALID_CONTENT, MISPLACED, OBJECTS_SQL, Schema
+from raftsql.engine.subtypes import INDEXES_SUBTYPE, find_subtype_index
 from raftsql.sql.commands import Effects, ErrorCode, Failed
 
 
@@ -91,6 +93,11 @@ class SchemaState:
             raise _rejection(MISPLACED.format(*misplaced))
         if tables := schema.invalid_content:
             raise _rejection(INVALID_CONTENT.format(*tables))
+        if any(may_set_automerge(sql, schema.fts3) for sql in schema.triggers.values()):
+            raise _rejection(AUTOMERGE)
+        with self._authorizer.disabled():
+            if index := find_subtype_index(self._connection, schema):
+                raise _rejection(INDEXES_SUBTYPE.format(*index))
 
     def after_undo(self) -> None:
         """Schedule a schema reload after a rollback, if necessary.

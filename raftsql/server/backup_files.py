@@ -29,7 +29,7 @@ from urllib.parse import unquote, urlsplit
 import apsw
 
 from raftsql.engine.functions import add_functions
-from raftsql.engine.restore import HARMLESS_INTEGRITY_ERRORS, describe_corruption
+from raftsql.engine.restore import describe_corruption, run_check
 from raftsql.engine.snapshot import open_immutable
 from raftsql.storage.files import Files
 from raftsql_common import platform
@@ -222,20 +222,23 @@ def decompressed_path(path: Path) -> Iterator[Path]:
             yield target_path
 
 
+_STRUCTURAL_ERRORS: Final = ("*** in database", "wrong # of entries in index")
+
+
 def find_file_corruption(path: Path) -> str:
     """Describe the first corruption in a closed database file. Return "" if the file is intact.
 
     A backup copies corrupted pages unchanged, so this check finds them before the backup is needed.
+    Only the file's structure counts. SQL can cause the other problems that SQLite reports, and must
+    not be able to prevent backups.
     """
     with closing(open_immutable(path)) as connection:
+        connection.config(apsw.SQLITE_DBCONFIG_ENABLE_VIEW, 0)  # FTS4 would read its content.
         try:
-            lines = [str(line) for (line,) in connection.execute("PRAGMA quick_check")]
+            messages, _ = run_check(connection, "PRAGMA quick_check")
         except apsw.Error as error:
             return describe_corruption(error)
-    return next(
-        (line for line in lines if line != "ok" and not line.startswith(HARMLESS_INTEGRITY_ERRORS)),
-        "",
-    )
+    return next((message for message in messages if message.startswith(_STRUCTURAL_ERRORS)), "")
 
 
 @contextmanager

@@ -83,6 +83,16 @@ DETERMINISTIC_FUNCTIONS: Final = (
 """Functions whose results depend only on the data. The counter functions are included, because the
 log entry contains the client's counters."""
 
+SUBTYPE_FUNCTIONS: Final = words(
+    """
+    json_array json_array_insert json_insert json_object json_quote json_replace json_set
+    jsonb_array jsonb_array_insert jsonb_insert jsonb_object jsonb_replace jsonb_set subtype vec_bit
+    vec_int8 vec_length vec_quantize_binary vec_slice vec_to_json vec_type
+    """
+)
+"""Scalar functions that read the subtypes of their arguments, and are therefore not allowed in
+indexes. See `raftsql.engine.subtypes`."""
+
 COUNTER_FUNCTIONS: Final = words("changes last_insert_rowid total_changes")
 """Functions that depend on the client's earlier statements. See `raftsql.engine.counters`."""
 
@@ -228,8 +238,7 @@ FORBIDDEN_MODULES: Final = {
 
 SCHEMA_PRAGMAS: Final = words(
     """
-    foreign_key_check foreign_key_list index_info index_list index_xinfo table_info table_list
-    table_xinfo
+    foreign_key_check foreign_key_list index_info index_list index_xinfo table_info table_xinfo
     """
 )
 """PRAGMAs that read the schema or the data, with the same result on every node. A write may use
@@ -238,11 +247,11 @@ these PRAGMAs as table-valued functions, such as pragma_table_info()."""
 LOCAL_PRAGMAS: Final = words(
     """
     collation_list compile_options database_list function_list integrity_check module_list
-    pragma_list quick_check
+    pragma_list quick_check table_list
     """
 )
 """PRAGMAs that describe the local node. These PRAGMAs may take an argument, and are not allowed in
-writes."""
+writes. The column counts of `table_list` depend on which views the connection has used."""
 
 SETTING_PRAGMAS: Final = {str(setting.name): setting for setting in PRAGMA_SETTINGS}
 """PRAGMAs that control a setting of the client's connection."""

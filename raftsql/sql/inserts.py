@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
-from itertools import pairwise
+from itertools import dropwhile, pairwise
 from typing import Final
 
 from raftsql.sql.commands import Parameters, Value
@@ -138,7 +138,7 @@ def _is_explicit(slot: _Slot, parameters: Parameters) -> bool:
 
 def insert_template(sql: str, table: RowidTable) -> InsertTemplate | None:
     """Return the template for a valid INSERT into `table`, or None if its form is unsupported."""
-    tokens = list(_all_tokens(sql))
+    tokens = list(dropwhile(lambda token: token.kind is TokenKind.SEMICOLON, _all_tokens(sql)))
     if word(tokens, 0) not in ("INSERT", "REPLACE") or not table.rowid_names:
         return None
     places = _rowid_places(tokens, table)

@@ -9,7 +9,7 @@ import pytest
 
 from raftsql.engine.authorizer import Authorizer, authorize_query
 from raftsql.sql.allowlist import REJECTED_FUNCTIONS
-from raftsql.sql.commands import Done, ErrorCode, Failed
+from raftsql.sql.commands import Done, ErrorCode, Failed, Settings
 from tests.support.engine import Harness
 
 SCHEMA = (
@@ -193,3 +193,26 @@ def test_unknown_function_in_default_fails_only_inserts_that_need_it(harness: Ha
 
 def test_rejects_unlisted_function_in_default(harness: Harness) -> None:
     assert isinstance(harness.sql("CREATE TABLE d(a DEFAULT (verify_checksum(x'00')))"), Failed)
+
+
+def test_write_cannot_read_table_list(harness: Harness) -> None:
+    harness.sql("CREATE TABLE sizes(ncol)")
+    result = harness.sql("INSERT INTO sizes SELECT ncol FROM pragma_table_list")
+    assert isinstance(result, Failed)
+    assert "differs between nodes" in result.message
+
+
+def test_trigger_of_cascading_drop_cannot_read_rootpage(harness: Harness) -> None:
+    harness.script(
+        "CREATE TABLE parent(id INTEGER PRIMARY KEY)",
+        "CREATE TABLE child(id REFERENCES parent ON DELETE CASCADE)",
+        "CREATE TABLE pages(number)",
+        "CREATE TRIGGER r AFTER DELETE ON child"
+        " BEGIN INSERT INTO pages SELECT r FROM (SELECT rootpage AS r FROM sqlite_master); END",
+        "INSERT INTO parent VALUES (1)",
+        "INSERT INTO child VALUES (1)",
+    )
+    cascades = Settings.FOREIGN_KEYS | Settings.EXPLICIT_FOREIGN_KEYS
+    result = harness.sql("DROP TABLE parent", settings=cascades)
+    assert isinstance(result, Failed)
+    assert "rootpage" in result.message

@@ -9,6 +9,7 @@ from typing import Any
 import apsw
 import pytest
 
+from raftsql.engine.errors import DROP_TABLE_HINT
 from raftsql.sql.commands import Done, Failed, Settings
 from tests.engine.test_transaction import Pair
 from tests.support.engine import Harness, dump
@@ -147,3 +148,13 @@ def test_follower_replays_rejected_and_hinted_drops(pair: Pair, tmp_path: Path) 
     pair.commit(transaction)
     assert pair.leader.rows("SELECT * FROM child") == [(1,)]
     assert dump(tmp_path / "follower.db") == dump(pair.leader.path)
+
+
+def test_hint_follows_leading_comment_and_semicolon(harness: Harness) -> None:
+    harness.script(
+        "CREATE TABLE p(id INTEGER PRIMARY KEY)",
+        "CREATE TABLE c(id REFERENCES p)",
+        "INSERT INTO p VALUES (1)",
+        "INSERT INTO c VALUES (1)",
+    )
+    assert harness.sql("-- migrate\n; DROP TABLE p").message.endswith(DROP_TABLE_HINT)

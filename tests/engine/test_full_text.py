@@ -17,10 +17,11 @@ import pytest
 
 from raftsql.engine import checksum, restore, system_tables
 from raftsql.engine.apply import StateMachine
+from raftsql.engine.automerge import AUTOMERGE
 from raftsql.engine.connection import ConnectionKind, open_connection
 from raftsql.sql.commands import Done, ErrorCode, Failed, decode_result
 from tests.engine.test_transaction import ON, Pair, pair
-from tests.support.engine import Harness, Log, rows
+from tests.support.engine import Harness, Log, execute, rows
 from tests.support.marks import sample
 
 __all__ = ["pair"]
@@ -210,11 +211,9 @@ def test_search_in_transaction_is_replayed_if_it_may_flush(pair: Pair, read: str
 
 
 def test_analyze_ignores_segment_tables(tmp_path: Path) -> None:
-    """Statistics about full-text segment tables would differ between nodes, because nodes merge
-    segments at different commits."""
+    """Statistics about full-text segment tables would expose their internal layout."""
     log, rng = Log(), Random(1)
     log.script("CREATE VIRTUAL TABLE ft USING fts4(a)", "CREATE TABLE found(stat)")
-    log.sql("INSERT INTO ft(ft) VALUES ('automerge=2')")
     for _ in range(40):
         log.sql("INSERT INTO ft VALUES (?)", [" ".join(f"w{rng.random()}" for _ in range(900))])
     log.sql("ANALYZE")
@@ -490,7 +489,7 @@ def test_restored_fts3_and_fts4_tables_stay_identical_on_replicas(tmp_path: Path
         connection.execute(
             "CREATE VIRTUAL TABLE three USING fts3(a); CREATE VIRTUAL TABLE four USING fts4(a);"
             " CREATE TABLE found(x); INSERT INTO three VALUES ('alpha');"
-            " INSERT INTO four VALUES ('alpha'); INSERT INTO four(four) VALUES ('automerge=2')"
+            " INSERT INTO four VALUES ('alpha')"
         )
     assert restore.inspect(foreign) == []
     for name in ("leader.db", "by 1.db", "by 13.db"):
@@ -516,3 +515,49 @@ def test_restored_fts3_and_fts4_tables_stay_identical_on_replicas(tmp_path: Path
     assert not checksum.compare(
         compute_checksum(tmp_path / "by 1.db"), compute_checksum(tmp_path / "by 13.db")
     )
+
+
+@pytest.mark.parametrize("module", ["fts3", "FTS4"])
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "INSERT INTO f(f) VALUES ('automerge=2')",
+        "; REPLACE INTO main.'F' AS x (a, [f]) VALUES (1, 'AutoMerge=2')",
+        "INSERT INTO f(f) VALUES ('automerge=02')",
+        "INSERT INTO f(f) VALUES ('auto' || 'merge=2')",
+        "INSERT INTO f(f) VALUES ('optimize'), ('automerge=2')",
+        "INSERT INTO f(f) VALUES ('optimize') UNION SELECT 'automerge=2'",
+        "INSERT INTO f(f) SELECT a FROM t",
+        "CREATE TRIGGER r AFTER INSERT ON t BEGIN INSERT INTO f(f) VALUES (new.a); END",
+    ],
+)
+def test_rejects_fts3_automerge(harness: Any, module: str, sql: str) -> None:
+    harness.script("CREATE TABLE t(a)", f"CREATE VIRTUAL TABLE f USING {module}(a)")
+    assert harness.sql(sql).message == AUTOMERGE
+    for command in "optimize", "rebuild", "merge=5,2", "automerge=0":
+        assert isinstance(harness.sql(f"INSERT INTO f(f) VALUES ('{command}'); -- ok"), Done)
+
+
+def test_rejects_fts3_table_for_earlier_trigger_that_sets_automerge(harness: Any) -> None:
+    harness.script(
+        "CREATE TABLE t(a)",
+        "CREATE TRIGGER r AFTER INSERT ON t BEGIN INSERT INTO f(f) VALUES ('automerge=2'); END",
+    )
+    assert harness.sql("CREATE VIRTUAL TABLE f USING fts4(a)").message == AUTOMERGE
+
+
+@pytest.mark.parametrize(
+    ("module", "segments"), [("fts4(a)", "f_segdir"), ("fts5(a)", "f_data WHERE id > 10")]
+)
+def test_segments_do_not_depend_on_batching(tmp_path: Path, module: str, segments: str) -> None:
+    """FTS4's matchinfo() depends on the segments, and so does fts5vocab after a delete."""
+    leader, rng = Harness(tmp_path / "leader.db"), Random(1)
+    leader.sql(f"CREATE VIRTUAL TABLE f USING {module}")
+    for _ in range(20):
+        transaction = leader.machine.begin_transaction(ON)
+        execute(transaction, f"INSERT INTO f VALUES ('{words(rng)}')")
+        leader.commit(transaction)
+    leader.machine.close()
+    apply_log(tmp_path / "follower.db", leader.log, 7, restarts=False)
+    query = f"SELECT * FROM {segments}"
+    assert rows(tmp_path / "follower.db", query) == rows(leader.path, query)

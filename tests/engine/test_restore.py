@@ -13,6 +13,7 @@ from raftsql.engine.errors import StateMachineStopped
 from raftsql.engine.restore import install
 from raftsql.engine.snapshot import Disk
 from raftsql.raft.messages import Entry, EntryKind, Position
+from raftsql.server.backup_files import find_file_corruption
 from raftsql.sql.commands import (
     CommandKind,
     Done,
@@ -441,3 +442,56 @@ def test_valid_file_starts_new_cluster(path: Path) -> None:
     machine = StateMachine.open(path)
     assert machine.applied == Position(index=0, term=0)
     machine.close()
+
+
+@pytest.mark.parametrize(
+    ("sql", "problem"),
+    [
+        ("CREATE INDEX i ON fine(json_quote(b))", "json_quote"),
+        ("CREATE VIRTUAL TABLE f USING fts3; INSERT INTO f(f) VALUES ('automerge=2')", "automerge"),
+        (
+            "CREATE VIRTUAL TABLE f USING fts4; CREATE TRIGGER r AFTER INSERT ON fine"
+            " BEGIN INSERT INTO f(f) VALUES (new.b); END",
+            "automerge",
+        ),
+    ],
+)
+def test_rejects_unstable_index_and_automerge(path: Path, sql: str, problem: str) -> None:
+    (found,) = restore.inspect(create_file(path, sql))
+    assert problem in found.reason
+
+
+FAILING_COLUMN = "UPDATE fine SET b = 'text'; ALTER TABLE fine ADD name TEXT AS (b ->> 'name')"
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        FAILING_COLUMN,
+        "CREATE TABLE t(a CHECK (a IS NULL OR rtreedepth(a)))",
+        "CREATE TABLE t(a CHECK (json_quote(a) = '{}')); INSERT INTO t VALUES (json('{}'))",
+        "CREATE VIEW v AS SELECT median(b) FROM fine",
+        "CREATE VIRTUAL TABLE f USING fts5(a, content=''); INSERT INTO f VALUES ('a'), ('b');"
+        " INSERT INTO f(f, rowid, a) VALUES ('delete', 1, 'other')",
+        "CREATE VIRTUAL TABLE f USING fts5(a); INSERT INTO f VALUES ('a'), ('b');"
+        " CREATE VIEW v(rowid, a) AS WITH n(i) AS (SELECT 1 UNION ALL SELECT i FROM n)"
+        " SELECT i, i FROM n; CREATE VIRTUAL TABLE g USING fts4(a, content=v)",
+    ],
+)
+def test_valid_sql_cannot_prevent_backup_or_restore(path: Path, sql: str) -> None:
+    create_file(path, sql)
+    assert find_file_corruption(path) == ""
+    assert restore.inspect(path) == []
+    restore.copy_with_checksums(path, path.with_name("copy"))
+
+
+def test_checks_other_tables_after_expression_fails(path: Path) -> None:
+    tables = [f"CREATE TABLE {name}(a); INSERT INTO {name} VALUES (NULL)" for name in "tuvw"]
+    create_file(
+        path,
+        FAILING_COLUMN,
+        *tables,
+        "PRAGMA writable_schema = ON",
+        "UPDATE sqlite_schema SET sql = replace(sql, '(a)', '(a NOT NULL)')",
+    )
+    assert len(set(restore.inspect(path))) == len(tables)

@@ -141,3 +141,9 @@ def test_like_directly_after_parameter_is_case_sensitive(leader: Harness) -> Non
     leader.sql("CREATE TABLE t(a)")
     leader.sql("INSERT INTO t VALUES (?1LIKE 'A')", ["a"], settings=SENSITIVE)
     assert leader.rows("SELECT * FROM t") == [(0,)]
+
+
+@pytest.mark.parametrize("pattern", ["',' || 'a'", "')'"])
+def test_finds_stored_like_before_punctuation_in_string(leader: Harness, pattern: str) -> None:
+    leader.script("CREATE TABLE t(x)", f"CREATE INDEX i ON t(x) WHERE x LIKE {pattern}")
+    assert leader.sql("INSERT INTO t VALUES (',A')", settings=SENSITIVE) == LIKE_IS_STORED

@@ -122,3 +122,9 @@ def test_detects_explicit_rowids_and_wrong_parameters(
 )
 def test_unsupported_forms_have_no_template(sql: str) -> None:
     assert insert_template(sql, TABLES["t"]) is None
+
+
+def test_leading_semicolons_and_comments_do_not_prevent_rewriting() -> None:
+    template = insert_template("; /* c */ ;INSERT INTO t (a) VALUES (1);", TABLES["t"])
+    assert template is not None
+    assert template.source(None) is RowidSource.GENERATED

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from raftsql_common.tokens import SEMICOLON, iter_tokens
 from raftsql_shell import config
 from raftsql_shell.commands import command, words
 from raftsql_shell.output import CommandError, caret, did_you_mean, fold, indent
@@ -21,7 +22,8 @@ T = TypeVar("T")
 @command(".explain SQL", raw=True)
 def explain(shell: Shell, sql: str) -> None:
     """Show the query plan of a statement without running it."""
-    shell.last_statement = f"EXPLAIN QUERY PLAN {sql}"
+    start = next((token.start for token in iter_tokens(sql) if token.kind is not SEMICOLON), 0)
+    shell.last_statement = f"EXPLAIN QUERY PLAN {sql[start:]}"
     shell.text(plan_tree(shell.session.execute(shell.last_statement).fetchall()))
 
 
