@@ -3,7 +3,7 @@
 The checksum is logical. The computation ignores page layout, free pages, index contents and the
 system tables, so a vacuumed copy, a backup and a rebuilt node all have the same checksum. The
 checksum covers the type of each value, and the raw bytes of invalid UTF-8. The segments of
-full-text indexes are omitted, because their layout depends on how entries were batched. With
+full-text indexes are omitted, because they contain counters that differ between nodes. With
 `cluster=True`, the checksum also covers sessions and the other replicated state.
 
 The work is done in small steps within one read transaction. The caller can stop the computation

@@ -16,6 +16,7 @@ plain SQLite, such statements would corrupt the index, or fail when the schema i
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 import apsw
@@ -43,8 +44,9 @@ def is_stored_like_error(error: BaseException | None) -> bool:
 class WriterLike:
     """The state of LIKE on the writer connection."""
 
-    def __init__(self, query: InternalQuery) -> None:
+    def __init__(self, query: InternalQuery, flush: Callable[[], None]) -> None:
         self._query = query
+        self._flush = flush
         self.is_case_sensitive = False
         """The case_sensitive_like setting of the client whose statements are running."""
         self.is_replaced = False
@@ -57,7 +59,8 @@ class WriterLike:
         if schema.stores_like:
             raise StatementFailure(LIKE_IS_STORED, ran=False)
         # A savepoint closes the blob handle of an R-tree, which would block the replacement. It
-        # also flushes full-text tables, so it must not depend on this node's `is_replaced`.
+        # also flushes full-text tables, which a replay must know even if the statement fails.
+        self._flush()
         self._query("SAVEPOINT raftsql_like")
         self._query("RELEASE raftsql_like")
         if not self.is_replaced:

@@ -353,9 +353,8 @@ def _integrity_messages(connection: apsw.Connection) -> list[str]:
     If a table's expression fails for a row, check the other tables separately.
     """
     check = f"PRAGMA integrity_check({MAX_INTEGRITY_ERRORS})"
-    inspect_bytecode(
-        connection, check
-    )  # If the check can't be compiled, it won't examine the structure.
+    # Raise an error if the check can't be compiled, because it would not examine the structure.
+    inspect_bytecode(connection, check)
     messages, is_complete = run_check(connection, check)
     for table in () if is_complete else tables_with_prefix(connection, ""):
         messages += run_check(connection, f"PRAGMA integrity_check({quoted(table)})")[0]

@@ -107,7 +107,7 @@ class Schema:
         """The shadow tables that store the internal state of full-text indexes.
 
         The rows of these tables may differ between nodes, although search results are the same. For
-        example, FTS4 merges segments at each commit, and FTS5 counts changes to its settings.
+        example, FTS5 counts changes to its settings.
         """
         self.views = self._definitions_of("view")
         """The SQL of each view."""

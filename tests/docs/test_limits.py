@@ -42,6 +42,7 @@ CONSTANTS = {
     "Size of the WAL during local reads": "raftsql.server.local_reads.PAUSE_WAL_BYTES",
     "WAL restarts that a reader": "raftsql.server.local_reads.MAX_BLOCKED_RESTARTS",
     "Size of a string": "raftsql.sql.admission.MAX_LENGTH",
+    "Length of an error message": "raftsql_common.frames.MAX_ERROR_CHARACTERS",
     "Length of a statement": "raftsql.sql.admission.MAX_STATEMENT_CHARACTERS",
     "Tokens per statement": "raftsql_common.tokens.MAX_TOKENS",
     "Length of a script": (

@@ -19,7 +19,7 @@ from raftsql.engine import checksum, restore, system_tables
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.automerge import AUTOMERGE
 from raftsql.engine.connection import ConnectionKind, open_connection
-from raftsql.sql.commands import Done, ErrorCode, Failed, decode_result
+from raftsql.sql.commands import Done, ErrorCode, Failed, Settings, decode_result
 from tests.engine.test_transaction import ON, Pair, pair
 from tests.support.engine import Harness, Log, execute, rows
 from tests.support.marks import sample
@@ -553,9 +553,12 @@ def test_segments_do_not_depend_on_batching(tmp_path: Path, module: str, segment
     """FTS4's matchinfo() depends on the segments, and so does fts5vocab after a delete."""
     leader, rng = Harness(tmp_path / "leader.db"), Random(1)
     leader.sql(f"CREATE VIRTUAL TABLE f USING {module}")
+    unlogged = "SELECT 1", "SELECT * FROM f WHERE f MATCH 'eta'", "DELETE FROM x", "SELECT x LIKE 1"
     for _ in range(20):
-        transaction = leader.machine.begin_transaction(ON)
-        execute(transaction, f"INSERT INTO f VALUES ('{words(rng)}')")
+        transaction = leader.machine.begin_transaction(ON | Settings.CASE_SENSITIVE_LIKE)
+        for _ in range(3):
+            execute(transaction, f"INSERT INTO f VALUES ('{words(rng)}')")
+            execute(transaction, rng.choice(unlogged))
         leader.commit(transaction)
     leader.machine.close()
     apply_log(tmp_path / "follower.db", leader.log, 7, restarts=False)

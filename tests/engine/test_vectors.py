@@ -142,7 +142,9 @@ def test_engine_rejects_distance_outside_query(harness: Harness, script: tuple[s
     harness.sql("CREATE TABLE t(a, b)")
     for call in (DISTANCE, "\"Vector_Distance_Cos\"('[1]', '[1]')", "vec_normalize('[1]')"):
         assert is_rejected(harness.script(*(sql.format(call) for sql in script))), call
-    assert isinstance(harness.script(*(sql.format("vec_length('[1]')") for sql in script)), Done)
+    assert isinstance(
+        harness.script(*(sql.format("length(vec_f32('[1]'))") for sql in script)), Done
+    )
 
 
 @pytest.mark.parametrize("name", sorted(INEXACT_FUNCTIONS))

@@ -236,7 +236,7 @@ def test_sequence_stops_at_first_error(client: Client) -> None:
 @pytest.mark.smoke
 def test_describe_does_not_execute_statement(client: Client) -> None:
     _, (read, write, wrong) = client.pipeline(
-        {"type": "describe", "sql": "SELECT id, 1 FROM t WHERE id = :id OR ?; -- so"},
+        {"type": "describe", "sql": ";/* a */;SELECT id, 1 FROM t WHERE id = :id OR ?; -- so"},
         {
             "type": "describe",
             "sql": "WITH a AS (SELECT 1 FROM t) INSERT INTO t(x) SELECT 1 FROM a RETURNING id AS n",
@@ -257,7 +257,7 @@ def test_describe_does_not_execute_statement(client: Client) -> None:
 @pytest.mark.e2e
 @pytest.mark.smoke
 def test_describes_write_with_blob_literal(client: Client) -> None:
-    _, (write,) = client.pipeline({"type": "describe", "sql": "UPDATE t SET x = x'ff'"})
+    _, (write,) = client.pipeline({"type": "describe", "sql": "; UPDATE t SET x = x'ff'"})
     assert not write["result"]["is_readonly"]
 
 

@@ -70,12 +70,16 @@ index, foreign key, trigger, view or other virtual table may not refer to a shad
 Indexes and foreign keys may not refer to SQLite's internal `sqlite_` tables either. A table or view may not have the
 name of a PRAGMA function that reads the schema, such as `pragma_table_info`. The external content of a full-text table
 (its `content` option) may not come from a full-text table, `sqlite_schema` or a table that writes cannot read, directly
-or through a view.
+or through a view. Do not name it like a shadow table, such as `docs_content` for `docs`, because SQLite would make it
+read-only.
 
 An FTS5 table has a hidden column with the same name as the table. Its value is a cursor ID, which differs between nodes.
 A write can search with `MATCH`, read `rank`, and run a command such as `INSERT INTO docs(docs) VALUES ('optimize')`. It
 cannot read the hidden column, or call `bm25`, `highlight`, `snippet` or `fts5_get_locale` on an FTS5 table, even through
 a view or trigger. Queries and the views that they read have no such restriction.
+
+FTS3 and FTS4 tables do not support `automerge`, because nodes would merge at different times. Their other commands must
+be written as one string literal, as in `INSERT INTO docs(docs) VALUES ('merge=200,8')`.
 
 If the database has virtual tables, a write cannot call `total_changes()`. Use a separate SELECT.
 """
@@ -135,6 +139,10 @@ def page() -> str:
         )
         + ", and the `django_*` date and time functions.\n",
         "As in SQLite, a column's DEFAULT may call an unknown function. Only a statement that needs the default value fails.\n",
+        "An index may not call these functions, directly or through a VIRTUAL generated column, because SQLite can"
+        " corrupt such an index. Index a STORED generated column instead: "
+        + _names(allowlist.SUBTYPE_FUNCTIONS)
+        + ".\n",
         "These functions are not allowed in indexes or generated columns, because their results are random or"
         f" depend on time zone data: {_names(allowlist.UNSTABLE_FUNCTIONS)}.\n",
         "## Virtual tables\n",
