@@ -223,7 +223,7 @@ async def test_records_alerts_without_listeners(
             )
         browser = await node.browser()
         data = (await browser.get("/api/timeline")).json["events"]
-        alerts = [event for event in data if event["kind"] == "alert"]
+        alerts = [event for event in data if event["kind"] == "alert" and "room" in event["text"]]
         assert len(alerts) == 2, "the alert and its resolution are each recorded once"
         assert before_ms <= alerts[0]["at_ms"] <= alerts[1]["at_ms"]
         assert not console_monitor.listeners

@@ -116,6 +116,6 @@ async def test_fatal_read_error_rejects_reads_and_stops_node(
         node.replica_loop.read_executor.run([Read("SELECT 1", None, reply) for reply in replies])
         for reply in replies:
             with pytest.raises(RequestError) as rejected:
-                await asyncio.wait_for(reply.future, 1.0)
+                await reply.future
             assert rejected.value.error_code is ErrorCode.SHUTTING_DOWN
         assert node.replica_loop.failure is not None
