@@ -5,9 +5,6 @@ deletion runs the ON DELETE actions of the child tables. Migration tools change 
 and dropping it, and assume that foreign keys are off, as they are by default in SQLite. In raftsql,
 foreign keys are on by default. A DROP TABLE that would cascade is therefore rejected, unless the
 client has explicitly turned foreign keys on.
-
-The decision depends only on the schema, the rows, the statement and the settings in its log entry,
-so all replicas agree.
 """
 
 from __future__ import annotations

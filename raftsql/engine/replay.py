@@ -18,7 +18,6 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Iterable, Sequence
-from contextlib import nullcontext
 from typing import Any, Final
 
 from raftsql.engine.errors import BuildMismatch, Diverged, stop_if_exhausted
@@ -27,7 +26,6 @@ from raftsql.engine.interrupt import no_limit
 from raftsql.engine.statements import COMMAND_ERRORS, Statements
 from raftsql.engine.writer import Writer
 from raftsql.sql.commands import (
-    ZERO_COUNTERS,
     Effects,
     LoggedStatement,
     Work,
@@ -109,7 +107,8 @@ def replay_statements(
             writer.use_settings(request.settings)
             continue
         writer.pinned.set(request.clock_ms, request.seed)
-        statements.counters.load(request.counters or ZERO_COUNTERS)
+        if request.counters is not None:
+            statements.counters.load(request.counters)
         statements.rows.reset()
         writer.authorizer.run(is_query=False)
         writer.authorizer.replaying = True
@@ -149,14 +148,16 @@ def _run_request(writer: Writer, request: LoggedStatement) -> None:
 
 def _run(statements: Statements, sql: str, rows: Sequence[Any], effects: Effects) -> None:
     """Run a statement for each row of parameters."""
-    cursor, can_cache = statements.cursor, not effects.changes_schema
     statements.like.prepare(sql, statements.schema)
-    for group in [rows] if effects.is_repeatable else ([row] for row in rows):
+    for group in [rows] if effects.is_repeatable else [[row] for row in rows]:
         if not effects.continues_buffer:
             statements.state.flush()
         statements.start_statement(effects)
-        with statements.foreign_keys.settings_for(sql) if effects.changes_schema else nullcontext():
-            deque(cursor.executemany(sql, group, can_cache=can_cache), maxlen=0)
+        if effects.changes_schema:
+            with statements.foreign_keys.settings_for(sql):
+                deque(statements.cursor.executemany(sql, group, can_cache=False), maxlen=0)
+        else:
+            deque(statements.cursor.executemany(sql, group), maxlen=0)
         statements.finish_statement(effects)
 
 

@@ -148,6 +148,9 @@ class Statements:
         """The effects of the statement between `start_statement` and `finish_statement`."""
         self._effects: list[Effects] = []
         """The effects of each statement of the current request that has started to run."""
+        self.has_effect = False
+        """Whether the current request must be logged, because a write has started to run."""
+        self._uses_counters = False
         self._first_counters = ZERO_COUNTERS
         self._first_seed = 0
         self._is_denied = False
@@ -240,18 +243,13 @@ class Statements:
         self.compiler.check_permissions(CompiledStatement(uses=frozenset({(CHANGES_SCHEMA, "")})))
         self.compiler.compile(sql, parameters, lambda statement: None)
 
-    @property
-    def has_effect(self) -> bool:
-        """Whether the last request must be logged, because a write has started to run."""
-        return not all(effects.is_query for effects in self._effects)
-
     def logged(self, work: Work, body: bytes, *, failed: bool) -> LoggedStatement:
         """Describe the last request for a replay."""
-        # The first row of an `executemany` stands for all of them.
-        effects = self._effects if work is Work.SCRIPT else self._effects[:1]
-        if work is Work.MANY and any(each.changes_schema for each in self._effects):
-            effects = [replace(effects[0], changes_schema=True)]
-        counters = self._first_counters if any(each.uses_counters for each in effects) else None
+        effects = self._effects
+        if work is Work.MANY:  # The first row stands for all of them.
+            changes_schema = any(each.changes_schema for each in effects)
+            effects = [replace(effects[0], changes_schema=changes_schema)]
+        counters = self._first_counters if self._uses_counters else None
         clock_ms, digest = self._pinned.vfs.clock_ms, self.rows.digest
         return LoggedStatement(
             work, Raw(body), clock_ms, self._first_seed, digest, effects, counters, failed
@@ -260,7 +258,8 @@ class Statements:
     def _start_request(self, counters: Counters) -> None:
         self.counters.load(counters)
         self.rows.reset()
-        self._effects, self._is_denied = [], False
+        self._effects = []
+        self.has_effect = self._uses_counters = self._is_denied = False
         self._first_counters, self._first_seed = counters, self._pinned.seed
 
     def _done(self, statement: CompiledStatement, result: _Result, rowid: int) -> Done:
@@ -315,6 +314,8 @@ class Statements:
                 raise StatementFailure(failed, ran=True)
         self._authorizer.run(is_query=effects.is_query)
         self._effects.append(effects)
+        self.has_effect |= not effects.is_query
+        self._uses_counters |= effects.uses_counters
         self.start_statement(effects)
 
     def _finish(self) -> Effects:

@@ -355,10 +355,10 @@ def _explain(tokens: list[Token]) -> Classification:
     rest = explained(tokens)
     if not rest or word(rest, 0) == "EXPLAIN":
         reject(tokens, 0, "EXPLAIN", Explanation("no statement follows it", "add one to explain"))
-    classify(rest)
     if word(rest, 0) == "ANALYZE":  # Its bytecode would also show memory addresses.
         reason = "in SQLite it explains the ANALYZE statement, and doesn't measure a query"
         reject(rest, 0, "EXPLAIN ANALYZE", Explanation(reason, "use EXPLAIN QUERY PLAN"))
+    classify(rest)
     if word(rest, 0) == "PRAGMA":
         reason = "a PRAGMA may take effect even when it is only explained"
         reject(rest, 0, "EXPLAIN PRAGMA", Explanation(reason, "run the PRAGMA without EXPLAIN"))

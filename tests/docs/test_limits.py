@@ -66,7 +66,9 @@ CONSTANTS = {
     ),
     "Columns and functions used by a write": "raftsql.engine.authorizer.MAX_ACTIONS",
     "Dimensions of a vector": "raftsql.engine.vectors.MAX_DIMENSIONS",
-    "Largest rowid": "raftsql.engine.changed_rows.MAX_ROWID",
+    "Largest rowid": (
+        "raftsql.engine.changed_rows.MAX_ROWID raftsql.engine.changed_rows.MAX_SEQUENCE_ROWID"
+    ),
     "Length of a cheap read": (
         "raftsql.sql.cost.MAX_CHEAP_CHARACTERS raftsql.sql.cost.MAX_CHEAP_TOKENS "
         "raftsql.sql.cost.MAX_CHEAP_TABLES"

@@ -28,6 +28,7 @@ STATEMENTS = [
     "INSERT INTO t SELECT * FROM pragma_page_count",
     "UPDATE t SET a = no_such_function(1)",
     "EXPLAIN PRAGMA foreign_keys = ON",
+    "EXPLAIN ANALYZE",
     "SELECT 1; SELECT 2",
     "SELECT 'never closed",
 ]
@@ -47,6 +48,9 @@ and an alternative.
 Time and random numbers are allowed. They are *pinned*: each log entry contains the leader's clock and a random seed.
 `random()`, `randomblob()`, `CURRENT_TIMESTAMP` and `datetime('now')` therefore work everywhere, including in column
 defaults, triggers and views. Nodes run in UTC, so the `localtime` and `utc` modifiers have no effect.
+
+Queries are not replicated, so they may also use what differs between nodes. This includes the queries in a script or in
+a write transaction, except that those cannot call `raftsql_position()` or `fts5_locale()`.
 
 If a view, trigger or default is too long or too unusual for the validator, creating it succeeds. Writes that use it
 fail if it contains rejected SQL.
