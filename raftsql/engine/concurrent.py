@@ -62,8 +62,8 @@ including its snapshot reads."""
 _OBJECT_BYTES: Final = 32
 """Estimated memory overhead of one decoded row or parameter."""
 
-MAX_INLINE_REPLAYS: Final = 64
-"""Maximum number of statements that one request replays in the event loop."""
+MAX_CHEAP_READS: Final = 64
+"""Maximum number of cheap queries that are repeated without looking for changed tables first."""
 
 SCHEMA_CHANGED: Final = Failed(
     ErrorCode.SERIALIZATION,
@@ -84,9 +84,10 @@ class ReplayCost(Enum):
     """The estimated cost of replaying earlier statements before a request can run."""
 
     CHEAP = auto()
-    """The replays may run in the event loop."""
+    """There is nothing to replay, so the request may run in the event loop."""
     LIMITED = auto()
-    """The replays need the writer thread, but only for a short time."""
+    """The statements are cheap, but need the writer thread. However fast they were, other clients
+    may have enlarged their rows since."""
     UNLIMITED = auto()
     """The replays may take any amount of time."""
 
@@ -357,16 +358,15 @@ class ConcurrentTransaction:
         if not self._are_cheap([each.sql for each in replayed]):
             return ReplayCost.UNLIMITED
         reads = self._reads
-        if steps is None and reads and not reads.are_current and not self._has_cheap_reads(reads):
-            return ReplayCost.LIMITED
-        return ReplayCost.CHEAP if len(replayed) <= MAX_INLINE_REPLAYS else ReplayCost.LIMITED
+        repeats_reads = steps is None and reads is not None and not reads.are_current
+        return ReplayCost.LIMITED if replayed or repeats_reads else ReplayCost.CHEAP
 
     def _are_cheap(self, statements: list[str]) -> bool:
         return all(self._pipeline.is_cheap_statement(sql, self._settings) for sql in statements)
 
     def _has_cheap_reads(self, reads: SnapshotReads) -> bool:
         read_set = reads.read_set
-        return len(read_set) <= MAX_INLINE_REPLAYS and self._are_cheap([r.sql for r in read_set])
+        return len(read_set) <= MAX_CHEAP_READS and self._are_cheap([r.sql for r in read_set])
 
     # Replaying.
 

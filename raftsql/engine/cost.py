@@ -4,7 +4,8 @@ Handing a job to the writer thread costs more than a small INSERT, so cheap stat
 event loop. However, the event loop also sends Raft's heartbeats, and a write cannot be moved to the
 thread once it has started. A statement therefore runs in the event loop only if its bytecode is
 short and uses no table scans, triggers, virtual tables, or functions that could be slow or return
-large values. Such a statement touches a fixed number of rows, however large the database is.
+large values. Such a statement touches a fixed number of rows, however large the database is, and
+changes at most one existing row. For huge rows, see `replica/writer_executor.py`.
 """
 
 from __future__ import annotations
@@ -20,6 +21,9 @@ MAX_CHEAP_STATEMENTS: Final = 256
 
 MAX_CHEAP_BYTES: Final = 64 << 10
 """Maximum total size in bytes of the SQL and parameters of one job in the event loop."""
+
+MAX_CHEAP_SECONDS: Final = 0.1
+"""Maximum duration of work that still counts as cheap after it has run."""
 
 # fmt: off
 _CHEAP_OPCODES: Final = frozenset({
@@ -53,7 +57,10 @@ def is_cheap(program: Sequence[Any]) -> bool:
     if len(program) > MAX_CHEAP_INSTRUCTIONS:
         return False
     # One coroutine produces the rows of VALUES. Nested ones could multiply their rows.
-    if sum(opcode == "InitCoroutine" for _, opcode, *_ in program) > 1:
+    coroutines = sum(opcode == "InitCoroutine" for _, opcode, *_ in program)
+    # SQLite also uses Delete for an update or a replacement, to call the preupdate hook.
+    changes_existing_row = any(opcode == "Delete" for _, opcode, *_ in program)
+    if coroutines > (0 if changes_existing_row else 1):
         return False
     temporary = {p1 for _, opcode, p1, *_ in program if opcode == "OpenEphemeral"}
     prologue = program[0][3]  # The address that the first instruction jumps to.

@@ -23,8 +23,8 @@ from msgspec import Struct
 
 from raftsql.engine.chunks import StatementLog, needs_chunks
 from raftsql.engine.compiler import CompiledStatement
-from raftsql.engine.cost import MAX_CHEAP_BYTES, MAX_CHEAP_STATEMENTS
 from raftsql.engine.errors import MALFORMED, Diverged
+from raftsql.engine.cost import MAX_CHEAP_BYTES, MAX_CHEAP_SECONDS, MAX_CHEAP_STATEMENTS
 from raftsql.engine.headers import COMMAND, HEADER_BYTES, decode_pair, header_of
 from raftsql.engine.interrupt import ABANDONED, Check
 from raftsql.engine.replay import replay
@@ -113,6 +113,8 @@ class Pipeline:
         self.unwound_results: dict[int, bytes] = {}
         """The results of this leader's committed commands that have to be replayed, by log index.
         The log doesn't contain large results."""
+        self._spent_seconds = 0.0
+        """The time that was spent on the uncommitted work. A replay would take about as long."""
 
     @property
     def next_index(self) -> int:
@@ -130,6 +132,11 @@ class Pipeline:
         return (
             self.is_open and not self.writer.must_commit and self._result_bytes <= MAX_RESULT_BYTES
         )
+
+    def spent(self, seconds: float) -> None:
+        """Record the duration of a job that has just used the writer connection."""
+        has_work = self.executed or self.transaction is not None
+        self._spent_seconds = self._spent_seconds + seconds if has_work else 0.0
 
     # Executing.
 
@@ -375,6 +382,8 @@ class Pipeline:
     def is_cheap(self) -> bool:
         """Whether the uncommitted work may be committed, undone or replayed in the event loop."""
         if self.writer.statements.like.is_replaced:  # The writer will have to reconnect.
+            return False
+        if self._spent_seconds > MAX_CHEAP_SECONDS:
             return False
         count = size = 0
         for command in self.executed:

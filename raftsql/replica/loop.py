@@ -56,6 +56,7 @@ from raftsql.replica.timeouts import TimeoutPolicy
 from raftsql.replica.transport import Transport
 from raftsql.replica.watchdog import Watchdog
 from raftsql.replica.watches import Watches
+from raftsql.replica.writer_executor import WriterExecutor
 from raftsql.sql.commands import Restore
 from raftsql_common import platform
 
@@ -106,7 +107,9 @@ class ReplicaLoop:
         self._journal = SerialExecutor("journal", self.fail, self.wake_if_due)
         self._journal_writer = JournalWriter(stores, node, self._journal, self.node_metrics)
         # Always wake after a database job: its callback may create work that Raft doesn't know of.
-        database = self.database = SerialExecutor("database", self._database_failed, self.wake)
+        database = self.database = WriterExecutor(
+            self._database_failed, self.wake, lambda seconds: stores.machine.pipeline.spent(seconds)
+        )
         self.read_executor = ReadExecutor(
             stores,
             node,

@@ -34,11 +34,17 @@ CHEAP = [
     "UPDATE t SET n = n + 1 WHERE id = 1",
     "DELETE FROM t WHERE name = 'a'",
     "SELECT n FROM t WHERE id = 1",
+    "UPDATE t SET n = 1 WHERE id = 1 RETURNING n",
 ]
 UNBOUNDED = [
     "UPDATE t SET n = 1",
     "UPDATE t SET n = 1 WHERE id > 5",
     "DELETE FROM t",
+    # Each of the existing rows can be huge.
+    "UPDATE t SET n = 1 WHERE id IN (1, 2, 3)",
+    "DELETE FROM t WHERE id IN (1, 2, 3)",
+    "REPLACE INTO child(id) VALUES (1), (2)",
+    "INSERT INTO t(name) VALUES ('a'), ('b') ON CONFLICT(name) DO UPDATE SET n = 1",
     "DELETE FROM parent WHERE id = 1",
     "DELETE FROM indexed_parent WHERE id = 1",
     "INSERT INTO scanned_parent DEFAULT VALUES",
