@@ -23,8 +23,8 @@ from msgspec import Struct
 
 from raftsql.engine.chunks import StatementLog, needs_chunks
 from raftsql.engine.compiler import CompiledStatement
-from raftsql.engine.errors import MALFORMED, Diverged
 from raftsql.engine.cost import MAX_CHEAP_BYTES, MAX_CHEAP_SECONDS, MAX_CHEAP_STATEMENTS
+from raftsql.engine.errors import MALFORMED, Diverged
 from raftsql.engine.headers import COMMAND, HEADER_BYTES, decode_pair, header_of
 from raftsql.engine.interrupt import ABANDONED, Check
 from raftsql.engine.replay import replay

@@ -67,7 +67,7 @@ def test_running_write_must_leave_the_reserve(
     monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
     monkeypatch.setattr(disk_space, "SAMPLE_SECONDS", 0)
     node: Any = SimpleNamespace(low_on_disk=False, disks_are_full=False)
-    space = DiskSpace(tmp_path / "db", node, lambda: 0)
+    space = DiskSpace(tmp_path / "db", node)
     space.min_free_bytes = 160 * MIB
     space.refresh()
     check = space.watch()
