@@ -164,7 +164,7 @@ def is_exhaustion(code: int) -> bool:
     return code & 0xFF in (apsw.SQLITE_FULL, apsw.SQLITE_NOMEM)
 
 
-def stop_if_exhausted(error: Exception) -> None:
+def stop_if_local(error: Exception) -> None:
     """Stop the state machine if a statement from the log lacks disk space, memory or a file."""
     if code_of(error) & 0xFF in _ENVIRONMENT_CODES:
         raise StateMachineStopped(f"SQLite failed with code {code_of(error)}: {error}") from error

@@ -20,7 +20,7 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
-from raftsql.engine.errors import BuildMismatch, Diverged, stop_if_exhausted
+from raftsql.engine.errors import BuildMismatch, Diverged, stop_if_local
 from raftsql.engine.headers import Header, decode_large, decode_pair
 from raftsql.engine.interrupt import no_limit
 from raftsql.engine.statements import COMMAND_ERRORS, Statements
@@ -117,7 +117,7 @@ def replay_statements(
         try:
             _run_request(writer, request)
         except COMMAND_ERRORS as error:
-            stop_if_exhausted(error)
+            stop_if_local(error)
             problem = statements.failure(error, "").message
         finally:
             writer.authorizer.replaying = False
