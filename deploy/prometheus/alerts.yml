@@ -21,11 +21,11 @@ groups:
         expr: increase(raftsql_repairs_total[1h]) > 0
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} started a database repair in the last hour. See its log for the reason"}
-      - alert: RaftsqlRepairWaitingForMajority
-        expr: raftsql_repair_waiting_for_majority == 1
+      - alert: RaftsqlRepairBlocked
+        expr: raftsql_repair_blocked == 1
         for: 1m
         labels: {severity: critical}
-        annotations: {summary: "{{ $labels.instance }} has diverged, and no majority of voters agrees on the data"}
+        annotations: {summary: "{{ $labels.instance }} cannot repair its database automatically. Run raftsql repair"}
       - alert: RaftsqlFrequentLeaderChanges
         expr: increase(raftsql_raft_leader_changes_total[15m]) > 4
         labels: {severity: warning}
@@ -61,11 +61,6 @@ groups:
         expr: raftsql_verify_equal == 0
         labels: {severity: critical}
         annotations: {summary: "The last verification found nodes with different data"}
-      - alert: RaftsqlWritesUnverified
-        expr: raftsql_unverified_writes == 1
-        for: 1h
-        labels: {severity: warning}
-        annotations: {summary: "{{ $labels.instance }} has had unverified writes of another build for an hour. Finish the upgrade, and run raftsql verify"}
       - alert: RaftsqlClockSkew
         expr: abs(raftsql_clock_offset_seconds) > 10
         for: 1m

@@ -25,6 +25,15 @@ class ReplicationState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     REPLICATION_STATE_PROBING: _ClassVar[ReplicationState]
     REPLICATION_STATE_REPLICATING: _ClassVar[ReplicationState]
     REPLICATION_STATE_SNAPSHOT: _ClassVar[ReplicationState]
+
+class DatabaseState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    DATABASE_STATE_UNSPECIFIED: _ClassVar[DatabaseState]
+    DATABASE_STATE_HEALTHY: _ClassVar[DatabaseState]
+    DATABASE_STATE_REOPENING: _ClassVar[DatabaseState]
+    DATABASE_STATE_STUCK: _ClassVar[DatabaseState]
+    DATABASE_STATE_DAMAGED: _ClassVar[DatabaseState]
+    DATABASE_STATE_UNREACHABLE: _ClassVar[DatabaseState]
 NODE_ROLE_UNSPECIFIED: NodeRole
 NODE_ROLE_LEADER: NodeRole
 NODE_ROLE_FOLLOWER: NodeRole
@@ -35,13 +44,19 @@ REPLICATION_STATE_UNSPECIFIED: ReplicationState
 REPLICATION_STATE_PROBING: ReplicationState
 REPLICATION_STATE_REPLICATING: ReplicationState
 REPLICATION_STATE_SNAPSHOT: ReplicationState
+DATABASE_STATE_UNSPECIFIED: DatabaseState
+DATABASE_STATE_HEALTHY: DatabaseState
+DATABASE_STATE_REOPENING: DatabaseState
+DATABASE_STATE_STUCK: DatabaseState
+DATABASE_STATE_DAMAGED: DatabaseState
+DATABASE_STATE_UNREACHABLE: DatabaseState
 
 class StatusRequest(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
 class StatusResponse(_message.Message):
-    __slots__ = ("node_id", "address", "cluster", "version", "fingerprint", "pid", "role", "term", "leader", "leader_address", "first_index", "last_index", "stored_index", "commit_index", "applied_index", "applying_seconds", "lease_valid", "transferring_to", "age_ms", "pending_writes", "pending_reads", "transactions_open", "transactions_waiting", "write_lock_holder", "database_bytes", "wal_bytes", "journal_bytes", "sessions", "compactions", "waiting_for", "repair_reason", "failure", "members", "removed", "alive", "ready", "unready_reason", "uptime_seconds", "http", "console", "memory_bytes", "statements", "certificates_valid_until", "archive", "last_verify", "cluster_version", "unverified_writes", "passwords_to_reencrypt")
+    __slots__ = ("node_id", "address", "cluster", "version", "fingerprint", "pid", "role", "term", "leader", "leader_address", "first_index", "last_index", "stored_index", "commit_index", "applied_index", "applying_seconds", "lease_valid", "transferring_to", "age_ms", "pending_writes", "pending_reads", "transactions_open", "transactions_waiting", "write_lock_holder", "database_bytes", "wal_bytes", "journal_bytes", "sessions", "compactions", "waiting_for", "repair_reason", "failure", "members", "removed", "alive", "ready", "unready_reason", "uptime_seconds", "http", "console", "memory_bytes", "statements", "certificates_valid_until", "archive", "last_verify", "cluster_version", "passwords_to_reencrypt")
     class CertificatesValidUntilEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -95,7 +110,6 @@ class StatusResponse(_message.Message):
     ARCHIVE_FIELD_NUMBER: _ClassVar[int]
     LAST_VERIFY_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_VERSION_FIELD_NUMBER: _ClassVar[int]
-    UNVERIFIED_WRITES_FIELD_NUMBER: _ClassVar[int]
     PASSWORDS_TO_REENCRYPT_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     address: str
@@ -143,12 +157,11 @@ class StatusResponse(_message.Message):
     archive: ArchiveStatus
     last_verify: VerifySummary
     cluster_version: int
-    unverified_writes: bool
     passwords_to_reencrypt: int
-    def __init__(self, node_id: _Optional[int] = ..., address: _Optional[str] = ..., cluster: _Optional[str] = ..., version: _Optional[str] = ..., fingerprint: _Optional[str] = ..., pid: _Optional[int] = ..., role: _Optional[_Union[NodeRole, str]] = ..., term: _Optional[int] = ..., leader: _Optional[int] = ..., leader_address: _Optional[str] = ..., first_index: _Optional[int] = ..., last_index: _Optional[int] = ..., stored_index: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., applying_seconds: _Optional[float] = ..., lease_valid: bool = ..., transferring_to: _Optional[int] = ..., age_ms: _Optional[int] = ..., pending_writes: _Optional[int] = ..., pending_reads: _Optional[int] = ..., transactions_open: _Optional[int] = ..., transactions_waiting: _Optional[int] = ..., write_lock_holder: _Optional[_Union[WriteLockHolder, _Mapping]] = ..., database_bytes: _Optional[int] = ..., wal_bytes: _Optional[int] = ..., journal_bytes: _Optional[int] = ..., sessions: _Optional[int] = ..., compactions: _Optional[int] = ..., waiting_for: _Optional[str] = ..., repair_reason: _Optional[str] = ..., failure: _Optional[str] = ..., members: _Optional[_Iterable[_Union[MemberStatus, _Mapping]]] = ..., removed: _Optional[_Iterable[int]] = ..., alive: bool = ..., ready: bool = ..., unready_reason: _Optional[str] = ..., uptime_seconds: _Optional[int] = ..., http: _Optional[str] = ..., console: _Optional[str] = ..., memory_bytes: _Optional[int] = ..., statements: _Optional[_Union[StatementCounts, _Mapping]] = ..., certificates_valid_until: _Optional[_Mapping[str, _timestamp_pb2.Timestamp]] = ..., archive: _Optional[_Union[ArchiveStatus, _Mapping]] = ..., last_verify: _Optional[_Union[VerifySummary, _Mapping]] = ..., cluster_version: _Optional[int] = ..., unverified_writes: bool = ..., passwords_to_reencrypt: _Optional[int] = ...) -> None: ...
+    def __init__(self, node_id: _Optional[int] = ..., address: _Optional[str] = ..., cluster: _Optional[str] = ..., version: _Optional[str] = ..., fingerprint: _Optional[str] = ..., pid: _Optional[int] = ..., role: _Optional[_Union[NodeRole, str]] = ..., term: _Optional[int] = ..., leader: _Optional[int] = ..., leader_address: _Optional[str] = ..., first_index: _Optional[int] = ..., last_index: _Optional[int] = ..., stored_index: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., applying_seconds: _Optional[float] = ..., lease_valid: bool = ..., transferring_to: _Optional[int] = ..., age_ms: _Optional[int] = ..., pending_writes: _Optional[int] = ..., pending_reads: _Optional[int] = ..., transactions_open: _Optional[int] = ..., transactions_waiting: _Optional[int] = ..., write_lock_holder: _Optional[_Union[WriteLockHolder, _Mapping]] = ..., database_bytes: _Optional[int] = ..., wal_bytes: _Optional[int] = ..., journal_bytes: _Optional[int] = ..., sessions: _Optional[int] = ..., compactions: _Optional[int] = ..., waiting_for: _Optional[str] = ..., repair_reason: _Optional[str] = ..., failure: _Optional[str] = ..., members: _Optional[_Iterable[_Union[MemberStatus, _Mapping]]] = ..., removed: _Optional[_Iterable[int]] = ..., alive: bool = ..., ready: bool = ..., unready_reason: _Optional[str] = ..., uptime_seconds: _Optional[int] = ..., http: _Optional[str] = ..., console: _Optional[str] = ..., memory_bytes: _Optional[int] = ..., statements: _Optional[_Union[StatementCounts, _Mapping]] = ..., certificates_valid_until: _Optional[_Mapping[str, _timestamp_pb2.Timestamp]] = ..., archive: _Optional[_Union[ArchiveStatus, _Mapping]] = ..., last_verify: _Optional[_Union[VerifySummary, _Mapping]] = ..., cluster_version: _Optional[int] = ..., passwords_to_reencrypt: _Optional[int] = ...) -> None: ...
 
 class MemberStatus(_message.Message):
-    __slots__ = ("node_id", "address", "voter", "priority", "leader", "match_index", "replication_state", "last_contact_ms", "version", "fingerprint", "max_cluster_version")
+    __slots__ = ("node_id", "address", "voter", "priority", "leader", "match_index", "replication_state", "last_contact_ms", "version", "fingerprint", "max_cluster_version", "stuck")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     VOTER_FIELD_NUMBER: _ClassVar[int]
@@ -160,6 +173,7 @@ class MemberStatus(_message.Message):
     VERSION_FIELD_NUMBER: _ClassVar[int]
     FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
     MAX_CLUSTER_VERSION_FIELD_NUMBER: _ClassVar[int]
+    STUCK_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     address: str
     voter: bool
@@ -171,7 +185,8 @@ class MemberStatus(_message.Message):
     version: str
     fingerprint: str
     max_cluster_version: int
-    def __init__(self, node_id: _Optional[int] = ..., address: _Optional[str] = ..., voter: bool = ..., priority: _Optional[int] = ..., leader: bool = ..., match_index: _Optional[int] = ..., replication_state: _Optional[_Union[ReplicationState, str]] = ..., last_contact_ms: _Optional[int] = ..., version: _Optional[str] = ..., fingerprint: _Optional[str] = ..., max_cluster_version: _Optional[int] = ...) -> None: ...
+    stuck: bool
+    def __init__(self, node_id: _Optional[int] = ..., address: _Optional[str] = ..., voter: bool = ..., priority: _Optional[int] = ..., leader: bool = ..., match_index: _Optional[int] = ..., replication_state: _Optional[_Union[ReplicationState, str]] = ..., last_contact_ms: _Optional[int] = ..., version: _Optional[str] = ..., fingerprint: _Optional[str] = ..., max_cluster_version: _Optional[int] = ..., stuck: bool = ...) -> None: ...
 
 class WriteLockHolder(_message.Message):
     __slots__ = ("transaction", "user", "client", "held_seconds", "blocked_writers", "blocked_seconds", "statement")
@@ -369,6 +384,52 @@ class TableSummary(_message.Message):
     rows: int
     digest: str
     def __init__(self, rows: _Optional[int] = ..., digest: _Optional[str] = ...) -> None: ...
+
+class InspectRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class InspectResponse(_message.Message):
+    __slots__ = ("leader", "nodes")
+    LEADER_FIELD_NUMBER: _ClassVar[int]
+    NODES_FIELD_NUMBER: _ClassVar[int]
+    leader: int
+    nodes: _containers.RepeatedCompositeFieldContainer[MemberDatabase]
+    def __init__(self, leader: _Optional[int] = ..., nodes: _Optional[_Iterable[_Union[MemberDatabase, _Mapping]]] = ...) -> None: ...
+
+class MemberDatabase(_message.Message):
+    __slots__ = ("node_id", "address", "state", "fingerprint", "applied_index", "kept_index", "reason", "statement", "discarded")
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
+    APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
+    KEPT_INDEX_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    STATEMENT_FIELD_NUMBER: _ClassVar[int]
+    DISCARDED_FIELD_NUMBER: _ClassVar[int]
+    node_id: int
+    address: str
+    state: DatabaseState
+    fingerprint: str
+    applied_index: int
+    kept_index: int
+    reason: str
+    statement: str
+    discarded: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, node_id: _Optional[int] = ..., address: _Optional[str] = ..., state: _Optional[_Union[DatabaseState, str]] = ..., fingerprint: _Optional[str] = ..., applied_index: _Optional[int] = ..., kept_index: _Optional[int] = ..., reason: _Optional[str] = ..., statement: _Optional[str] = ..., discarded: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class RepairRequest(_message.Message):
+    __slots__ = ("keep",)
+    KEEP_FIELD_NUMBER: _ClassVar[int]
+    keep: int
+    def __init__(self, keep: _Optional[int] = ...) -> None: ...
+
+class RepairResponse(_message.Message):
+    __slots__ = ("index",)
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    index: int
+    def __init__(self, index: _Optional[int] = ...) -> None: ...
 
 class RestorePart(_message.Message):
     __slots__ = ("data", "digest", "last")

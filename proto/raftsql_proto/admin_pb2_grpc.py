@@ -55,6 +55,11 @@ class AdminStub(object):
                 request_serializer=raftsql__proto_dot_admin__pb2.CompactRequest.SerializeToString,
                 response_deserializer=raftsql__proto_dot_admin__pb2.CompactResponse.FromString,
                 _registered_method=True)
+        self.Inspect = channel.unary_unary(
+                '/raftsql.v1.Admin/Inspect',
+                request_serializer=raftsql__proto_dot_admin__pb2.InspectRequest.SerializeToString,
+                response_deserializer=raftsql__proto_dot_admin__pb2.InspectResponse.FromString,
+                _registered_method=True)
         self.SetMemberRole = channel.unary_unary(
                 '/raftsql.v1.Admin/SetMemberRole',
                 request_serializer=raftsql__proto_dot_admin__pb2.SetMemberRoleRequest.SerializeToString,
@@ -74,6 +79,11 @@ class AdminStub(object):
                 '/raftsql.v1.Admin/Verify',
                 request_serializer=raftsql__proto_dot_admin__pb2.VerifyRequest.SerializeToString,
                 response_deserializer=raftsql__proto_dot_admin__pb2.VerifyResponse.FromString,
+                _registered_method=True)
+        self.Repair = channel.unary_unary(
+                '/raftsql.v1.Admin/Repair',
+                request_serializer=raftsql__proto_dot_admin__pb2.RepairRequest.SerializeToString,
+                response_deserializer=raftsql__proto_dot_admin__pb2.RepairResponse.FromString,
                 _registered_method=True)
         self.Restore = channel.stream_stream(
                 '/raftsql.v1.Admin/Restore',
@@ -124,6 +134,13 @@ class AdminServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Inspect(self, request, context):
+        """Returns the state of every member's database. Works without a leader or a quorum.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def SetMemberRole(self, request, context):
         """Any node accepts the following calls. A follower forwards them to the leader.
 
@@ -150,6 +167,14 @@ class AdminServicer(object):
 
     def Verify(self, request, context):
         """Compares the checksums of all members' databases at the same log index.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Repair(self, request, context):
+        """Chooses the member whose data the cluster keeps, and returns once the choice is committed. All
+        other members then copy its database. If there is no leader, the stuck voters elect one.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -200,6 +225,11 @@ def add_AdminServicer_to_server(servicer, server):
                     request_deserializer=raftsql__proto_dot_admin__pb2.CompactRequest.FromString,
                     response_serializer=raftsql__proto_dot_admin__pb2.CompactResponse.SerializeToString,
             ),
+            'Inspect': grpc.unary_unary_rpc_method_handler(
+                    servicer.Inspect,
+                    request_deserializer=raftsql__proto_dot_admin__pb2.InspectRequest.FromString,
+                    response_serializer=raftsql__proto_dot_admin__pb2.InspectResponse.SerializeToString,
+            ),
             'SetMemberRole': grpc.unary_unary_rpc_method_handler(
                     servicer.SetMemberRole,
                     request_deserializer=raftsql__proto_dot_admin__pb2.SetMemberRoleRequest.FromString,
@@ -219,6 +249,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.Verify,
                     request_deserializer=raftsql__proto_dot_admin__pb2.VerifyRequest.FromString,
                     response_serializer=raftsql__proto_dot_admin__pb2.VerifyResponse.SerializeToString,
+            ),
+            'Repair': grpc.unary_unary_rpc_method_handler(
+                    servicer.Repair,
+                    request_deserializer=raftsql__proto_dot_admin__pb2.RepairRequest.FromString,
+                    response_serializer=raftsql__proto_dot_admin__pb2.RepairResponse.SerializeToString,
             ),
             'Restore': grpc.stream_stream_rpc_method_handler(
                     servicer.Restore,

@@ -144,16 +144,18 @@ class Heartbeat(_message.Message):
     def __init__(self, leader_commit: _Optional[int] = ..., read_sequence: _Optional[int] = ...) -> None: ...
 
 class HeartbeatResponse(_message.Message):
-    __slots__ = ("read_sequence", "applied_index", "is_behind", "low_on_disk")
+    __slots__ = ("read_sequence", "applied_index", "is_behind", "low_on_disk", "is_stuck")
     READ_SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
     IS_BEHIND_FIELD_NUMBER: _ClassVar[int]
     LOW_ON_DISK_FIELD_NUMBER: _ClassVar[int]
+    IS_STUCK_FIELD_NUMBER: _ClassVar[int]
     read_sequence: int
     applied_index: int
     is_behind: bool
     low_on_disk: bool
-    def __init__(self, read_sequence: _Optional[int] = ..., applied_index: _Optional[int] = ..., is_behind: bool = ..., low_on_disk: bool = ...) -> None: ...
+    is_stuck: bool
+    def __init__(self, read_sequence: _Optional[int] = ..., applied_index: _Optional[int] = ..., is_behind: bool = ..., low_on_disk: bool = ..., is_stuck: bool = ...) -> None: ...
 
 class RequestVote(_message.Message):
     __slots__ = ("last_log_index", "last_log_term", "pre_vote", "leadership_transfer")
@@ -385,21 +387,37 @@ class ChecksumResponse(_message.Message):
     corrupted: bool
     def __init__(self, checksum: _Optional[_Union[DatabaseChecksum, _Mapping]] = ..., problem: _Optional[str] = ..., corrupted: bool = ...) -> None: ...
 
-class RepairStatusResponse(_message.Message):
-    __slots__ = ("applied", "vote", "problem", "has_unverified_writes", "awaits_majority")
-    APPLIED_FIELD_NUMBER: _ClassVar[int]
-    VOTE_FIELD_NUMBER: _ClassVar[int]
-    PROBLEM_FIELD_NUMBER: _ClassVar[int]
-    HAS_UNVERIFIED_WRITES_FIELD_NUMBER: _ClassVar[int]
-    AWAITS_MAJORITY_FIELD_NUMBER: _ClassVar[int]
-    applied: int
-    vote: bytes
-    problem: str
-    has_unverified_writes: bool
-    awaits_majority: bool
-    def __init__(self, applied: _Optional[int] = ..., vote: _Optional[bytes] = ..., problem: _Optional[str] = ..., has_unverified_writes: bool = ..., awaits_majority: bool = ...) -> None: ...
+class RepairStatusRequest(_message.Message):
+    __slots__ = ("hello", "elect")
+    HELLO_FIELD_NUMBER: _ClassVar[int]
+    ELECT_FIELD_NUMBER: _ClassVar[int]
+    hello: PeerHello
+    elect: bool
+    def __init__(self, hello: _Optional[_Union[PeerHello, _Mapping]] = ..., elect: bool = ...) -> None: ...
 
-class RepairRequest(_message.Message):
+class RepairStatusResponse(_message.Message):
+    __slots__ = ("applied", "health", "problem", "unchecked", "kept", "committed", "reason", "statement", "discarded")
+    APPLIED_FIELD_NUMBER: _ClassVar[int]
+    HEALTH_FIELD_NUMBER: _ClassVar[int]
+    PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    UNCHECKED_FIELD_NUMBER: _ClassVar[int]
+    KEPT_FIELD_NUMBER: _ClassVar[int]
+    COMMITTED_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    STATEMENT_FIELD_NUMBER: _ClassVar[int]
+    DISCARDED_FIELD_NUMBER: _ClassVar[int]
+    applied: int
+    health: str
+    problem: str
+    unchecked: int
+    kept: int
+    committed: int
+    reason: str
+    statement: str
+    discarded: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, applied: _Optional[int] = ..., health: _Optional[str] = ..., problem: _Optional[str] = ..., unchecked: _Optional[int] = ..., kept: _Optional[int] = ..., committed: _Optional[int] = ..., reason: _Optional[str] = ..., statement: _Optional[str] = ..., discarded: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class ComparisonReport(_message.Message):
     __slots__ = ("hello", "index", "healthy", "differing")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]

@@ -66,12 +66,12 @@ class PeersStub(object):
                 _registered_method=True)
         self.RepairStatus = channel.unary_unary(
                 '/raftsql.v1.Peers/RepairStatus',
-                request_serializer=raftsql__proto_dot_peers__pb2.EntryRequest.SerializeToString,
+                request_serializer=raftsql__proto_dot_peers__pb2.RepairStatusRequest.SerializeToString,
                 response_deserializer=raftsql__proto_dot_peers__pb2.RepairStatusResponse.FromString,
                 _registered_method=True)
         self.Repair = channel.unary_unary(
                 '/raftsql.v1.Peers/Repair',
-                request_serializer=raftsql__proto_dot_peers__pb2.RepairRequest.SerializeToString,
+                request_serializer=raftsql__proto_dot_peers__pb2.ComparisonReport.SerializeToString,
                 response_deserializer=raftsql__proto_dot_peers__pb2.TaskResponse.FromString,
                 _registered_method=True)
         self.Prefetch = channel.unary_unary(
@@ -138,7 +138,7 @@ class PeersServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def RepairStatus(self, request, context):
-        """Returns the receiver's vote on an entry whose result on the caller differs from the leader's.
+        """Returns the state of the receiver's database, so that the caller can decide on a repair.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -202,12 +202,12 @@ def add_PeersServicer_to_server(servicer, server):
             ),
             'RepairStatus': grpc.unary_unary_rpc_method_handler(
                     servicer.RepairStatus,
-                    request_deserializer=raftsql__proto_dot_peers__pb2.EntryRequest.FromString,
+                    request_deserializer=raftsql__proto_dot_peers__pb2.RepairStatusRequest.FromString,
                     response_serializer=raftsql__proto_dot_peers__pb2.RepairStatusResponse.SerializeToString,
             ),
             'Repair': grpc.unary_unary_rpc_method_handler(
                     servicer.Repair,
-                    request_deserializer=raftsql__proto_dot_peers__pb2.RepairRequest.FromString,
+                    request_deserializer=raftsql__proto_dot_peers__pb2.ComparisonReport.FromString,
                     response_serializer=raftsql__proto_dot_peers__pb2.TaskResponse.SerializeToString,
             ),
             'Prefetch': grpc.unary_unary_rpc_method_handler(

@@ -457,7 +457,7 @@ def _print_verify(report: dict[str, Any]) -> None:
         for name in file["tables"]:
             print(f"  table {name} differs in {file['path']}")
     for node in report["corrupted"]:
-        print(f"  node {node} is CORRUPTED and is shutting down; replace it")
+        print(f"  node {node} is CORRUPTED; see docs/operations/runbooks/corrupted-node.md")
     if report["differences"]:
         print(
             "the nodes DIFFER; those that disagree with the majority are repairing themselves"

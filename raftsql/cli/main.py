@@ -37,6 +37,7 @@ COMMANDS = {
     "history": "List recent writes in the archive, to find a point in time",
     "branch": "Restore a point in time into a new single-node cluster",
     "verify": "Check that all nodes have identical data",
+    "repair": "Show nodes that are stuck, and choose whose data to keep",
     "watch": "Stream committed changes as JSON, one line per transaction",
     "user": "Manage users and permissions",
     "cert": "Create and renew TLS certificates",
@@ -222,6 +223,8 @@ def _command(arguments: list[str]) -> int:
             from raftsql.cli.up import run
         case "cert":
             from raftsql.cli.cert import run
+        case "repair":
+            from raftsql.cli.repair import run
         case "recover":
             from raftsql.cli.recover import run
         case "backup" | "restore" | "history" | "branch" | "verify":

@@ -13,11 +13,13 @@ A large write arrives as several entries, and takes effect at the last one (`chu
 All other commands, such as those for sessions and users, are logged first and then applied in a
 transaction of their own. VACUUM is also logged first, but runs outside any transaction (`vacuum`).
 
-An error that may be specific to this node stops the state machine.
+An error that may be specific to this node stops the state machine. So does a KEEP_DATA entry that
+names another node (see `replica/repair.py`).
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from pathlib import Path
@@ -26,6 +28,7 @@ from typing import Final
 import apsw
 import msgspec
 
+from raftsql.engine import system_tables
 from raftsql.engine.changes import end_watch, extend_watch
 from raftsql.engine.chunks import StagedChunks, is_chunk
 from raftsql.engine.errors import (
@@ -51,7 +54,7 @@ from raftsql.engine.snapshot import check_all_pages, check_last_page
 from raftsql.engine.transaction import DONE, OpenTransaction
 from raftsql.engine.vacuum import remove_copy, vacuum
 from raftsql.engine.writer import Writer
-from raftsql.raft.messages import Entry, Position
+from raftsql.raft.messages import NO_NODE, Entry, NodeId, Position
 from raftsql.sql.access import InvalidAccessChange, decode_change
 from raftsql.sql.commands import (
     USER_SHIFT,
@@ -69,6 +72,8 @@ from raftsql.sql.commands import (
     encode,
 )
 
+log = logging.getLogger("raftsql.engine")
+
 MAX_BATCH_ENTRIES: Final = 2_000
 """Maximum number of entries in one SQLite transaction. Sessions hold the results of all these
 entries in memory until the transaction ends."""
@@ -85,6 +90,9 @@ class StateMachine(Writer):
         super().__init__(path, vfs)
         self.pipeline = Pipeline(self)
         self._staged: StagedChunks | None = None
+        self._keep_until = 0
+        self.discarded: list[int] = []
+        """The indexes of the writes that failed on this data, and were skipped (see `apply`)."""
 
     @classmethod
     def open(cls, path: Path, *, vfs: str = "") -> StateMachine:
@@ -154,19 +162,30 @@ class StateMachine(Writer):
         return OpenTransaction(self.pipeline, settings, counters)
 
     def apply(
-        self, entries: Sequence[Entry], *, verify: Callable[[Entry], None] = lambda entry: None
+        self,
+        entries: Sequence[Entry],
+        *,
+        verify: Callable[[Entry], None] = lambda entry: None,
+        node: NodeId = NO_NODE,
+        keep_until: int = 0,
     ) -> list[bytes | None]:
         """Apply committed entries in order, and return the packed result of each command.
 
         The result is None for other kinds of entries, and for entries that were applied before.
         This method stops before a RESTORE entry, and then returns fewer results than there are
-        entries. `verify` is called at each VERIFY entry, after all earlier entries have been
-        applied.
+        entries.
+
+        Args:
+            verify: Called at each VERIFY entry, after all earlier entries have been applied.
+            node: This node's ID. A KEEP_DATA entry that names another node raises `Diverged`.
+            keep_until: The index of a KEEP_DATA entry that names this node. The results of earlier
+                writes are not compared, and a write that can't be replayed is discarded.
 
         Raises:
             Diverged: The next entry has a different result on this node than on the leader.
             StateMachineStopped: This node's database has failed.
         """
+        self._keep_until = keep_until
         results: list[bytes | None] = []
         while len(results) < len(entries) and entries[len(results)].index <= self.received.index:
             results.append(None)
@@ -192,6 +211,9 @@ class StateMachine(Writer):
                     results += self._replay(entries[start : start + MAX_BATCH_ENTRIES])
                     continue
                 self._check_next(entry)
+                if kind is CommandKind.KEEP_DATA:
+                    results.append(self._keep_data(entry, node))
+                    continue
                 results.append(self._apply_command(entry))
                 if kind is CommandKind.VERIFY:
                     verify(entry)
@@ -218,7 +240,33 @@ class StateMachine(Writer):
 
     def _compares(self, entry: Entry) -> bool:
         """Return whether a replay of `entry` must have the same results as on the leader."""
-        return entry.term != self.outvoted.term
+        return entry.index > self._keep_until
+
+    def _keep_data(self, entry: Entry, node: NodeId) -> bytes:
+        """Apply a KEEP_DATA entry, or raise `Diverged` if it has chosen another node's data."""
+        header, chosen = header_of(entry.payload), decode_number(entry.payload[HEADER_BYTES:])
+        if chosen != node and self._compares(entry):
+            raise Diverged(f"an operator has chosen to keep the data of node {chosen}")
+        self.begin()
+        self.advance_clock(header.clock_ms)
+        if not self._compares(entry):  # Watchers may have received changes that no longer exist.
+            self.end_history(entry.index, header.seed)
+        system_tables.set_fact(self.connection, system_tables.KEPT, encode(entry.index))
+        self.commit(entry)
+        self.kept_index = entry.index
+        return DONE
+
+    def _discard_write(self, entry: Entry) -> bytes:
+        """Commit the open transaction without the write in `entry`, which fails on this data."""
+        header = header_of(entry.payload)
+        numbers = header.session, header.sequence, header.acknowledged
+        self.advance_clock(header.clock_ms)
+        if header.session and self.sessions.lookup(*numbers) is None:
+            self.sessions.record(entry.index, *numbers, NOT_APPLIED)
+        self.commit(entry)
+        self.discarded.append(entry.index)
+        log.error("discarded the write in entry %d, which fails on the kept data", entry.index)
+        return NOT_APPLIED
 
     def _stage(self, entry: Entry) -> None:
         self._check_next(entry)
@@ -239,9 +287,16 @@ class StateMachine(Writer):
                 return results[0]
             self._begin_after(staged)
             header, compare = header_of(entry.payload), self._compares(entry)
-            result = replay(
-                self, entry.index, header, body.write, staged=staged, compare_results=compare
-            )
+            try:
+                result = replay(
+                    self, entry.index, header, body.write, staged=staged, compare_results=compare
+                )
+            except Diverged:
+                if compare:
+                    raise
+                self.roll_back()
+                self._begin_after(staged)
+                return self._discard_write(entry)
             self.commit(entry)
             return result
 
@@ -280,12 +335,14 @@ class StateMachine(Writer):
             try:
                 results.append(replay(self, index, header, body, compare_results=compare))
             except Diverged:
-                # Commit only the earlier entries, so that the nodes can compare their data as it
-                # was just before the divergence.
                 self.roll_back()
-                if results:
-                    self._replay(entries[: len(results)])
-                raise
+                earlier = self._replay(entries[: len(results)]) if results else []
+                if compare:
+                    raise
+                if earlier:
+                    return earlier  # The caller then reaches this entry again.
+                self.begin()
+                return [self._discard_write(entry)]
             if self.must_commit or (body.interactive and self.statements.state.wrote_virtual):
                 break
         self.commit(entries[len(results) - 1])

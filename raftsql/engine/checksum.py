@@ -138,10 +138,7 @@ def compute(
 
 def _cluster_checksums(connection: apsw.Connection) -> dict[str, TableChecksum]:
     position, clock_ms = system_tables.position(connection)
-    facts = connection.execute(
-        "SELECT * FROM sqlite_raftsql_facts WHERE name != ? ORDER BY name",
-        (system_tables.UNVERIFIED,),
-    ).fetchall()
+    facts = connection.execute("SELECT * FROM sqlite_raftsql_facts ORDER BY name").fetchall()
     contents: dict[str, list[Any]] = {
         "position": [(position.index, position.term, clock_ms)],
         "facts": facts,

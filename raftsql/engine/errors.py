@@ -53,8 +53,9 @@ class DatabaseCorrupted(StateMachineStopped):
         problem = f"{path}: {error}"
         if code_of(error) == apsw.SQLITE_IOERR_DATA:
             problem = f"{path}: a page does not match its checksum"
+        self.problem = f"the database is corrupted: {problem}"
         super().__init__(
-            f"the database is corrupted: {problem}. Remove this node from the cluster, move its"
+            f"{self.problem}. Remove this node from the cluster, move its"
             " data directory aside, and join it again to get a copy from the other nodes. If this"
             " is the only node, restore the latest backup into a new cluster"
         )
@@ -94,10 +95,6 @@ def is_checksum_failure(error: BaseException) -> bool:
 
 class Diverged(StateMachineStopped):
     """A replayed statement has a different effect here than on the leader."""
-
-
-class BuildMismatch(Diverged):
-    """A statement has a different result here than on a leader that ran another build."""
 
 
 class UnsupportedVersion(StateMachineStopped):

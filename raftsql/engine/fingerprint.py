@@ -3,8 +3,7 @@
 The fingerprint covers SQLite's version and build options, raftsql's limits, the time zone database,
 the extensions, and floating-point results. Functions such as `sin`, `exp` and `pow` differ in the
 last bit between C libraries, and a log entry cannot pin their results. Each write therefore names
-the build that executed it, and the replicas are compared after another build has replayed a write
-(see `server/upgrades.py`).
+the build that executed it (see docs/decisions/0030-rolling-upgrades.md).
 
 The floating-point check is a sample, not a proof. The sample uses arguments for which
 implementations are known to differ.

@@ -21,6 +21,7 @@ from typing import Final, assert_never
 import apsw
 import msgspec
 
+from raftsql.engine.errors import DatabaseCorrupted
 from raftsql.engine.like import LIKE_IS_STORED, is_stored_like_error
 from raftsql.engine.reader import (
     MAX_PAGE_BYTES,
@@ -101,9 +102,12 @@ class Unavailable(_Message, tag=21):
 
 
 class Corrupted(_Message, tag=22):
-    """The database file is corrupted or unreadable, so the node must stop."""
+    """A page of the database file has failed its checksum, so the node must be repaired."""
 
-    message: str
+    path: str
+
+    def error(self) -> DatabaseCorrupted:
+        return DatabaseCorrupted(Path(self.path), apsw.exception_for(apsw.SQLITE_IOERR_DATA))
 
 
 class Response(_Message):
@@ -186,8 +190,8 @@ class WorkerSession:
         except (ReadCancelled, ReadBusy) as error:
             is_stored_like = is_stored_like_error(error.__cause__)
             outcome = LIKE_IS_STORED if is_stored_like else Unavailable(str(error))
-        except FatalReadError as error:
-            outcome = Corrupted(str(error.reason(self._path)))
+        except FatalReadError:
+            outcome = Corrupted(str(self._path))
         except MemoryError:
             outcome = Failed(ErrorCode.SQL, apsw.SQLITE_NOMEM, "out of memory")
         self._release_unused_snapshot()

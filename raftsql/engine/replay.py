@@ -20,7 +20,7 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
-from raftsql.engine.errors import BuildMismatch, Diverged, stop_if_local
+from raftsql.engine.errors import Diverged, stop_if_local
 from raftsql.engine.headers import Header, decode_large, decode_pair
 from raftsql.engine.interrupt import no_limit
 from raftsql.engine.statements import COMMAND_ERRORS, Statements
@@ -54,11 +54,9 @@ def replay(
 
     Args:
         staged: The statements of a chunked write, which are not in `body`.
-        compare_results: If false, only the success or failure of each statement is compared. The
-            results of another build are always compared.
+        compare_results: If false, only the success or failure of each statement is compared.
 
     Raises:
-        BuildMismatch: Another build executed the command, and the outcome is different here.
         Diverged: The command has a different outcome than on the leader.
     """
     sessions, session, sequence = writer.sessions, header.session, header.sequence
@@ -73,25 +71,14 @@ def replay(
         return known
     if logged:
         writer.start_write(header.settings, index=index)
-        is_other_build = body.build != writer.build
-        if is_other_build:
-            writer.record_unverified_write(index)
-        try:
-            replay_statements(writer, logged, compare_results or is_other_build)
-            if writer.statements.deferred_key_error() is not None:
-                raise Diverged(
-                    f"the write in entry {index} succeeded on the leader, but violates a deferred"
-                    " foreign key on this node"
-                )
-            if writer.statements.flush_error() is not None:
-                raise Diverged(f"a virtual table cannot store the rows of entry {index}")
-        except Diverged as error:
-            if not is_other_build:
-                raise
-            raise BuildMismatch(
-                f"entry {index} was executed by build {body.build:08x}, and can't be replayed by"
-                f" build {writer.build:08x}, because {error}"
-            ) from error
+        replay_statements(writer, logged, compare_results)
+        if writer.statements.deferred_key_error() is not None:
+            raise Diverged(
+                f"the write in entry {index} succeeded on the leader, but violates a deferred"
+                " foreign key on this node"
+            )
+        if writer.statements.flush_error() is not None:
+            raise Diverged(f"a virtual table cannot store the rows of entry {index}")
     if session:
         sessions.record(index, session, sequence, header.acknowledged, body.result)
     return body.result

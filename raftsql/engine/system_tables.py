@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any, Final
 
 import apsw
-import msgspec
 
 from raftsql.engine.connection import FORMAT_VERSION
 from raftsql.engine.errors import StateMachineStopped, UnsupportedVersion
@@ -65,8 +64,8 @@ MEMBERSHIP: Final = "membership"
 
 FORMAT: Final = "format"
 
-OUTVOTED: Final = "outvoted"
-"""The key in the facts table for the most recent `OutvotedLeader`."""
+KEPT: Final = "kept"
+"""The key in the facts table for the index of the last KEEP_DATA entry."""
 
 AGE: Final = "age"
 """The key in the facts table for the clock that expires sessions, in milliseconds."""
@@ -76,10 +75,6 @@ WATCHED: Final = "watched"
 
 CLUSTER: Final = "cluster"
 """The key in the facts table for the `ClusterState`."""
-
-UNVERIFIED: Final = "unverified"
-"""The key in the facts table for the index of the last replayed write of another build. The fact is
-deleted after a verification. It differs between nodes, so checksums omit it."""
 
 ACCESS: Final = "access"
 """The key in the facts table for the users and grants (`raftsql.sql.access.Access`)."""
@@ -136,30 +131,10 @@ def get_fact(connection: apsw.Connection, name: str) -> bytes | None:
 
 SET_FACT: Final = "INSERT OR REPLACE INTO sqlite_raftsql_facts VALUES (?, ?)"
 
-DELETE_FACT: Final = "DELETE FROM sqlite_raftsql_facts WHERE name = ?"
-
 
 def set_fact(connection: apsw.Connection, name: str, value: bytes) -> None:
     """Store a named value in the facts table, in the open transaction."""
     connection.execute(SET_FACT, (name, value))
-
-
-class OutvotedLeader(msgspec.Struct, array_like=True, frozen=True):
-    """A leader whose data a majority of voters found to be corrupt (see `replica/repair.py`).
-
-    The results that this leader logged are wrong, so replicas don't compare their own results with
-    the logged results.
-    """
-
-    term: int = 0
-    """The leader's term, or 0 if no leader was ever outvoted."""
-    checksum: bytes = b""
-    """The checksum on which the majority agreed."""
-
-
-def outvoted_leader(connection: apsw.Connection) -> OutvotedLeader:
-    value = get_fact(connection, OUTVOTED)
-    return msgspec.msgpack.decode(value, type=OutvotedLeader) if value else OutvotedLeader()
 
 
 def cluster_state(connection: apsw.Connection) -> ClusterState:
@@ -167,9 +142,9 @@ def cluster_state(connection: apsw.Connection) -> ClusterState:
     return ClusterState() if value is None else decode_cluster_state(value)
 
 
-def unverified_index(connection: apsw.Connection) -> int | None:
-    value = get_fact(connection, UNVERIFIED)
-    return None if value is None else decode_number(value)
+def kept_index(connection: apsw.Connection) -> int:
+    value = get_fact(connection, KEPT)
+    return 0 if value is None else decode_number(value)
 
 
 def check_supported(connection: apsw.Connection, state: ClusterState) -> None:

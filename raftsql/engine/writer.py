@@ -21,7 +21,6 @@ from raftsql.engine.fingerprint import build_id
 from raftsql.engine.interrupt import PROGRESS_STEPS, Interrupter
 from raftsql.engine.sessions import MAX_UNSAVED_BYTES, Sessions
 from raftsql.engine.statements import Statements
-from raftsql.engine.system_tables import OutvotedLeader
 from raftsql.raft.messages import Entry, Position
 from raftsql.sql.access import Change, RemoveUser, apply_change
 from raftsql.sql.commands import (
@@ -93,12 +92,8 @@ class Writer:
         self._connect()
         self.applied, self.clock_ms = system_tables.position(self.connection)
         self.membership = system_tables.get_fact(self.connection, system_tables.MEMBERSHIP) or b""
-        self.outvoted = system_tables.outvoted_leader(self.connection)
-        self._unverified_index = system_tables.unverified_index(self.connection)
-        """The index of the last write of another build that this database has replayed, if any."""
-        self._stored_unverified_index = self._unverified_index
-        self.verified_index = 0
-        """All members are known to have had equal data after this entry. The event loop sets it."""
+        self.kept_index = system_tables.kept_index(self.connection)
+        """The index of the last KEEP_DATA entry that the database includes, or 0."""
         self.sessions = Sessions(self.connection)
         self._committed = (self.clock_ms, self.membership, self.access, self.watched)
         """The in-memory replicated state as of the last commit."""
@@ -233,34 +228,6 @@ class Writer:
             system_tables.SET_FACT, [system_tables.MEMBERSHIP, membership]
         )
 
-    def record_outvoted(self, leader: OutvotedLeader) -> None:
-        """Record that a majority has found the data of `leader` corrupt, and commit the record."""
-        with self.guard:
-            self.statements.execute_internal(
-                system_tables.SET_FACT, [system_tables.OUTVOTED, encode(leader)]
-            )
-        self.outvoted = leader
-
-    @property
-    def has_unverified_writes(self) -> bool:
-        """Whether a write of another build was replayed after the last successful verification."""
-        index = self._unverified_index
-        return index is not None and index > self.verified_index
-
-    def record_unverified_write(self, index: int) -> None:
-        """Record that entry `index` is a write of another build. `commit` stores the record."""
-        self._unverified_index = index
-
-    def _store_unverified_index(self) -> None:
-        index = self._unverified_index if self.has_unverified_writes else None
-        if index == self._stored_unverified_index:
-            return
-        if index is None:
-            self._control.execute(system_tables.DELETE_FACT, (system_tables.UNVERIFIED,))
-        else:
-            self._control.execute(system_tables.SET_FACT, (system_tables.UNVERIFIED, encode(index)))
-        self._stored_unverified_index = index
-
     def change_access(self, change: Change, by: int, index: int) -> None:
         """Change users or grants in the open transaction. Removing a user closes its sessions.
 
@@ -299,7 +266,6 @@ class Writer:
         self.authorizer.internal = True
         if self.recorder is not None:
             self.recorder.save()
-        self._store_unverified_index()
         self.sessions.save(last.index, last.term, self.clock_ms)
         if self.statements.state.needs_reload and self.statements.state.readers_are_stale:
             self._invalidate_readers()

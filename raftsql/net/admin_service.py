@@ -13,7 +13,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from raftsql.net import backup_service
+from raftsql.net import backup_service, repair_service
 from raftsql.net.auth import NODE, Authenticator, CallRejected
 from raftsql.net.backup_service import Backups
 from raftsql.net.calls import CALL, Context
@@ -39,6 +39,9 @@ from raftsql_proto import admin_pb2
 MAX_CHANGE_SECONDS = 10.0
 
 MAX_TRANSFER_SECONDS = 5.0
+
+MAX_REPAIR_SECONDS = 25.0
+"""Maximum time to elect a leader and to commit an operator's choice."""
 
 Request = TypeVar("Request")
 Response = TypeVar("Response")
@@ -221,6 +224,28 @@ class AdminService(LeaderService):
         report = await self.verify(request.timeout_ms / 1000 or backup_service.VERIFY_SECONDS)
         return to_message(admin_pb2.VerifyResponse, report)
 
+    async def Inspect(self, _: object, context: Context) -> admin_pb2.InspectResponse:
+        files = self.attached(self._file_transfer)
+        report = await repair_service.describe_members(self.running, files)
+        return to_message(admin_pb2.InspectResponse, report)
+
+    async def Repair(
+        self, request: admin_pb2.RepairRequest, context: Context
+    ) -> admin_pb2.RepairResponse:
+        """Log an operator's choice. If there is no leader, let the stuck nodes elect one."""
+        replica_loop, files = self.running, self.attached(self._file_transfer)
+        if not CALL.get().is_forwarded:
+            statuses = await repair_service.member_statuses(replica_loop, files, elect=True)
+            repair_service.check_can_keep(request.keep, statuses)
+
+        async def local() -> admin_pb2.RepairResponse:
+            index = await repair_service.keep_data(replica_loop, files, request.keep)
+            return admin_pb2.RepairResponse(index=index)
+
+        return await self.lead(
+            context, "Repair", request, local, MAX_REPAIR_SECONDS, repeatable=True
+        )
+
     def Backup(
         self, request: admin_pb2.BackupRequest, context: Context
     ) -> AsyncIterator[admin_pb2.BackupPart]:
@@ -287,7 +312,7 @@ def best_successor(replica_loop: ReplicaLoop) -> int:
     voters = [
         (not peer.is_behind, status.membership.members[node].priority, peer.match, node)
         for peer, node in peers
-        if peer.last_contact_ms < replica_loop.config.election_timeout_ms
+        if peer.last_contact_ms < replica_loop.config.election_timeout_ms and not peer.is_stuck
     ]
     return max(voters, default=(False, 0, 0, NO_NODE))[3]
 

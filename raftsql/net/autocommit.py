@@ -1,9 +1,9 @@
 """Handles a client's sessions, and the statements that the client runs outside a transaction.
 
 Each admitted frame becomes a `Read` or a `Write` for the replica. A follower forwards writes to the
-leader. A follower serves a read locally, unless the read would have to wait for the follower to
-apply a long write. PRAGMAs that set an option of the connection are neither reads nor writes. The
-client keeps those options and sends them with every request.
+leader. A follower serves a read locally, unless it is being repaired, or the read would have to
+wait for a long write. PRAGMAs that set an option of the connection are neither reads nor writes.
+The client keeps those options and sends them with every request.
 """
 
 from __future__ import annotations
@@ -87,7 +87,8 @@ class Autocommit:
     def _read(self, run: frames.Run, admitted: AdmittedRequest) -> None:
         read = read_of(run, admitted, self._identity, self._requests)
         read.is_forwardable = read.consistency in (Consistency.LINEARIZABLE, Consistency.QUORUM)
-        if read.is_forwardable and self._replica.is_in_long_replay and self._forward(run):
+        would_wait = read.is_forwardable and self._replica.is_in_long_replay
+        if (would_wait or self._replica.suspended) and self._forward(run):
             return
         self._requests.track(run.id, read, READ)
         self._replica.read(read)

@@ -122,7 +122,7 @@ class Backups:
                 await catch_up(self._replica_loop, CATCH_UP_SECONDS)
             yield job
         except DatabaseCorrupted as error:
-            self._replica_loop.fail(error)
+            self._replica_loop.read_failed(error)
             raise BackupError(str(error)) from error
         except (JobCancelled, ProposalFailed, apsw.Error, OSError) as error:
             raise BackupError(str(error)) from error
@@ -187,8 +187,7 @@ class NodeChecksum(NamedTuple):
     checksum: Checksum | None
     problem: str = ""
     corrupted: bool = False
-    """Whether the node found corruption in its database. A node that finds corruption shuts
-    down."""
+    """Whether the node found corruption in its database."""
 
 
 async def verify(
@@ -229,10 +228,10 @@ async def verify(
         _send_report(replica_loop, file_transfer, membership.members, result)
     for member in checksums:
         if member.corrupted:
-            log.error("node %d is corrupted and must be replaced: %s", member.node, member.problem)
+            log.error("node %d is corrupted: %s", member.node, member.problem)
     if replica_loop.installer.checksums.corruption is not None:
         replica_loop.loop.call_later(
-            STOP_SECONDS, replica_loop.fail, replica_loop.installer.checksums.corruption
+            STOP_SECONDS, replica_loop.read_failed, replica_loop.installer.checksums.corruption
         )
     return {"index": index, **report}
 
@@ -256,9 +255,8 @@ def _send_report(
 ) -> None:
     """Send `report` to all members, which starts a repair on those that differ.
 
-    The other members need the report too. They may have unverified writes, wait for a majority, or
-    be the next leader, which verifies again after a repair. The leader's own repair is delayed, so
-    that it can respond first.
+    The other members need the report too. One of them may be the next leader, which verifies
+    again after a repair. The leader's own repair is delayed, so that it can respond first.
     """
     for node in members:
         if node == replica_loop.node.id:

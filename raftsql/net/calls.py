@@ -65,7 +65,9 @@ themselves.
 A method requires the admin role unless it is in `USER_METHODS` or `PUBLIC_METHODS`.
 """
 
-UNAUDITED_METHODS: Final = frozenset({"/raftsql.v1.Users/List", "/raftsql.v1.Admin/Metrics"})
+UNAUDITED_METHODS: Final = frozenset(
+    {"/raftsql.v1.Users/List", "/raftsql.v1.Admin/Metrics", "/raftsql.v1.Admin/Inspect"}
+)
 """The administrative methods that are not audited, because they are called frequently and change
 nothing."""
 

@@ -40,6 +40,7 @@ from raftsql.replica.file_store import FileStore, PartialFile, free
 from raftsql.replica.install import FetchedSnapshot, FileMissing
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.replica.repair import RepairStatus, Report
+from raftsql.replica.replica import Health
 from raftsql.sql.commands import Restore
 from raftsql_proto import peers_pb2 as wire
 from raftsql_proto.peers_pb2_grpc import PeersStub
@@ -124,7 +125,7 @@ class Bandwidth:
 
 
 class PeerCorrupted(NoChecksum):
-    """The other node found corruption in its database and is stopping."""
+    """The other node found corruption in its database."""
 
 
 class FileTransfer:
@@ -180,19 +181,23 @@ class FileTransfer:
             raise NoChecksum(response.problem)
         return decode_checksum(response.checksum)
 
-    async def repair_status(self, node: NodeId, index: int) -> RepairStatus | None:
-        """Return a node's vote on the divergence at `index`, or None if the node doesn't
-        respond."""
-        request = wire.EntryRequest(hello=self._me.hello(node), index=index)
+    async def repair_status(self, node: NodeId, *, elect: bool = False) -> RepairStatus | None:
+        """Return the state of a node's database, or None if the node doesn't respond.
+
+        If `elect` is true, the node may campaign even if it is stuck.
+        """
+        request = wire.RepairStatusRequest(hello=self._me.hello(node), elect=elect)
         try:
             address = self._address_of(node)
             response = await self.dialer.call(address, "RepairStatus", request, STATUS_SECONDS)
         except Unreachable:
             return None
-        vote = response.vote if response.HasField("vote") else None
+        if response.problem:
+            return None
         return RepairStatus(
-            node, response.applied, vote, response.has_unverified_writes, response.awaits_majority
-        )
+            node, response.applied, Health(response.health), response.unchecked, response.kept,
+            response.committed, response.reason, response.statement, list(response.discarded),
+        )  # fmt: skip
 
     def report_later(self, node: NodeId, report: Report) -> None:
         """Send `report` to `node` in the background."""
@@ -201,7 +206,7 @@ class FileTransfer:
         task.add_done_callback(self._reports.discard)
 
     async def _report(self, node: NodeId, report: Report) -> None:
-        request = wire.RepairRequest(
+        request = wire.ComparisonReport(
             hello=self._me.hello(node),
             index=report.position,
             healthy=report.majority,
@@ -367,22 +372,21 @@ class FileTransfer:
         except NoChecksum as error:
             corruption = self._replica_loop.installer.checksums.corruption
             if corruption is not None:
-                self._replica_loop.fail(corruption)
+                self._replica_loop.read_failed(corruption)
             return wire.ChecksumResponse(problem=str(error), corrupted=corruption is not None)
         return wire.ChecksumResponse(checksum=encode_checksum(checksum))
 
     async def RepairStatus(
-        self, request: wire.EntryRequest, context: Context
+        self, request: wire.RepairStatusRequest, context: Context
     ) -> wire.RepairStatusResponse:
-        status = self._replica_loop.repair.status(request.index)
-        return wire.RepairStatusResponse(
-            applied=status.applied,
-            vote=status.vote,
-            has_unverified_writes=status.has_unverified_writes,
-            awaits_majority=status.awaits_majority,
-        )
+        if request.elect:
+            self._replica_loop.node.is_needed = True
+        status = self._replica_loop.repair.status()
+        fields: dict[str, Any] = status._asdict() | {"health": status.health.value}
+        del fields["node"]
+        return wire.RepairStatusResponse(**fields)
 
-    async def Repair(self, request: wire.RepairRequest, context: Context) -> wire.TaskResponse:
+    async def Repair(self, request: wire.ComparisonReport, context: Context) -> wire.TaskResponse:
         """Handle the result of a comparison of the replicas, which may start a repair."""
         report = Report(request.index, list(request.healthy), list(request.differing))
         return wire.TaskResponse(accepted=self._replica_loop.repair_runner.handle_report(report))
@@ -401,7 +405,7 @@ class FileTransfer:
         try:
             return wire.SnapshotResponse(snapshot=await self.copy(request.index))
         except DatabaseCorrupted as error:
-            self._replica_loop.fail(error)
+            self._replica_loop.read_failed(error)
             raise FileMissing(str(error)) from error
 
     async def copy(self, index: int = 0) -> wire.SnapshotMetadata:
@@ -478,10 +482,9 @@ class FileTransfer:
             raise FileMissing(
                 f"this node has already committed the log up to index {node.log.committed}"
             )
-        if self._replica_loop.repair.awaits_majority:
+        if self._replica_loop.repair.rejects_snapshots:
             raise FileMissing(
-                "this node has diverged, and cannot replace its data until a majority agrees on a "
-                "checksum"
+                "this node is stuck, and keeps its data until a majority or an operator decides"
             )
         if node.installing is not None:
             last = node.installing.last.index
@@ -564,7 +567,8 @@ class FileTransfer:
             await asyncio.sleep(self._next_backoff(peer))
             node.report_snapshot(peer)
         except StateMachineStopped as error:
-            replica_loop.fail(error)
+            replica_loop.read_failed(error)
+            node.report_snapshot(peer)
         finally:
             self._sending.pop(peer, None)
             replica_loop.wake()
@@ -587,9 +591,12 @@ async def wait_until_applied(replica_loop: ReplicaLoop, index: int) -> None:
 
     Call this function before fetching a restore file. Applying a RESTORE entry consumes the entry's
     file. Without the wait, an earlier restore of the same file could consume the newly fetched
-    copy.
+    copy. Raises FileMissing if this node is stuck.
     """
-    await until(lambda: replica_loop.node.log.applied >= index, math.inf)
+    node = replica_loop.node
+    await until(lambda: node.log.applied >= index or node.is_stuck, math.inf)
+    if node.log.applied < index:
+        raise FileMissing("this node is waiting for a repair")
 
 
 async def checksum_at(replica_loop: ReplicaLoop, index: int) -> Checksum:
@@ -600,7 +607,7 @@ async def checksum_at(replica_loop: ReplicaLoop, index: int) -> Checksum:
     def is_reached() -> bool:
         return checksums.known(index) or replica_loop.node.log.applied >= index
 
-    await until(lambda: is_reached() or replica_loop.repair.awaits_majority, math.inf)
+    await until(lambda: is_reached() or replica_loop.node.is_stuck, math.inf)
     if not is_reached():
-        raise NoChecksum("this node has diverged at an earlier entry, and waits for a majority")
+        raise NoChecksum("this node is waiting for a repair; run `raftsql repair`")
     return await checksums.of(index)

@@ -75,6 +75,7 @@ def _kind_of(message: PeerMessage) -> dict[str, Any]:
                 applied_index=message.applied,
                 is_behind=message.is_behind,
                 low_on_disk=message.low_on_disk,
+                is_stuck=message.is_stuck,
             )
             return {"heartbeat_response": response}
         case raft.VoteRequest():
@@ -121,7 +122,12 @@ def decode_message(message: wire.RaftMessage) -> PeerMessage:
             return raft.Heartbeat(term, body.leader_commit, body.read_sequence)
         case "heartbeat_response":
             return raft.HeartbeatResponse(
-                term, body.read_sequence, body.applied_index, body.is_behind, body.low_on_disk
+                term,
+                body.read_sequence,
+                body.applied_index,
+                body.is_behind,
+                body.low_on_disk,
+                body.is_stuck,
             )
         case "request_vote":
             last = Position(body.last_log_index, body.last_log_term)

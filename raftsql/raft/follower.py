@@ -223,7 +223,7 @@ class Follower(NonLeader):
             )
             node.set_leader(source)
         node.heard_at = node.now
-        node.down_leader = NO_NODE
+        node.down_leader, node.is_needed = NO_NODE, False
         self.postpone()
 
     def _on_append(self, source: NodeId, append: Append) -> None:
@@ -283,6 +283,7 @@ class Follower(NonLeader):
                 node.log.applied,
                 node.is_behind,
                 node.low_on_disk,
+                node.is_stuck,
             )
             node.send_with_state(source, reply)
 

@@ -169,7 +169,7 @@ class Leader:
         ):
             raise ProposalDropped(DropReason.OVERLOADED, self.node.id)
         # While the state machine is being repaired, all proposals come from the repair itself.
-        if self.node.has_apply_backlog and self.node.can_apply:
+        if self.node.has_apply_backlog and not self.node.is_stuck:
             raise ProposalDropped(DropReason.BEHIND, self.node.id)
         return self._append(EntryKind.COMMAND, payloads, size)
 
@@ -292,7 +292,7 @@ class Leader:
         peers = [(self.progress[v], v) for v in node.membership.voters if v != node.id]
         if peers:
             # Don't send the commit index first. The voter would then ignore this node as removed.
-            _, _, best = max((peer.match, not peer.is_behind, v) for peer, v in peers)
+            *_, best = max((not p.is_stuck, p.match, not p.is_behind, v) for p, v in peers)
             node.send(best, TimeoutNow(node.term))
         node.become_follower(node.term)
 
@@ -362,7 +362,22 @@ class Leader:
                 progress.probe_from(self.node.log.base.index + 1)
                 self.node.has_ready = True
         self._promote_learners()
-        self._prefer_priority()
+        if self.node.is_stuck:
+            self._hand_over()
+        else:
+            self._prefer_priority()
+
+    def _hand_over(self) -> None:
+        """Transfer leadership to the most up-to-date voter that is fit to lead, if there is one."""
+        fit = [
+            (progress.match, peer)
+            for peer, progress in self.progress.items()
+            if self.node.membership.is_voter(peer)
+            and self._is_responsive(progress)
+            and not progress.is_behind
+        ]
+        if fit and self.transfer is None:
+            self.transfer_leadership(max(fit)[1])
 
     def _promote_learners(self) -> None:
         node, last = self.node, self.node.log.last.index
@@ -412,6 +427,8 @@ class Leader:
             return
         if not node.membership.is_voter(target):
             raise ProposalDropped(DropReason.NOT_A_VOTER, node.id)
+        if self.progress[target].is_stuck:
+            raise ProposalDropped(DropReason.STUCK, node.id)
         deadline = node.now + node.config.election_timeout_ms
         self.transfer = Transfer(target, deadline)
         self._continue_transfer(target)
@@ -590,7 +607,7 @@ class Leader:
             case HeartbeatResponse():
                 if progress is not None:
                     progress.applied, progress.is_behind = message.applied, message.is_behind
-                    progress.low_on_disk = message.low_on_disk
+                    progress.low_on_disk, progress.is_stuck = message.low_on_disk, message.is_stuck
                     self._record_response(progress, message.read_sequence)
                     self._on_heartbeat_response(source, progress)
                     if self.transfer is not None:
@@ -689,6 +706,8 @@ class Leader:
     def peer_status(self) -> dict[NodeId, PeerStatus]:
         now = self.node.now
         return {
-            peer: PeerStatus(p.match, p.next_index, p.state.name, now - p.heard_at, p.is_behind)
+            peer: PeerStatus(
+                p.match, p.next_index, p.state.name, now - p.heard_at, p.is_behind, p.is_stuck
+            )
             for peer, p in self.progress.items()
         }

@@ -124,6 +124,8 @@ class HeartbeatResponse(Struct, frozen=True, gc=False):
     is_behind: bool = False
     """Whether the follower is unfit to lead, for example because it is lagging or shutting down."""
     low_on_disk: bool = False
+    is_stuck: bool = False
+    """Whether the follower can't apply entries until it is repaired."""
 
 
 class VoteRequest(Struct, frozen=True):

@@ -70,8 +70,18 @@ class Node:
 
     is_leaving = False
     """Whether the process is shutting down. A stopping node should not lead or be promoted."""
-    can_apply = True
-    """Whether the state machine is applying entries, which is false during a database repair."""
+    is_stuck = False
+    """Whether the state machine can't apply entries until it is repaired.
+
+    A stuck node votes and stores entries. It campaigns only if `is_needed` is set, and it transfers
+    leadership as soon as another voter is fit to lead.
+    """
+    is_needed = False
+    """Whether a stuck node may campaign, until it next hears from a leader.
+
+    A candidate can't get the vote of a stuck node whose log is more up to date. The stuck node must
+    then lead for long enough to replicate that log.
+    """
     low_on_disk = False
     """Whether this node's disk is almost full."""
     awaits_file = False
@@ -166,6 +176,16 @@ class Node:
     def disks_are_full(self) -> bool:
         """Whether this node is the leader and a quorum lacks the disk space for more entries."""
         return isinstance(self.role, Leader) and self.role.disks_are_full
+
+    @property
+    def has_stuck_peer(self) -> bool:
+        """Whether this node is the leader, and a peer last reported that it is stuck.
+
+        The log should then not be compacted. A stuck peer rejects snapshots, and the other peers
+        must replay the entry at which it stopped to show whether that peer is faulty.
+        """
+        role = self.role
+        return isinstance(role, Leader) and any(p.is_stuck for p in role.progress.values())
 
     @property
     def committed_in_term(self) -> bool:
@@ -530,19 +550,20 @@ class Node:
     def promotable(self) -> bool:
         """Whether this node may campaign.
 
-        The node must be a voter, with a working disk and no snapshot installation in progress.
+        The node must be a voter, with a working disk and no snapshot installation in progress. It
+        must not be stuck, unless it is needed.
 
         A voter may still campaign while its removal or demotion is uncommitted. If only that voter
         has the latest entries, no other node can win the election (thesis 4.2.2).
         """
         voter = any(m.is_voter(self.id) for m in self.history.since(self.log.committed))
         able = self.installing is None and not self.disk_is_stalled
-        return voter and able and not self.removed
+        return voter and able and not self.removed and (self.is_needed or not self.is_stuck)
 
     @property
     def is_behind(self) -> bool:
         """Whether this node is unfit to lead: shutting down, lagging or unable to apply entries."""
-        if self.is_leaving or self.awaits_file or not self.can_apply:
+        if self.is_leaving or self.awaits_file or self.is_stuck:
             return True
         return self.log.committed - self.log.applied > self.config.max_backlog_entries
 
@@ -561,6 +582,8 @@ class Node:
             return
         if request.term > self.term and not request.pre:
             self.become_follower(request.term)
+        if self.is_stuck and not self.log.up_to_date(request.last):
+            self.is_needed = True
         granted = self._would_vote(source, request)
         if granted and not request.pre:
             if self.vote != source:

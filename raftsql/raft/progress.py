@@ -84,6 +84,7 @@ class Progress(Struct):
     """
     state: StateProbe | StateReplicate | StateSnapshot = field(default_factory=StateProbe)
     is_behind: bool = False
+    is_stuck: bool = False
     low_on_disk: bool = False
     catch_up: CatchUp | None = None
 

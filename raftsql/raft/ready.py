@@ -106,6 +106,7 @@ class DropReason(StrEnum):
     TOO_FEW_VOTERS = "too few of the remaining voters are reachable to elect a leader"
     NO_DATA = "none of the remaining voters has caught up; try again later"
     NOT_A_VOTER = "the target is not a voter of this cluster"
+    STUCK = "the target is waiting for a repair"
     NO_LEADER = "no leader is known"
 
 
@@ -124,6 +125,7 @@ class PeerStatus(NamedTuple):
     state: str
     last_contact_ms: int
     is_behind: bool
+    is_stuck: bool
 
 
 class Status(Struct, frozen=True):

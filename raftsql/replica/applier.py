@@ -21,6 +21,7 @@ from raftsql.replica.executor import SerialExecutor
 from raftsql.replica.install import DatabaseInstaller
 from raftsql.replica.metrics import NodeMetrics
 from raftsql.replica.replica import Replica
+from raftsql.storage.datadir import RepairRecord
 
 log = logging.getLogger("raftsql.replica")
 
@@ -44,6 +45,7 @@ class Applier:
         installer: DatabaseInstaller,
         checkpoints: Checkpoints,
         metrics: NodeMetrics,
+        record: RepairRecord,
         *,
         wake: Callable[[], None],
     ) -> None:
@@ -52,6 +54,7 @@ class Applier:
         self._installer = installer
         self._checkpoints = checkpoints
         self._metrics = metrics
+        self._record = record
         self._wake = wake
         self._running: _Running | None = None
 
@@ -69,7 +72,12 @@ class Applier:
 
     def _apply(self, entries: Sequence[Entry]) -> list[bytes | None]:
         began = time.perf_counter()
-        results = self._replica.io.machine.apply(entries, verify=self._installer.verify)
+        results = self._replica.io.machine.apply(
+            entries,
+            verify=self._installer.verify,
+            node=self._replica.node.id,
+            keep_until=self._record.keep_until,
+        )
         self._metrics.apply.add(time.perf_counter() - began)
         return results
 

@@ -115,7 +115,7 @@ class Checksums:
         self._lock = threading.Lock()
         """The lock that prevents a checksum from starting after `stop` was called."""
         self.corruption: DatabaseCorrupted | None = None
-        """The corruption found while computing a checksum, if any. Corruption stops the node."""
+        """The corruption found while computing a checksum, if any."""
 
     def begin(self, path: Path, index: int, *, throttled: bool = False) -> None:
         """Start computing the checksum of the database, whose last applied entry is `index`.
@@ -185,6 +185,7 @@ class Checksums:
     def clear(self) -> None:
         """Discard all checksums, because the database that they describe is being replaced."""
         self._checksums.clear()
+        self.corruption = None
 
     def known(self, index: int) -> bool:
         """Return whether the checksum at entry `index` has been computed or is being computed."""

@@ -105,6 +105,12 @@ class WriteBatcher:
         if commands is not None:
             done(commands)
 
+    def propose_directly(self, write: Write) -> None:
+        """Propose a command without waiting for the log to be applied, on a stuck leader."""
+        proposal = self._replica.propose([write], [self._command(write)])
+        if isinstance(proposal, ProposalDropped):
+            write.reply.rejected(*_rejection(proposal))
+
     def _is_cheap(self, writes: list[Write]) -> bool:
         if len(writes) > MAX_CHEAP_STATEMENTS:
             return False

@@ -36,8 +36,9 @@ log = logging.getLogger("raftsql.replica")
 HARD_LIMIT_FACTOR = 4
 """The journal's hard size limit, as a multiple of `LogLimits.max_bytes`.
 
-Compaction normally keeps unarchived entries, and the entries that a peer needs after installing a
-snapshot. Above the hard limit, compaction discards those entries too.
+Compaction normally keeps unarchived entries, the entries that a peer needs after installing a
+snapshot, and all entries while a peer is stuck. Above the hard limit, compaction discards those
+entries too.
 """
 
 
@@ -118,6 +119,8 @@ class LogCompaction:
         entries after the snapshot. Compacting those entries would force another full copy of the
         database. Under constant writes, the copying could repeat forever.
         """
+        if self._node.has_stuck_peer:
+            return self._node.log.base.index
         peers = self._node.status().peers
         for peer, index in list(self.sent_snapshots.items()):
             if peer not in peers or peers[peer].match >= max(index, tail):

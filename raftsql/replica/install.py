@@ -208,7 +208,7 @@ class DatabaseInstaller:
 
     def _install_if_newer(self, snapshot: FetchedSnapshot) -> None:
         if self._stores.machine.applied.index < snapshot.last.index:
-            self.replace_database(snapshot.path, snapshot.last)
+            self.install_snapshot(snapshot)
             log.info(
                 "installed a snapshot up to entry %d instead of a restore", snapshot.last.index
             )
@@ -284,8 +284,15 @@ class DatabaseInstaller:
         if received is None or received.last != snapshot.last or not received.path.exists():
             log.warning("the file of a received snapshot is missing and will be fetched again")
             return False
-        self.replace_database(received.path, snapshot.last)
+        self.install_snapshot(received)
         return True
+
+    def install_snapshot(self, snapshot: FetchedSnapshot) -> None:
+        """Replace the database with a copy of another node's database."""
+        record = self._stores.repair_record
+        record.copied = max(record.copied, snapshot.last.index)
+        self._stores.save_repair_record()
+        self.replace_database(snapshot.path, snapshot.last)
 
     def replace_database(self, incoming: Path, position: Position) -> None:
         """Replace the database file with `incoming`, whose last applied entry is `position`.

@@ -117,7 +117,7 @@ class ReplicaLoop:
             age_ms=lambda: self.replica.reads.age_ms(),
             reserve_bytes=lambda: self.disk_space.reserve_bytes,
             wake=self.wake_if_due,
-            fail=self.fail,
+            fail=self.read_failed,
         )
 
         # These `ReplicaIO` methods are bound directly, because wrappers would slow every request.
@@ -129,7 +129,7 @@ class ReplicaLoop:
 
         self.replica: Replica = Replica(node, self)
         replica = self.replica
-        self.watches = Watches(stores, replica, self.fail)
+        self.watches = Watches(stores, replica, self.read_failed)
         self.checkpoints = Checkpoints(stores, database, self.fail)
         self.log_compaction = LogCompaction(node, stores.journal, self._journal, self.checkpoints)
         self.installer = DatabaseInstaller(
@@ -138,9 +138,15 @@ class ReplicaLoop:
         self.disk_space: DiskSpace = DiskSpace(stores.database, node)
         self.watch_disk = self.disk_space.watch
         self.applier = Applier(
-            replica, database, self.installer, self.checkpoints, self.node_metrics, wake=self.wake
+            replica,
+            database,
+            self.installer,
+            self.checkpoints,
+            self.node_metrics,
+            stores.repair_record,
+            wake=self.wake,
         )
-        self.repair = Repair(replica)
+        self.repair = Repair(replica, stores.repair_record)
         self.repair_runner = RepairRunner(
             self.repair, replica, stores, database, self.installer, transport, wake=self.wake
         )
@@ -296,7 +302,7 @@ class ReplicaLoop:
 
     def install(self, snapshot: SnapshotMeta) -> None:
         # The node may have diverged while it was fetching the snapshot.
-        self.applier.install(snapshot, keep_data=self.repair.awaits_majority)
+        self.applier.install(snapshot, keep_data=self.repair.rejects_snapshots)
 
     def role_changed(self, change: RoleChange) -> None:
         self.node_metrics.role_changed(change)
@@ -309,6 +315,7 @@ class ReplicaLoop:
 
     def _sweep(self) -> None:
         self.replica.expire()
+        self.repair.read_ahead()
         self.read_executor.expire()
         self.watches.expire(self.node.now)
         if not self.replica.suspended:
@@ -332,6 +339,11 @@ class ReplicaLoop:
 
     def _database_failed(self, error: BaseException) -> None:
         if self.failure is not None or not self.repair_runner.handle_error(error):
+            self.fail(error)
+
+    def read_failed(self, error: BaseException) -> None:
+        """Repair the database if a read has found it corrupted. Any other error stops the node."""
+        if self.failure is not None or not self.repair_runner.handle_corruption(error):
             self.fail(error)
 
     def _request_restart(self) -> None:

@@ -1,167 +1,96 @@
 """Decides how a node with a faulty database is repaired. This module does no I/O.
 
-A node with a faulty database still has a healthy journal. It continues to vote and to store
-entries, but it applies nothing and serves no requests until the fault is resolved. `Repair` holds
-that state. Its driver repeatedly collects the voters' statuses, passes them to `next_action`, and
-carries out the result. The driver is `repair_runner.py` in production, and the simulator in tests.
+Such a node still has a healthy journal. It keeps voting and storing entries, but it applies
+nothing, doesn't campaign, and forwards its clients' requests. The leader keeps serving.
 
-There are four kinds of fault:
+If an entry fails, the node reopens its database and tries once more. If the entry fails again, the
+node is *stuck*. Its own data may be the correct data, so it fetches a snapshot only if one of these
+conditions holds:
 
-* `StuckReader`: another process keeps the WAL from restarting. The data is correct, so the node
-  only reopens its database (see `server/local_reads.py`).
-* `ApplyFailed`: SQLite failed while applying an entry. The node reopens its database and tries
-  again. If that fails too, it fetches a snapshot from any node that has applied the entry.
-* `Outvoted`: a majority of voters has reported that this node's data differs from theirs. The node
-  fetches a snapshot from one of them.
-* `Divergence`: an entry produced a different result here than on its leader. Either node can be the
-  corrupt one, so the voters decide.
+* A majority of voters has applied the entry. A voter counts only if it executed the entry and got
+  the leader's result. A voter that received the entry's effects in a snapshot doesn't count,
+  because a faulty leader could otherwise create its own majority.
+* An operator has chosen another node's data. The choice is a KEEP_DATA entry in the log, which only
+  the chosen node can apply. That node replays the earlier entries without comparing their results.
+  Every other node gets stuck at the entry or before it, and fetches a snapshot that includes it.
 
-In a divergence, a node that stopped at the entry votes with the checksum of its data. A node that
-has applied the entry votes for the leader's data, because it got the leader's result.
+A node is *damaged* if a page checksum fails, or if a verification puts it in the minority. Its data
+is known to be wrong, so it fetches a snapshot from a healthy node.
 
-* If no majority agrees, the node keeps its data and waits for a missing voter or an operator.
-* If the majority has different data, the node fetches a snapshot from the majority.
-* If the node is part of the majority, the leader's data was corrupt. The leader's writes are
-  committed and may have been acknowledged, so the majority applies them to its own data without
-  comparing their results. If one of those writes fails, the node waits for an operator instead of
-  discarding the write.
-
-In the last case, the nodes of the majority store their agreed checksum in the database
-(`OutvotedLeader`), and keep voting with that checksum. Otherwise, a voter that reaches the entry
-later would see that they have applied it, and count them as agreeing with the leader.
-
-Different builds add two rules, because a healthy node can then get a different result:
-
-* If another build executed the entry, the node never outvotes the leader. The write may have been
-  acknowledged, and the leader's data may be correct.
-* If the node or a member of the majority has unverified writes, the vote doesn't show that the
-  majority's data is healthy. The node then waits until a verification finds a majority that has
-  applied the entry and has equal checksums (see `server/upgrades.py`).
-
-See docs/decisions/0015-divergence.md and docs/decisions/0030-rolling-upgrades.md.
+`Repair` holds this state. Its driver repeatedly collects the members' statuses, passes them to
+`next_action`, and carries out the result. The driver is `repair_runner.py` in production, and the
+simulator in tests. See docs/decisions/0015-divergence.md.
 """
 
 from __future__ import annotations
 
 import logging
-from collections import defaultdict
 from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
 from msgspec import Struct
 
-from raftsql.engine.errors import BuildMismatch, Diverged, is_repairable
-from raftsql.engine.system_tables import OutvotedLeader
-from raftsql.raft.membership import decode
+from raftsql.engine.errors import DatabaseCorrupted, Diverged, is_repairable
 from raftsql.raft.messages import NodeId
-from raftsql.replica.replica import Replica
+from raftsql.replica.lookahead import Lookahead
+from raftsql.replica.replica import Health, Replica
+from raftsql.sql.access import Access
+from raftsql.storage.datadir import RepairRecord
 
 log = logging.getLogger("raftsql.replica")
 
 POLL_MS: Final = 500
-"""Interval between two attempts while a repair is waiting."""
+"""Interval between two attempts while a repair is blocked."""
 
 BACKOFF_MS: Final = 1_000
-"""Delay in milliseconds before the second consecutive repair. Each further repair doubles it."""
+"""Pause between a repair that replaced the database and the next one. Each repair doubles it."""
 
 MAX_BACKOFF_MS: Final = 60_000
 
 CONSECUTIVE_MS: Final = 600_000
-"""Maximum time in milliseconds between two repairs that count as consecutive."""
-
-ADVICE_AFTER: Final = 4
-"""Number of consecutive repairs after which the status includes advice for an operator."""
-
-ADVICE: Final = (
-    "This node has been repaired {count} times in a row. If the other nodes are healthy, replace it"
-    " (docs/operations/runbooks/divergence.md). If all nodes report this, restore the latest backup"
-    " into a new cluster"
-)
-
-NO_MAJORITY: Final = (
-    "no majority of voters agrees on the data before entry {index}. Start any voter that is down,"
-    " or decide which node is correct (docs/operations/runbooks/divergence.md)"
-)
-
-CONFLICT: Final = (
-    "entry {index} was committed by a corrupt leader, and can't be applied to the majority's data."
-    " Decide which data to keep (docs/operations/runbooks/divergence.md)"
-)
-
-OTHER_BUILD: Final = (
-    "no majority of voters has applied entry {index} and agrees on a checksum yet. If this"
-    " persists, start any voter that is down, or restart this node with the build that executed"
-    " the entry (docs/operations/upgrade.md)"
-)
+"""Time without a repair after which the pause is reset."""
 
 
 class RepairStatus(NamedTuple):
-    """A node's state with respect to a divergence at a given entry."""
+    """The state of a node's database."""
 
     node: NodeId
     applied: int
-    vote: bytes | None
-    """An identifier of the node's data. Nodes with equal votes have equal data.
-
-    The vote is None if the node has not reached the entry, or if the node's data is known to be
-    wrong.
-    """
-    has_unverified_writes: bool = False
-    """Whether the node has replayed a write of another build since the last verification."""
-    awaits_majority: bool = False
-    """Whether the node has stopped at any entry, and waits for a majority."""
-
-
-# Faults.
+    health: Health = Health.HEALTHY
+    unchecked: int = 0
+    """The node has compared its own results with the leader's for all entries after this index."""
+    kept: int = 0
+    """The index of the last KEEP_DATA entry that the database includes."""
+    committed: int = 0
+    reason: str = ""
+    statement: str = ""
+    """The SQL of the entry at which the node is stuck. Only administrators may see it."""
+    discarded: Sequence[int] = ()
+    """The writes that failed on this node's data after an operator chose to keep that data."""
 
 
-class ApplyFailed(Struct, frozen=True):
+class Fault(Struct, frozen=True):
+    health: Health
     reason: str
-    index: int
-    """The index of the last entry in the failed batch."""
+    majority: Sequence[NodeId] = ()
+    """The nodes with other data, if a verification has put this node in the minority."""
+    evicts_readers: bool = False
+    """Whether reopening the database must invalidate the read snapshots of other processes."""
 
 
-class Outvoted(Struct, frozen=True):
-    reason: str
-    majority: Sequence[NodeId]
-
-
-class Divergence(Struct):
-    reason: str
-    index: int
-    term: int
-    """The term of the diverging entry. The term identifies the leader that executed the entry."""
-    is_other_build: bool
-    """Whether that leader ran a different build than this node."""
-    checksum: bytes | None = None
-    """The checksum of this node's data, which is used as its vote. None until computed."""
-    verified_majority: Sequence[NodeId] = ()
-    """The majority that had equal checksums in the latest verification after the entry."""
-    has_source: bool = False
-    """Whether a majority agrees on different data, so this node's data may be replaced."""
-
-
-class StuckReader(Struct, frozen=True):
-    reason: str = (
-        "another process has held a read snapshot for too long, so the WAL keeps growing. The"
-        " process may be suspended, or stuck in a Python function of a local read"
-    )
-
-
-Fault: TypeAlias = StuckReader | ApplyFailed | Outvoted | Divergence
-
-
-# Actions.
+STUCK_READER: Final = Fault(
+    Health.REOPENING,
+    "another process has held a read snapshot for too long, so the WAL keeps growing. The process"
+    " may be suspended, or stuck in a Python function of a local read",
+    evicts_readers=True,
+)
+"""The data is correct, but the WAL can't restart (see `server/local_reads.py`)."""
 
 
 class Wait(Struct, frozen=True):
     """Call `next_action` again after a delay."""
 
     ms: int
-
-
-class ComputeChecksum(Struct, frozen=True):
-    """Compute the database's checksum, and pass it to `checksum_computed`."""
 
 
 class Fetch(Struct, frozen=True):
@@ -172,18 +101,10 @@ class Fetch(Struct, frozen=True):
 
 
 class Reopen(Struct, frozen=True):
-    """Reopen the database.
-
-    If `outvoted` is set, also record in the database that a majority found the data of the leader
-    `outvoted` to be corrupt.
-    """
-
-    outvoted: OutvotedLeader | None = None
-    evicts_readers: bool = False
-    """Whether to invalidate the read snapshots of other processes."""
+    """Save the repair record, and reopen the database."""
 
 
-Action: TypeAlias = Wait | ComputeChecksum | Fetch | Reopen
+Action: TypeAlias = Wait | Fetch | Reopen
 
 
 class Report(NamedTuple):
@@ -199,217 +120,192 @@ class Report(NamedTuple):
 class Repair:
     """The repair state of one node.
 
-    The caller performs all I/O. After `begin`, the caller closes the database, performs the actions
-    from `next_action` until the database is open again, and calls `finish`. If an action fails, the
-    caller passes the reason to `wait_for`. A snapshot from the leader can also end a repair.
+    The caller performs all I/O. After `begin`, the caller closes the database and saves `record`.
+    It then performs the actions from `next_action` until the database is open again, and calls
+    `finish`. If an action fails, the caller passes the reason to `wait_for`. A snapshot from the
+    leader can also end a repair.
     """
 
-    def __init__(self, replica: Replica) -> None:
+    def __init__(self, replica: Replica, record: RepairRecord) -> None:
         self._replica = replica
         self._node = replica.node
+        self._record = record
+        self.lookahead = Lookahead(self._node.log)
         self.fault: Fault | None = None
+        self.blocked_by = ""
+        """The reason why the repair can't proceed, or an empty string."""
         self.count = 0
         """Number of repairs that have begun since the node started."""
         self.differed_at = 0
         """The latest index at which any node is known to have differed from a majority."""
-        self._waits_for = ""
-        self._consecutive = 0
-        self._not_before_ms = 0
-        self._finished_ms = 0
-        self._repaired_index = 0
-        """The applied index at the end of the last repair that replaced the database."""
-        self._reports: list[Report] = []
+        self._failed_after = -1
+        """The applied index at the time of the last failed entry."""
+        self._has_source = False
+        self._replaced_ms = self._backoff_ms = 0
+        if record.failed <= self._node.log.last.index:
+            self._node.commit(record.failed)  # Retry the entry now, even if there is no leader.
 
     @property
     def reason(self) -> str:
-        """The reason why this node rejects requests, with advice for the operator.
-
-        Empty if healthy.
-        """
+        """The reason why this node doesn't serve requests itself. Empty if it is healthy."""
         if self.fault is None:
             return ""
-        parts = [f"the node is repairing its database: {self.fault.reason}"]
-        if self._waits_for:
-            parts.append(f"The repair is blocked: {self._waits_for}")
-        if self._consecutive >= ADVICE_AFTER:
-            parts.append(ADVICE.format(count=self._consecutive))
-        return ". ".join(parts)
+        blocked = f". The repair is blocked: {self.blocked_by}" if self.blocked_by else ""
+        return f"the node is repairing its database: {self.fault.reason}{blocked}"
 
     @property
-    def awaits_majority(self) -> bool:
-        """Whether the repair is waiting for a majority to agree on different data.
+    def rejects_snapshots(self) -> bool:
+        """Whether a snapshot from the leader could overwrite the only correct copy of the data."""
+        has_failed = self._replica.io.machine.applied.index < self._record.failed
+        return has_failed and not self._has_source
 
-        Until then, this node's data may be the only correct copy and must not be replaced.
-        """
-        return isinstance(self.fault, Divergence) and not self.fault.has_source
+    @property
+    def access(self) -> Access:
+        """The current users and grants, including changes that this node could not apply."""
+        machine, lookahead = self._replica.io.machine, self.lookahead
+        return lookahead.access if lookahead.index > machine.applied.index else machine.access
 
-    def status(self, index: int) -> RepairStatus:
-        """Return this node's status with respect to a divergence at entry `index`."""
-        machine, fault = self._replica.io.machine, self.fault
-        vote = None
-        if isinstance(fault, Divergence) and fault.index == index:
-            vote = fault.checksum
-        elif machine.applied.index >= index and not isinstance(fault, Outvoted):
-            vote = machine.outvoted.checksum
+    def status(self) -> RepairStatus:
+        machine, record, health = self._replica.io.machine, self._record, self._replica.health
         return RepairStatus(
-            self._node.id,
-            machine.applied.index,
-            vote,
-            machine.has_unverified_writes,
-            self.awaits_majority,
-        )
+            self._node.id, machine.applied.index, health, max(record.copied, record.keep_until),
+            machine.kept_index, self._node.log.committed, self.reason,
+            self.lookahead.statement if health is Health.STUCK else "", tuple(machine.discarded),
+        )  # fmt: skip
 
     # Detecting faults.
 
     def fault_of_error(self, error: BaseException) -> Fault | None:
         """Return the fault that caused a state machine error, or None if no repair can help."""
-        node, machine = self._node, self._replica.io.machine
-        # Count the former voters too. `raftsql recover` can make a node the only voter while its
-        # repair is waiting, and that repair must still finish.
-        former = decode(machine.membership).voters if machine.membership else ()
-        has_peers = bool({*node.membership.voters, *former} - {node.id})
-        is_other_build = isinstance(error, BuildMismatch)
-        if self.fault is not None or not (is_other_build or (has_peers and is_repairable(error))):
+        if self.fault is not None:
             return None
-        applied = machine.applied.index
-        if not isinstance(error, Diverged):
-            return ApplyFailed(str(error), max(node.applying_index, applied))
-        term = node.log.term(applied + 1)
-        assert term is not None, "the entry being applied must be in the log"
-        fault = Divergence(str(error), applied + 1, term, is_other_build)
-        if fault.term == machine.outvoted.term:
-            fault.checksum = machine.outvoted.checksum
-        return fault
+        if not is_repairable(error):
+            return self.fault_of_corruption(error)
+        if not (self._has_peers or isinstance(error, Diverged)):
+            return None
+        applied, applying = self._replica.io.machine.applied.index, self._node.applying_index
+        if applying > applied:
+            self._record.failed = applying
+            if self._failed_after == applied:
+                return Fault(Health.STUCK, f"it cannot apply entry {applied + 1}: {error}")
+            self._failed_after = applied
+        return Fault(Health.REOPENING, str(error))
+
+    def fault_of_corruption(self, error: BaseException) -> Fault | None:
+        """Return the fault for a corrupted file, or None if no other node can provide a copy."""
+        if isinstance(error, DatabaseCorrupted) and self._has_peers:
+            return Fault(Health.DAMAGED, error.problem)
+        return None
+
+    @property
+    def _has_peers(self) -> bool:
+        return any(member != self._node.id for member in self._node.membership.members)
 
     def handle_report(self, report: Report) -> Fault | None:
         """Record the result of a comparison, and return the new fault that it implies, if any."""
-        index, fault, me = report.position, self.fault, self._node.id
-        members = [node for node in report.majority if node in self._node.membership.members]
+        index, machine = report.position, self._replica.io.machine
         if report.differing:
             self.differed_at = max(self.differed_at, index)
-        if set(members) == set(self._node.membership.members):
-            self._replica.io.machine.verified_index = index
-        if not members or me in members:
+        is_outdated = index <= max(self._record.copied, machine.kept_index)
+        if self._node.id not in report.differing or self.fault is not None or is_outdated:
             return None
-        if isinstance(fault, Divergence) and fault.index <= index:
-            fault.verified_majority = members
-        if fault is not None or self._replica.stopped:
-            return None
-        if me not in report.differing or self._repaired_index >= index:
-            return None
-        names = ", ".join(f"node {node}" for node in members)
-        return Outvoted(f"its data differs from the majority ({names}) at entry {index}", members)
+        names = ", ".join(f"node {node}" for node in report.majority)
+        reason = f"its data differs from the majority ({names}) at entry {index}"
+        return Fault(Health.DAMAGED, reason, report.majority)
 
     # Resolving faults.
 
-    def begin(self, fault: Fault, now_ms: int) -> None:
+    def begin(self, fault: Fault) -> None:
         """Stop applying entries and serving requests."""
-        is_consecutive = self.count and now_ms - self._finished_ms < CONSECUTIVE_MS
-        self._consecutive = self._consecutive + 1 if is_consecutive else 1
-        self._not_before_ms = now_ms
-        if self._consecutive > 1:
-            self._not_before_ms += min(BACKOFF_MS << (self._consecutive - 2), MAX_BACKOFF_MS)
         self.count += 1
-        self.fault, self._waits_for = fault, ""
-        self._replica.suspend(self.reason, is_outvoted=isinstance(fault, Outvoted))
+        self.fault, self._has_source = fault, fault.health is Health.DAMAGED
+        self._replica.suspend(self.reason, fault.health)
 
-    def poll(self) -> tuple[int, list[NodeId]]:
-        """Return the index of the diverging entry, and the nodes to ask for their repair status.
+    def read_ahead(self) -> bool:
+        """Read some of the committed entries that this node can't apply, if it is stuck or damaged.
 
-        The list is empty if `next_action` needs no statuses.
+        Return whether all of them have been read, which must be true before `next_action`.
         """
-        fault, me, membership = self.fault, self._node.id, self._node.membership
-        if not isinstance(fault, Divergence) or fault.checksum is None:
-            return 0, []
-        return fault.index, [node for node in membership.voters if node != me]
+        if not self._node.is_stuck:
+            return True
+        machine = self._replica.io.machine
+        return self.lookahead.read(machine.applied.index, machine.access)
+
+    def polled(self) -> list[NodeId]:
+        """Return the nodes whose statuses `next_action` needs."""
+        members = self._node.membership.members if self._node.is_stuck else ()
+        return [member for member in members if member != self._node.id]
 
     def next_action(self, statuses: Collection[RepairStatus], now_ms: int) -> Action:
         """Return the next action, given the statuses of the polled nodes that responded."""
-        fault, node = self.fault, self._node
+        fault, choice = self.fault, self.lookahead.choice
         assert fault is not None, "no repair is in progress"
-        if isinstance(fault, Divergence) and fault.checksum is None:
-            return ComputeChecksum()  # Without backoff: other nodes may need this vote.
-        if isinstance(fault, StuckReader):
-            return Reopen(evicts_readers=True)  # Without backoff: the node itself is healthy.
-        if now_ms < self._not_before_ms:
-            return Wait(self._not_before_ms - now_ms)
-        match fault:
-            case Divergence():
-                return self._resolve(fault, [self.status(fault.index), *statuses])
-            case Outvoted():
-                # The snapshot must contain every write that this node may have acknowledged.
-                return Fetch(fault.majority, self._replica.io.machine.applied.index)
-            case ApplyFailed() if self._consecutive > 1 and not self._waits_for:
-                others = [member for member in node.membership.members if member != node.id]
-                return Fetch(sorted(others, key=lambda other: other != node.leader), fault.index)
-            case _:
-                return Reopen()
+        if fault.health is Health.REOPENING:
+            return Reopen()
+        applied = self._replica.io.machine.applied.index
+        # Healthy nodes come first, because a stuck node's snapshot would get this node stuck too.
+        peers = [peer for peer in statuses if peer.health is not Health.DAMAGED]
+        peers.sort(key=lambda peer: peer.health is not Health.HEALTHY)
+        chosen_at = max(choice.index if choice else 0, applied + 1)
+        if sources := [peer.node for peer in peers if peer.kept >= chosen_at]:
+            self._has_source = True
+            return Fetch(sources, chosen_at)
+        if fault.health is Health.DAMAGED:
+            return self._replace_damaged(fault, peers, applied, now_ms)
+        if choice is None or choice.index <= applied:
+            return self._follow_majority(peers, applied + 1, now_ms)
+        if choice.node != self._node.id:
+            return self.wait_for(f"node {choice.node} has not applied entry {choice.index} yet")
+        if choice.index == self._record.keep_until:
+            return self.wait_for("the entry fails even without a comparison. Run `raftsql repair`")
+        self._record.keep_until = choice.index
+        return Reopen()
 
-    def _resolve(self, fault: Divergence, statuses: Collection[RepairStatus]) -> Action:
-        fault.has_source = bool(fault.verified_majority)
-        if fault.verified_majority:
-            return Fetch(fault.verified_majority, fault.index)
-        if fault.is_other_build:
-            return self.wait_for(OTHER_BUILD.format(index=fault.index))
+    def _follow_majority(self, peers: list[RepairStatus], index: int, now_ms: int) -> Action:
         voters = self._node.membership.voters
-        majority = majority_of(statuses, voters)
-        ahead = [status for status in statuses if status.applied >= fault.index]
-        if not majority:
-            return self.wait_for(NO_MAJORITY.format(index=fault.index))
-        if self._node.id in majority:
-            self.differed_at = max(self.differed_at, fault.index)
-            differing = [s.node for s in ahead if s.vote is not None and s.node not in majority]
-            if differing:
-                self._reports.append(Report(fault.index, majority, differing))
-            if fault.term != self._replica.io.machine.outvoted.term:
-                assert fault.checksum is not None, "this node must have voted"
-                log.error(
-                    "the leader of term %d had corrupt data: its writes from entry %d on are"
-                    " applied to the majority's data, and their results can differ from those that"
-                    " clients received", fault.term, fault.index,
-                )  # fmt: skip
-                return Reopen(OutvotedLeader(fault.term, fault.checksum))
-            # Results were not compared, so a statement has failed only here or only on the leader.
-            majority = majority_of(ahead, voters)
-            if not majority:
-                return self.wait_for(CONFLICT.format(index=fault.index))
-        if any(s.has_unverified_writes for s in statuses if s.node in (self._node.id, *majority)):
-            return self.wait_for(NO_MAJORITY.format(index=fault.index))
-        fault.has_source = True
-        return Fetch(majority, fault.index)
+        sources = [p.node for p in peers if p.node in voters and p.unchecked < index <= p.applied]
+        if 2 * len(sources) <= len(voters):
+            return self.wait_for(
+                f"no majority of voters has applied entry {index}. Start any voter that is down, or"
+                " run `raftsql repair`"
+            )
+        self._has_source = True
+        return self._after_backoff(Fetch(sources, index), now_ms)
+
+    def _replace_damaged(
+        self, fault: Fault, peers: list[RepairStatus], applied: int, now_ms: int
+    ) -> Action:
+        if fault.majority:
+            peers = [peer for peer in peers if peer.node in fault.majority]
+        else:
+            peers = [peer for peer in peers if peer.health is Health.HEALTHY]
+        # The snapshot must contain every write that this node may have acknowledged.
+        if sources := [peer.node for peer in peers if peer.applied >= applied]:
+            return self._after_backoff(Fetch(sources, applied), now_ms)
+        if peers and all(peer.health is Health.STUCK for peer in peers):
+            return Reopen()  # The majority can't replay those writes, so this node must serve.
+        return self.wait_for(f"no healthy node has applied entry {applied}")
+
+    def _after_backoff(self, fetch: Fetch, now_ms: int) -> Action:
+        self.blocked_by = ""
+        remaining_ms = self._replaced_ms + self._backoff_ms - now_ms
+        return Wait(min(remaining_ms, POLL_MS)) if self._backoff_ms and remaining_ms > 0 else fetch
 
     def wait_for(self, problem: str) -> Wait:
         """Record why the repair can't proceed, and return the delay before the next attempt."""
-        if problem != self._waits_for:
-            self._waits_for = problem
+        if problem != self.blocked_by:
+            self.blocked_by = problem
             log.warning("the repair is blocked: %s", problem)
         return Wait(POLL_MS)
 
-    def take_reports(self) -> list[Report]:
-        """Return the reports that the caller must send to their differing nodes."""
-        reports, self._reports = self._reports, []
-        return reports
-
-    def checksum_computed(self, checksum: bytes) -> None:
-        assert isinstance(self.fault, Divergence), "only a divergence needs a checksum"
-        self.fault.checksum = checksum
-
     def finish(self, now_ms: int, *, was_replaced: bool) -> None:
         """Resume applying entries and serving requests, after the database has been reopened."""
-        node, machine = self._node, self._replica.io.machine
-        self.fault, self._finished_ms = None, now_ms
+        self.fault, self.blocked_by, self._has_source = None, "", False
         if was_replaced:
-            self._repaired_index = machine.applied.index
-        if node.term == machine.outvoted.term:
-            node.step_down()  # The results of new writes must be compared again.
-        log.warning("repair finished: continuing after entry %d", machine.applied.index)
+            is_consecutive = now_ms - self._replaced_ms < CONSECUTIVE_MS
+            doubled = 2 * self._backoff_ms if is_consecutive else 0
+            self._backoff_ms = min(max(doubled, BACKOFF_MS), MAX_BACKOFF_MS)
+            self._replaced_ms = now_ms
+        event = "repair finished" if was_replaced else "reopened the database"
+        log.warning("%s: continuing after entry %d", event, self._replica.io.machine.applied.index)
         self._replica.resume()
-
-
-def majority_of(statuses: Collection[RepairStatus], voters: Collection[NodeId]) -> list[NodeId]:
-    """Return the voters that agree and form a majority, or an empty list if there are none."""
-    groups: dict[bytes, list[NodeId]] = defaultdict(list)
-    for status in statuses:
-        if status.vote is not None and status.node in voters:
-            groups[status.vote].append(status.node)
-    return next((nodes for nodes in groups.values() if 2 * len(nodes) > len(voters)), [])

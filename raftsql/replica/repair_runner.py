@@ -9,7 +9,6 @@ from functools import partial
 from typing import Final, assert_never
 
 from raftsql.raft.messages import NodeId
-from raftsql.replica.background_jobs import NoChecksum
 from raftsql.replica.executor import SerialExecutor
 from raftsql.replica.install import (
     COMMIT_PAUSE_SECONDS,
@@ -17,19 +16,8 @@ from raftsql.replica.install import (
     FetchedSnapshot,
     FileMissing,
 )
-from raftsql.replica.repair import (
-    Action,
-    ComputeChecksum,
-    Fault,
-    Fetch,
-    Outvoted,
-    Reopen,
-    Repair,
-    Report,
-    StuckReader,
-    Wait,
-)
-from raftsql.replica.replica import Replica
+from raftsql.replica.repair import STUCK_READER, Action, Fault, Fetch, Reopen, Repair, Report, Wait
+from raftsql.replica.replica import Health, Replica
 from raftsql.replica.stores import Stores
 from raftsql.replica.transport import Transport
 
@@ -67,6 +55,13 @@ class RepairRunner:
         """Start a repair after a state machine error. Return False if no repair can help."""
         return self._begin(self._repair.fault_of_error(error), error)
 
+    def handle_corruption(self, error: BaseException) -> bool:
+        """Start a repair if `error` shows a corrupted file. Return False if no repair can help."""
+        fault = self._repair.fault_of_corruption(error)
+        if self._repair.fault is None:
+            self._begin(fault)
+        return fault is not None
+
     def handle_report(self, report: Report) -> bool:
         """Start a repair if this node differs from the majority. Return whether one started."""
         return self._begin(self._repair.handle_report(report))
@@ -74,39 +69,38 @@ class RepairRunner:
     def evict_readers(self) -> None:
         """Reopen the database, so that no other process has a read snapshot."""
         if not self._replica.suspended:
-            self._begin(StuckReader())
+            self._begin(STUCK_READER)
 
     def stop(self) -> None:
         if self._task is not None:
             self._task.cancel()
 
     def _begin(self, fault: Fault | None, error: BaseException | None = None) -> bool:
-        if fault is None:
+        if fault is None or self._replica.stopped:
             return False
         if self._stores.shared is not None:
             self._stores.shared.database_closing()
         self._database.cancel()
         self._installer.cancel_restore()
-        if isinstance(fault, Outvoted):
+        if fault.health is Health.DAMAGED:
             self._installer.jobs.cancel()  # No backup or snapshot may be made of corrupt data.
-        self._repair.begin(fault, self._now_ms())
+        self._repair.begin(fault)
         log.error("%s", self._repair.reason, exc_info=error)
-        self._task = asyncio.create_task(self._run())
+        self._task = asyncio.create_task(self._run(fault))
         self._wake()
         return True
 
-    async def _run(self) -> None:
+    async def _run(self, fault: Fault) -> None:
         faulty, action = self._stores.machine, None
         try:
             await self._close_database()
+            await self._database.run(self._stores.save_repair_record)
             while self._stores.machine is faulty:
-                if self._replica.leads:
-                    await self._transport.hand_over()
                 action = await self._next_action()
                 try:
-                    await self._perform(action)
+                    await self._perform(action, fault)
                 except FileMissing as missing:
-                    await self._perform(self._repair.wait_for(str(missing)))
+                    await self._perform(self._repair.wait_for(str(missing)), fault)
         except Exception as error:
             self._replica.io.fail(error)
             return
@@ -124,45 +118,28 @@ class RepairRunner:
 
     async def _next_action(self) -> Action:
         files = self._transport.files
-        index, nodes = self._repair.poll()
-        responses = await asyncio.gather(*(files.repair_status(node, index) for node in nodes))
+        responses = await asyncio.gather(*map(files.repair_status, self._repair.polled()))
+        while not self._repair.read_ahead():  # noqa: ASYNC110
+            await asyncio.sleep(0)
         statuses = [status for status in responses if status is not None]
-        action = self._repair.next_action(statuses, self._now_ms())
-        for report in self._repair.take_reports():
-            for node in report.differing:
-                files.report_later(node, report)
-        return action
+        return self._repair.next_action(statuses, self._now_ms())
 
-    async def _perform(self, action: Action) -> None:
+    async def _perform(self, action: Action, fault: Fault) -> None:
         """Perform a repair action. Raise `FileMissing` if the action must be retried later."""
         match action:
             case Wait():
                 await asyncio.sleep(action.ms / 1000)
-            case ComputeChecksum():
-                self._repair.checksum_computed(await self._checksum())
             case Fetch():
                 await self._fetch(action.nodes, action.index)
             case Reopen():
-                await self._database.run(partial(self._reopen, action))
+                await self._database.run(partial(self._reopen, fault))
             case _:
                 assert_never(action)
 
-    async def _checksum(self) -> bytes:
-        checksums, index = self._installer.checksums, self._stores.machine.applied.index
-        await self._database.run(partial(checksums.begin, self._stores.database, index))
-        try:
-            return (await checksums.of(index)).total
-        except NoChecksum as error:
-            if checksums.corruption is not None:
-                raise checksums.corruption from error
-            raise FileMissing(f"cannot compute the database's checksum: {error}") from error
-
-    def _reopen(self, action: Reopen) -> None:
-        if not self._stores.machine.is_stopped:
-            return  # A snapshot from the leader was installed first.
-        self._installer.reopen_database(evicts_readers=action.evicts_readers)
-        if action.outvoted is not None:
-            self._stores.machine.record_outvoted(action.outvoted)
+    def _reopen(self, fault: Fault) -> None:
+        self._stores.save_repair_record()
+        if self._stores.machine.is_stopped:  # A snapshot from the leader may have come first.
+            self._installer.reopen_database(evicts_readers=fault.evicts_readers)
 
     async def _fetch(self, nodes: Sequence[NodeId], index: int) -> None:
         problems = []
@@ -193,7 +170,7 @@ class RepairRunner:
         machine = self._stores.machine
         is_recent = machine.applied.index <= snapshot.last.index
         if machine.is_stopped and is_recent:
-            self._installer.replace_database(snapshot.path, snapshot.last)
+            self._installer.install_snapshot(snapshot)
         else:
             snapshot.path.unlink(missing_ok=True)
         return is_recent or not machine.is_stopped

@@ -11,6 +11,7 @@ the simulator in tests.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from enum import Enum
 from functools import partial
 from typing import Protocol, TypeVar
 
@@ -31,7 +32,7 @@ from raftsql.replica.requests import (
     not_leader,
 )
 from raftsql.replica.scheduler import TransactionScheduler
-from raftsql.sql.commands import ErrorCode, changes_data
+from raftsql.sql.commands import CommandKind, ErrorCode, changes_data
 
 T = TypeVar("T")
 
@@ -58,6 +59,18 @@ LEADERSHIP_LOST = RequestError(
 )
 
 SHUTTING_DOWN_ERROR = RequestError(ErrorCode.SHUTTING_DOWN, "the node is shutting down")
+
+
+class Health(Enum):
+    """The state of a node's database (see `repair.py`)."""
+
+    HEALTHY = "healthy"
+    REOPENING = "reopening"
+    """The database is closed for a moment. A leader keeps its leadership."""
+    STUCK = "stuck"
+    """The database can't apply the next entry."""
+    DAMAGED = "damaged"
+    """The data is known to be wrong, so no other node may copy it."""
 
 
 class ReplicaIO(Protocol):
@@ -153,8 +166,7 @@ class Replica:
         self.stopped = False
         self.suspended = ""
         """The reason why the database is temporarily unusable, or an empty string."""
-        self._is_outvoted = False
-        """Whether the replica is suspended because a majority of voters has different data."""
+        self.health = Health.HEALTHY
 
     @property
     def is_confirmed_leader(self) -> bool:
@@ -178,6 +190,8 @@ class Replica:
         """Queue a write for the next batch, or reject it."""
         if self.stopped:
             write.reply.rejected(ErrorCode.SHUTTING_DOWN, "the node is shutting down")
+        elif self.node.is_stuck and self.leads and write.kind is CommandKind.KEEP_DATA:
+            self.batcher.propose_directly(write)
         elif self.suspended and self.leads:
             write.reply.rejected(ErrorCode.SHUTTING_DOWN, self.suspended)
         elif not self.leads:
@@ -261,7 +275,7 @@ class Replica:
         if ready.install is not None:
             self.io.install(ready.install)
         for peer in ready.snapshots_needed:
-            if self._is_outvoted:
+            if self.health is Health.DAMAGED:
                 # This node's data is wrong, so it has no valid snapshot to send. Step down, because
                 # its own repair may depend on that peer.
                 self.node.step_down()
@@ -397,16 +411,17 @@ class Replica:
         self.reads.expire(now)
         if self.is_in_long_replay:
             self.reads.reject_forwardable()
+        elif self.suspended:
+            self.reads.stop(self.suspended)
         self.scheduler.expire(now)
 
-    def suspend(self, reason: str, *, is_outvoted: bool = False) -> None:
+    def suspend(self, reason: str, health: Health = Health.STUCK) -> None:
         """Stop applying entries and serving requests, because the database is unusable.
 
-        The node continues to vote and to store entries. A suspended leader does not step down.
+        The node continues to vote and to store entries.
         """
-        self.suspended, self._applying = reason, True
-        self._is_outvoted = is_outvoted
-        self.node.can_apply = False
+        self.suspended, self.health, self._applying = reason, health, True
+        self.node.is_stuck = health is not Health.REOPENING
         self.scheduler.reset(reason)
         self.batcher.abort(ErrorCode.NOT_LEADER, not_leader(NO_NODE))
         self.writes.leadership_lost(NO_NODE)
@@ -417,9 +432,8 @@ class Replica:
 
         Entries that the repaired database already contains are skipped.
         """
-        self.suspended, self._applying = "", False
-        self._is_outvoted = False
-        self.node.can_apply = True
+        self.suspended, self.health, self._applying = "", Health.HEALTHY, False
+        self.node.is_stuck = False
         self.node.apply_again(after=self.io.machine.received.index)
 
     def stop(self) -> None:

@@ -430,6 +430,8 @@ class PendingReads:
 
         This node has applied every entry that was committed before that time.
         """
+        self.last_grant = (0, 0)
+        """The request time and the index of the latest read index that was granted."""
         self._caught_up_later: deque[tuple[int, int]] = deque()
         """The (read index, request time) pairs whose index is not applied yet, in index order."""
 
@@ -530,6 +532,7 @@ class PendingReads:
             read.index = max(read.index, index)
             if read.observer is not None:
                 read.observer.reached(RequestStage.GRANTED, index)
+        self.last_grant = requested_at, index
         # `index` covers every entry that was committed when the request was made.
         if index <= self._node.log.applied:
             self.caught_up_at_ms = max(self.caught_up_at_ms or requested_at, requested_at)
@@ -613,3 +616,4 @@ class PendingReads:
                 read.reply.rejected(ErrorCode.SHUTTING_DOWN, reason)
             reads.clear()
         self._in_flight = 0
+        self._caught_up_later.clear()

@@ -31,7 +31,7 @@ from raftsql.raft.node import Node
 from raftsql.replica.database_file import open_machine
 from raftsql.replica.readers import Readers
 from raftsql.replica.shared_database import SharedDatabase
-from raftsql.storage.datadir import DataDir, Identity
+from raftsql.storage.datadir import DataDir, Identity, RepairRecord
 from raftsql.storage.errors import REPLACE_THE_NODE, JournalLost, StorageError
 from raftsql.storage.files import Files
 from raftsql.storage.journal import Journal
@@ -48,12 +48,16 @@ class Stores(msgspec.Struct):
     journal: Journal
     machine: StateMachine
     readers: Readers
+    repair_record: RepairRecord
     shared: SharedDatabase | None = None
     """The access of other processes to the database, or None if local reads are disabled."""
 
     @property
     def database(self) -> Path:
         return self.datadir.database
+
+    def save_repair_record(self) -> None:
+        self.datadir.write_repair_record(self.repair_record)
 
 
 def open_stores(datadir: DataDir, files: Files, shared: SharedDatabase | None = None) -> Stores:
@@ -69,7 +73,8 @@ def open_stores(datadir: DataDir, files: Files, shared: SharedDatabase | None = 
         datadir.remove_install_marker(installed)
     if shared is not None:
         shared.database_opened()
-    return Stores(datadir, journal, machine, open_readers(datadir.database, machine), shared)
+    readers = open_readers(datadir.database, machine)
+    return Stores(datadir, journal, machine, readers, datadir.read_repair_record(), shared)
 
 
 def open_readers(database: Path, machine: StateMachine) -> Readers:

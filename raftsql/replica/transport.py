@@ -11,7 +11,7 @@ from typing import NamedTuple, Protocol
 from raftsql.raft.messages import Envelope, NodeId
 from raftsql.raft.ready import RoleChange
 from raftsql.replica.install import FetchedSnapshot
-from raftsql.replica.repair import RepairStatus, Report
+from raftsql.replica.repair import RepairStatus
 from raftsql.sql.commands import Restore
 
 
@@ -31,14 +31,8 @@ class PeerFiles(Protocol):
     async def snapshot(self, node: NodeId, index: int) -> FetchedSnapshot:
         """Fetch a snapshot that includes entry `index` from a node, or raise `FileMissing`."""
 
-    async def repair_status(self, node: NodeId, index: int) -> RepairStatus | None:
-        """Ask `node` for its status regarding a divergence at `index`.
-
-        Return None if unreachable.
-        """
-
-    def report_later(self, node: NodeId, report: Report, /) -> None:
-        """Send `report` to `node` in the background."""
+    async def repair_status(self, node: NodeId) -> RepairStatus | None:
+        """Return the state of a node's database, or None if the node is unreachable."""
 
 
 class Release(NamedTuple):
@@ -64,6 +58,3 @@ class Transport(Protocol):
 
     def membership_changed(self) -> None:
         """Handle a membership that was just appended to the log or just committed."""
-
-    async def hand_over(self) -> None:
-        """Transfer leadership to another voter, if a suitable voter exists."""

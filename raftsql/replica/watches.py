@@ -108,6 +108,8 @@ class Watches:
         Only the leader can start or extend the recording of changes. Also, only the leader can
         decide that a position beyond the end of this node's log is invalid.
         """
+        if self._replica.suspended:
+            return True
         watched, machine = self._watched, self._stores.machine
         if since is None or watched.until_ms - machine.clock_ms < RETENTION_MS // 2:
             return True
@@ -123,7 +125,9 @@ class Watches:
         if len(self.waiting) >= MAX_WAITING_POLLS:
             poll.reply.rejected(ErrorCode.OVERLOADED, "too many clients are watching on this node")
             return
-        if self._replica.leads and self.needs_leader(poll.since):
+        if self._replica.suspended:
+            poll.reply.rejected(ErrorCode.SHUTTING_DOWN, self._replica.suspended)
+        elif self._replica.leads and self.needs_leader(poll.since):
             # A position beyond this node's log may come from a newer leader. Commit a command to
             # confirm that this node still leads before the position is rejected.
             if poll.since is not None and self._watched.until_ms and not self._is_ahead(poll.since):
@@ -161,7 +165,12 @@ class Watches:
         """Drop cancelled polls. Respond to each expired poll with its position and no changes."""
         if not self.waiting:
             return
-        due = [poll for poll in self.waiting if poll.cancelled or poll.deadline_ms <= now_ms]
+        due = [
+            poll
+            for poll in self.waiting
+            # After a suspension, the client's next poll is forwarded to the leader.
+            if poll.cancelled or poll.deadline_ms <= now_ms or self._replica.suspended
+        ]
         for poll in due:
             self.waiting.remove(poll)
             if not poll.cancelled:

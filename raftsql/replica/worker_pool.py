@@ -24,7 +24,6 @@ from typing import Final, Protocol, assert_never
 import apsw
 
 from raftsql.engine import read_worker
-from raftsql.engine.errors import StateMachineStopped
 from raftsql.engine.read_set import ReadSet, RecordedRead
 from raftsql.engine.read_worker import Corrupted, Request, Response, Rows, Unavailable
 from raftsql.engine.reader import MAX_PAGE_ROWS, Page, ReadBusy, ServerCursor
@@ -172,8 +171,8 @@ class WorkerPool:
     ) -> None:
         """Create a pool with no workers.
 
-        `start_worker` starts a worker or raises `ReadBusy`. `fail` stops the node after a fatal
-        error.
+        `start_worker` starts a worker or raises `ReadBusy`. `fail` is called if the database file
+        is corrupted.
         """
         self._start_worker = start_worker
         self._access = access
@@ -335,8 +334,8 @@ class WorkerPool:
         if not response.is_usable:
             self._lose_worker(snapshot, "an earlier query ran out of memory or disk space")
         match outcome:
-            case Corrupted(message):
-                self._fail(StateMachineStopped(message))
+            case Corrupted():
+                self._fail(outcome.error())
                 if job.kill_at_ms is None:
                     self._reject(job, ErrorCode.SHUTTING_DOWN, "the node is shutting down")
             case _ if job.kill_at_ms is not None:

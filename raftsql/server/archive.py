@@ -39,7 +39,7 @@ import msgspec
 
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.connection import ConnectionKind, open_connection
-from raftsql.engine.errors import BuildMismatch, StateMachineStopped
+from raftsql.engine.errors import Diverged, StateMachineStopped
 from raftsql.engine.headers import COMMAND, HEADER_BYTES, header_of
 from raftsql.engine.restore import header_problem
 from raftsql.engine.snapshot import FILE_HEADER_BYTES
@@ -555,15 +555,9 @@ class Archive:
                     raise _UnusableBaseBackup(
                         f"{base.name} was renamed: it is a backup at entry {machine.applied.index}"
                     )
-                machine.verified_index = base.last  # Report only the writes that are replayed here.
                 for segment in segments:
                     progress(f"applying entry {segment.first} of {last}")
                     self._apply(machine, segment, last)
-                if machine.has_unverified_writes:
-                    log.warning(
-                        "some writes were executed by another build. They had the same results"
-                        " here, but computed values may differ (docs/operations/upgrade.md)"
-                    )
         except StateMachineStopped as error:
             raise ArchiveError(f"cannot replay the entries after {base.last}: {error}") from error
         # Leaving WAL mode checkpoints the rest of the WAL into the database file.
@@ -581,11 +575,12 @@ class Archive:
         while entries:
             try:
                 entries = entries[len(machine.apply(entries)) :]
-            except BuildMismatch as error:
+            except Diverged as error:
+                index = machine.applied.index
                 raise ArchiveError(
-                    f"{error}. Install the release with the build that executed the entry (`raftsql"
-                    " version` shows the build), or restore the point before the entry with"
-                    f" --entry {machine.applied.index}"
+                    f"cannot replay entry {index + 1}: {error}. If the cluster was upgraded, use"
+                    " the release that executed the entry. Otherwise restore a point after the"
+                    f" next base backup, or the point before the entry with --entry {index}"
                 ) from error
             if find_restore(entries[:1]) is not None:
                 raise ArchiveError(

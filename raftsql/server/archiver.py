@@ -345,7 +345,9 @@ class Archiver:
     def _is_base_due(self) -> bool:
         if not self._term:
             return False  # The destination has not been listed yet.
-        if self._base < max(self._start, self._replica_loop.repair.differed_at) or not self._base:
+        replica_loop = self._replica_loop
+        repaired_at = max(replica_loop.repair.differed_at, replica_loop.machine.kept_index)
+        if self._base < max(self._start, repaired_at) or not self._base:
             return True
         if self._since_bytes > max(BASE_BYTES, self._base_bytes // 4):
             return True

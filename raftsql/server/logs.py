@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 
 import apsw
 
-from raftsql.engine.errors import DatabaseCorrupted, Diverged
+from raftsql.engine.errors import DatabaseCorrupted
 from raftsql.raft.follower import LogLost
 from raftsql.replica.stores import DatabaseBehind
 from raftsql.storage.errors import CorruptJournal, JournalLost
@@ -86,7 +86,6 @@ UNRECOVERABLE_ERRORS: Final = (
     LogLost,
     DatabaseBehind,
     DatabaseCorrupted,
-    Diverged,
 )
 """Errors that indicate possible data loss. The node must be replaced instead of restarted."""
 

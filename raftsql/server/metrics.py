@@ -95,18 +95,10 @@ METRICS: Final = (
     Spec("snapshots_failed_total", COUNTER, "Number of snapshots that could not be delivered"),
     Spec("snapshots_installed_total", COUNTER, "Number of snapshots installed on this node"),
     Spec("snapshots_in_flight", GAUGE, "Number of snapshots that are being sent"),
-    Spec("repairing", GAUGE, "1 if the node has stopped serving requests to repair its database"),
+    Spec("repairing", GAUGE, "1 if the node has stopped applying entries to repair its database"),
     Spec("repairs_total", COUNTER, "Number of database repairs that the node has started"),
     Spec(
-        "repair_waiting_for_majority",
-        GAUGE,
-        "1 if the node has diverged and no majority of voters agrees on a checksum",
-    ),
-    Spec(
-        "unverified_writes",
-        GAUGE,
-        "1 if the node has replayed a write of another build since all members were last found to"
-        " be equal",
+        "repair_blocked", GAUGE, "1 if the node's repair is waiting for a majority or an operator"
     ),
     Spec(
         "clock_offset_seconds",
@@ -303,8 +295,7 @@ def _replica_values(replica_loop: ReplicaLoop, status: NodeStatus) -> dict[str, 
         "log_clock_ahead_seconds": max(
             0, (replica_loop.machine.clock_ms - replica_loop.clock.now_ms()) / 1000
         ),
-        "repair_waiting_for_majority": replica_loop.repair.awaits_majority,
-        "unverified_writes": status.unverified_writes,
+        "repair_blocked": bool(replica_loop.repair.blocked_by),
         "transactions_timed_out": scheduler.timed_out,
         "concurrent_transactions_open": scheduler.concurrent_count,
         "concurrent_commits": scheduler.concurrency.commits,

@@ -31,7 +31,7 @@ from raftsql.net.dialer import Dialer, host_and_port
 from raftsql.net.file_transfer import FileTransfer
 from raftsql.net.grpc_server import CLIENT_OPTIONS, NODE_OPTIONS, GrpcServer
 from raftsql.net.idempotency import IdempotencyKeys
-from raftsql.net.leader_proxy import ProposalFailed, catch_up
+from raftsql.net.leader_proxy import ProposalFailed, catch_up, until
 from raftsql.net.listener import Connection, Listener, PortKind
 from raftsql.net.peer_service import PeerService
 from raftsql.net.secret import ClusterSecret
@@ -39,7 +39,7 @@ from raftsql.net.tls import HTTP2, CertificateFileError, Certificates
 from raftsql.net.users_service import UsersService
 from raftsql.raft import membership
 from raftsql.raft.config import Config
-from raftsql.raft.messages import NodeId
+from raftsql.raft.messages import NO_NODE, NodeId
 from raftsql.replica.compaction import LogLimits
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.replica.shared_database import SharedDatabase, stop_sharing
@@ -51,7 +51,7 @@ from raftsql.server.logs import ExitContext, LogContext
 from raftsql.server.peers import Peers
 from raftsql.server.settings import ServeSettings, group_id, is_loopback, requires_login
 from raftsql.server.status import describe
-from raftsql.server.upgrades import track_cluster_version, verify_other_builds
+from raftsql.server.upgrades import track_cluster_version
 from raftsql.sql.classify import Mode
 from raftsql.storage.datadir import DataDir
 from raftsql.storage.files import Files
@@ -190,7 +190,7 @@ class NodeServer:
         self.peers.start(replica_loop, self.file_transfer)
         self.admin.attach(replica_loop, self.file_transfer, Mode(settings.mode))
         self.audit.node = me.node
-        access = partial(attrgetter("machine.access"), stores)
+        access = partial(attrgetter("access"), replica_loop.repair)
         self.authenticator.attach(
             access,
             partial(_catch_up, replica_loop),
@@ -204,8 +204,6 @@ class NodeServer:
         self._restart_archiver(replica_loop)
         self._spawn(self._verify_periodically(replica_loop))
         self._spawn(track_cluster_version(replica_loop))
-        verify = partial(self.admin.verify, VERIFY_TIMEOUT_SECONDS, throttled=True)
-        self._spawn(verify_other_builds(replica_loop, verify))
         if me.dialer.secret.is_rotating:
             self._spawn(self.users.reencrypt_passwords())
         if me.dialer.certificates is None and not is_loopback(settings.listen):
@@ -380,8 +378,22 @@ class NodeServer:
 
 
 async def _catch_up(replica_loop: ReplicaLoop) -> None:
-    with suppress(ProposalFailed):
-        await catch_up(replica_loop, CATCH_UP_SECONDS)
+    """Wait, with a timeout, until this node knows of all acknowledged changes to the users."""
+    if not replica_loop.node.is_stuck:
+        with suppress(ProposalFailed):
+            await catch_up(replica_loop, CATCH_UP_SECONDS)
+        return
+    reads, repair, now_ms = replica_loop.replica.reads, replica_loop.repair, replica_loop.now_ms()
+
+    def has_read_log() -> bool:
+        requested_ms, index = reads.last_grant
+        if requested_ms <= now_ms:
+            reads.refresh_commit_index()
+            replica_loop.wake()
+            return replica_loop.node.leader == NO_NODE
+        return repair.read_ahead() and replica_loop.node.log.committed >= index
+
+    await until(has_read_log, CATCH_UP_SECONDS)
 
 
 @lru_cache(maxsize=1)

@@ -50,6 +50,7 @@ class MemberStatus(Struct):
     version: str | None
     fingerprint: str | None
     max_cluster_version: int | None
+    stuck: bool | None = None
 
 
 class WriteLockHolder(Struct):
@@ -117,7 +118,6 @@ class NodeStatus(Struct, kw_only=True):
     archive: dict[str, Any] | None = None
     last_verify: dict[str, Any] | None = None
     cluster_version: int = 0
-    unverified_writes: bool = False
     passwords_to_reencrypt: int = 0
 
 
@@ -181,7 +181,6 @@ def replica_status(replica_loop: ReplicaLoop, address: str) -> NodeStatus:
         members=member_statuses(replica_loop, status),
         removed=list(status.membership.removed),
         cluster_version=stores.machine.cluster.version,
-        unverified_writes=stores.machine.has_unverified_writes,
     )
 
 
@@ -204,6 +203,7 @@ def member_statuses(replica_loop: ReplicaLoop, status: Status) -> list[MemberSta
                 version=release and release.version,
                 fingerprint=release and release.fingerprint,
                 max_cluster_version=release and release.max_cluster_version,
+                stuck=replica_loop.node.is_stuck if is_self else peer and peer.is_stuck,
             )
         )
     return members

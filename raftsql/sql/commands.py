@@ -79,6 +79,9 @@ class CommandKind(IntEnum):
     """Follows the chunks of a write that was rolled back. There is no body."""
     CLUSTER_STATE = 16
     """Raises the cluster version. The body is a `ClusterState`."""
+    KEEP_DATA = 17
+    """An operator's choice of the node whose data the cluster keeps. The body is the node's ID.
+    Every other node must replace its database with a snapshot that includes this entry."""
 
 
 MAX_CLUSTER_VERSION: Final = 1
@@ -105,7 +108,13 @@ THROTTLED: Final = b"gently"
 between steps to limit the load."""
 
 _VISIBLE: Final = frozenset(
-    {CommandKind.WRITE, CommandKind.CHUNKED_WRITE, CommandKind.VACUUM, CommandKind.RESTORE}
+    {
+        CommandKind.WRITE,
+        CommandKind.CHUNKED_WRITE,
+        CommandKind.VACUUM,
+        CommandKind.RESTORE,
+        CommandKind.KEEP_DATA,
+    }
 )
 """The command kinds whose effects are visible to SQL statements."""
 

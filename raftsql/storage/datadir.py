@@ -13,6 +13,7 @@ first, atomically, and a directory without that file is never opened.
     restores/       database files uploaded for a restore
     snapshots/      snapshots being sent to or received from other nodes
     installing      the position of the snapshot that is being installed
+    repair          what the node must remember about failed entries and repairs
     database.db     the SQLite database, with its WAL files and a hard link to the WAL
     local-reads     the status that applications check before they read the database directly
     replaced-N.db   databases that a repair has replaced, kept for inspection
@@ -52,6 +53,17 @@ class Identity(msgspec.Struct, frozen=True):
     format: int = FORMAT
 
 
+class RepairRecord(msgspec.Struct):
+    """The log indexes that repairs must remember across restarts (see `replica/repair.py`)."""
+
+    failed: int = 0
+    """The end of the last batch of committed entries that the database failed to apply."""
+    copied: int = 0
+    """The last entry of the latest snapshot that replaced the database."""
+    keep_until: int = 0
+    """The KEEP_DATA entry up to which the database replays writes without comparing results."""
+
+
 class DataDir:
     """A data directory that this process has locked. Use `create` or `open` to get an instance."""
 
@@ -65,6 +77,7 @@ class DataDir:
         self._address = directory / "address"
         self._lease = directory / "lease"
         self._installing = directory / "installing"
+        self._repair = directory / "repair"
         self._files = files
         self._lock = lock
 
@@ -121,6 +134,17 @@ class DataDir:
         """Remove the install marker for `position`. A marker for a later snapshot is kept."""
         if self.read_install_marker() == position:
             self._files.unlink(self._installing)
+
+    def read_repair_record(self) -> RepairRecord:
+        if not self._files.exists(self._repair):
+            return RepairRecord()
+        try:
+            return msgspec.convert(read_metadata(self._files, self._repair), RepairRecord)
+        except CorruptMetadata as error:
+            raise DataDirError(f"{error}. Delete the file and restart the node") from error
+
+    def write_repair_record(self, record: RepairRecord) -> None:
+        write_metadata(self._files, self._repair, asdict(record))
 
     def read_address(self) -> str:
         """Return the node's last address, or an empty string."""

@@ -19,6 +19,7 @@ from pyrage.x25519 import Identity
 import raftsql
 from tests.docs.markdown import ROOT
 from tests.docs.session import PEER_PORT_OFFSET, Session
+from tests.support.admin_cluster import modify_offline
 from tests.support.archive import write_key_file
 from tests.support.nodes import launch, wait_until, wait_until_archived
 from tests.support.ports import consecutive_free_ports
@@ -219,6 +220,22 @@ def replaced_machine(session: Session) -> None:
     session.hooks["systemctl stop"] = lambda *_: None
 
 
+def stuck_followers(session: Session) -> None:
+    """Start a cluster, and edit the leader's file so that both followers get stuck."""
+    machines = running_machines(session)
+    session.run("raftsql transfer 1")
+    modify_offline(session.directory / machines.directories[1], "DELETE FROM account")
+    session.run("raftsql -c 'UPDATE account SET cents = cents + 1'")
+
+    def is_blocked(number: int) -> bool:
+        return "is blocked" in str(session.status(f"10.0.0.{number}:4001")["repair_reason"])
+
+    wait_until(lambda: is_blocked(2) and is_blocked(3), "a blocked repair")
+    session.hooks["raftsql repair --url"] = lambda _, line: session.finish(
+        line, expect_failure=True
+    )
+
+
 def deleted_accounts(session: Session) -> None:
     """Start a cluster, and delete rows by mistake just before the page runs `raftsql history`."""
     machines = running_machines(session)
@@ -396,6 +413,7 @@ SETUP: dict[str, Callable[[Session], object]] = {
     "docs/operations/runbooks/deleted-rows.md": deleted_customers,
     "docs/operations/runbooks/replace-node.md": replaced_machine,
     "docs/operations/runbooks/corrupted-node.md": running_machines,
+    "docs/operations/runbooks/divergence.md": stuck_followers,
     "docs/operations/runbooks/lost-quorum.md": running_machines,
     "docs/guides/grpc.md": copy_proto_file,
     "docs/operations/security.md": SecureMachines,

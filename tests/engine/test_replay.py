@@ -12,12 +12,12 @@ import apsw
 import pytest
 
 from raftsql.engine import changed_rows
+from raftsql.engine.apply import NOT_APPLIED
 from raftsql.engine.authorizer import Authorizer
 from raftsql.engine.compiler import Compiler
 from raftsql.engine.connection import ConnectionKind, open_connection
 from raftsql.engine.errors import Diverged, Interrupted, StateMachineStopped, is_repairable
 from raftsql.engine.statements import Statements
-from raftsql.engine.system_tables import OutvotedLeader
 from raftsql.engine.transaction import ABORTED
 from raftsql.raft.messages import Entry
 from raftsql.sql.access import AddUser, Grant, Role
@@ -352,17 +352,33 @@ def test_last_insert_rowid_after_fts4_write_does_not_depend_on_statement_cache(
     assert isinstance(follower.apply(harness.log.entries[-1]), Done)
 
 
-def outvote_leader(follower: Harness) -> None:
-    follower.machine.record_outvoted(OutvotedLeader(follower.machine.applied.term, b"checksum"))
-    follower.reopen()
+def keep_data(leader: Harness, follower: Harness) -> list[bytes | None]:
+    """Choose the follower's data, and return its results for the writes that it had not applied."""
+    choice = leader.log.append(CommandKind.KEEP_DATA, 2)
+    entries = leader.log.entries[follower.machine.applied.index :]
+    results = follower.machine.apply(entries, node=2, keep_until=choice.index)
+    assert follower.machine.kept_index == choice.index
+    return results[:-1]
 
 
-def test_results_of_outvoted_leader_are_not_compared(harness: Harness, follower: Harness) -> None:
+def test_only_chosen_node_applies_choice(harness: Harness, follower: Harness) -> None:
+    choice = harness.log.append(CommandKind.KEEP_DATA, 1)
+    with pytest.raises(Diverged):
+        follower.machine.apply([choice], node=2)
+    harness.machine.apply([choice], node=1)
+    harness.reopen()
+    assert harness.machine.kept_index == choice.index
+
+
+def test_chosen_node_does_not_compare_results(harness: Harness, follower: Harness) -> None:
     corrupt(follower, GAIN_ROW)
-    outvote_leader(follower)
-    assert follower.apply(write(harness, "UPDATE t SET b = 0")) == Done(2, 0)
+    write(harness, "UPDATE t SET b = 0")
+    keep_data(harness, follower)
+    assert follower.rows("SELECT count(*) FROM t WHERE b = 0") == [(3,)]
+    assert not follower.machine.discarded
 
 
+@pytest.mark.parametrize("interactive", [False, True], ids=["autocommit", "transaction"])
 @pytest.mark.parametrize(
     ("corruption", "sql"),
     [
@@ -372,15 +388,23 @@ def test_results_of_outvoted_leader_are_not_compared(harness: Harness, follower:
     ],
     ids=["foreign key", "unique constraint", "rollback"],
 )
-def test_write_of_outvoted_leader_is_never_discarded(
-    harness: Harness, follower: Harness, corruption: str, sql: str
+def test_chosen_node_discards_only_the_write_that_fails(
+    harness: Harness, follower: Harness, corruption: str, sql: str, interactive: bool
 ) -> None:
     corrupt(follower, corruption)
-    outvote_leader(follower)
-    with pytest.raises(Diverged):
-        follower.apply(write(harness, sql))
-    follower.reopen()
-    assert follower.machine.applied.index == 1
+    write(harness, "INSERT INTO other VALUES (1)")
+    failing = write(harness, sql, interactive=interactive)
+    write(harness, "INSERT INTO other VALUES (2)")
+    assert [result == NOT_APPLIED for result in keep_data(harness, follower)] == [
+        False,
+        True,
+        False,
+    ]
+    assert follower.machine.discarded == [failing.index]
+    assert follower.rows("SELECT count(*) FROM other UNION ALL SELECT count(*) FROM child") == [
+        (2,),
+        (0,),
+    ]
 
 
 @pytest.mark.parametrize("code", [apsw.SQLITE_FULL, apsw.SQLITE_NOMEM])

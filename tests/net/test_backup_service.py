@@ -142,7 +142,7 @@ def test_leader_is_reference_without_majority() -> None:
     assert not report["majority"]
 
 
-def test_learners_cannot_outvote_voter() -> None:
+def test_learners_do_not_count_toward_majority() -> None:
     report = comparison_report(
         node_checksums(checksum_with(t=1), checksum_with(t=2), checksum_with(t=2)),
         voters=[1],

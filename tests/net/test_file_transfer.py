@@ -180,7 +180,7 @@ async def test_stopped_node_is_unreachable(
 
 async def test_removed_node_has_no_repair_status(tmp_path: Path) -> None:
     async with SingleNode(tmp_path / "data") as solo:
-        assert await FileTransfer(me(1), solo.replica_loop).repair_status(7, 1) is None
+        assert await FileTransfer(me(1), solo.replica_loop).repair_status(7) is None
 
 
 async def test_transfers_checksum(pair: tuple[SingleNode, SingleNode, str]) -> None:

@@ -22,7 +22,7 @@ VALUES = {
     ),
     **dict.fromkeys(("hint", "last"), POSITIONS),
     **dict.fromkeys(
-        ("pre", "forced", "granted", "lease", "is_behind", "low_on_disk"), st.booleans()
+        ("pre", "forced", "granted", "lease", "is_behind", "low_on_disk", "is_stuck"), st.booleans()
     ),
 }
 BODIES = st.lists(

@@ -23,7 +23,6 @@ from raftsql.raft.membership import AddMember
 from raftsql.replica import file_store
 from raftsql.replica.compaction import LogLimits
 from raftsql.replica.loop import ReplicaLoop
-from raftsql.replica.repair import Divergence
 from raftsql.replica.stores import open_stores
 from raftsql.storage.datadir import DataDir, Identity
 from raftsql.storage.files import Files
@@ -135,10 +134,10 @@ async def test_install_discards_checksums_of_old_database(pair: LeaderAndFollowe
     assert not checksums.known(0)
 
 
-async def test_node_that_awaits_majority_rejects_snapshot_from_leader(
+async def test_stuck_node_rejects_snapshot_from_leader(
     pair: LeaderAndFollower,
 ) -> None:
-    pair.follower.repair.fault = Divergence("injected", 1, term=1, is_other_build=False)
+    pair.follower.stores.repair_record.failed = 1
     assert await pair.install(await pair.sender.copy())
     assert pair.follower.node.installing is None
     assert pair.follower.machine.applied.index == 0

@@ -130,6 +130,13 @@ class Drill:
         assert commands[1] == f"mv {self.victim.directory} {self.victim.directory}.corrupted"
         assert "corrupted-node.md" in lines[1]
 
+    def assert_repairs_itself(self) -> None:
+        """Assert that the node copies another node's database, and keeps its own file."""
+        wait_until(lambda: "repair finished" in self.victim.output(), "the repair")
+        assert "does not match its checksum" in self.victim.output()
+        assert (self.victim.directory / "replaced-1.db").exists()
+        assert raftsql("verify", "--url", self.victim.address).returncode == 0
+
     def repair(self) -> None:
         """Run the runbook's commands, and assert that all nodes are identical afterward."""
         self._operator.run_all(block(RUNBOOK, "raftsql remove 3"))
@@ -158,11 +165,7 @@ def test_running_node_detects_corrupted_page(cluster: Cluster, leads: bool) -> N
         # Checkpoint, so that the row is in the database file as well as the WAL.
         assert raftsql("snapshot", "--url", victim.address).returncode == 0
         assert corrupt_row(victim, CORRUPTED_ROW) >= 2
-        drill.assert_exits(
-            "the database is corrupted", str(victim.directory / "database.db"),
-            "does not match its checksum",
-        )  # fmt: skip
-        drill.repair()
+        drill.assert_repairs_itself()
         checker.wait_for_progress(wait_until)
     assert checker.wrong == []
 
@@ -182,8 +185,7 @@ def test_verify_detects_page_corrupted_while_node_was_stopped(cluster: Cluster) 
     assert result.returncode == 1, result.stderr
     assert f"node {drill.number} is CORRUPTED" in result.stdout
     assert str(victim.directory / "database.db") in result.stdout
-    drill.assert_exits("the database is corrupted", str(victim.directory / "database.db"))
-    drill.repair()
+    drill.assert_repairs_itself()
     assert checker.wrong == []
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import raftsql
-from tests.operations.test_repair import dispute, is_repaired
+from tests.operations.test_repair import FaultyCluster
 from tests.support.admin_cluster import AdminCluster, query_file
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(150)]
@@ -113,11 +113,13 @@ def test_external_reader_may_stay_connected_during_restore(
 
 
 def test_node_that_waits_for_repair_keeps_its_file_lock(tmp_path: Path) -> None:
-    with AdminCluster(tmp_path / "nodes", 3) as nodes:
-        corrupt, waiting, stopped = dispute(nodes)
-        assert_external_read_keeps_wal(database(nodes, waiting))
-        nodes.start(stopped)
-        nodes.wait_until(lambda: is_repaired(nodes, corrupt), "the repair")
+    with FaultyCluster(tmp_path, 2) as nodes:
+        leader, stuck = nodes.roles()
+        nodes.diverge({stuck: 1})
+        nodes.wait_until_blocked(stuck)
+        assert_external_read_keeps_wal(database(nodes, stuck))
+        nodes.keep(leader)
+        nodes.assert_healthy()
 
 
 @pytest.mark.parametrize("autocommit", [True, False], ids=["autocommit", "transaction"])

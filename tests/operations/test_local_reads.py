@@ -126,7 +126,7 @@ def test_node_evicts_stuck_reader(cluster):
                 busy.rollback()
                 busy.execute("BEGIN CONCURRENT")
                 busy.execute(QUERY).fetchall()
-            return "repair finished" in node.output()
+            return "reopened the database" in node.output()
 
         started.wait(30)
         try:

@@ -1,244 +1,317 @@
-"""Automatic repair of a node that has diverged or cannot apply an entry, with real processes."""
+"""Nodes that can't replay an entry, and their repair by a majority or by `raftsql repair`."""
 
 from __future__ import annotations
 
+import json
 import threading
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
+import grpc
 import pytest
 
 import raftsql
 from raftsql.engine.connection import ConnectionKind, open_connection
-from raftsql_proto import admin_pb2
+from raftsql_proto import admin_pb2, database_pb2
+from raftsql_proto.database_pb2_grpc import DatabaseStub
+from tests.http.client import Client
 from tests.support.admin_cluster import AdminCluster, modify_offline, query_file
-from tests.support.nodes import call_admin
+from tests.support.nodes import PROGRAM, call_admin
 from tests.support.nodes import raftsql as run_raftsql
+from tests.support.ports import free_ports
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(150)]
 
-
-def load(connection: Any) -> None:
-    connection.execute("CREATE TABLE account(id INTEGER PRIMARY KEY, balance INTEGER)")
-    connection.executemany("INSERT INTO account VALUES (?, ?)", [(n, 100) for n in range(200)])
-
-
-def diverge(nodes: AdminCluster, diverged: int, sql: str) -> None:
-    """Make a node diverge by modifying its database while it is stopped."""
-    nodes.wait_until_caught_up(diverged)
-    nodes.stop(diverged)
-    modify_offline(nodes.data(diverged), sql)
-    nodes.start(diverged)
-    nodes.wait_until_caught_up(diverged)
+ALL = (1, 2, 3)
+COUNT = "SELECT count(*) FROM notes"
+INSERT = "INSERT INTO notes VALUES (0)"
+DIVERGE = "INSERT INTO sines SELECT 1 FROM accounts WHERE id <= sin(1)"
 
 
-def update_balances(nodes: AdminCluster, where: str) -> int:
-    """Update the balances that match `where`, and return the row count.
+class FaultyCluster(AdminCluster):
+    """A cluster of `faulty_node` processes that serve SQL over HTTP too."""
 
-    A node with diverged data computes a different row count.
-    """
-    connection = raftsql.connect(nodes.url, timeout=40.0)
-    try:
-        count = connection.execute(f"UPDATE account SET balance = balance + 1 WHERE {where}")
-        connection.commit()
-        return int(count.rowcount)
-    finally:
-        connection.close()
+    program = (*PROGRAM[:2], "tests.operations.faulty_node")
+
+    def __init__(self, directory: Path, count: int = 3, *flags: str) -> None:
+        super().__init__(directory / "nodes", count, *flags)
+        self.http = [f"127.0.0.1:{port}" for port in free_ports(count)]
+        self.notes = 0
+        """The number of acknowledged inserts into the table `notes`."""
+
+    def __enter__(self) -> FaultyCluster:
+        super().__enter__()
+        self.execute("CREATE TABLE notes(x)")
+        self.execute("CREATE TABLE sines(x)")
+        self.execute("CREATE TABLE accounts(id INTEGER PRIMARY KEY, balance)")
+        self.execute("INSERT INTO accounts SELECT value, 100 FROM json_each('[0,1,2,3,4,5,6,7]')")
+        return self
+
+    def command(self, number: int) -> list[str]:
+        return [*super().command(number), "--http", self.http[number - 1], "--http-sql"]
+
+    def execute(self, sql: str) -> list[Any]:
+        with closing(raftsql.connect(self.url, autocommit=True, timeout=40.0)) as connection:
+            return connection.execute(sql).fetchall()
+
+    def roles(self) -> tuple[int, ...]:
+        """Return the leader, followed by the other nodes."""
+        leader = self.leader()
+        return leader, *(number for number in self.processes if number != leader)
+
+    def diverge(self, sines: dict[int, int]) -> None:
+        """Run a write that inserts `sines[node]` more rows on these nodes than on the others."""
+        for number, sine in sines.items():
+            self.data(number).with_suffix(".sine").write_text(str(sine))
+        self.execute(DIVERGE)
+
+    def edit_and_lead(self, sql: str) -> tuple[int, ...]:
+        """Edit a follower's file, and make that node the leader. Return `roles`."""
+        edited = self.follower()
+        edit(self, edited, sql)
+        assert self.run("transfer", str(edited)).code == 0
+        self.wait_until(lambda: self.leader() == edited, "the edited node to lead")
+        return self.roles()
+
+    def wait_until_blocked(self, *numbers: int) -> None:
+        def is_blocked(number: int) -> bool:
+            return "is blocked" in str(self.status(number).get("repair_reason"))
+
+        self.wait_until(lambda: all(map(is_blocked, numbers)), "a blocked repair")
+
+    def replaced(self) -> set[int]:
+        """Return the nodes whose database has been replaced."""
+        return {number for number in self.processes if any(self.data(number).glob("replaced-*"))}
+
+    def stored(self, number: int, sql: str) -> Any:
+        """Run a query on a node's own file."""
+        path = self.data(number) / "database.db"
+        with closing(open_connection(path, ConnectionKind.READER)) as connection:
+            return connection.execute(sql).get
+
+    def assert_serves(self) -> None:
+        """Write and read through every node's address, with each protocol and consistency level."""
+        for address, http in zip(self.addresses, self.http, strict=True):
+            url = f"raftsql://{address}/"
+            with closing(raftsql.connect(url, timeout=40.0)) as connection:
+                connection.execute(INSERT)
+                connection.commit()
+            Client(http).query(INSERT)
+            with grpc.insecure_channel(address) as channel:
+                stub = DatabaseStub(channel)
+                stub.Execute(database_pb2.ExecuteRequest(sql=INSERT), timeout=40)
+                self.notes += 3
+                (response,) = stub.Query(database_pb2.QueryRequest(sql=COUNT), timeout=40)
+                assert response.rows[0].values[0].integer == self.notes
+            assert Client(http).rows(COUNT) == [[self.notes]]
+            _, result = Client(http).post("/query", {"sql": COUNT, "consistency": "stale"})
+            assert "rows" in result
+            for level in ("quorum", "session", "stale"):
+                with closing(raftsql.connect(url, autocommit=True, consistency=level)) as reader:
+                    assert reader.execute("SELECT count(*) FROM accounts").fetchone()[0] > 0
+
+    def keep(self, number: int) -> dict[str, Any]:
+        result = self.run("repair", "--keep", str(number), "--yes", "--json")
+        assert result.code == 0, result.err
+        report: dict[str, Any] = json.loads(result.out)
+        return report
+
+    def assert_healthy(self) -> None:
+        """Check that the replicas are equal, and have all acknowledged inserts."""
+        for number in self.processes:
+            self.wait_until(partial(is_ready, self, number), f"node {number} to be ready")
+        report = self.verify()
+        assert (report["equal"], report["complete"]) == (True, True)
+        assert {self.stored(number, COUNT) for number in self.processes} == {self.notes}
 
 
-@contextmanager
-def background_writes(nodes: AdminCluster) -> Iterator[list[int]]:
-    """Insert rows in the background.
+def edit(nodes: AdminCluster, number: int, sql: str) -> None:
+    """Modify a node's database while the node is stopped."""
+    nodes.wait_until_caught_up(number)
+    nodes.stop(number)
+    modify_offline(nodes.data(number), sql)
+    nodes.start(number)
+    nodes.wait_until_caught_up(number)
 
-    After each insert, check that all rows inserted so far are visible.
-    """
-    done: list[int] = []
-    wrong: list[Any] = []
-    stop = threading.Event()
 
-    def write() -> None:
-        connection = raftsql.connect(nodes.url, autocommit=True, timeout=40.0)
-        while not stop.is_set():
-            number = 1_000 + len(done)
-            connection.execute("INSERT INTO account VALUES (?, 7)", [number])
-            done.append(number)
-            ((count,),) = connection.execute("SELECT count(*) FROM account WHERE balance = 7")
-            if count != len(done):
-                wrong.append((count, len(done)))
-        connection.close()
-
-    thread = threading.Thread(target=write)
-    thread.start()
-    try:
-        nodes.wait_until(lambda: len(done) > 5, "writes")
-        yield done
-        before = len(done)
-        nodes.wait_until(lambda: len(done) > before + 5, "more writes")
-    finally:
-        stop.set()
-        thread.join(60)
-    assert not wrong
+def is_ready(nodes: AdminCluster, number: int) -> bool:
+    return nodes.status(number).get("ready") is True
 
 
 def is_repaired(nodes: AdminCluster, number: int) -> bool:
-    status = nodes.status(number)
-    return "repair finished" in nodes.log(number) and status.get("ready") is True
+    return "repair finished" in nodes.log(number) and is_ready(nodes, number)
+
+
+@contextmanager
+def background_requests(nodes: FaultyCluster, number: int) -> Iterator[None]:
+    """Write and read through one node's HTTP port, which never redirects a client."""
+    stop, failures, client = threading.Event(), [], Client(nodes.http[number - 1])
+
+    def run() -> None:
+        try:
+            while not stop.wait(0.02):
+                client.query(INSERT)
+                nodes.notes += 1
+                assert client.rows(COUNT) == [[nodes.notes]]
+        except Exception as error:
+            failures.append(error)
+
+    def wait_for_progress() -> None:
+        before = nodes.notes
+        nodes.wait_until(lambda: failures or nodes.notes > before + 2, "more requests")
+
+    thread = threading.Thread(target=run)
+    thread.start()
+    try:
+        wait_for_progress()
+        yield
+        wait_for_progress()
+    finally:
+        stop.set()
+        thread.join(60)
+    assert not failures
+
+
+def test_majority_repairs_follower_that_differs(tmp_path: Path) -> None:
+    with FaultyCluster(tmp_path) as nodes:
+        _, faulty, _ = nodes.roles()
+        with background_requests(nodes, faulty):
+            nodes.diverge({faulty: 1})
+            nodes.wait_until(lambda: is_repaired(nodes, faulty), "the repair")
+        nodes.assert_serves()
+        nodes.assert_healthy()
+        assert nodes.replaced() == {faulty}
+        assert nodes.stored(faulty, "SELECT count(*) FROM sines") == 1
+        assert nodes.run("repair").code == 0
 
 
 @pytest.mark.smoke
-def test_diverged_follower_repairs_itself_under_load(tmp_path: Path) -> None:
-    with AdminCluster(tmp_path / "nodes", 3) as nodes:
-        load(nodes.connect())
-        diverged = nodes.follower()
-        diverge(nodes, diverged, "DELETE FROM account WHERE id = 77")
-        with background_writes(nodes):
-            assert update_balances(nodes, "id < 100") == 100
-            nodes.wait_until(lambda: is_repaired(nodes, diverged), "the repair")
-        nodes.wait_until_caught_up(diverged)
+def test_leader_serves_until_operator_keeps_its_data(tmp_path: Path) -> None:
+    """Both followers differ in the same way."""
+    with FaultyCluster(tmp_path) as nodes:
+        leader, first, second = nodes.roles()
+        with background_requests(nodes, first):
+            nodes.diverge({first: 1, second: 1})
+            nodes.wait_until_blocked(first, second)
+        nodes.assert_serves()
+        metrics = call_admin(nodes.addresses[first - 1], "Metrics", admin_pb2.MetricsRequest())
+        assert "raftsql_repair_blocked 1.0" in metrics["text"].splitlines()
+        assert nodes.run("transfer", str(first)).code == 1
+
+        plan = nodes.run("repair", "--keep", str(leader))
+        assert (plan.code, DIVERGE in plan.out) == (1, True)
+        assert (nodes.leader(), nodes.replaced()) == (leader, set())
+
+        with background_requests(nodes, second):
+            nodes.keep(leader)
+        nodes.assert_healthy()
+        assert nodes.replaced() == {first, second}
+        assert nodes.stored(first, "SELECT count(*) FROM sines") == 1
+
+
+def test_operator_keeps_follower_when_all_nodes_differ(tmp_path: Path) -> None:
+    with FaultyCluster(tmp_path) as nodes:
+        leader, first, second = nodes.roles()
+        nodes.diverge({first: 1, second: 2})
+        nodes.wait_until_blocked(first, second)
+        nodes.assert_serves()
+        assert nodes.replaced() == set()
+        nodes.keep(second)
+        nodes.assert_serves()
+        nodes.assert_healthy()
+        assert nodes.replaced() == {leader, first}
+        assert nodes.stored(leader, "SELECT count(*) FROM sines") == 3
+
+
+def test_operator_keeps_follower_of_leader_whose_file_was_edited(tmp_path: Path) -> None:
+    with FaultyCluster(tmp_path) as nodes:
+        leader, first, second = nodes.edit_and_lead("DELETE FROM accounts WHERE id >= 6")
+        nodes.execute("UPDATE accounts SET balance = balance + 1")
+        nodes.execute("INSERT INTO accounts VALUES (7, 0)")  # This fails on the correct data.
+        nodes.wait_until_blocked(first, second)
+        nodes.assert_serves()
+        assert nodes.replaced() == set()
+        report = nodes.keep(first)
+        assert [len(node["discarded"]) for node in report["nodes"]] == [n == first for n in ALL]
+        nodes.assert_healthy()
+        assert nodes.execute("SELECT count(*), sum(balance) FROM accounts") == [(8, 808)]
+        (replaced,) = nodes.data(leader).glob("replaced-*.db")
+        assert query_file(replaced, "SELECT count(*) FROM accounts") == [(7,)]
+
+
+def test_operator_continues_from_follower_after_leader_is_lost(tmp_path: Path) -> None:
+    with FaultyCluster(tmp_path) as nodes:
+        leader, first, second = nodes.roles()
+        nodes.diverge({first: 1, second: 2})
+        nodes.wait_until_blocked(first, second)
+        nodes.assert_serves()
+        nodes.kill(leader)
+        assert nodes.run("repair", "--keep", str(leader), "--yes").code == 1
+        nodes.keep(first)
+        assert nodes.execute(COUNT) == [(nodes.notes,)]
+        assert nodes.replaced() == {second}
+        nodes.start(leader)  # Its data has the same rows in `notes`, but not in `sines`.
+        nodes.wait_until(lambda: is_repaired(nodes, leader), "the repair")
+        nodes.assert_healthy()
+
+
+def test_stuck_nodes_survive_restarts_and_compaction(tmp_path: Path) -> None:
+    """A node that receives the entry's effects in a snapshot doesn't give the leader a majority."""
+    with FaultyCluster(tmp_path, 3, "--log-tail-entries", "1") as nodes:
+        leader, stuck, lagging = nodes.roles()
+        nodes.kill(lagging)
+        nodes.execute("DELETE FROM sines")
+        nodes.execute("DELETE FROM sines")
+        nodes.execute("DELETE FROM sines")
+        assert nodes.run("snapshot", url=nodes.addresses[leader - 1]).code == 0
+        nodes.diverge({stuck: 1, lagging: 1})
+        nodes.wait_until_blocked(stuck)
+        nodes.start(lagging)
+        nodes.wait_until(lambda: "installed a snapshot" in nodes.log(lagging), "a snapshot")
+        nodes.kill(stuck)
+        nodes.start(stuck)
+        nodes.wait_until_blocked(stuck)
+        nodes.assert_serves()
+        assert nodes.replaced() == set()
+        nodes.keep(stuck)
+        nodes.assert_healthy()
+        assert nodes.stored(lagging, "SELECT count(*) FROM sines") == 2
+
+
+def test_stuck_node_follows_changes_to_users(tmp_path: Path) -> None:
+    with FaultyCluster(tmp_path, 2) as nodes:
+        leader, stuck = nodes.roles()
+        nodes.diverge({stuck: 1})
+        nodes.wait_until_blocked(stuck)
+
+        def run(user: str, number: int, *arguments: str) -> Any:
+            login = f"{user}:password@" if user else ""
+            url = f"raftsql://{login}{nodes.addresses[number - 1]}/"
+            return run_raftsql(*arguments, "--url", url, stdin="password\n")
+
+        assert run("", leader, "user", "add", "root", "--role", "admin").returncode == 0
+        assert run("root", stuck, "user", "add", "ann", "--role", "read").returncode == 0
+        with closing(
+            raftsql.connect(f"raftsql://ann:password@{nodes.addresses[stuck - 1]}/")
+        ) as ann:
+            assert ann.execute("SELECT count(*) FROM sines").fetchone() == (1,)
+        for user in ("", "ann"):
+            denied = run(user, stuck, "repair")
+            assert (denied.returncode, denied.stdout) == (1, "")
+        assert DIVERGE in run("root", stuck, "repair").stdout
+        assert run("root", stuck, "repair", "--keep", str(leader), "--yes").returncode == 0
+
+
+def test_verify_repairs_leader_that_differs_from_majority(tmp_path: Path) -> None:
+    with FaultyCluster(tmp_path) as nodes:
+        leader, *_ = nodes.edit_and_lead("UPDATE accounts SET balance = 101 WHERE id = 7")
         report = nodes.verify()
-        assert (report["equal"], report["complete"]) == (True, True)
-        assert nodes.processes[diverged].poll() is None
-
-
-def test_diverged_leader_steps_down_and_repairs_itself(
-    tmp_path: Path,
-) -> None:
-    with AdminCluster(tmp_path / "nodes", 3) as nodes:
-        load(nodes.connect())
-        diverged = nodes.follower()
-        diverge(nodes, diverged, "DELETE FROM account WHERE id = 77")
-        assert nodes.run("transfer", str(diverged)).code == 0
-        nodes.wait_until(lambda: nodes.leader() == diverged, "the diverged node to lead")
-        update_balances(nodes, "id < 100")
-        nodes.wait_until(lambda: is_repaired(nodes, diverged), "the repair")
-        assert nodes.leader() != diverged
-        nodes.wait_until_caught_up(diverged)
-        connection = nodes.connect()
-        # The majority's rows are intact, and the transaction was applied to them.
-        result = connection.execute("SELECT count(*), sum(balance) FROM account").fetchone()
-        assert tuple(result) == (200, 200 * 100 + 100)
-        report = nodes.verify()
-        assert (report["equal"], report["complete"]) == (True, True)
-
-
-def test_acknowledged_write_that_fails_on_majority_is_not_discarded(tmp_path: Path) -> None:
-    with AdminCluster(tmp_path / "nodes", 3) as nodes:
-        load(nodes.connect())
-        corrupt = nodes.follower()
-        diverge(nodes, corrupt, "DELETE FROM account WHERE id = 77")
-        assert nodes.run("transfer", str(corrupt)).code == 0
-        nodes.wait_until(lambda: nodes.leader() == corrupt, "the corrupt node to lead")
-        with closing(raftsql.connect(nodes.url, timeout=40.0)) as connection:
-            connection.execute("INSERT INTO account VALUES (77, 1)")
-            connection.commit()
-
-        def waits(number: int) -> bool:
-            return "is blocked" in str(nodes.status(number).get("repair_reason"))
-
-        nodes.wait_until(lambda: "can't be applied" in nodes.log(corrupt % 3 + 1), "the conflict")
-        nodes.wait_until(lambda: all(map(waits, (1, 2, 3))), "all nodes to wait")
-        assert stored_accounts(nodes, corrupt) == (200, 199 * 100 + 1)
-
-        # The operator keeps the data that contains the write.
-        for number in (1, 2, 3):
-            nodes.stop(number)
-        members, data = f"{corrupt}={nodes.addresses[corrupt - 1]}", str(nodes.data(corrupt))
-        done = run_raftsql("recover", "--data-dir", data, "--members", members, "--yes")
-        assert done.returncode == 0, done.stderr
-        nodes.start(corrupt)
-        nodes.wait_until(lambda: nodes.status(corrupt).get("ready"), "the recovered node")
-        result = nodes.connect().execute("SELECT balance FROM account WHERE id = 77")
-        assert result.fetchall() == [(1,)]
-
-
-class Dispute(NamedTuple):
-    """The nodes of a cluster in which the two running voters disagree."""
-
-    corrupt_leader: int
-    waiting: int
-    stopped: int
-
-
-def dispute(nodes: AdminCluster) -> Dispute:
-    """Commit a transaction on a leader that has lost rows, while one healthy voter is stopped."""
-    load(nodes.connect())
-    corrupt = nodes.follower()
-    waiting, stopped = sorted({1, 2, 3} - {corrupt})
-    diverge(nodes, corrupt, "DELETE FROM account WHERE id >= 10")
-    assert nodes.run("transfer", str(corrupt)).code == 0
-    nodes.wait_until(lambda: nodes.leader() == corrupt, "the corrupt node to lead")
-    nodes.stop(stopped)
-    assert update_balances(nodes, "true") == 10
-    nodes.wait_until(
-        lambda: "is blocked" in str(nodes.status(waiting).get("repair_reason")), "a blocked repair"
-    )
-    return Dispute(corrupt, waiting, stopped)
-
-
-def stored_accounts(nodes: AdminCluster, number: int) -> tuple[int, int]:
-    """Return the number of accounts and their total balance in one node's database."""
-    path = nodes.data(number) / "database.db"
-    with closing(open_connection(path, ConnectionKind.READER)) as connection:
-        count, total = connection.execute("SELECT count(*), sum(balance) FROM account").get
-    return count, total
-
-
-def test_repair_waits_for_missing_voter_instead_of_trusting_leader(tmp_path: Path) -> None:
-    with AdminCluster(tmp_path / "nodes", 3) as nodes:
-        corrupt, waiting, stopped = dispute(nodes)
-        for _ in range(5):  # The majority has to agree on each of these again.
-            update_balances(nodes, "true")
-        request = admin_pb2.MetricsRequest()
-        metrics = call_admin(nodes.addresses[waiting - 1], "Metrics", request)["text"]
-        assert "raftsql_repair_waiting_for_majority 1.0" in metrics.splitlines()
-        nodes.start(stopped)
-        nodes.wait_until(lambda: is_repaired(nodes, corrupt), "the repair")
-        for number in (1, 2, 3):
-            nodes.wait_until_caught_up(number)
-            assert stored_accounts(nodes, number) == (200, 200 * 106)
-        (replaced,) = nodes.data(corrupt).glob("replaced-*.db")
-        assert query_file(replaced, "SELECT count(*) FROM account") == [(10,)]
-
-
-def test_operator_can_keep_leader_by_removing_other_voters(tmp_path: Path) -> None:
-    with AdminCluster(tmp_path / "nodes", 3) as nodes:
-        leader, waiting, stopped = dispute(nodes)
-        for number in (stopped, waiting):
-            removed = nodes.run("remove", str(number), "--yes", url=nodes.addresses[leader - 1])
-            assert removed.code == 0, removed.err
-        nodes.stop(waiting)
-        assert update_balances(nodes, "true") == 10
-
-
-def test_waiting_node_continues_after_operator_recovers_it(tmp_path: Path) -> None:
-    with AdminCluster(tmp_path / "nodes", 3) as nodes:
-        corrupt, waiting, _ = dispute(nodes)
-        nodes.stop(waiting)
-        nodes.stop(corrupt)
-        members = f"{waiting}={nodes.addresses[waiting - 1]}"
-        data = str(nodes.data(waiting))
-        done = run_raftsql("recover", "--data-dir", data, "--members", members, "--yes")
-        assert done.returncode == 0, done.stderr
-        nodes.start(waiting)
-        nodes.wait_until(lambda: is_repaired(nodes, waiting), "the repair")
-        assert stored_accounts(nodes, waiting) == (200, 200 * 101)
-
-
-def test_verify_repairs_node_that_differs_from_majority(tmp_path: Path) -> None:
-    with AdminCluster(tmp_path / "nodes", 3) as nodes:
-        load(nodes.connect())
-        diverged = nodes.follower()
-        diverge(nodes, diverged, "UPDATE account SET balance = 101 WHERE id = 77")
-        assert nodes.run("transfer", str(diverged)).code == 0
-        nodes.wait_until(lambda: nodes.leader() == diverged, "the diverged node to lead")
-        report = nodes.verify()
-        assert (report["equal"], report["repaired"]) == (False, [diverged])
-        nodes.wait_until(lambda: is_repaired(nodes, diverged), "the repair")
-        nodes.wait_until_caught_up(diverged)
-        assert nodes.verify()["equal"]
+        assert (report["equal"], report["repaired"]) == (False, [leader])
+        nodes.wait_until(lambda: is_repaired(nodes, leader), "the repair")
+        nodes.assert_healthy()
 
 
 class WithLearners(AdminCluster):
@@ -248,29 +321,23 @@ class WithLearners(AdminCluster):
         return [*super().command(number), *(["--learner"] if number > 1 else [])]
 
 
-def test_verify_repairs_learners_that_differ_from_only_voter(tmp_path: Path) -> None:
-    with WithLearners(tmp_path / "nodes", 1) as nodes:
-        load(nodes.connect())
+def test_only_voter_is_a_majority_for_its_learners(tmp_path: Path) -> None:
+    with WithLearners(tmp_path / "nodes", 1) as nodes, closing(nodes.connect()) as connection:
+        connection.execute("CREATE TABLE t AS SELECT 1 AS x")
         learners = [nodes.add_node(), nodes.add_node()]
         for learner in learners:
-            diverge(nodes, learner, "DELETE FROM account WHERE id >= 10")
-        assert nodes.verify()["repaired"] == [2, 3]
+            edit(nodes, learner, "DELETE FROM t")
+        connection.execute("UPDATE t SET x = 2")
         for learner in learners:
             nodes.wait_until(partial(is_repaired, nodes, learner), "the repair")
-            assert stored_accounts(nodes, learner) == (200, 200 * 100)
+        assert nodes.verify()["equal"]
 
 
-def test_periodic_verification_repairs_diverged_node(tmp_path: Path) -> None:
-    with AdminCluster(tmp_path / "nodes", 3, "--verify-interval-seconds", "4") as nodes:
-        load(nodes.connect())
-        diverged = nodes.follower()
-        nodes.wait_until(lambda: nodes.status(nodes.leader()).get("last_verify"), "a comparison")
-        diverge(nodes, diverged, "UPDATE account SET balance = 101 WHERE id = 77")
-        with background_writes(nodes):
-            nodes.wait_until(lambda: is_repaired(nodes, diverged), "the repair")
-        connection = nodes.connect()
-        count = "SELECT count(*) FROM account WHERE balance = 100"
-        assert connection.execute(count).fetchone() == (200,)
+def test_periodic_verification_repairs_edited_node(tmp_path: Path) -> None:
+    with FaultyCluster(tmp_path, 3, "--verify-interval-seconds", "2") as nodes:
+        edited = nodes.follower()
+        edit(nodes, edited, "UPDATE accounts SET balance = 101 WHERE id = 7")
+        nodes.wait_until(lambda: is_repaired(nodes, edited), "the repair")
 
         def equal() -> bool:
             verified = nodes.status(nodes.leader()).get("last_verify") or {}
@@ -279,28 +346,11 @@ def test_periodic_verification_repairs_diverged_node(tmp_path: Path) -> None:
         nodes.wait_until(equal, "a successful verification")
 
 
-class FailingApplyCluster(AdminCluster):
-    """A cluster in which node 3 fails to apply marked entries."""
-
-    def command(self, number: int) -> list[str]:
-        command = super().command(number)
-        if number == 3:
-            command[command.index("raftsql")] = "tests.operations.failing_apply_node"
-        return command
-
-
-@pytest.mark.parametrize("leads", [False, True], ids=["follower", "leader"])
-def test_node_that_cannot_apply_entry_repairs_itself(tmp_path: Path, leads: bool) -> None:
-    with FailingApplyCluster(tmp_path / "nodes", 3) as nodes:
-        load(nodes.connect())
-        if nodes.leader() == 3 and not leads:
-            nodes.run("transfer", "1")
-        elif nodes.leader() != 3 and leads:
-            nodes.run("transfer", "3")
-        nodes.wait_until(lambda: (nodes.leader() == 3) is leads, "the leadership transfer")
-        with background_writes(nodes):
-            connection = nodes.connect()
-            connection.execute("UPDATE account SET balance = 8 /* fail to apply */ WHERE id = 5")
-            nodes.wait_until(lambda: is_repaired(nodes, 3), "the repair")
-        nodes.wait_until_caught_up(3)
-        assert nodes.verify()["equal"]
+def test_majority_repairs_leader_that_cannot_apply_its_entry(tmp_path: Path) -> None:
+    with FaultyCluster(tmp_path) as nodes:
+        leader = nodes.leader()
+        nodes.data(leader).with_suffix(".fails").touch()
+        nodes.execute("UPDATE accounts SET balance = balance + 1 /* fail to apply */")
+        nodes.wait_until(lambda: is_repaired(nodes, leader), "the repair")
+        nodes.assert_healthy()
+        assert nodes.stored(leader, "SELECT sum(balance) FROM accounts") == 808

@@ -168,20 +168,11 @@ def assert_verified(machine: Machine) -> None:
     assert "all nodes are equal" in compared.stdout
 
 
-def wait_until_verified(machines: list[Machine]) -> None:
-    """Wait until the cluster has compared the replicas automatically, and found them equal."""
-    wait_until(
-        lambda: all(m.status()["ready"] and not m.status()["unverified_writes"] for m in machines),
-        "the automatic verification",
-    )
-
-
 def test_rolling_upgrade(machines: list[Machine], release: Path) -> None:
     first, second, last = leader_last(machines)
     with Load(url(machines)) as load, driver.connect(url(machines), autocommit=True) as connection:
         upgrade(first, release)
         connection.execute("CREATE TABLE created_during_upgrade(x)")
-        wait_until(lambda: first.status()["unverified_writes"], "a write of the old build")
         upgrade(second, release)
         wait_until_known(machines, [driver.__version__, NEXT, NEXT])
         load.wait_for_progress(wait_until)
@@ -197,7 +188,6 @@ def test_rolling_upgrade(machines: list[Machine], release: Path) -> None:
         load.wait_for_progress(wait_until)
     with driver.connect(url(machines)) as connection:
         load.assert_complete(connection)
-    wait_until_verified(machines)
     assert not [path for machine in machines for path in machine.directory.glob("replaced-*")]
     assert_verified(first)
 
@@ -216,25 +206,18 @@ def test_builds_that_compute_different_values(machines: list[Machine], release: 
         connection.execute("CREATE TABLE sine(x)")
         upgrade(first, release)
 
-        # Only the automatic verification can find a different value. The minority is repaired.
+        # One node has another build, so the majority repairs it.
         assert last.is_leader()
         connection.execute(sine)
         wait_until(lambda: "repair finished" in first.output(), "the repair")
         assert_sines(machines, [math.sin(1)])
 
-        # After a different result, the minority waits for equal checksums, and copies the data.
-        connection.execute(f"{sine} RETURNING x").fetchall()
-        assert_sines(machines, [math.sin(1)] * 2)
-
-        # A majority with a different result must keep the acknowledged write, so it waits.
+        # Two nodes have another build. They wait, until one is restarted with the leader's build.
         upgrade(second, release)
         assert last.is_leader()
-        connection.execute(f"{sine} RETURNING x").fetchall()
+        connection.execute(sine)
         for machine in (first, second):
-            wait_until(
-                lambda it=machine: "upgrade.md" in (it.status().get("repair_reason") or ""),  # type: ignore[misc]
-                "the node to wait",
-            )
+            machine.wait_for(lambda s: "is blocked" in str(s["repair_reason"]), "the node to wait")
         upgrade(second, ROOT)
-    assert_sines(machines, [math.sin(1)] * 3)
-    wait_until_verified(machines)
+    assert_sines(machines, [math.sin(1)] * 2)
+    assert_verified(first)

@@ -90,7 +90,7 @@ def test_reports_no_difference_without_leader(tmp_path: Path) -> None:
         assert "a majority of the voters is up" in result.err
 
 
-def test_reports_corrupted_page_and_stops_node(tmp_path: Path) -> None:
+def test_reports_corrupted_page_and_repairs_node(tmp_path: Path) -> None:
     with AdminCluster(tmp_path / "nodes", 3) as nodes:
         load(nodes.connect())
         follower = nodes.follower()
@@ -106,7 +106,9 @@ def test_reports_corrupted_page_and_stops_node(tmp_path: Path) -> None:
         assert not report["equal"]
         assert not report["complete"]
         assert report["differences"] == []
-        assert nodes.processes[follower].wait(30) == NEEDS_REPLACEMENT
+        nodes.wait_until(lambda: "repair finished" in nodes.log(follower), "the repair")
+        report = nodes.verify()
+        assert (report["equal"], report["complete"]) == (True, True)
 
 
 def test_leader_reports_own_corruption_before_exiting(tmp_path: Path) -> None:

@@ -464,9 +464,9 @@ def test_limits_unapplied_entries_in_memory() -> None:
     node.limit_memory()
     with pytest.raises(ProposalDropped, match="waiting to be applied"):
         node.propose([b"y"])
-    node.can_apply = False  # During a repair, only the repair itself proposes commands.
+    node.is_stuck = True  # During a repair, only the repair itself proposes commands.
     cluster.propose(1, "repair")
-    node.can_apply = True
+    node.is_stuck = False
     cluster.stabilize()
     node.limit_memory()
     node.propose([b"y"])

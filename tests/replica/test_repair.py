@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
@@ -9,172 +10,189 @@ from unittest.mock import Mock
 import apsw
 import pytest
 
-from raftsql.engine.errors import BuildMismatch, Diverged, StateMachineStopped, is_repairable
-from raftsql.engine.system_tables import OutvotedLeader
+from raftsql.engine.errors import DatabaseCorrupted, Diverged, StateMachineStopped, is_repairable
+from raftsql.raft.log import Log
 from raftsql.raft.membership import Member, Membership
-from raftsql.raft.messages import Position
-from raftsql.replica.repair import (
-    BACKOFF_MS,
-    POLL_MS,
-    ComputeChecksum,
-    Fetch,
-    Reopen,
-    Repair,
-    Report,
-    Wait,
-)
+from raftsql.raft.messages import Entry, EntryKind, Position
+from raftsql.replica.repair import BACKOFF_MS, POLL_MS, Fetch, Reopen, Repair, Report, Wait
 from raftsql.replica.repair import RepairStatus as Status
+from raftsql.replica.replica import Health
+from raftsql.sql.access import NO_USERS, AddUser, Role
+from raftsql.sql.commands import CommandKind, encode, encode_command
+from raftsql.storage.datadir import RepairRecord
 
-TERM = 4
-MINE, LEADERS = b"mine", b""
-OUTVOTED = OutvotedLeader(TERM, MINE)
-
-
-def replica_at_entry_9(voters: int = 3, outvoted: OutvotedLeader | None = None) -> Any:
-    """Return a stand-in for the replica of node 1."""
-    replica = Mock(stopped=False)
-    node = replica.node
-    node.id, node.leader, node.term, node.applying_index = 1, 3, TERM, 12
-    node.membership = Membership({n: Member(f"n{n}", f"d{n}") for n in range(1, voters + 1)})
-    node.log.term.return_value = TERM
-    replica.io.machine = SimpleNamespace(
-        applied=Position(9, TERM),
-        membership=b"",
-        outvoted=outvoted or OutvotedLeader(),
-        has_unverified_writes=False,
-        verified_index=0,
-    )
-    return replica
+BLOCKED = Wait(POLL_MS)
+STUCK, DAMAGED = Health.STUCK, Health.DAMAGED
 
 
-def begin(repair: Repair, error: Exception) -> None:
-    fault = repair.fault_of_error(error)
-    assert fault is not None
-    repair.begin(fault, 0)
+class Subject:
+    """The `Repair` of node 1, which has applied entry 9 and is applying entries 10 to 12."""
+
+    def __init__(self, voters: int = 3, record: RepairRecord | None = None) -> None:
+        self.record = record or RepairRecord()
+        self.replica: Any = Mock(health=Health.HEALTHY)
+        self.replica.suspend.side_effect = self._suspend
+        node = self.node = self.replica.node
+        node.id, node.applying_index, node.is_stuck = 1, 12, False
+        node.membership = Membership({n: Member(f"n{n}", f"d{n}") for n in range(1, voters + 1)})
+        node.log = Log(base=Position(9, 1))
+        for _ in range(3):
+            self.commit(CommandKind.EXPIRE_SESSIONS, 0)
+        self.machine = self.replica.io.machine = SimpleNamespace(
+            applied=Position(9, 1), kept_index=0, access=NO_USERS, discarded=[]
+        )
+        self.repair = Repair(self.replica, self.record)
+
+    def _suspend(self, _reason: str, health: Health) -> None:
+        self.replica.health, self.node.is_stuck = health, health is not Health.REOPENING
+
+    def commit(self, kind: CommandKind, body: object) -> None:
+        log = self.node.log
+        payload = encode_command(kind, encode(body), clock_ms=0, seed=0)
+        log.append([Entry(1, log.last.index + 1, EntryKind.COMMAND, payload)])
+        log.committed = log.last.index
+
+    def fail(self, error: Exception) -> None:
+        fault = self.repair.fault_of_error(error)
+        assert fault is not None
+        self.repair.begin(fault)
+
+    def get_stuck(self) -> Subject:
+        """Fail at entry 10, and fail again after reopening the database."""
+        self.fail(Diverged("injected"))
+        assert self.next_action() == Reopen()
+        self.repair.finish(0, was_replaced=False)
+        self.fail(Diverged("injected"))
+        assert self.repair.status().health is STUCK
+        return self
+
+    def next_action(self, *statuses: Status, now_ms: int = 0) -> Any:
+        assert self.repair.read_ahead()
+        return self.repair.next_action(statuses, now_ms)
 
 
-def diverged(voters: int = 3, outvoted: OutvotedLeader | None = None) -> Repair:
-    """Return the `Repair` of node 1 after the node has diverged at entry 10."""
-    repair = Repair(replica_at_entry_9(voters, outvoted))
-    begin(repair, Diverged("injected"))
-    if outvoted is None:
-        assert repair.status(10).vote is None
-        assert repair.next_action([], 0) == ComputeChecksum()
-        repair.checksum_computed(MINE)
-    return repair
-
-
-def test_fetches_from_majority_that_got_leaders_result() -> None:
-    repair = diverged()
-    assert repair.poll() == (10, [2, 3])
-    assert repair.awaits_majority
-    statuses = [Status(2, 10, LEADERS), Status(3, 12, LEADERS)]
-    assert repair.next_action(statuses, 0) == Fetch([2, 3], 10)
-    assert not repair.awaits_majority
-
-
-@pytest.mark.parametrize("applied", [9, 14], ids=["stopped", "continued"])
-def test_majority_outvotes_corrupt_leader(applied: int) -> None:
-    repair = diverged()
-    statuses = [Status(2, applied, MINE), Status(3, 12, LEADERS)]
-    assert repair.next_action(statuses, 0) == Reopen(OUTVOTED)
-    assert repair.take_reports() == [Report(10, [1, 2], [3])]
+def test_fetches_from_majority_that_has_applied_the_entry() -> None:
+    stuck = Subject().get_stuck()
+    assert stuck.repair.polled() == [2, 3]
+    assert stuck.repair.rejects_snapshots
+    assert stuck.next_action(Status(2, 10, STUCK), Status(3, 12, unchecked=9)) == Fetch([3, 2], 10)
+    assert not stuck.repair.rejects_snapshots
 
 
 @pytest.mark.parametrize(
     ("voters", "statuses"),
     [
-        (3, [Status(3, 10, LEADERS)]),
-        (3, [Status(2, 9, None), Status(3, 10, LEADERS)]),
-        (3, [Status(2, 9, b"other"), Status(3, 10, LEADERS)]),
-        (3, [Status(3, 10, LEADERS), Status(7, 10, LEADERS)]),
-        (5, [Status(2, 10, LEADERS), Status(3, 10, LEADERS)]),
+        (3, [Status(3, 10)]),
+        (3, [Status(2, 9, STUCK), Status(3, 10)]),
+        (3, [Status(2, 12, unchecked=10), Status(3, 12)]),
+        (3, [Status(2, 12, DAMAGED), Status(3, 12)]),
+        (3, [Status(3, 10), Status(7, 10)]),
+        (3, [Status(2, 9, STUCK, kept=9), Status(3, 12, kept=9)]),
+        (5, [Status(2, 10), Status(3, 10)]),
+        (2, [Status(2, 10)]),
+        (1, []),
     ],
-    ids=["voter down", "voter behind", "all differ", "learner", "two of five"],
-)
+    ids=[
+        "voter down", "both stuck", "copied", "damaged", "learner", "earlier choice", "two of five",
+        "two nodes", "one node",
+    ],
+)  # fmt: skip
 def test_keeps_data_without_majority(voters: int, statuses: list[Status]) -> None:
-    repair = diverged(voters)
-    assert repair.next_action(statuses, 10**9) == Wait(POLL_MS)
-    assert repair.awaits_majority
-    assert not repair.take_reports()
+    stuck = Subject(voters).get_stuck()
+    assert stuck.next_action(*statuses, now_ms=10**9) == BLOCKED
+    assert stuck.repair.blocked_by
+    assert stuck.repair.rejects_snapshots
 
 
-def test_waits_for_operator_if_committed_write_fails_on_majority() -> None:
-    repair = diverged(outvoted=OUTVOTED)
-    assert repair.next_action([Status(2, 9, MINE), Status(3, 12, LEADERS)], 0) == Wait(POLL_MS)
-    assert repair.awaits_majority
-    assert repair.take_reports() == [Report(10, [1, 2], [3])]
-    assert repair.next_action([Status(2, 12, MINE), Status(3, 12, MINE)], 0) == Fetch([2, 3], 10)
+def test_restarted_node_rejects_snapshots_until_it_has_applied_the_entry() -> None:
+    restarted = Subject(record=Subject().get_stuck().record)
+    restarted.node.commit.assert_called_once_with(12)
+    assert restarted.repair.rejects_snapshots
+    restarted.machine.applied = Position(12, 1)
+    assert not restarted.repair.rejects_snapshots
 
 
-def test_node_that_outvoted_leader_keeps_its_vote() -> None:
-    repair = Repair(replica_at_entry_9(outvoted=OUTVOTED))
-    assert (repair.status(9).vote, repair.status(10).vote) == (MINE, None)
+def test_chosen_node_continues_once_and_vouches_for_no_earlier_entry() -> None:
+    stuck = Subject().get_stuck()
+    stuck.commit(CommandKind.KEEP_DATA, 1)
+    assert stuck.next_action(Status(2, 12), Status(3, 12)) == Reopen()
+    assert (stuck.record.keep_until, stuck.repair.status().unchecked) == (13, 13)
+    stuck.repair.finish(0, was_replaced=False)
+    stuck.fail(failed(apsw.SQLITE_INTERNAL))
+    assert stuck.next_action() == BLOCKED
 
 
-def test_outvoted_leader_needs_all_its_writes_and_ends_its_term() -> None:
-    replica = replica_at_entry_9()
-    repair = Repair(replica)
-    assert repair.handle_report(Report(5, [1, 2], [3])) is None
-    fault = repair.handle_report(Report(5, [2, 3], [1]))
+def test_waits_for_the_data_of_the_last_choice() -> None:
+    stuck = Subject().get_stuck()
+    stuck.commit(CommandKind.KEEP_DATA, 1)
+    stuck.commit(CommandKind.KEEP_DATA, 2)
+    assert stuck.next_action(Status(2, 13, kept=13), Status(3, 12)) == BLOCKED
+    assert stuck.next_action(Status(2, 14, kept=14), Status(3, 12)) == Fetch([2], 14)
+
+
+def test_follows_choice_that_is_not_in_its_log() -> None:
+    assert Subject().get_stuck().next_action(Status(2, 90, kept=80)) == Fetch([2], 10)
+
+
+def test_knows_users_that_it_cannot_apply() -> None:
+    stuck = Subject().get_stuck()
+    stuck.commit(CommandKind.ACCESS, AddUser("ann", b"secret", Role.ADMIN))
+    stuck.repair.read_ahead()
+    assert list(stuck.repair.access.users) == ["ann"]
+    stuck.machine.applied = Position(13, 1)
+    assert stuck.repair.access is stuck.machine.access
+
+
+def test_pauses_between_consecutive_repairs() -> None:
+    subject, majority = Subject().get_stuck(), (Status(2, 99), Status(3, 99))
+    subject.repair.finish(0, was_replaced=True)
+    subject.machine.applied = Position(11, 1)
+    subject.get_stuck()
+    assert isinstance(subject.next_action(*majority, now_ms=BACKOFF_MS - 1), Wait)
+    assert not subject.repair.blocked_by
+    assert subject.next_action(*majority, now_ms=BACKOFF_MS) == Fetch([2, 3], 12)
+
+
+def in_minority() -> Subject:
+    subject = Subject(5)
+    assert subject.repair.handle_report(Report(5, [1, 2, 3], [4])) is None
+    fault = subject.repair.handle_report(Report(5, [2, 3, 4], [1]))
     assert fault is not None
-    repair.begin(fault, 0)
-    assert repair.status(5).vote is None
-    assert repair.next_action([], 0) == Fetch([2, 3], 9)
-    replica.io.machine.outvoted = OUTVOTED
-    repair.finish(0, was_replaced=True)
-    replica.node.step_down.assert_called_once()
+    subject.repair.begin(fault)
+    return subject
+
+
+def test_minority_needs_a_snapshot_of_the_majority_with_all_its_writes() -> None:
+    subject = in_minority()
+    assert subject.next_action(Status(2, 8), Status(5, 12)) == BLOCKED
+    assert subject.next_action(Status(2, 9), Status(5, 12)) == Fetch([2], 9)
+
+
+def test_minority_serves_again_if_the_majority_cannot_replay_its_writes() -> None:
+    assert in_minority().next_action(Status(2, 7, STUCK), Status(3, 7, STUCK)) == Reopen()
+
+
+def test_ignores_report_about_data_that_was_replaced() -> None:
+    repair = Subject(record=RepairRecord(copied=5)).repair
     assert repair.handle_report(Report(5, [2, 3], [1])) is None
 
 
-def stopped_at_other_build() -> Repair:
-    repair = Repair(replica_at_entry_9())
-    begin(repair, BuildMismatch("injected"))
-    assert repair.next_action([], 0) == ComputeChecksum()
-    repair.checksum_computed(MINE)
-    return repair
+def test_corrupted_page_is_repaired_from_any_healthy_node() -> None:
+    error = DatabaseCorrupted(Path("database.db"), apsw.exception_for(apsw.SQLITE_IOERR_DATA))
+    assert Subject(1).repair.fault_of_error(error) is None
+    subject = Subject()
+    subject.fail(error)
+    assert subject.next_action(Status(2, 12, STUCK), Status(3, 8)) == BLOCKED
+    assert subject.next_action(Status(2, 12, STUCK), Status(3, 9)) == Fetch([3], 9)
 
 
-def test_majority_of_another_build_does_not_outvote_leader() -> None:
-    repair = stopped_at_other_build()
-    assert repair.next_action([Status(2, 9, MINE), Status(3, 12, LEADERS)], 0) == Wait(POLL_MS)
-    assert repair.awaits_majority
-    assert not repair.take_reports()
-
-
-@pytest.mark.parametrize("cause", ["other build", "unverified voter", "unverified self"])
-def test_waits_for_equal_checksums_if_builds_differ(cause: str) -> None:
-    repair = stopped_at_other_build() if cause == "other build" else diverged()
-    repair._replica.io.machine.has_unverified_writes = cause == "unverified self"  # type: ignore[misc]
-    statuses = [Status(2, 10, LEADERS, cause == "unverified voter"), Status(3, 12, LEADERS)]
-    repair.handle_report(Report(9, [2, 3], []))  # This comparison precedes the entry.
-    assert repair.next_action(statuses, 0) == Wait(POLL_MS)
-    assert repair.awaits_majority
-    assert repair.handle_report(Report(12, [2, 3], [])) is None
-    assert repair.next_action(statuses, 0) == Fetch([2, 3], 10)
-    assert not repair.awaits_majority
-
-
-def test_writes_are_verified_only_if_all_members_are_equal() -> None:
-    replica = replica_at_entry_9()
-    repair = Repair(replica)
-    assert repair.handle_report(Report(7, [1, 2], [])) is None
-    assert repair.handle_report(Report(8, [2, 3], [])) is None  # This node was not compared.
-    assert replica.io.machine.verified_index == 0
-    assert repair.handle_report(Report(9, [1, 2, 3], [])) is None
-    assert (replica.io.machine.verified_index, repair.differed_at) == (9, 0)
-
-
-def test_failed_entry_is_retried_before_fetching_snapshot() -> None:
-    repair = Repair(replica_at_entry_9())
-    begin(repair, failed(apsw.SQLITE_INTERNAL))
-    assert repair.next_action([], 0) == Reopen()
-    repair.finish(0, was_replaced=False)
-    begin(repair, failed(apsw.SQLITE_INTERNAL))
-    assert repair.next_action([], 0) == Wait(BACKOFF_MS)
-    assert repair.next_action([], BACKOFF_MS) == Fetch([3, 2], 12)
-    repair.wait_for("a snapshot")
-    assert repair.next_action([], BACKOFF_MS + POLL_MS) == Reopen()
+def test_failure_outside_an_entry_only_reopens_the_database() -> None:
+    subject = Subject()
+    subject.node.applying_index = 9
+    for _ in range(2):
+        subject.fail(failed(apsw.SQLITE_INTERNAL))
+        assert subject.next_action() == Reopen()
+        subject.repair.finish(0, was_replaced=False)
 
 
 def failed(code: int) -> StateMachineStopped:

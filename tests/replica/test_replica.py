@@ -16,7 +16,7 @@ from raftsql.raft.messages import (
     SnapshotMeta,
 )
 from raftsql.replica import replica
-from raftsql.replica.replica import FOLLOWER_APPLY_MS
+from raftsql.replica.replica import FOLLOWER_APPLY_MS, Health
 from raftsql.replica.requests import RequestError
 from raftsql.sql.commands import Consistency, Done, ErrorCode
 from tests.replica.conftest import HarnessFactory
@@ -209,9 +209,9 @@ def test_sends_snapshot_to_peer_behind_compacted_log(leader: ReplicaHarness) -> 
     assert leader.io.snapshots_sent == [3]
 
 
-def test_outvoted_leader_steps_down_when_voter_needs_snapshot(leader: ReplicaHarness) -> None:
+def test_damaged_leader_steps_down_when_voter_needs_snapshot(leader: ReplicaHarness) -> None:
     compact_log_without_node_3(leader)
-    leader.replica.suspend("its data differs from the majority", is_outvoted=True)
+    leader.replica.suspend("its data differs from the majority", Health.DAMAGED)
     reject_appends_as_node_3(leader)
     assert leader.io.snapshots_sent == []
     assert not leader.replica.leads

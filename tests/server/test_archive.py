@@ -562,15 +562,6 @@ async def test_compaction_waits_for_archive_up_to_limit(archived: ArchivedCluste
         assert loop.node.log.base.index == base
 
 
-async def test_restores_writes_of_another_build_with_warning(
-    archived: ArchivedCluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    last = (await fill(archived))[-1]
-    monkeypatch.setattr(writer, "build_id", lambda: 1)
-    assert archived.rebuilt(last) == archived.checksums[last]
-    assert "another build" in caplog.text
-
-
 async def test_restores_write_whose_chunks_span_several_segments(
     archived: ArchivedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -687,7 +678,6 @@ async def test_base_backup_inside_segment_restores_with_another_release(
     copied = archived.archiver._base
     last = await archived.sql("INSERT INTO t(b) VALUES (2)")
     await archived.send()
-    monkeypatch.setattr(writer, "build_id", lambda: 1)
     monkeypatch.setattr(ChangedRows, "digest", 0)
     with pytest.raises(ArchiveError, match=f"--entry {copied}$"):
         archived.rebuilt(last)
@@ -695,10 +685,10 @@ async def test_base_backup_inside_segment_restores_with_another_release(
 
 
 async def test_takes_base_backup_after_upgrade(
-    archived: ArchivedCluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    archived: ArchivedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The new build can then restore later points without replaying the old build's writes."""
-    await fill(archived)
+    old = (await fill(archived))[-1]
     monkeypatch.setattr(archiver, "fingerprint", lambda: "another")
     monkeypatch.setattr(archiver, "build_id", lambda: 1)
     monkeypatch.setattr(writer, "build_id", lambda: 1)
@@ -708,22 +698,22 @@ async def test_takes_base_backup_after_upgrade(
     last = await archived.sql("INSERT INTO t(b) VALUES (2)")
     await archived.send()
     assert archived.rebuilt(last) == archived.checksums[last]
-    assert "another build" not in caplog.text
+    assert archived.archive().bases[-1].last >= old
 
 
 async def test_takes_base_backup_after_archiving_write_of_another_build(
-    archived: ArchivedCluster, caplog: pytest.LogCaptureFixture
+    archived: ArchivedCluster,
 ) -> None:
     """During an upgrade, another build can lead briefly without archiving its writes."""
     await fill(archived)
     machine = archived.solo.replica_loop.machine
     with patch.object(machine, "build", machine.build ^ 1):
-        await archived.sql("CREATE TABLE u(x)")
+        old = await archived.sql("CREATE TABLE u(x)")
     await archived.send()
     last = await archived.sql("INSERT INTO t(b) VALUES (2)")
     await archived.send()
     assert archived.rebuilt(last) == archived.checksums[last]
-    assert "another build" not in caplog.text
+    assert archived.archive().bases[-1].last >= old
 
 
 async def test_old_build_restores_its_writes_that_new_build_archived(

@@ -12,7 +12,7 @@ from pathlib import Path
 import apsw
 import pytest
 
-from raftsql.engine.errors import DatabaseCorrupted, Diverged, StateMachineStopped
+from raftsql.engine.errors import DatabaseCorrupted, StateMachineStopped
 from raftsql.raft.follower import LogLost
 from raftsql.replica.stores import DatabaseBehind
 from raftsql.server.logs import (
@@ -161,7 +161,6 @@ UNRECOVERABLE_ERRORS = [
     LogLost("the leader knows entries to be stored here"),
     DatabaseBehind("the database ends at 3"),
     DatabaseCorrupted(Path("/d/database.db"), apsw.CorruptError("malformed")),
-    Diverged("3 rows here, 4 there"),
 ]
 
 

@@ -9,8 +9,6 @@ from collections import Counter
 
 import pytest
 
-from raftsql.replica import repair
-from raftsql.replica.repair import RepairStatus
 from raftsql.replica.transactions import ClientTransaction
 from tests.simulator.replicas.injected_bugs import BUGS, find_bug
 from tests.simulator.replicas.simulation import simulate
@@ -44,7 +42,7 @@ def test_guarantees_hold_when_nodes_restart_with_other_builds(seed: int) -> None
 
 
 @pytest.mark.parametrize("seed", sample((6, 1, 4, 12), 1))
-def test_corruption_does_not_spread_when_nodes_restart_with_other_builds(seed: int) -> None:
+def test_guarantees_hold_with_corruption_and_other_builds(seed: int) -> None:
     outcome = simulate(seed, mixed=True, corrupt=True)
     assert outcome.failure is None, outcome.details
 
@@ -70,35 +68,14 @@ def test_guarantees_hold_and_clients_make_progress_for_many_seeds() -> None:
 def test_repairs_corrupted_node_without_violating_guarantees() -> None:
     """The corrupted node may be a follower or the leader.
 
-    A corrupted leader is outvoted by the majority.
+    A corrupted leader needs an operator, who sometimes keeps the data of a stuck follower.
     """
     outcomes = [simulate(seed, corrupt=True) for seed in CORRUPTION_SEEDS]
     for outcome in outcomes:
         assert outcome.failure is None, f"seed {outcome.seed}: {outcome.details}"
     assert sum(outcome.repairs > 0 for outcome in outcomes) > len(outcomes) / 2
-    assert sum(outcome.outvoted_leaders for outcome in outcomes) > 0
-
-
-def test_repair_finishes_after_restart_of_node_that_outvoted_leader() -> None:
-    """Any change to the replica can stop the recorded seed from reaching this scenario, so the test
-    also tries other seeds.
-    """
-    for seed in (14, *range(1, 240)):
-        outcome = simulate(seed, corrupt=True)
-        assert outcome.failure is None, f"seed {seed}: {outcome.details}"
-        if outcome.votes_after_restart:
-            return
-    pytest.fail("no seed produces the scenario")
-
-
-@pytest.mark.slow
-def test_repair_without_majority_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    def nodes_agreeing_with_leader(statuses: list[RepairStatus], _: object) -> list[int]:
-        return [status.node for status in statuses if status.vote == b""]
-
-    monkeypatch.setattr(repair, "majority_of", nodes_agreeing_with_leader)
-    failures = (simulate(seed, corrupt=True).failure or "" for seed in CORRUPTION_SEEDS)
-    assert any(failure.startswith("repair:") for failure in failures)
+    assert any(outcome.repairs and not outcome.interventions for outcome in outcomes)
+    assert any(outcome.forced_replays for outcome in outcomes)
 
 
 @pytest.mark.slow

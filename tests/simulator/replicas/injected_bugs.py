@@ -21,10 +21,11 @@ from raftsql.engine.replay import replay, replay_statements
 from raftsql.engine.reservations import RowidReservations
 from raftsql.engine.sessions import Sessions
 from raftsql.engine.transaction import OpenTransaction
-from raftsql.engine.writer import Writer
+from raftsql.raft.leader import Leader
 from raftsql.raft.messages import Entry
+from raftsql.raft.node import Node
 from raftsql.replica.batches import WriteBatcher
-from raftsql.replica.repair import Divergence, Repair, RepairStatus
+from raftsql.replica.repair import Repair, RepairStatus
 from raftsql.replica.requests import CommandReply, PendingReads, PendingWrites, Read, Write
 from raftsql.replica.scheduler import TransactionScheduler
 from raftsql.sql.commands import (
@@ -136,9 +137,6 @@ def _returns_outdated_result(self: Read) -> Any:
     return self.early[1] if self.early is not None else None
 
 
-SKIPPED_DIGEST: Final = "a follower does not compare result digests"
-"""The name of a bug that goes undetected unless the simulation corrupts a node's data."""
-
 Patch = tuple[object, str, Any]
 """A monkey patch, given as an object, an attribute name and the replacement value."""
 
@@ -175,33 +173,40 @@ CHUNK_BUGS: dict[str, Patch] = {
 """Bugs that are detectable only with a tiny chunk size."""
 
 
-def _ignores_build_of_entry(self: Repair, error: BaseException) -> Any:
-    return _fault_of_error(self, Diverged(str(error)))
+def _counts_copies(self: Repair) -> RepairStatus:
+    return _status(self)._replace(unchecked=0)
 
 
-_fault_of_error = Repair.fault_of_error
+_status = Repair.status
 
 
-def _copies_without_verification(self: Repair, statuses: list[RepairStatus], now_ms: int) -> Any:
-    fault = self.fault
-    if isinstance(fault, Divergence) and fault.is_other_build:
-        fault.verified_majority = [s.node for s in statuses if s.applied >= fault.index]
-    return _next_action(self, statuses, now_ms)
+def _follows_any_node(self: Repair, peers: list[RepairStatus], index: int, now_ms: int) -> Any:
+    ahead = [peer for peer in peers if peer.applied >= index]
+    return _follow_majority(self, ahead * 2, index, now_ms)
 
 
-_next_action = Repair.next_action
+_follow_majority = Repair._follow_majority
 
-UNVERIFIED_COPY: Final = "a node copies from any node that has applied a write of another build"
-"""The name of a bug that needs both different builds and corruption."""
 
-BUILD_BUGS: dict[str, Patch] = {
-    "a write of another build is not recorded": (Writer, "record_unverified_write", _does_nothing),
-    "a majority of another build outvotes the leader": (
-        Repair, "fault_of_error", _ignores_build_of_entry,
-    ),
-    UNVERIFIED_COPY: (Repair, "next_action", _copies_without_verification),
-}  # fmt: skip
-"""Bugs that are detectable only if nodes run different builds."""
+def _votes_only(self: Node, *arguments: Any) -> None:
+    is_needed = self.is_needed
+    _on_vote_request(self, *arguments)
+    self.is_needed = is_needed
+
+
+_on_vote_request = Node._on_vote_request
+
+_NEVER: Final = property(lambda _: False)
+
+REPAIR_BUGS: dict[str, Patch] = {
+    "a follower does not compare result digests": (apply, "replay", _replays_without_comparing),
+    "a stuck node copies from a minority": (Repair, "_follow_majority", _follows_any_node),
+    "a node that copied an entry counts toward the majority": (Repair, "status", _counts_copies),
+    "a snapshot from the leader overwrites a stuck node": (Repair, "rejects_snapshots", _NEVER),
+    "a stuck node with a longer log never campaigns": (Node, "_on_vote_request", _votes_only),
+    "a stuck leader keeps its leadership": (Leader, "_hand_over", _does_nothing),
+}
+"""Bugs that are detectable only if the simulation corrupts a node's data."""
 
 BUGS: dict[str, Patch] = {
     "a read is served before its read index is applied": (
@@ -238,10 +243,9 @@ BUGS: dict[str, Patch] = {
         WriteBatcher, "can_start", property(_starts_unless_own_batch_is_open),
     ),
     "a failure is not logged for its session": (Pipeline, "append", _forgets_failures),
-    SKIPPED_DIGEST: (apply, "replay", _replays_without_comparing),
     "a stale read reports the wrong age": (PendingReads, "age_ms", _is_always_fresh),
     **CHUNK_BUGS,
-    **BUILD_BUGS,
+    **REPAIR_BUGS,
 }  # fmt: skip
 
 
@@ -265,9 +269,6 @@ KNOWN_SEEDS: dict[str, int] = {
     "a new leader executes before it has applied its log": 8,
     "the stored position advances over staged chunks": 1,
     "the chunks of a deposed leader are applied": 33,
-    "a write of another build is not recorded": 9,
-    "a majority of another build outvotes the leader": 81,
-    UNVERIFIED_COPY: 1,
 }
 """A seed that is known to detect each of these bugs. `find_bug` tries the known seed first."""
 
@@ -279,12 +280,7 @@ def find_bug(name: str, *, max_seeds: int = 240) -> Outcome | None:
     """Inject a bug, and return the outcome of the first seed that fails, or None."""
     with injected(name):
         for seed in (KNOWN_SEEDS.get(name, DEFAULT_SEED), *range(1, max_seeds)):
-            outcome = simulate(
-                seed,
-                corrupt=name in (SKIPPED_DIGEST, UNVERIFIED_COPY),
-                chunked=name in CHUNK_BUGS,
-                mixed=name in BUILD_BUGS,
-            )
+            outcome = simulate(seed, corrupt=name in REPAIR_BUGS, chunked=name in CHUNK_BUGS)
             if outcome.failure is not None:
                 assert_bug_is_current(name, outcome.details)
                 return outcome

@@ -8,8 +8,9 @@ files are in a real directory, and survive a crash as they would survive a kille
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, suppress
+from copy import copy
 from functools import partial
 from itertools import count, repeat
 from pathlib import Path
@@ -20,30 +21,21 @@ from raftsql.engine.apply import StateMachine
 from raftsql.engine.checksum import Checksum, checksum_file
 from raftsql.engine.chunks import is_chunk
 from raftsql.engine.connection import ConnectionKind, open_connection
-from raftsql.engine.errors import BuildMismatch, Diverged
+from raftsql.engine.errors import Diverged
 from raftsql.engine.interrupt import DiskCheck
 from raftsql.engine.restore import finish_install, install
 from raftsql.engine.snapshot import Disk
-from raftsql.engine.system_tables import OutvotedLeader
 from raftsql.raft.membership import Membership
 from raftsql.raft.messages import Entry, Envelope, InstallSnapshot, NodeId, Position, SnapshotMeta
 from raftsql.raft.node import Node
-from raftsql.raft.ready import ProposalDropped, RoleChange, Save
-from raftsql.replica.repair import (
-    ComputeChecksum,
-    Divergence,
-    Fetch,
-    Outvoted,
-    Reopen,
-    Repair,
-    Report,
-    Wait,
-)
+from raftsql.raft.ready import RoleChange, Save
 from raftsql.replica.repair import Fault as RepairFault
-from raftsql.replica.replica import Replica
+from raftsql.replica.repair import Fetch, Reopen, Repair, Report, Wait
+from raftsql.replica.replica import Health, Replica
 from raftsql.replica.requests import Read
 from raftsql.replica.stores import bootstrap_cluster, open_node, settle
 from raftsql.sql.commands import Failed, encode
+from raftsql.storage.datadir import RepairRecord
 from raftsql.storage.journal import Journal
 from tests.simulator.faulty_files import Fault, MemoryFiles, PowerLoss
 from tests.simulator.replicas.builds import BUILDS, BuildStateMachine
@@ -55,12 +47,15 @@ if TYPE_CHECKING:
     from tests.simulator.replicas.simulation import ReplicaSimulation
 
 SWEEP_US = 100 * MS
+FETCH_RETRY_US = 50 * MS
 SEGMENT_BYTES = 64 << 10
 CHUNK_POWER_LOSS_PROBABILITY = 0.02
 """Probability of a power loss while a node saves chunks of a large write.
 
 The nemesis alone would rarely inject a fault between two chunks.
 """
+HARD_LIMIT_PROBABILITY = 0.1
+"""Probability that a leader compacts its log although a peer is stuck, as at the hard limit."""
 
 
 class Process:
@@ -93,13 +88,11 @@ class Process:
 
         The value survives crashes, and is cleared when the journal is reset.
         """
-        self._intact_sources: Collection[NodeId] = ()
-        """The nodes that had lost no rows in the comparison that this node's repair relies on."""
-        self._outvoted_in: dict[int, int] = {}
-        """Records this node's repair votes against leaders.
-
-        Maps the leader's term to the value of `incarnation` at the time of the vote.
-        """
+        self._saved_record = RepairRecord()
+        self.checked_after = 0
+        """The database has all entries after this index from its own, compared replay."""
+        self._stuck_at = 0
+        """The entry at which the node last got stuck. The value survives crashes."""
 
     # Lifecycle.
 
@@ -114,7 +107,7 @@ class Process:
         self._jobs: deque[tuple[Callable[[], Any], Callable[[Any], None]]] = deque()
         self._working = False
         self._timer = 0
-        self._intact_sources = ()
+        self.record = copy(self._saved_record)
         finish_install(self.database, Disk())
         self._open()
         self.journal = Journal.open(Path("/journal"), self.files, segment_bytes=SEGMENT_BYTES)
@@ -126,7 +119,7 @@ class Process:
         config = self.sim.config(self.id)
         self.node = open_node(config, stores, now=self.clock.now(), random_below=self.rng.randrange)
         self.replica = Replica(self.node, self)
-        self.repair = Repair(self.replica)
+        self.repair = Repair(self.replica, self.record)
         self.replica.scheduler.commit_batch_size = 2  # There are few clients.
         self.sim.record("start", self.id, self.machine.applied.index)
         self._later(SWEEP_US, self._sweep)
@@ -214,6 +207,7 @@ class Process:
         assert self.replica is not None
         self._later(SWEEP_US, self._sweep)
         self.replica.expire()
+        self.repair.read_ahead()
         if not self.replica.leads and self.rng.random() < 0.2:
             self.replica.reads.refresh_commit_index()
         if self.rng.random() < self.sim.compaction_probability:
@@ -225,6 +219,8 @@ class Process:
         compact_index = min(
             self.machine.applied.index, log.applied, log.stored
         ) - self.rng.randrange(4)
+        if self.node.has_stuck_peer and self.rng.random() > HARD_LIMIT_PROBABILITY:
+            return
         if compact_index > log.base.index and self.node.installing is None:
             position = log.position(compact_index)
             self.node.compact(compact_index)
@@ -275,15 +271,22 @@ class Process:
         return self.on_database(partial(self._apply, entries), done, short=True)
 
     def _apply(self, entries: Sequence[Entry]) -> list[bytes | None]:
-        results = self.machine.apply(entries, verify=self._compute_checksum)
+        before, keep_until = self.applied, self.record.keep_until
+        try:
+            results = self.machine.apply(
+                entries, verify=self._compute_checksum, node=self.id, keep_until=keep_until
+            )
+        finally:
+            for index in range(max(before, keep_until) + 1, self.applied + 1):
+                self.sim.reproduced_by[index].add(self.id)
+            if self.machine.kept_index > before:
+                self.sim.kept_index = max(self.sim.kept_index, self.machine.kept_index)
         for entry, result in zip(entries, results, strict=True):
             self.sim.applied(self, entry, result)
         return results
 
     def _compute_checksum(self, entry: Entry) -> None:
         self.checksums[entry.index] = checksum_file(self.database, cluster=True)
-        if not lost_rows(self.database):
-            self.sim.intact_at[entry.index].add(self.id)
 
     def on_database(
         self, job: Callable[[], Any], done: Callable[[Any], None] = lambda _: None, *, short: bool
@@ -326,8 +329,7 @@ class Process:
         try:
             result = self._run_job(job)
         except Diverged as error:
-            is_expected = self.sim.corrupt_node or isinstance(error, BuildMismatch)
-            assert is_expected, f"replay: node {self.id} diverged without corruption"
+            assert self.sim.may_diverge, f"replay: node {self.id} diverged without a cause"
             fault = self.repair.fault_of_error(error)
             assert fault is not None
             self._begin_repair(fault)
@@ -344,21 +346,31 @@ class Process:
 
     def _install(self, meta: SnapshotMeta) -> SnapshotMeta | None:
         received = self._received.pop(meta, None)
-        if received is None or self.repair.awaits_majority or self.rng.random() < 0.1:
+        if received is None or self.repair.rejects_snapshots or self.rng.random() < 0.1:
             return None
         self.machine.close()
         self.readers.close()
         incoming = self.database.with_name("database.db-incoming")
         received.rename(incoming)
         self._replace_database(incoming, meta)
-        if self.id != self.sim.corrupt_node and lost_rows(self.database):
-            self.sim.corruption_spread = True
         return meta
 
     def _replace_database(self, incoming: Path, meta: SnapshotMeta) -> None:
+        if self.applied < self._stuck_at and self.health is not Health.DAMAGED:
+            self._check_may_be_replaced()
+        self.record.copied = self.checked_after = max(self.record.copied, meta.last.index)
+        self._save_record()
         self._installed_position = meta.last
         install(incoming, self.database, Disk(), keep_old=self.is_repairing)
         self._open()
+
+    def _check_may_be_replaced(self) -> None:
+        """Check that a majority or an operator has decided against the data of this stuck node."""
+        sim, index = self.sim, self._stuck_at
+        has_majority = 2 * len(sim.reproduced_by[index]) > len(sim.processes)
+        assert has_majority or sim.kept_index >= index, (
+            f"repair: node {self.id} is overwritten without a majority or an operator"
+        )
 
     def _installed(self, meta: SnapshotMeta | None) -> None:
         assert self.replica is not None
@@ -388,49 +400,34 @@ class Process:
         return self.repair.fault is not None
 
     @property
-    def is_outvoted(self) -> bool:
-        """Whether a majority has reported that this node's data is wrong."""
-        return isinstance(self.repair.fault, Outvoted)
+    def health(self) -> Health:
+        assert self.replica is not None
+        return self.replica.health
 
-    def restarted_after_outvoting(self, term: int) -> bool:
-        """Return whether this node voted against the leader of `term` in a repair, and has
-        restarted since that vote.
-        """
-        return self._outvoted_in.get(term, self.incarnation) < self.incarnation
+    @property
+    def applied(self) -> int:
+        return self.machine.applied.index
 
     def handle_report(self, report: Report) -> None:
         fault = self.repair.handle_report(report)
         if fault is not None:
             self._begin_repair(fault)
-        if self.is_repairing and report.position in self.sim.intact_at:
-            self._intact_sources = {
-                *self._intact_sources,
-                *self.sim.intact_at[report.position].intersection(report.majority),
-            }
 
-    def keep_data(self) -> None:
-        """Declare this node's data correct and keep running with it, as `raftsql recover` does."""
-        fault = self.repair.fault
-        assert isinstance(fault, Divergence)
-        self._open()
-        self.machine.record_outvoted(OutvotedLeader(fault.term, database_checksum(self.database)))
-        self._finish_repair(was_replaced=False)
-
-    def discard_data(self, source: NodeId) -> None:
-        """Replace this node's data with a copy from `source`, as if the node had rejoined with an
-        empty directory.
-        """
-        self._begin_repair(Outvoted("the operator keeps another node", [source]))
+    def _save_record(self) -> None:
+        self._saved_record = copy(self.record)
 
     def _begin_repair(self, fault: RepairFault) -> None:
         assert self.node is not None
-        self.sim.record("diverged", self.id, self.machine.applied.index, type(fault).__name__)
+        self.sim.record("repair", self.id, self.applied, fault.health.value)
         self.sim.repairs += 1
+        if fault.health is Health.STUCK:
+            self._stuck_at = self.applied + 1
         self._jobs.clear()
         self._working = False
         self.machine.close()
         self.readers.close()
-        self.repair.begin(fault, self.clock.now())
+        self.repair.begin(fault)
+        self._save_record()
         if self.node.installing is not None:
             self.node.install_failed()
         self._later(self.sim.apply_us(), partial(self._repair_step, fault))
@@ -438,61 +435,39 @@ class Process:
     def _repair_step(self, fault: RepairFault) -> None:
         if self.repair.fault is not fault:
             return  # A snapshot from the leader has ended the repair.
-        assert self.node is not None
         peers = {peer.id: peer for peer in self.sim.reachable_peers(self)}
-        if self.leads and peers:
-            with suppress(ProposalDropped):
-                self.node.transfer_leadership(self.rng.choice(list(peers)))
-        index, polled = self.repair.poll()
-        statuses = [peers[node].repair.status(index) for node in polled if node in peers]
-        if isinstance(fault, Divergence):
-            voters = [peers[status.node] for status in statuses if status.vote]
-            self.sim.votes_after_restart += sum(
-                p.restarted_after_outvoting(fault.term) for p in voters
-            )
-        action = self.repair.next_action(statuses, self.clock.now())
-        for report in self.repair.take_reports():
-            for peer in (peers[node] for node in report.differing):
-                peer.post(peer.incarnation, partial(peer.handle_report, report))
+        statuses = [peers[node].repair.status() for node in self.repair.polled() if node in peers]
+        while not self.repair.read_ahead():
+            pass
         delay_us = self.sim.apply_us()
-        match action:
+        match action := self.repair.next_action(statuses, self.clock.now()):
             case Wait():
                 delay_us = action.ms * MS
-            case ComputeChecksum():
-                self.repair.checksum_computed(database_checksum(self.database))
             case Fetch():
-                if not any(self._fetch(peers[n], action.index) for n in action.nodes if n in peers):
-                    delay_us = self.repair.wait_for("a snapshot").ms * MS
+                if not any(self._fetch(peers[node], action.index) for node in action.nodes):
+                    delay_us = FETCH_RETRY_US
             case Reopen():
+                if self.record.keep_until > self.applied:
+                    self.checked_after = self.record.keep_until
+                    self.sim.forced_replays += 1
+                self._save_record()
                 self._open()
-                if action.outvoted is not None:
-                    self.machine.record_outvoted(action.outvoted)
-                    self._outvoted_in[action.outvoted.term] = self.incarnation
-                    self.sim.outvoted_leaders += 1
                 self._finish_repair(was_replaced=False)
         self._later(delay_us, partial(self._repair_step, fault))
 
     def _fetch(self, source: Process, index: int) -> bool:
         """Install a copy of a peer's database.
 
-        Return False if the peer has diverged, hasn't applied `index`, or has applied entries that
-        this node doesn't know to be committed.
+        Return False if the peer hasn't applied `index`, or has applied entries that this node
+        doesn't know to be committed.
         """
         assert self.node is not None
-        if (
-            source.is_outvoted
-            or not index <= source.machine.applied.index <= self.node.log.committed
-        ):
+        assert source.health is not Health.DAMAGED, "repair: a damaged database was copied"
+        if not index <= source.applied <= self.node.log.committed:
             return False
-        copy = self.directory / "repair.db"
-        meta = source.copy(copy)
-        if lost_rows(copy) and not self.sim.corruption_spread:
-            # No checksum can reveal corruption that happens between the checksum and the copy.
-            assert source.id in self._intact_sources, (
-                f"repair: node {self.id} copies corrupted minority data from node {source.id}"
-            )
-            self.sim.corruption_spread = True
-        self._replace_database(copy, meta)
+        assert source.applied >= self.applied, "repair: a snapshot lacks applied entries"
+        target = self.directory / "repair.db"
+        self._replace_database(target, source.copy(target))
         self._finish_repair(was_replaced=True)
         return True
 
@@ -507,8 +482,7 @@ class Process:
         """The checksums at the VERIFY entries that were applied since the database was opened."""
 
     def _finish_repair(self, *, was_replaced: bool) -> None:
-        self.sim.record("repaired", self.id, self.machine.applied.index)
-        self._intact_sources = ()
+        self.sim.record("repaired", self.id, self.applied, was_replaced)
         self.repair.finish(self.clock.now(), was_replaced=was_replaced)
 
     def send_snapshot(self, peer: NodeId) -> None:
@@ -577,16 +551,6 @@ class Process:
 
 def _raise(error: Exception) -> None:
     raise error
-
-
-def lost_rows(database: Path) -> bool:
-    """Return whether `Process.corrupt` has deleted rows from this database or from the database
-    that it was copied from.
-    """
-    with closing(open_connection(database, ConnectionKind.READER)) as connection:
-        if not connection.table_exists("main", "ballast"):
-            return False
-        return bool(connection.execute("SELECT min(k) > 1 FROM ballast").get)
 
 
 def database_checksum(database: Path) -> bytes:

@@ -17,7 +17,6 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
 from itertools import count
 from pathlib import Path
 from random import Random
@@ -25,31 +24,30 @@ from typing import Any
 from unittest.mock import patch
 
 from raftsql.engine import chunks
-from raftsql.engine.checksum import Checksum, Difference, checksum_file, compare
+from raftsql.engine.checksum import Checksum, checksum_file, compare
 from raftsql.engine.headers import HEADER_BYTES
 from raftsql.engine.reader import Page
 from raftsql.raft.config import Config
 from raftsql.raft.membership import Member, Membership
 from raftsql.raft.messages import Entry, Envelope, InstallSnapshot, NodeId
 from raftsql.raft.ready import ProposalDropped
-from raftsql.replica.repair import Report
+from raftsql.replica.replica import Health
 from raftsql.sql.commands import Statement, Work, encode, texts_of
 from raftsql_common.frames import decode_rows
 from tests.simulator.network import Network, NetworkConditions, one_way, two_way
 from tests.simulator.replicas import random_sql
 from tests.simulator.replicas.builds import BUILDS, CREATE_COMPUTED, EQUIVALENT_BUILDS
-from tests.simulator.replicas.clients import ACCOUNTS, INITIAL_BALANCE, Client
+from tests.simulator.replicas.clients import ACCOUNTS, INITIAL_BALANCE, UPDATE_BALLAST, Client
 from tests.simulator.replicas.process import Process, database_checksum
-from tests.simulator.replicas.upgrades import Operator, Verifier
+from tests.simulator.replicas.repairs import Operator, Verifier
 from tests.simulator.timeline import MS, Clock, Timeline
 
 CLUSTER = 9
 NODES = 3
 FAULTS_MS = 6_000
 RECOVERY_MS = 20_000
-MIXED_RECOVERY_MS = 120_000
-"""A recovery from different builds can take several restarts and repairs, with backoff."""
-OPERATOR_MS = 5_000
+REPAIR_RECOVERY_MS = 240_000
+"""A recovery from corruption or different builds can take several repairs, with backoff."""
 MAX_STEPS = 400_000
 TINY_CHUNK_BYTES = (24, 64, 160)
 NEW_BUILD_PROBABILITY = 0.4
@@ -100,16 +98,12 @@ class Outcome:
     crashes: int
     details: str = ""
     repairs: int = 0
-    outvoted_leaders: int = 0
-    """Number of repairs in which the majority found that the leader's data was wrong."""
-    votes_after_restart: int = 0
-    """Number of repair votes cast by a node that had restarted after voting against the leader's
-    data.
-    """
+    forced_replays: int = 0
+    """Number of times that a stuck node continued from its own data, as an operator had chosen."""
     concurrent_commits: Counter[str] = field(default_factory=Counter)
     """Number of COMMITs of concurrent transactions, by outcome."""
     interventions: int = 0
-    """Number of times that an operator had to act because of different builds."""
+    """Number of times that an operator chose whose data to keep."""
 
 
 class ReplicaSimulation:
@@ -119,17 +113,18 @@ class ReplicaSimulation:
         self, seed: int, directory: Path, *, trace: bool, corrupt: bool, mixed: bool
     ) -> None:
         self.rng = Random(seed)
-        self.repairs = self.outvoted_leaders = self.votes_after_restart = self.interventions = 0
+        self.repairs = self.forced_replays = self.interventions = 0
         self.mixes_builds = mixed
         """Whether nodes may restart with a different build."""
         self.builds = BUILDS if seed % 4 else EQUIVALENT_BUILDS
         """The builds with which nodes may restart. Every fourth seed is a routine upgrade."""
-        self.intact_at: dict[int, set[NodeId]] = defaultdict(set)
-        """The nodes that had lost no rows at each VERIFY entry."""
+        self.reproduced_by: dict[int, set[NodeId]] = defaultdict(set)
+        """The nodes that have applied each entry themselves, with the leader's result."""
+        self.kept_index = 0
+        """The last KEEP_DATA entry that its chosen node has applied."""
         self.corrupt_node = 1 + seed % NODES if corrupt else 0
         """The ID of the node whose rows are repeatedly deleted, or 0 if no node is corrupted."""
-        self.corruption_spread = False
-        """Whether an unverified snapshot has spread the corruption to another node."""
+        self.may_diverge = corrupt or (mixed and self.builds != EQUIVALENT_BUILDS)
         self.trace = trace
         self.digest = 0
         self.timeline = Timeline()
@@ -154,6 +149,8 @@ class ReplicaSimulation:
         self.oracle = Oracle()
         self._results: dict[int, bytes] = {}
         """The result of each write, by log index."""
+        self._ballast_rows: dict[int, int] = {}
+        """The number of rows that each `UPDATE_BALLAST` has changed, by log index."""
         self.workload_running = True
         self.reads = self.transactions = self.crashes = 0
         self.concurrent_commits: Counter[str] = Counter()
@@ -217,12 +214,17 @@ class ReplicaSimulation:
         ]  # fmt: skip
 
     def applied(self, process: Process, entry: Entry, result: bytes | None) -> None:
-        """Check that every node gets the same result for a write."""
-        if result is None or (self.corrupt_node and entry.term == process.machine.outvoted.term):
+        """Check that every node gets the same result for a write, and changes as many rows."""
+        if result is None or entry.index <= process.record.keep_until:
             return
         if texts_of(entry.payload[1], entry.payload[HEADER_BYTES:]):
             first = self._results.setdefault(entry.index, result)
             assert result == first, f"replay: node {process.id} diverged at entry {entry.index}"
+        if self.corrupt_node and UPDATE_BALLAST.encode() in entry.payload:
+            ((rows,),) = _query(process, "SELECT count(*) FROM ballast")
+            assert rows == self._ballast_rows.setdefault(entry.index, rows), (
+                f"replay: node {process.id} changed other rows at entry {entry.index}"
+            )
 
     # Builds.
 
@@ -239,7 +241,7 @@ class ReplicaSimulation:
 
     def send_snapshot(self, sender: Process, peer: NodeId) -> None:
         """Take a snapshot of the sender's database, and start sending it to a peer."""
-        assert not sender.is_outvoted, "snapshots: an outvoted node sent a snapshot"
+        assert sender.health is not Health.DAMAGED, "snapshots: a damaged node sent a snapshot"
         self._snapshot_count += 1
         target = self.directory / f"shipped{self._snapshot_count}.db"
         meta = sender.copy(target)
@@ -344,9 +346,10 @@ class ReplicaSimulation:
         for client in self.clients:
             client.begin()
         self.timeline.after(MS, self._inject_fault)
-        verifier = Verifier(self)
-        if self.mixes_builds:
+        if self.may_diverge:
+            verifier = Verifier(self)
             verifier.run()
+            Operator(self, verifier).run()
         self._advance(FAULTS_MS)
         self.workload_running = False
         self.power_loss_probability = 0.0
@@ -355,40 +358,18 @@ class ReplicaSimulation:
         for process in self.processes.values():
             process.resume()
             self._restart(process)
-        if self.mixes_builds:
-            self.timeline.after(OPERATOR_MS * MS, Operator(self, verifier).run)
-        elif self.corrupt_node:
-            self.timeline.after(OPERATOR_MS * MS, self._intervene)
         self._wait(lambda: not self.active_clients, "all clients to finish")
         self._wait(self._converged, "equal logs")
-        if self.mixes_builds:
-            self._wait(self._is_verified, "the writes of other builds to be verified")
-            is_routine = self.builds == EQUIVALENT_BUILDS and not self.corrupt_node
-            assert not (is_routine and self.repairs), "builds: a routine upgrade caused a repair"
-        has_majority = not self.corrupt_node or self._verify()
-        self._check(has_majority=has_majority)
-
-    def _intervene(self) -> None:
-        """Simulate an operator's manual recovery when all nodes have different data.
-
-        The operator keeps one voter's data and copies it to the other nodes. If only one node is
-        corrupt, the operator does nothing, because the cluster must repair itself.
-        """
-        waiting = [p for p in self.processes.values() if p.repair.awaits_majority]
-        if waiting and self.corruption_spread:
-            survivor = waiting[0]
-            self.record("operator keeps", survivor.id)
-            survivor.post(survivor.incarnation, survivor.keep_data)
-            for process in self.processes.values():
-                if process is not survivor:
-                    process.post(process.incarnation, partial(process.discard_data, survivor.id))
+        if self.may_diverge:
+            self._wait(lambda: self._converged() and self._are_equal(), "equal databases")
+        self._check()
 
     def _advance(self, ms: int) -> None:
         self.timeline.run(self.timeline.now + ms * MS, max_steps=MAX_STEPS)
 
     def _wait(self, done: object, description: str) -> None:
         assert callable(done)
-        remaining_ms = MIXED_RECOVERY_MS if self.mixes_builds else RECOVERY_MS
+        remaining_ms = REPAIR_RECOVERY_MS if self.may_diverge else RECOVERY_MS
         while not done():
             assert remaining_ms > 0, f"liveness: timed out waiting for {description}"
             remaining_ms -= 50
@@ -425,28 +406,8 @@ class ReplicaSimulation:
         first.resume(None)
         self._wait(lambda: first not in self.active_clients, "the tables to be created")
 
-    def _verify(self) -> bool:
-        """Repair the nodes that differ from the majority, as `raftsql verify` does.
-
-        Return False if no majority has the same data. All nodes can differ if the corrupted node
-        sends a snapshot as the leader and then loses more rows.
-        """
-        totals = {node: database_checksum(p.database) for node, p in self.processes.items()}
-        total, votes = Counter(totals.values()).most_common(1)[0]
-        if 2 * votes <= NODES:
-            return False
-        healthy = [node for node, checksum in totals.items() if checksum == total]
-        for node in totals.keys() - set(healthy):
-            corrupted = self.processes[node]
-            report = Report(corrupted.machine.applied.index + 1, healthy, [node])
-            corrupted.post(corrupted.incarnation, partial(corrupted.handle_report, report))
-        self._wait(self._converged, "equal logs after the last repair")
-        return True
-
-    def _is_verified(self) -> bool:
-        return self._converged() and not any(
-            p.machine.has_unverified_writes for p in self.processes.values()
-        )
+    def _are_equal(self) -> bool:
+        return len({database_checksum(p.database) for p in self.processes.values()}) == 1
 
     def _converged(self) -> bool:
         leader = self.leader()
@@ -461,7 +422,7 @@ class ReplicaSimulation:
             for p in self.processes.values()
         )
 
-    def _check(self, *, has_majority: bool) -> None:
+    def _check(self) -> None:
         checksums: list[Checksum] = []
         for process in self.processes.values():
             counts = dict(_query(process, "SELECT k, v FROM counts ORDER BY k"))
@@ -473,7 +434,7 @@ class ReplicaSimulation:
             assert self.oracle.applied_marks <= marks, "writes: an acknowledged write is missing"
             assert not self.oracle.failed_marks & marks, "writes: a failed write was applied"
             self._check_transactions(process)
-            if self.mixes_builds:
+            if self.mixes_builds and not self.forced_replays:  # Those can assign other rowids.
                 ((rowids,),) = _query(process, "SELECT json_group_array(id) FROM computed")
                 assert self.oracle.computed <= set(json.loads(rowids)), (
                     "builds: an acknowledged write is missing"
@@ -487,8 +448,7 @@ class ReplicaSimulation:
             checksums.append(checksum_file(process.database, cluster=True))
         for other in checksums[1:]:
             difference = compare(checksums[0], other)
-            lost = not has_majority and difference == Difference(schema=False, tables=["ballast"])
-            assert not difference or lost, f"replicas: the databases have diverged: {difference}"
+            assert not difference, f"replicas: the databases have diverged: {difference}"
 
     def _check_transactions(self, process: Process) -> None:
         """Check that each transaction was applied completely, or not at all."""
@@ -574,6 +534,6 @@ def _simulate(seed: int, *, trace: bool, corrupt: bool, mixed: bool) -> Outcome:
     return Outcome(
         seed, failure, sim.digest, sum(sim.oracle.acknowledged.values()), sim.transactions,
         sim.reads, sum(p.snapshots_installed for p in sim.processes.values()), sim.crashes,
-        details, sim.repairs, sim.outvoted_leaders, sim.votes_after_restart, sim.concurrent_commits,
+        details, sim.repairs, sim.forced_replays, sim.concurrent_commits,
         sim.interventions,
     )  # fmt: skip

@@ -1,0 +1,138 @@
+"""`raftsql repair`: shows where nodes are stuck, and lets an operator choose whose data to keep."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+import time
+from typing import Any, Final
+
+from raftsql.cli import JSON, URL, add_arguments, switch
+from raftsql.cli.cluster import report_errors
+from raftsql_shell.admin import AdminClient
+from raftsql_shell.credentials import parse_and_prompt
+from raftsql_shell.formats import DisplayOptions, formatted
+from raftsql_shell.output import CommandError
+
+POLL_SECONDS: Final = 0.2
+
+REPAIR_SECONDS: Final = 30.0
+"""Timeout for logging the choice, which may include an election."""
+
+PROGRESS_SECONDS: Final = 10.0
+"""Interval between reports while the nodes are replaying the log or copying the database."""
+
+COLUMNS: Final = ("node", "address", "state", "applied", "build")
+
+RUNBOOK: Final = "docs/operations/runbooks/divergence.md"
+
+
+def run(name: str, parser: argparse.ArgumentParser, arguments: list[str]) -> int:
+    """Run the command, and return 0 if no node that responds needs a repair afterward."""
+    keep = {
+        "type": int,
+        "metavar": "NODE",
+        "help": "Keep this node's data, and copy it to all others",
+    }
+    confirm = switch("--yes", "Apply --keep (default: only print the plan)")
+    add_arguments(parser, URL | JSON | {"--keep": keep} | confirm)
+    options = parser.parse_args(arguments)
+    if options.keep is None and options.yes:
+        parser.error("--yes needs --keep NODE")
+    if options.keep is not None and options.keep < 1:
+        parser.error(f"invalid node ID: {options.keep}")
+    return report_errors(name, lambda: _repair(options))
+
+
+def _repair(options: argparse.Namespace) -> int:
+    admin = AdminClient(parse_and_prompt(options.url))
+    if options.yes:
+        index = admin.call("Repair", seconds=REPAIR_SECONDS, keep=options.keep)["index"]
+        report = _wait_for_repair(admin, options.keep, index)
+        advice = _summary(report, options.keep)
+    else:
+        report = admin.call("Inspect")
+        advice = _advice(report) if options.keep is None else _plan(report, options.keep)
+    print(json.dumps(report, indent=2) if options.json else f"{_describe(report)}\n{advice}")
+    return 1 if _faulty(report) else 0
+
+
+def _wait_for_repair(admin: AdminClient, keep: int, index: int) -> dict[str, Any]:
+    """Wait until every node that responds has the data that entry `index` has chosen."""
+    report_at = time.monotonic() + PROGRESS_SECONDS
+    while True:
+        report = admin.call("Inspect")
+        responsive = [node for node in report["nodes"] if node["state"] != "unreachable"]
+        if all(node["kept_index"] >= index for node in responsive):
+            return report
+        has_copy = any(node["kept_index"] >= index for node in responsive)
+        if not has_copy and keep not in [node["node_id"] for node in responsive]:
+            raise CommandError(
+                f"node {keep} became unreachable before any node had copied its data; start it, or"
+                " choose another node"
+            )
+        if time.monotonic() > report_at:
+            report_at += PROGRESS_SECONDS
+            print(f"{_describe(report)}\nwaiting for entry {index}", file=sys.stderr)
+        time.sleep(POLL_SECONDS)
+
+
+def _faulty(report: dict[str, Any]) -> list[dict[str, Any]]:
+    return [node for node in report["nodes"] if node["state"] in ("stuck", "damaged")]
+
+
+def _describe(report: dict[str, Any]) -> str:
+    rows = [
+        (
+            node["node_id"],
+            node["address"],
+            node["state"] + (" (leader)" if node["node_id"] == report["leader"] else ""),
+            node["applied_index"],
+            (node["fingerprint"] or "").rpartition(" ")[2],
+        )
+        for node in report["nodes"]
+    ]
+    table = formatted(COLUMNS, iter([rows]), DisplayOptions(mode="column", null=""))
+    lines = "".join(table).splitlines()
+    faulty = _faulty(report)
+    entries = {node["applied_index"] + 1: node["statement"] for node in faulty if node["statement"]}
+    lines += [f"entry {index}: {_printable(sql)}" for index, sql in sorted(entries.items())]
+    lines += [f"node {node['node_id']}: {_printable(node['reason'])}" for node in faulty]
+    return "\n".join(lines)
+
+
+def _printable(text: str) -> str:
+    """Return a client's text as one line, without characters that could control the terminal."""
+    return "".join(char if char.isprintable() else "?" for char in " ".join(text.split()))
+
+
+def _advice(report: dict[str, Any]) -> str:
+    if not _faulty(report):
+        return "no node that responded needs a repair"
+    return f"choose whose data to keep with `raftsql repair --keep NODE`; see {RUNBOOK}"
+
+
+def _plan(report: dict[str, Any], keep: int) -> str:
+    node = next((node for node in report["nodes"] if node["node_id"] == keep), None)
+    if node is None:
+        raise CommandError(f"node {keep} is not a member of the cluster")
+    lines = [f"Every other node will copy the database of node {keep}, and keep its old file."]
+    if node["state"] == "stuck":
+        lines += [
+            f"Node {keep} will first run the writes after entry {node['applied_index']} on its own"
+            " data.",
+            "Their effects can differ from what clients saw, and a write that fails is discarded.",
+        ]
+    return "\n".join([*lines, "nothing was changed; run the command again with --yes"])
+
+
+def _summary(report: dict[str, Any], keep: int) -> str:
+    lines = [f"the cluster continues with the data of node {keep}"]
+    for node in report["nodes"]:
+        if node["discarded"]:
+            entries = ", ".join(map(str, node["discarded"]))
+            lines.append(f"these entries failed on that data, and were discarded: {entries}")
+        if node["state"] == "unreachable":
+            lines.append(f"node {node['node_id']} is unreachable, and is repaired when it returns")
+    return "\n".join(lines)

@@ -1,0 +1,59 @@
+"""Nodes whose state machine can't apply entries still vote and store entries, but don't lead."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftsql.raft.ready import DropReason, ProposalDropped, RoleName
+from tests.raft.harness import Cluster
+from tests.raft.helpers import leading
+
+LONG_MS = 8_000
+
+
+def with_stuck_followers() -> Cluster:
+    cluster = leading(1, 2, 3)
+    cluster[2].is_stuck = cluster[3].is_stuck = True
+    cluster.advance(200, stabilize=True)
+    return cluster
+
+
+def test_leader_commits_but_keeps_its_log_and_its_leadership() -> None:
+    cluster = with_stuck_followers()
+    cluster.propose(1, "a")
+    cluster.stabilize()
+    assert cluster[1].log.committed == cluster[1].log.last.index
+    assert cluster[1].has_stuck_peer
+    with pytest.raises(ProposalDropped) as dropped:
+        cluster[1].transfer_leadership(2)
+    assert dropped.value.reason is DropReason.STUCK
+
+
+def test_stuck_nodes_campaign_only_if_they_are_needed() -> None:
+    cluster = with_stuck_followers()
+    term = cluster[1].term
+    cluster.crash(1)
+    cluster.advance(LONG_MS, stabilize=True)
+    assert cluster[2].term == cluster[3].term == term
+    cluster[2].is_needed = True
+    cluster.advance(LONG_MS, stabilize=True)
+    assert cluster[2].status().role is RoleName.LEADER
+
+
+def test_healthy_node_with_a_shorter_log_becomes_the_leader() -> None:
+    cluster = with_stuck_followers()
+    cluster.pause_disk(1)
+    cluster.propose(1, "stored only by the followers")
+    cluster.stabilize()
+    cluster.crash(1)
+    cluster.restart(1)
+    assert cluster[1].log.last.index < cluster[2].log.last.index
+    cluster.advance(LONG_MS, stabilize=True)
+    assert cluster.leader == 1
+
+
+def test_stuck_leader_transfers_leadership_to_a_healthy_voter() -> None:
+    cluster = leading(1, 2, 3)
+    cluster[1].is_stuck = cluster[2].is_stuck = True
+    cluster.advance(LONG_MS, stabilize=True)
+    assert cluster.leader == 3
