@@ -214,7 +214,7 @@ BUILT_IN_FUNCTIONS: Final = words(
     libsql_vector_idx like likelihood likely ln log log10 log2 lower lpad ltrim match matchinfo max
     md5 median min mod nth_value ntile nullif octet_length offsets percent_rank percentile
     percentile_cont percentile_disc pi pow power printf quote radians raftsql_position rand random
-    randomblob rank regexp repeat replace reverse round row_number rpad rtreecheck rtreedepth
+    randomblob rank regexp repeat replace reverse round row_number rpad rtreedepth
     rtreenode rtrim sha1 sha224 sha256 sha384 sha512 sign sin sinh snippet sqlite_compileoption_get
     sqlite_compileoption_used sqlite_source_id sqlite_version sqrt stddev_pop stddev_samp strftime
     string_agg substr substring subtype sum tan tanh time timediff total total_changes trim trunc
