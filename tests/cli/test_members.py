@@ -13,8 +13,9 @@ import raftsql as client
 from raftsql.storage.datadir import DataDir, Identity
 from raftsql.storage.files import Files
 from raftsql_common import frames
-from tests.support.nodes import Cluster, Node, raftsql, send_request, wait_until
+from tests.support.nodes import Cluster, Node, raftsql, send_request
 from tests.support.ports import free_port
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 

@@ -17,9 +17,10 @@ import pytest
 import raftsql as client
 from raftsql.cli import up
 from raftsql_driver.conninfo import parse
-from tests.support.nodes import raftsql, wait_until
+from tests.support.nodes import raftsql
 from tests.support.ports import free_ports
 from tests.support.terminal import Terminal
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 

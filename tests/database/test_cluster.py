@@ -13,7 +13,8 @@ import pytest
 from grpc_tools import protoc
 
 from tests.database.client import Client, Failure, failure
-from tests.support.nodes import WAIT_TIMEOUT_SECONDS, Cluster, Node, wait_until
+from tests.support.nodes import Cluster, Node
+from tests.support.waiting import WAIT_TIMEOUT_SECONDS, wait_until
 
 pytestmark = pytest.mark.e2e
 

@@ -17,9 +17,10 @@ import pytest
 import yaml
 
 import raftsql
-from tests.support.nodes import status_of, wait_until
+from tests.support.nodes import status_of
 from tests.support.ports import free_ports
 from tests.support.secure_cluster import Secured
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 

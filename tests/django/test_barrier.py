@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.admin_cluster import AdminCluster
 from tests.support.local_reads import LOCAL_READS
-from tests.support.nodes import wait_until
+from tests.support.waiting import wait_until
 
 pytest.importorskip("django")
 

@@ -21,8 +21,9 @@ from tests.docs.markdown import ROOT
 from tests.docs.session import PEER_PORT_OFFSET, Session
 from tests.support.admin_cluster import modify_offline
 from tests.support.archive import write_key_file
-from tests.support.nodes import launch, wait_until, wait_until_archived
+from tests.support.nodes import launch, wait_until_archived
 from tests.support.ports import consecutive_free_ports
+from tests.support.waiting import wait_until
 
 BOOKS = (
     "CREATE TABLE author(id INTEGER PRIMARY KEY, name TEXT, born INTEGER);"

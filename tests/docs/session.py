@@ -23,9 +23,10 @@ from typing import Any
 
 from tests.docs.markdown import ROOT, Block
 from tests.support import nodes
-from tests.support.nodes import WAIT_TIMEOUT_SECONDS, status_of, wait_until
+from tests.support.nodes import status_of
 from tests.support.ports import consecutive_free_ports
 from tests.support.terminal import Terminal
+from tests.support.waiting import WAIT_TIMEOUT_SECONDS, wait_until
 
 COMMAND_SECONDS = 60.0
 PEER_PORT_OFFSET = 1_000

@@ -20,7 +20,8 @@ from raftsql_driver import conversion
 from raftsql_driver.connection import Connection, connect
 from raftsql_driver.constants import LIMITS
 from tests.driver.fake import FakeServer
-from tests.support.nodes import Nodes, wait_until
+from tests.support.nodes import Nodes
+from tests.support.waiting import wait_until
 
 
 def test_constants_match_sqlite3() -> None:

@@ -14,7 +14,8 @@ from tests.support.ports import free_port
 pytest.importorskip("sqlalchemy")
 
 from tests.examples.conftest import Start
-from tests.support.nodes import raftsql, wait_until
+from tests.support.nodes import raftsql
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 

@@ -17,7 +17,8 @@ from typing import Any
 import pytest
 
 import raftsql
-from tests.support.nodes import Nodes, kill_all, launch, wait_until
+from tests.support.nodes import Nodes, kill_all, launch
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 

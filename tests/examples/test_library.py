@@ -19,7 +19,8 @@ pytest.importorskip("gunicorn")
 
 import raftsql
 from tests.examples.conftest import Start
-from tests.support.nodes import WAIT_TIMEOUT_SECONDS, Cluster, wait_until
+from tests.support.nodes import Cluster
+from tests.support.waiting import WAIT_TIMEOUT_SECONDS, wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 

@@ -11,7 +11,8 @@ import raftsql
 from examples import tasks
 from tests.examples.conftest import Start
 from tests.support.admin_cluster import AdminCluster
-from tests.support.nodes import Cluster, wait_until
+from tests.support.nodes import Cluster
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 

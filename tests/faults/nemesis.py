@@ -18,7 +18,8 @@ from raftsql_proto import admin_pb2
 from raftsql_shell.output import CommandError
 from tests.faults.network import Link, bridge, halves, one_way, ring
 from tests.faults.nodes import FaultyNodes
-from tests.support.nodes import call_admin, wait_until
+from tests.support.nodes import call_admin
+from tests.support.waiting import wait_until
 
 ADMIN_S: Final = 8.0
 SETTLE_S: Final = 6.0

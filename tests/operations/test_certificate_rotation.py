@@ -17,8 +17,9 @@ from tests.operations.load import Load
 from tests.operations.page import Operator, block
 from tests.support.admin_cluster import FAST
 from tests.support.certificates import Authority
-from tests.support.nodes import Node, wait_until
+from tests.support.nodes import Node
 from tests.support.secure_cluster import OFFSET, free_port_pair
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(180)]
 

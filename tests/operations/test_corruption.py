@@ -22,8 +22,9 @@ from tests.operations.documented import documented, voters
 from tests.operations.page import Operator, block
 from tests.operations.read_checker import ROWS, ReadChecker, body
 from tests.support.admin_cluster import FAST
-from tests.support.nodes import Cluster, Node, raftsql, wait_until
+from tests.support.nodes import Cluster, Node, raftsql
 from tests.support.ports import free_port
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(180)]
 

@@ -20,7 +20,8 @@ import raftsql
 from raftsql.server.local_reads import PAUSE_WAL_BYTES
 from tests.support import nodes as real_nodes
 from tests.support.local_reads import LOCAL_READS, read_locally
-from tests.support.nodes import Cluster, Node, wait_until
+from tests.support.nodes import Cluster, Node
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 

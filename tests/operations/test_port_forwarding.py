@@ -23,8 +23,9 @@ from raftsql_shell import admin
 from raftsql_shell.admin import AdminClient, Unreachable
 from raftsql_shell.channels import open_channel
 from raftsql_shell.output import CommandError
-from tests.support.nodes import WAIT_TIMEOUT_SECONDS, Cluster, Nodes, wait_until
+from tests.support.nodes import Cluster, Nodes
 from tests.support.secure_cluster import Secured
+from tests.support.waiting import WAIT_TIMEOUT_SECONDS, wait_until
 
 pytestmark = pytest.mark.e2e
 

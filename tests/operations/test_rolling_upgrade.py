@@ -18,7 +18,8 @@ from tests.docs.markdown import ROOT
 from tests.operations.load import Load
 from tests.operations.page import Operator, block, environment
 from tests.support.admin_cluster import FAST
-from tests.support.nodes import Cluster, Node, launch, wait_until
+from tests.support.nodes import Cluster, Node, launch
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(180)]
 

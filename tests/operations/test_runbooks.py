@@ -10,7 +10,8 @@ import pytest
 import raftsql
 from tests.operations.documented import documented, voters
 from tests.operations.page import Operator, block
-from tests.support.nodes import Cluster, Node, wait_until
+from tests.support.nodes import Cluster, Node
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(180)]
 

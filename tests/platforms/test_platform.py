@@ -15,7 +15,7 @@ import pytest
 from raftsql.engine.connection import ConnectionKind, open_connection
 from raftsql_common import platform
 from raftsql_common.platform import POLLIN, POLLOUT, SelectPoller
-from tests.support.nodes import wait_until
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture

@@ -16,7 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.nodes import WAIT_TIMEOUT_SECONDS, Nodes
+from tests.support.nodes import Nodes
+from tests.support.waiting import WAIT_TIMEOUT_SECONDS
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 

@@ -20,8 +20,9 @@ import pytest
 import raftsql as driver
 from raftsql.console.app import CSRF_HEADER
 from raftsql_proto import admin_pb2
-from tests.support.nodes import Cluster, Node, raftsql, wait_until
+from tests.support.nodes import Cluster, Node, raftsql
 from tests.support.ports import free_port
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 

@@ -11,9 +11,9 @@ import apsw
 import pytest
 
 import raftsql
-from tests.support.nodes import wait_until
 from tests.support.secure_cluster import Secured
 from tests.support.usage import family
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 import raftsql as driver
-from tests.support.nodes import Cluster, Node, raftsql, wait_until
+from tests.support.nodes import Cluster, Node, raftsql
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 

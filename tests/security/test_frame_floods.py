@@ -14,9 +14,10 @@ import pytest
 
 from raftsql_common import frames
 from tests.support import usage
-from tests.support.nodes import Cluster, Node, wait_until
+from tests.support.nodes import Cluster, Node
 from tests.support.raw_client import RawClient, greeting, message
 from tests.support.secure_cluster import Secured
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(180), pytest.mark.nightly]
 

@@ -30,9 +30,10 @@ from raftsql.net.dialer import host_and_port
 from raftsql_proto import users_pb2
 from tests.support import raw_http2 as http2
 from tests.support import usage
-from tests.support.nodes import Node, wait_until
+from tests.support.nodes import Node
 from tests.support.raw_http2 import END_HEADERS, END_STREAM, frame
 from tests.support.secure_cluster import Secured
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(180), pytest.mark.nightly]
 

@@ -12,8 +12,9 @@ import pytest
 import raftsql as driver
 from raftsql.net.dialer import host_and_port
 from tests.support.certificates import Authority
-from tests.support.nodes import Cluster, wait_until
+from tests.support.nodes import Cluster
 from tests.support.secure_cluster import Secured
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 

@@ -11,8 +11,9 @@ import pytest
 import raftsql as driver
 from raftsql_proto import peers_pb2
 from tests.operations.load import Load
-from tests.support.nodes import Cluster, raftsql, status_of, wait_until
+from tests.support.nodes import Cluster, raftsql, status_of
 from tests.support.secure_cluster import OFFSET, Secured
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
 

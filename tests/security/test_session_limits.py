@@ -8,8 +8,8 @@ import sys
 import pytest
 
 import raftsql as driver
-from tests.support.nodes import wait_until
 from tests.support.secure_cluster import Secured
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
 

@@ -11,8 +11,9 @@ from raftsql_driver.conninfo import parse
 from raftsql_driver.errors import InterfaceError
 from raftsql_shell.admin import AdminClient
 from raftsql_shell.output import CommandError
-from tests.support.nodes import raftsql, wait_until
+from tests.support.nodes import raftsql
 from tests.support.secure_cluster import PASSWORDS, Secured
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 

@@ -98,8 +98,8 @@ def test_print_config_prints_settings_and_exits(capsys: pytest.CaptureFixture[st
     [
         ("elektion_timeout_ms = 3", "did you mean 'election_timeout_ms'?"),
         ("election-timeout-ms = 3", "did you mean 'election_timeout_ms'?"),
-        ("election_timeout_ms = true", "whole number of milliseconds"),
-        ("election_timeout_ms = 1.5", "whole number of milliseconds"),
+        ("election_timeout_ms = true", "number of milliseconds"),
+        ("election_timeout_ms = 1.5", "number of milliseconds"),
         ("archive_retention_days = 0", "minimum is 1"),
         ("max_drift_ms = -1", "minimum is 0"),
         ("priority = 3000000000", "maximum is 2147483647"),

@@ -6,7 +6,8 @@ from functools import partial
 
 import pytest
 
-from tests.support.nodes import Cluster, wait_until
+from tests.support.nodes import Cluster
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 

@@ -22,8 +22,9 @@ from raftsql.server.node import SERVICES
 from raftsql.server.serve import Systemd, reload
 from raftsql.server.settings import Configuration, ServeSettings, SettingsError
 from tests.support.archive import write_key_file
-from tests.support.nodes import Node, wait_until
+from tests.support.nodes import Node
 from tests.support.server import parse_configuration, parse_settings
+from tests.support.waiting import wait_until
 
 NO_NODE = "127.0.0.1:1"
 SERVING = health_pb2.HealthCheckResponse.SERVING

@@ -23,7 +23,8 @@ from opentelemetry.sdk.trace import TracerProvider
 from raftsql.server.settings import SettingsError
 from raftsql.server.tracing import close, create_provider
 from raftsql_common import frames
-from tests.support.nodes import Cluster, send_request, wait_until
+from tests.support.nodes import Cluster, send_request
+from tests.support.waiting import wait_until
 
 NO_EXPORTER = {"OTEL_TRACES_EXPORTER": "none"}
 

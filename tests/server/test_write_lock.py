@@ -12,7 +12,8 @@ import raftsql as client
 from raftsql.replica.timeouts import DEFAULT_TIMEOUTS
 from tests.support import slow_transaction
 from tests.support.admin_cluster import AdminCluster
-from tests.support.nodes import Cluster, raftsql, wait_until
+from tests.support.nodes import Cluster, raftsql
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 

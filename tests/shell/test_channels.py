@@ -22,8 +22,8 @@ from raftsql_proto.admin_pb2_grpc import AdminServicer, add_AdminServicer_to_ser
 from raftsql_shell.admin import AdminClient, Unreachable
 from tests.shell.fake import ShellServer
 from tests.support.certificates import Authority
-from tests.support.nodes import WAIT_TIMEOUT_SECONDS
 from tests.support.ports import free_port
+from tests.support.waiting import WAIT_TIMEOUT_SECONDS
 
 Serve = Callable[..., str]
 

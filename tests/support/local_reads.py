@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from typing import Any, Final
 
-from tests.support.nodes import wait_until
+from tests.support.waiting import wait_until
 
 LOCAL_READS: Final = ("--local-reads-group", str(os.getgid()))
 """The flags that enable local reads on a node."""

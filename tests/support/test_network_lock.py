@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.network_lock import LOCK_FILE, QUEUE_FILE, changing_network, stable_network
-from tests.support.nodes import wait_until
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture(autouse=True)

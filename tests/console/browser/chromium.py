@@ -19,7 +19,7 @@ from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
 from selenium.webdriver.remote.webelement import WebElement
 
-from tests.support.nodes import wait_until
+from tests.support.waiting import wait_until
 
 T = TypeVar("T")
 

@@ -7,8 +7,9 @@ from pathlib import Path
 from urllib.request import urlopen
 
 import raftsql
-from tests.support.nodes import Cluster, Node, wait_until
+from tests.support.nodes import Cluster, Node
 from tests.support.ports import free_port
+from tests.support.waiting import wait_until
 
 
 class Consoles:

@@ -19,7 +19,7 @@ from selenium.webdriver.common.keys import Keys
 import raftsql
 from tests.console.browser.chromium import NARROW, PHONE, Browser
 from tests.console.browser.nodes import Consoles
-from tests.support.nodes import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.nightly]
 

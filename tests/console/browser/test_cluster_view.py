@@ -11,7 +11,7 @@ from selenium.webdriver.common.keys import Keys
 from tests.console.browser.chromium import PHONE, UNKNOWN, Browser
 from tests.console.browser.nodes import Consoles
 from tests.support.archive import archive_flags
-from tests.support.nodes import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(300)]
 

@@ -12,7 +12,8 @@ from selenium.webdriver.common.keys import Keys
 from raftsql_proto import users_pb2
 from tests.console.browser.chromium import DESKTOP, NARROW, Browser, need_chromium
 from tests.console.browser.nodes import Consoles
-from tests.support.nodes import call_admin, status_of, wait_until
+from tests.support.nodes import call_admin, status_of
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(300)]
 

@@ -12,7 +12,7 @@ from selenium.webdriver.common.keys import Keys
 from raftsql.console.sessions import MAX_TRANSACTIONS
 from tests.console.browser.chromium import Browser
 from tests.console.browser.nodes import Consoles
-from tests.support.nodes import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(300)]
 
