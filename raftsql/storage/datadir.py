@@ -15,6 +15,7 @@ first, atomically, and a directory without that file is never opened.
     installing      the position of the snapshot that is being installed
     repair          what the node must remember about failed entries and repairs
     database.db     the SQLite database, with its WAL files and a hard link to the WAL
+    *-vacuum        the copy of the database that a running VACUUM writes
     local-reads     the status that applications check before they read the database directly
     replaced-N.db   databases that a repair has replaced, kept for inspection
 """

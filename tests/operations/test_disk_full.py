@@ -90,6 +90,23 @@ def test_node_exits_when_disk_is_full_and_rejoins_after_cleanup(
         restart_and_verify(nodes)
 
 
+def test_node_without_space_skips_vacuum(small_disk: Path) -> None:
+    with AdminCluster(small_disk.parent, 3) as nodes, nodes.connect() as connection:
+        connection.execute("CREATE TABLE item(content)")
+        connection.executemany("INSERT INTO item VALUES (zeroblob(?))", [(1 << 20,)] * 9)
+        connection.execute("DELETE FROM item WHERE rowid = 1")
+        nodes.wait_until_caught_up(3)
+        stats = os.statvfs(small_disk)
+        free_bytes = stats.f_bavail * stats.f_frsize
+        (small_disk / "other-data").write_bytes(bytes(free_bytes - (12 << 20)))
+        error = error_message(connection, "VACUUM")
+        assert not error or "skipped" in error, "only node 3 may report an error, if it leads"
+        connection.execute("INSERT INTO item SELECT max(rowid) FROM item")
+        nodes.wait_until_caught_up(3)
+        assert "VACUUM was skipped" in nodes.log(3)
+        assert nodes.verify()["equal"]
+
+
 def error_message(connection: Any, sql: str) -> str:
     """Run a statement, and return its error message, or "" if it succeeds."""
     try:
