@@ -47,7 +47,6 @@ from raftsql.engine.interrupt import Interrupter
 from raftsql.engine.like import WriterLike
 from raftsql.engine.schema import FAIL, Schema
 from raftsql.engine.schema_state import SchemaState
-from raftsql.sql.access import CHANGES_SCHEMA
 from raftsql.sql.commands import (
     ZERO_COUNTERS,
     Batch,
@@ -237,11 +236,6 @@ class Statements:
         """Start a query that `Compiler.describe` has checked."""
         self._authorizer.run(is_query=True)
         return self.connection.execute(sql, parameters)
-
-    def vacuum(self, sql: str, parameters: Parameters) -> None:
-        """Run VACUUM, outside of any transaction."""
-        self.compiler.check_permissions(CompiledStatement(uses=frozenset({(CHANGES_SCHEMA, "")})))
-        self.compiler.compile(sql, parameters, lambda statement: None)
 
     def logged(self, work: Work, body: bytes, *, failed: bool) -> LoggedStatement:
         """Describe the last request for a replay."""
