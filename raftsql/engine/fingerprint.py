@@ -22,7 +22,6 @@ import apsw
 import msgspec
 import tzdata
 
-from raftsql.engine.authorizer import MAX_ACTIONS
 from raftsql.engine.connection import CHECKSUM_BYTES, FORMAT_VERSION
 from raftsql_common.sqlite_config import DB_CONFIG, LIMITS, PRAGMAS
 
@@ -43,7 +42,6 @@ def build_id() -> int:
         repr(sorted(DB_CONFIG.items())),
         repr(sorted(PRAGMAS.items())),
         f"{CHECKSUM_BYTES} bytes of checksum a page",
-        f"{MAX_ACTIONS} actions",
         f"time zones of {tzdata.IANA_VERSION}",
         f"RE2 {metadata.version('google-re2')}",
         f"sqlite-vec {metadata.version('sqlite-vec')}",
