@@ -178,11 +178,11 @@ class StateMachine(Writer):
         Args:
             verify: Called at each VERIFY entry, after all earlier entries have been applied.
             node: This node's ID. A KEEP_DATA entry that names another node raises `Diverged`.
-            keep_until: The index of a KEEP_DATA entry that names this node. The results of earlier
-                writes are not compared, and a write that can't be replayed is discarded.
+            keep_until: The index of a KEEP_DATA entry that names this node. The rows that earlier
+                writes change are not compared, and a write that can't be replayed is discarded.
 
         Raises:
-            Diverged: The next entry has a different result on this node than on the leader.
+            Diverged: The next entry has a different effect on this node than on the leader.
             StateMachineStopped: This node's database has failed.
         """
         self._keep_until = keep_until
@@ -239,7 +239,7 @@ class StateMachine(Writer):
         assert entry.index == last + 1, f"entry {entry.index} cannot follow entry {last}"
 
     def _compares(self, entry: Entry) -> bool:
-        """Return whether a replay of `entry` must have the same results as on the leader."""
+        """Return whether a replay of `entry` must change the same rows as on the leader."""
         return entry.index > self._keep_until
 
     def _keep_data(self, entry: Entry, node: NodeId) -> bytes:
@@ -289,7 +289,7 @@ class StateMachine(Writer):
             header, compare = header_of(entry.payload), self._compares(entry)
             try:
                 result = replay(
-                    self, entry.index, header, body.write, staged=staged, compare_results=compare
+                    self, entry.index, header, body.write, staged=staged, compare_rows=compare
                 )
             except Diverged:
                 if compare:
@@ -333,7 +333,7 @@ class StateMachine(Writer):
                 break  # The leader began this transaction with no buffered virtual table state.
             compare = self._compares(entry)
             try:
-                results.append(replay(self, index, header, body, compare_results=compare))
+                results.append(replay(self, index, header, body, compare_rows=compare))
             except Diverged:
                 self.roll_back()
                 earlier = self._replay(entries[: len(results)]) if results else []

@@ -48,13 +48,13 @@ def replay(
     body: WriteBody,
     *,
     staged: Iterable[LoggedStatement] | None = None,
-    compare_results: bool = True,
+    compare_rows: bool = True,
 ) -> bytes:
     """Replay a WRITE command in the open SQLite transaction, and return its packed result.
 
     Args:
         staged: The statements of a chunked write, which are not in `body`.
-        compare_results: If false, only the success or failure of each statement is compared.
+        compare_rows: If false, only the success or failure of each request is compared.
 
     Raises:
         Diverged: The command has a different outcome than on the leader.
@@ -71,7 +71,7 @@ def replay(
         return known
     if logged:
         writer.start_write(header.settings, index=index)
-        replay_statements(writer, logged, compare_results)
+        replay_statements(writer, logged, compare_rows=compare_rows)
         if writer.statements.deferred_key_error() is not None:
             raise Diverged(
                 f"the write in entry {index} succeeded on the leader, but violates a deferred"
@@ -85,7 +85,7 @@ def replay(
 
 
 def replay_statements(
-    writer: Writer, logged: Iterable[LoggedStatement], compare_results: bool = True
+    writer: Writer, logged: Iterable[LoggedStatement], *, compare_rows: bool = True
 ) -> None:
     """Replay requests, and raise Diverged if one has a different effect than on the leader."""
     statements = writer.statements
@@ -113,7 +113,7 @@ def replay_statements(
             raise _diverged(request, "fails on this node, unlike on the leader", problem)
         if problem is None and request.failed:
             raise _diverged(request, "succeeds on this node, but failed on the leader")
-        if compare_results and statements.rows.digest != request.digest:
+        if compare_rows and statements.rows.digest != request.digest:
             raise _diverged(request, "changes different rows on this node than on the leader")
 
 

@@ -370,7 +370,7 @@ def test_only_chosen_node_applies_choice(harness: Harness, follower: Harness) ->
     assert harness.machine.kept_index == choice.index
 
 
-def test_chosen_node_does_not_compare_results(harness: Harness, follower: Harness) -> None:
+def test_chosen_node_does_not_compare_rows(harness: Harness, follower: Harness) -> None:
     corrupt(follower, GAIN_ROW)
     write(harness, "UPDATE t SET b = 0")
     keep_data(harness, follower)

@@ -126,7 +126,7 @@ _append = Pipeline.append
 
 
 def _replays_without_comparing(*arguments: Any, **_: Any) -> bytes:
-    return replay(*arguments, compare_results=False)
+    return replay(*arguments, compare_rows=False)
 
 
 def _is_always_fresh(self: PendingReads) -> int:
