@@ -357,9 +357,13 @@ class ConcurrentTransaction:
             return ReplayCost.UNLIMITED
         if not self._are_cheap([each.sql for each in replayed]):
             return ReplayCost.UNLIMITED
-        reads = self._reads
-        repeats_reads = steps is None and reads is not None and not reads.are_current
+        repeats_reads = steps is None and self._stale_reads is not None
         return ReplayCost.LIMITED if replayed or repeats_reads else ReplayCost.CHEAP
+
+    @property
+    def _stale_reads(self) -> SnapshotReads | None:
+        """The snapshot reads, if a complete attempt has to repeat them."""
+        return None if self._reads is None or self._reads.are_current else self._reads
 
     def _are_cheap(self, statements: list[str]) -> bool:
         return all(self._pipeline.is_cheap_statement(sql, self._settings) for sql in statements)
@@ -404,12 +408,10 @@ class ConcurrentTransaction:
             return SCHEMA_CHANGED
         self._schema_version = version
 
-        reads = self._reads
-        reads_valid = reads is None or reads.are_current
-        repeats_reads = steps is None and not reads_valid
-        if reads and repeats_reads and (failed := self._repeat_reads(reads, check)):
+        stale = self._stale_reads
+        if steps is None and stale and (failed := self._repeat_reads(stale, check)):
             return failed
-        is_complete = steps is None or (reads_valid and len(steps) == len(self._history))
+        is_complete = steps is None or (stale is None and len(steps) == len(self._history))
         self._partial = None if is_complete else set(steps or ())
 
         for step in self._history if steps is None else steps:

@@ -119,12 +119,11 @@ class ClientCounters:
         The statement runs even if the counter already has the right value. It flushes full-text
         tables, so it must not depend on a counter that an EXPLAIN may have reset on one node.
         """
-        connection, authorizer = self._connection, self._authorizer
+        connection = self._connection
         rowid = connection.last_insert_rowid()
-        internal, authorizer.internal = authorizer.internal, True
         try:
-            connection.execute(_CHANGE_ROWS, (self.changes,))
+            with self._authorizer.disabled():
+                connection.execute(_CHANGE_ROWS, (self.changes,))
         finally:
-            authorizer.internal = internal
             connection.set_last_insert_rowid(rowid)
         self._total_offset -= connection.changes()

@@ -159,20 +159,19 @@ class Pipeline:
             writer.pinned.set(clock_ms, seed)
             is_cheap = self.is_cheap_request(write.work, write.body, write.settings)
             request = AutocommitWrite(write.work, write.body)
-            result, has_effect = self._run(request, write.counters, check, is_cheap=is_cheap)
+            result, is_kept = self._run(request, write.counters, check, is_cheap=is_cheap)
             if result is ABANDONED:
                 return None
             packed, count = encode(result), 1 if is_cheap else None
-            body = WriteBody([], storable(packed))
-            if not (has_effect and writer.statements.has_effect):
+            if not (is_kept and writer.statements.has_effect):
                 if not self.executed:
                     self.open()  # There is nothing to replay, so later writes may join.
-                return self.append(write, body, packed, clock_ms, count)
+                return self.append(write, WriteBody([], storable(packed)), packed, clock_ms, count)
             failed = isinstance(result, Failed)
             logged = writer.statements.logged(write.work, request.body, failed=failed)
             if needs_chunks(request.body):
                 return self._append_large(write, logged, packed)
-            body = WriteBody([logged], body.result, build=writer.build)
+            body = WriteBody([logged], storable(packed), build=writer.build)
             return self.append(write, body, packed, clock_ms, count)
 
     def _append_large(

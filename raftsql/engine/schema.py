@@ -292,7 +292,7 @@ class Schema:
             if kind == "table" and fold_name(name) in self.full_text:
                 content = self._read_through(set(self._content_tables(sql)))
                 local = {t for t in content if table_rejection(ascii_upper(t), in_write=True)}
-                if others := local | content & (self.full_text | CATALOG_TABLES):
+                if others := local | (content & (self.full_text | CATALOG_TABLES)):
                     return name, min(others)
         return None
 

@@ -143,7 +143,7 @@ class OpenTransaction:
         writer = self._writer
         with writer.guard:
             self._pipeline.open()
-            if self.aborted:
+            if self.aborted:  # Replaying the earlier statements has failed.
                 return ABORTED
             writer.interrupter.start(check, interrupts=False)
             if self.is_evictable:
