@@ -193,7 +193,7 @@ class Compiler:
         return cursor, compiled[0]
 
     def describe(self, sql: str) -> CompiledStatement:
-        """Compile and check a query without running it."""
+        """Compile and check a statement without running it."""
         if sql in self.cache:
             return self.cache[sql]
         compiled: list[CompiledStatement] = []

@@ -53,7 +53,7 @@ connection."""
 
 CHECKSUM_BYTES: Final = 8
 """The size in bytes of the checksum at the end of every page. SQLite verifies the checksum on each
-read, so corruption on disk stops the node instead of producing wrong results."""
+read, so corruption on disk is detected instead of producing wrong results."""
 
 
 # Make the checksum VFS the default before any database file is opened.

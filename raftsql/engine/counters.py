@@ -1,9 +1,9 @@
 """Gives each client its own last_insert_rowid(), changes() and total_changes().
 
 SQLite keeps these counters per connection, but all clients share the writer connection. A client
-therefore sends its counters with each write that may read a counter, and the counters are logged
-with the write. The engine loads the counters before the write, and returns the new values in the
-result.
+therefore sends its counters with each write that may read a counter. The engine loads the counters
+before the write, and returns the new values in the result. The counters are logged with each
+request that may read them.
 """
 
 from __future__ import annotations
@@ -116,8 +116,8 @@ class ClientCounters:
         the required number of rows. The statement timeout applies, because the client controls that
         number.
 
-        The statement runs even if the counter already has the right value. It flushes full-text
-        tables, so it must not depend on a counter that an EXPLAIN may have reset on one node.
+        SQLite's counter differs between nodes, so only some nodes may run that statement. It would
+        flush full-text tables, but they have been flushed before any statement that uses counters.
         """
         connection = self._connection
         rowid = connection.last_insert_rowid()

@@ -378,11 +378,9 @@ class Statements:
         return self.foreign_keys.deferred_error(schema_may_defer=may_defer)
 
     def flush_error(self) -> Failed | None:
-        """Flush the virtual tables.
+        """Flush the virtual tables, and return an error if one cannot write its buffered rows.
 
-        Return an error if a virtual table cannot write its buffered rows.
-
-        Such a write must not enter the log, because replaying it would stop every node.
+        Such a write must not enter the log, because no follower could replay it.
         """
         try:
             self.state.flush()

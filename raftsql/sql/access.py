@@ -1,8 +1,8 @@
 """Users, roles and grants.
 
 Users and grants are replicated state, which changes only through commands in the log (see
-`apply_change`). Every node therefore checks a command against the permissions that the user had at
-the command's log index.
+`apply_change`). The leader checks a write against the permissions that the user has at the write's
+position in the log. Followers don't check it again.
 
 A role applies to all tables, and includes the roles below it. A grant applies to one table.
 Changing the schema requires the `write` role. Views and triggers confer no permissions. The user
