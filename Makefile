@@ -22,8 +22,8 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help run check format lint typecheck test test-full test-slow test-nightly test-long \
 	test-random test-sqlalchemy test-sqlalchemy-sync test-sqlalchemy-async test-django \
-	simulate simulate-replicas mutants fuzz fuzz-replicas fuzz-permissions fuzz-concurrent fuzz-cluster \
-	exactly-once faults faults-mutants soak bench bench-docs proto generate \
+	simulate simulate-replicas mutants fuzz fuzz-replicas fuzz-permissions fuzz-concurrent \
+	fuzz-cluster exactly-once faults faults-mutants soak bench bench-docs proto generate \
 	constraints screenshots docs release clean
 .DEFAULT_GOAL := check
 .DELETE_ON_ERROR:

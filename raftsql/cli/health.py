@@ -16,6 +16,8 @@ from raftsql_shell.reports import NO_LEADER, describe_holder
 Status: TypeAlias = dict[str, Any]
 """The status of one node. See `StatusResponse` in admin.proto."""
 
+REPAIR_RUNBOOK: Final = "docs/operations/runbooks/divergence.md"
+
 _NEEDS_REPAIR: Final = "needs repair"
 
 
@@ -46,7 +48,7 @@ def summarize(own: Status, view: Status, statuses: Mapping[int, Status]) -> list
     voters = [member["node_id"] for member in view["members"] if member["voter"]]
     working = sum(node not in faults for node in voters)
     if any(fault.startswith(_NEEDS_REPAIR) for fault in faults.values()):
-        verdict = f"{_NEEDS_REPAIR}: see docs/operations/runbooks/divergence.md"
+        verdict = f"{_NEEDS_REPAIR}: see {REPAIR_RUNBOOK}"
     elif not view["leader"]:
         verdict = f"unavailable: {NO_LEADER}"
     elif view["role"] != "leader":

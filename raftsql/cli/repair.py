@@ -8,11 +8,13 @@ import sys
 import time
 from typing import Any, Final
 
-from raftsql.cli import JSON, URL, add_arguments, switch
+from raftsql.cli import JSON, URL, Flags, add_arguments, switch
 from raftsql.cli.cluster import report_errors
+from raftsql.cli.health import REPAIR_RUNBOOK
 from raftsql_shell.admin import AdminClient
 from raftsql_shell.credentials import parse_and_prompt
 from raftsql_shell.formats import DisplayOptions, formatted
+from raftsql_shell.members import build_in
 from raftsql_shell.output import CommandError
 
 POLL_SECONDS: Final = 0.2
@@ -25,18 +27,21 @@ PROGRESS_SECONDS: Final = 10.0
 
 COLUMNS: Final = ("node", "address", "state", "applied", "build")
 
-RUNBOOK: Final = "docs/operations/runbooks/divergence.md"
+FLAGS: Final[Flags] = {
+    **URL,
+    **JSON,
+    "--keep": {
+        "type": int,
+        "metavar": "NODE",
+        "help": "Keep this node's data, and copy it to all others",
+    },
+    **switch("--yes", "Apply --keep (default: only print the plan)"),
+}
 
 
 def run(name: str, parser: argparse.ArgumentParser, arguments: list[str]) -> int:
     """Run the command, and return 0 if no node that responds needs a repair afterward."""
-    keep = {
-        "type": int,
-        "metavar": "NODE",
-        "help": "Keep this node's data, and copy it to all others",
-    }
-    confirm = switch("--yes", "Apply --keep (default: only print the plan)")
-    add_arguments(parser, URL | JSON | {"--keep": keep} | confirm)
+    add_arguments(parser, FLAGS)
     options = parser.parse_args(arguments)
     if options.keep is None and options.yes:
         parser.error("--yes needs --keep NODE")
@@ -89,7 +94,7 @@ def _describe(report: dict[str, Any]) -> str:
             node["address"],
             node["state"] + (" (leader)" if node["node_id"] == report["leader"] else ""),
             node["applied_index"],
-            (node["fingerprint"] or "").rpartition(" ")[2],
+            build_in(node["fingerprint"]),
         )
         for node in report["nodes"]
     ]
@@ -110,7 +115,7 @@ def _printable(text: str) -> str:
 def _advice(report: dict[str, Any]) -> str:
     if not _faulty(report):
         return "no node that responded needs a repair"
-    return f"choose whose data to keep with `raftsql repair --keep NODE`; see {RUNBOOK}"
+    return f"choose whose data to keep with `raftsql repair --keep NODE`; see {REPAIR_RUNBOOK}"
 
 
 def _plan(report: dict[str, Any], keep: int) -> str:

@@ -80,10 +80,11 @@ class SettingType(msgspec.Struct, frozen=True):
     format: Callable[[Any], str] = str
 
 
-MAX_INTEGER: Final = 1 << 53
+MAX_VALUE: Final = 1 << 53
+"""The default maximum of a numeric setting."""
 
 
-def integer(unit: str = "", *, minimum: int = 1, maximum: int = MAX_INTEGER) -> SettingType:
+def integer(unit: str = "", *, minimum: int = 1, maximum: int = MAX_VALUE) -> SettingType:
     """Return the setting type for an integer from `minimum` to `maximum`."""
 
     def read(raw: object) -> int:
@@ -101,7 +102,7 @@ def quantity(unit: units.Unit, *, minimum: int = 1) -> SettingType:
     """Return the setting type for a size or a duration, which is stored as a number of `unit`."""
 
     def read(raw: object) -> int:
-        return _in_range(unit.parse(str(raw)), minimum, MAX_INTEGER, unit.format)
+        return _in_range(unit.parse(str(raw)), minimum, MAX_VALUE, unit.format)
 
     return SettingType(read, "SIZE" if unit is units.BYTES else "DURATION", unit.format)
 

@@ -25,11 +25,16 @@ def member_rows(members: list[Member]) -> list[Row]:
             "leader" if member["leader"] else "voter" if member["voter"] else "learner",
             member["match_index"],
             member["version"],
-            member["fingerprint"].split()[-1] if member["fingerprint"] else None,
+            build_in(member["fingerprint"]),
             member["last_contact_ms"],
         )
         for member in members
     ]
+
+
+def build_in(fingerprint: str | None) -> str | None:
+    """Return the build ID at the end of a fingerprint, or None if the fingerprint is unknown."""
+    return fingerprint.split()[-1] if fingerprint else None
 
 
 def is_silent(member: Member) -> bool:
