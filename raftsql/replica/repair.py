@@ -140,6 +140,8 @@ class Repair:
         """The latest index at which any node is known to have differed from a majority."""
         self._failed_after = -1
         """The applied index at the time of the last failed entry."""
+        self._faulty = replica.io.machine
+        """The database that `fault` refers to. A snapshot replaces it before `finish` is called."""
         self._has_source = False
         self._replaced_ms = self._backoff_ms = 0
         if record.failed <= self._node.log.last.index:
@@ -166,7 +168,8 @@ class Repair:
         return lookahead.access if lookahead.index > machine.applied.index else machine.access
 
     def status(self) -> RepairStatus:
-        machine, record, health = self._replica.io.machine, self._record, self._replica.health
+        machine = self._replica.io.machine if self.fault is None else self._faulty
+        record, health = self._record, self._replica.health
         return RepairStatus(
             self._node.id, machine.applied.index, health, max(record.copied, record.keep_until),
             machine.kept_index, self._node.log.committed, self.reason,
@@ -218,6 +221,7 @@ class Repair:
     def begin(self, fault: Fault) -> None:
         """Stop applying entries and serving requests."""
         self.count += 1
+        self._faulty = self._replica.io.machine
         self.fault, self._has_source = fault, fault.health is Health.DAMAGED
         self._replica.suspend(self.reason, fault.health)
 

@@ -244,7 +244,7 @@ class NodeServer:
                 backoff = VERIFY_RETRY_SECONDS * 2 ** min(attempts, MAX_VERIFY_DOUBLINGS)
                 due = min(backoff, interval) if interval else backoff
             elapsed = time.monotonic() - replica_loop.installer.checksums.newest_at
-            if not (replica_loop.replica.leads and 0 < due < elapsed):
+            if replica_loop.node.is_stuck or not (replica_loop.replica.leads and 0 < due < elapsed):
                 continue
             attempts += 1
             try:

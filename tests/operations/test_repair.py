@@ -15,6 +15,8 @@ import pytest
 
 import raftsql
 from raftsql.engine.connection import ConnectionKind, open_connection
+from raftsql.engine.restore import install
+from raftsql.engine.snapshot import Disk
 from raftsql_proto import admin_pb2, database_pb2
 from raftsql_proto.database_pb2_grpc import DatabaseStub
 from tests.http.client import Client
@@ -22,6 +24,7 @@ from tests.support.admin_cluster import AdminCluster, modify_offline, query_file
 from tests.support.nodes import PROGRAM, call_admin
 from tests.support.nodes import raftsql as run_raftsql
 from tests.support.ports import free_ports
+from tests.support.snapshots import take_snapshot
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(150)]
 
@@ -217,8 +220,11 @@ def test_operator_keeps_follower_when_all_nodes_differ(tmp_path: Path) -> None:
         leader, first, second = nodes.roles()
         nodes.diverge({first: 1, second: 2})
         nodes.wait_until_blocked(first, second)
+        nodes.kill(leader)
+        nodes.start(leader)
+        nodes.wait_until(lambda: is_ready(nodes, leader), "the leader to return")
         nodes.assert_serves()
-        assert nodes.replaced() == set()
+        assert (nodes.leader(), nodes.replaced()) == (leader, set())
         nodes.keep(second)
         nodes.assert_serves()
         nodes.assert_healthy()
@@ -279,6 +285,32 @@ def test_stuck_nodes_survive_restarts_and_compaction(tmp_path: Path) -> None:
         nodes.keep(stuck)
         nodes.assert_healthy()
         assert nodes.stored(lagging, "SELECT count(*) FROM sines") == 2
+
+
+def test_only_node_continues_after_it_cannot_replay_its_own_write(tmp_path: Path) -> None:
+    with FaultyCluster(tmp_path, 1) as nodes:
+        database, before = nodes.data(1) / "database.db", tmp_path / "before.db"
+        take_snapshot(database, before, Disk())
+        nodes.diverge({1: 1})
+        nodes.kill(1)
+        install(before.rename(nodes.data(1) / before.name), database, Disk())  # A power failure.
+        nodes.data(1).with_suffix(".sine").write_text("2")
+        nodes.start(1)
+        nodes.wait_until_blocked(1)
+        nodes.keep(1)
+        assert nodes.execute("SELECT count(*) FROM sines") == [(3,)]
+
+
+def test_stuck_node_forwards_watches(tmp_path: Path) -> None:
+    with FaultyCluster(tmp_path, 2) as nodes:
+        _, stuck = nodes.roles()
+        url = f"raftsql://{nodes.addresses[stuck - 1]}/"
+        with closing(raftsql.connect(url, autocommit=True)) as connection:
+            watch = connection.watch("notes")
+            nodes.diverge({stuck: 1})
+            nodes.wait_until_blocked(stuck)
+            nodes.execute(INSERT)
+            assert next(filter(None, watch))
 
 
 def test_stuck_node_follows_changes_to_users(tmp_path: Path) -> None:

@@ -269,6 +269,10 @@ KNOWN_SEEDS: dict[str, int] = {
     "a new leader executes before it has applied its log": 8,
     "the stored position advances over staged chunks": 1,
     "the chunks of a deposed leader are applied": 33,
+    "a node that copied an entry counts toward the majority": 2,
+    "a snapshot from the leader overwrites a stuck node": 33,
+    "a stuck node with a longer log never campaigns": 95,
+    "a stuck leader keeps its leadership": 14,
 }
 """A seed that is known to detect each of these bugs. `find_bug` tries the known seed first."""
 
