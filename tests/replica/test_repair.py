@@ -39,7 +39,11 @@ class Subject:
         for _ in range(3):
             self.commit(CommandKind.EXPIRE_SESSIONS, 0)
         self.machine = self.replica.io.machine = SimpleNamespace(
-            applied=Position(9, 1), kept_index=0, access=NO_USERS, discarded=[]
+            applied=Position(9, 1),
+            received=Position(9, 1),
+            kept_index=0,
+            access=NO_USERS,
+            discarded=[],
         )
         self.repair = Repair(self.replica, self.record)
 
@@ -108,7 +112,7 @@ def test_restarted_node_rejects_snapshots_until_it_has_applied_the_entry() -> No
     restarted = Subject(record=Subject().get_stuck().record)
     restarted.node.commit.assert_called_once_with(12)
     assert restarted.repair.rejects_snapshots
-    restarted.machine.applied = Position(12, 1)
+    restarted.machine.received = Position(12, 1)  # The last entries are chunks of a large write.
     assert not restarted.repair.rejects_snapshots
 
 
