@@ -29,7 +29,6 @@ from raftsql.replica.repair import Repair, RepairStatus
 from raftsql.replica.requests import CommandReply, PendingReads, PendingWrites, Read, Write
 from raftsql.replica.scheduler import TransactionScheduler
 from raftsql.sql.commands import (
-    ZERO_COUNTERS,
     CommandKind,
     ErrorCode,
     Failed,
@@ -155,7 +154,7 @@ def _applies_discarded_chunks(self: StateMachine) -> None:
     staged, self._staged = self._staged, None
     if staged is not None:
         self._begin_after(staged)
-        self.start_write(Settings.FOREIGN_KEYS, ZERO_COUNTERS)
+        self.start_write(Settings.FOREIGN_KEYS)
         # The last statement is incomplete.
         with suppress(Diverged, msgspec.DecodeError, struct.error):
             replay_statements(self, staged)
