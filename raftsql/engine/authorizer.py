@@ -143,6 +143,8 @@ class Authorizer:
         """The reason to reject the statement unless it is a query."""
         self.changes_schema = False
         """Whether the statement changes the schema or the query planner's statistics."""
+        self.indexes_table = False
+        """Whether the statement creates an index on an existing table, and hasn't started yet."""
         self.restructures = False
         """Whether the statement is an ALTER or DROP, for which SQLite reads and writes the
         schema."""
@@ -163,7 +165,7 @@ class Authorizer:
         """Prepare for the first step of a statement that has been compiled and checked."""
         if not self.compiling:  # The observations belong to another statement.
             self.restructures = False
-        self.compiling = self.changes_schema = False
+        self.compiling = self.changes_schema = self.indexes_table = False
         self.runs_query, self.rejection = is_query, None
 
     @contextmanager
@@ -222,6 +224,8 @@ class Authorizer:
         changes_rows = action in _ROW_CHANGES
         if changes_rows and self.compiling:
             self.row_changes.add((action, name))
+        if action == apsw.SQLITE_CREATE_INDEX and self.compiling and second in self.schema.kinds:
+            self.indexes_table = True
         if action in _RESTRUCTURING:
             self.restructures = True
         if action in _SCHEMA or (changes_rows and name.startswith("sqlite_stat")):

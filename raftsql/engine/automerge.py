@@ -22,7 +22,6 @@ from raftsql_common.tokens import (
     OPERATOR,
     SEMICOLON,
     Token,
-    iter_tokens,
     quoted,
     tokenize,
     word,
@@ -52,7 +51,7 @@ def may_set_automerge(sql: str, tables: Collection[str]) -> bool:
         if table not in names:
             continue
         columns, end = _column_list(tokens, name + (3 if word(tokens, name + 1) == "AS" else 1))
-        if table in columns and not _is_allowed_command(sql, tokens[end].start):
+        if table in columns and not _is_allowed_command(sql, tokens, end):
             return True
     return False
 
@@ -65,12 +64,13 @@ def _column_list(tokens: list[Token], start: int) -> tuple[set[str], int]:
     return {fold_name(token.key) for token in tokens[start + 1 : end : 2]}, end + 1
 
 
-def _is_allowed_command(sql: str, start: int) -> bool:
-    command = _ALLOWED_COMMAND.match(sql, start)
+def _is_allowed_command(sql: str, tokens: list[Token], start: int) -> bool:
+    """Return whether the rest of the INSERT at `start` is VALUES with one allowed literal."""
+    command = _ALLOWED_COMMAND.match(sql, tokens[start].start)
     if command is None:
         return False
-    following = next(iter_tokens(sql[command.end() :]), None)
-    return following is None or following.kind is SEMICOLON
+    following = [token for token in tokens[start : start + 5] if token.end > command.end()]
+    return not following or following[0].kind is SEMICOLON
 
 
 def has_automerge(connection: apsw.Connection, table: str) -> bool:

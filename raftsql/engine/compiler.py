@@ -50,6 +50,11 @@ _SEVERAL_STATEMENTS: Final = Failed(
     "a request can contain only one statement; send several statements as a script",
 )
 
+_EXPLAINS_INDEX: Final = (
+    "EXPLAIN CREATE INDEX is not allowed in a script or a write transaction, because it changes"
+    " query plans on one node; run it as a separate query"
+)
+
 
 @dataclass(frozen=True)
 class Tables:
@@ -244,6 +249,8 @@ class Compiler:
         reason = authorizer.rejection or authorizer.write_rejection or _stored_inexact_call(text)
         if reason is not None and not is_query:
             raise StatementFailure(rejected(reason), ran=False)
+        if is_query and authorizer.indexes_table:
+            raise StatementFailure(rejected(_EXPLAINS_INDEX), ran=False)
         self.check_permissions(statement)
         if not is_query and not cursor.is_readonly:
             self._check_full_text(text, statement.effects)

@@ -38,6 +38,7 @@ from raftsql.engine.read_set import ReadSet, size_of
 from raftsql.engine.reservations import Reservation, packed_form
 from raftsql.engine.transaction import ABORTED, OpenTransaction, conflict
 from raftsql.raft.messages import Entry
+from raftsql.sql.classify import may_create_index
 from raftsql.sql.commands import (
     Batch,
     Counters,
@@ -180,7 +181,8 @@ class ConcurrentTransaction:
         if self.aborted:
             return ABORTED
         result = None
-        if not self.holds_lock and not self._is_too_long(statement):
+        # Compiling a CREATE INDEX can cause a rollback, which an evictable attempt doesn't survive.
+        if not (self.holds_lock or may_create_index(statement.sql) or self._is_too_long(statement)):
             result = self._execute_optimistically(statement, clock_ms, seed, check)
         if result is None:
             result = self.lock(check) or self._open_attempt.execute(

@@ -53,6 +53,10 @@ def check_cursor_ids(connection: apsw.Connection, sql: str, fts5_tables: Collect
     # the table.
     calls_auxiliary = not uses.functions.isdisjoint(_AUXILIARY_FUNCTIONS)
     for name in map(quoted, fts5_tables):
-        (hidden,) = inspect_bytecode(connection, f"SELECT t.{name} FROM main.{name} AS t").columns
+        try:
+            probe = inspect_bytecode(connection, f"SELECT t.{name} FROM main.{name} AS t")
+        except apsw.SQLError:  # SQLite can't open this table, so the statement doesn't use it.
+            continue
+        (hidden,) = probe.columns
         if hidden in uses.columns or (calls_auxiliary and hidden[0] in uses.tables):
             raise StatementFailure(_USES_CURSOR_ID, ran=False)

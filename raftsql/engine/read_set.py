@@ -210,6 +210,8 @@ def find_changed_read(
         return last
     rows = size = 0
     for read in read_set:
+        if leading_word(read.sql) == "EXPLAIN":
+            continue  # A query plan contains no table data.
         try:
             statements.like.prepare(read.sql, statements.schema)
             cached = statements.compiler.describe(read.sql)
@@ -250,8 +252,6 @@ def _may_read(
     cached: CompiledStatement, sql: str, written: frozenset[str] | None, statements: Statements
 ) -> bool:
     """Return whether a query may read any of the `written` tables."""
-    if cached.explains:
-        return False  # A query plan contains no table data.
     if cached.reads_local_state and not tables_read(sql):
         return False  # The query describes the node or the connection.
     if leading_word(sql) == "PRAGMA":

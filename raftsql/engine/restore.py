@@ -31,7 +31,7 @@ from raftsql.engine.functions import add_functions
 from raftsql.engine.headers import header_of
 from raftsql.engine.reader import PROGRESS_STEPS
 from raftsql.engine.schema import (
-    HIDES_PRAGMA,
+    HIDES_FUNCTION,
     INVALID_CONTENT,
     MISPLACED,
     OBJECTS_SQL,
@@ -226,8 +226,8 @@ def _schema_problems(connection: apsw.Connection, mode: Mode) -> Iterator[Restor
             yield RestoreProblem(f"{_truncate(kind)} {_truncate(name)}", reason)
     if is_readable:
         schema = Schema(connection.execute(OBJECTS_SQL).fetchall())
-        if name := schema.hidden_pragma:
-            yield RestoreProblem(name, HIDES_PRAGMA.format(name))
+        if name := schema.hidden_function:
+            yield RestoreProblem(name, HIDES_FUNCTION.format(name))
         for names, message in (
             (schema.misplaced, MISPLACED),
             (schema.invalid_content, INVALID_CONTENT),

@@ -18,7 +18,7 @@ from raftsql.sql.access import CATALOG_TABLES, fold_name
 from raftsql.sql.allowlist import (
     COUNTER_FUNCTIONS,
     INTERNAL_PREFIX,
-    SCHEMA_PRAGMAS,
+    TABLE_FUNCTIONS,
     table_rejection,
 )
 from raftsql.sql.classify import alter_action_index
@@ -62,16 +62,12 @@ INVALID_CONTENT: Final = (
     " use an ordinary table as the content"
 )
 
-HIDES_PRAGMA: Final = (
+HIDES_FUNCTION: Final = (
     "the name {} is reserved, because it would hide SQLite's table-valued function of that name;"
     " choose another name"
 )
 
-_PRAGMA_FUNCTIONS: Final = frozenset(
-    f"pragma_{fold_name(name)}" for name in (*SCHEMA_PRAGMAS, "TABLE_LIST")
-)
-
-_FULL_TEXT: Final = re.compile(r"\busing\b.*fts[345]", re.IGNORECASE | re.DOTALL)
+_TABLE_FUNCTIONS: Final = frozenset(map(fold_name, TABLE_FUNCTIONS))
 
 _COUNTER_NAME: Final = re.compile("|".join(COUNTER_FUNCTIONS), re.IGNORECASE)
 
@@ -134,12 +130,13 @@ class Schema:
         return table.startswith("sqlite_") and table not in CATALOG_TABLES
 
     @property
-    def hidden_pragma(self) -> str | None:
-        """The name of a PRAGMA function that a user's table or view shadows, or None.
+    def hidden_function(self) -> str | None:
+        """The name of a table-valued function that a user's table or view shadows, or None.
 
-        The engine's internal queries depend on these table-valued functions.
+        The engine's internal queries depend on some of these functions. Also, a connection that has
+        used a view of such a function would keep the function's columns for the view.
         """
-        return min(_PRAGMA_FUNCTIONS.intersection(map(fold_name, self.kinds)), default=None)
+        return min(_TABLE_FUNCTIONS.intersection(map(fold_name, self.kinds)), default=None)
 
     def _of_kind(self, wanted: str) -> set[str]:
         return {fold_name(name) for name, kind in self.kinds.items() if kind == wanted}
@@ -158,11 +155,8 @@ class Schema:
     @cached_property
     def full_text(self) -> set[str]:
         """The full-text tables, and the virtual tables that read their indexes."""
-        return {
-            fold_name(name)
-            for _, name, _, sql in self._objects
-            if _FULL_TEXT.search(sql) and word(tokenize(sql), 1) == "VIRTUAL"
-        } & self.virtual
+        modules = "FTS3", "FTS3TOKENIZE", "FTS4", "FTS4AUX", "FTS5", "FTS5VOCAB"
+        return set(map(fold_name, self._using(*modules)))
 
     @cached_property
     def fts5(self) -> list[str]:
@@ -298,7 +292,8 @@ class Schema:
 
     def _content_tables(self, sql: str) -> Iterator[str]:
         """Yield each table that the `content` option of a full-text table's definition may name."""
-        tokens = tokenize(sql)
+        tokens, text = tokenize(sql), fold_name(sql)
+        names = list(map(fold_name, self.kinds))
         for index, (operator, value) in enumerate(pairwise(tokens)):
             if not operator.key.startswith("="):
                 continue
@@ -306,9 +301,10 @@ class Schema:
             if option and "CONTENT".startswith(option):  # FTS5 accepts any abbreviation.
                 yield fold_name(value.key)
                 # FTS4 takes an unquoted value verbatim, even if it consists of several tokens.
-                text = fold_name(sql[operator.start + 1 :])
-                for name in map(fold_name, self.kinds):
-                    if text.startswith(name) and not _WORD_CHARACTER.match(text, len(name)):
+                start = operator.start + 1
+                for name in names:
+                    end = start + len(name)
+                    if text.startswith(name, start) and not _WORD_CHARACTER.match(text, end):
                         yield name
 
     def _read_through(self, names: set[str]) -> set[str]:
@@ -461,9 +457,11 @@ def added_column_query(sql: str) -> str | None:
 
 def generated_expressions(sql: str) -> list[str]:
     """Return the parenthesized expressions of the generated columns in a definition."""
-    tokens = tokenize(sql)
-    return [
-        sql[tokens[opening].start : tokens[closing].end]
-        for opening, closing in sorted(matching_parentheses(tokens).items())
-        if word(tokens, opening - 1) == "AS" and tokens[closing].key == ")"
-    ]
+    tokens, end = tokenize(sql), 0
+    expressions = []
+    for opening, closing in sorted(matching_parentheses(tokens).items()):
+        # Copying nested expressions would take quadratic memory.
+        if opening > end and word(tokens, opening - 1) == "AS" and tokens[closing].key == ")":
+            expressions.append(sql[tokens[opening].start : tokens[closing].end])
+            end = closing
+    return expressions

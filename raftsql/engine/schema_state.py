@@ -17,7 +17,7 @@ from raftsql.engine.authorizer import Authorizer
 from raftsql.engine.automerge import AUTOMERGE, may_set_automerge
 from raftsql.engine.connection import InternalQuery
 from raftsql.engine.errors import StatementFailure
-from raftsql.engine.schema import HIDES_PRAGMA, INVALID_CONTENT, MISPLACED, OBJECTS_SQL, Schema
+from raftsql.engine.schema import HIDES_FUNCTION, INVALID_CONTENT, MISPLACED, OBJECTS_SQL, Schema
 from raftsql.engine.subtypes import INDEXES_SUBTYPE, find_subtype_index
 from raftsql.sql.commands import Effects, ErrorCode, Failed
 
@@ -35,6 +35,10 @@ class SchemaState:
         """Callbacks that run after the schema is loaded."""
         self.needs_reload = False
         """Whether SQLite has to reload the schema when the transaction ends."""
+        self.has_local_estimates = False
+        """Whether SQLite has compiled a CREATE INDEX that didn't run. Compiling it can raise the
+        table's estimated row count, and so change query plans on this node only. The caller must
+        roll back, which reloads the schema."""
         self.readers_are_stale = False
         """Whether the schema or the statistics may have changed since readers last loaded them."""
         self.needs_flush = False
@@ -46,7 +50,10 @@ class SchemaState:
         self.load()
 
     def load(self) -> None:
-        """Read the schema from the database."""
+        """Read the schema from the database, and make SQLite compile every statement again."""
+        # Setting the authorizer expires all prepared statements. They may point into an old schema,
+        # or use an estimate that a failed CREATE INDEX has changed.
+        self._connection.authorizer = self._authorizer.writing
         self._use(Schema(self._query(OBJECTS_SQL)))
 
     def _use(self, schema: Schema) -> None:
@@ -82,8 +89,8 @@ class SchemaState:
             self.needs_reload = self.readers_are_stale = True
         if self.needs_reload:
             schema = Schema(self._query(OBJECTS_SQL))
-            if name := schema.hidden_pragma:
-                raise _rejection(HIDES_PRAGMA.format(name))
+            if name := schema.hidden_function:
+                raise _rejection(HIDES_FUNCTION.format(name))
             self._use(schema)
 
     def check_schema(self) -> None:
@@ -116,10 +123,8 @@ class SchemaState:
         self.needs_flush = self.wrote_virtual = self.has_savepoints = False
         if not self.needs_reload:
             return
-        self.needs_reload = False
+        self.needs_reload = self.has_local_estimates = False
         self._query("PRAGMA writable_schema = RESET")
-        # Setting the authorizer expires all prepared statements, which point into the old schema.
-        self._connection.authorizer = self._authorizer.writing
         self.load()
 
     def flush(self) -> None:

@@ -273,7 +273,9 @@ class Statements:
         self.like.prepare(sql, self.schema)
         cached = self.compiler.lookup(sql)
         if cached is None:
-            self.rows.observe(not may_clear_table(sql))
+            # The hook affects the bytecode, so it must be the same as in a replay.
+            clears_table = may_clear_table(sql) and self.compiler.describe(sql).effects.clears_table
+            self.rows.observe(not clears_table)
             with self.foreign_keys.settings_for(sql):
                 cursor, statement = self.compiler.compile(sql, parameters, self._start_new)
         else:
@@ -395,6 +397,9 @@ class Statements:
         running, self._running = self._running, None
         self.counters.finish_statement(ran=_failed_while_running(error))
         self.state.after_undo()
+        if self._authorizer.indexes_table:
+            self._authorizer.indexes_table = False
+            self.state.needs_reload = self.state.has_local_estimates = True
         self.had_unexpected_error |= is_unexpected(error)
         rejection, self._authorizer.rejection = self._authorizer.rejection, None
         row, self._failed_row = self._failed_row, -1

@@ -167,6 +167,8 @@ class OpenTransaction:
                 self._pipeline.unwind()  # The statement may have changed rows.
                 self.roll_back()
                 return result if result is ABANDONED else replace(result, ended=True)
+            if writer.must_roll_back:
+                self._pipeline.unwind()  # The next statement replays the transaction.
             return result
 
     def change_settings(self, settings: Settings) -> Failed | None:

@@ -215,6 +215,7 @@ class Writer:
             not connection.in_transaction
             or connection.is_interrupted
             or self.statements.had_unexpected_error
+            or self.statements.state.has_local_estimates
         )
 
     def advance_clock(self, clock_ms: int) -> None:

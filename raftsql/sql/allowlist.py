@@ -353,6 +353,11 @@ READ_ONLY_PRAGMAS: Final = {
 GET_PRAGMAS: Final = WRITE_PRAGMAS | frozenset(READ_ONLY_PRAGMAS)
 """PRAGMAs that are queries when they have no value."""
 
+TABLE_FUNCTIONS: Final = words(
+    "dbstat fts3tokenize fts4aux json_each json_tree jsonb_each jsonb_tree"
+) | {f"PRAGMA_{name}" for name in (*SCHEMA_PRAGMAS, *LOCAL_PRAGMAS, *GET_PRAGMAS, *SETTING_PRAGMAS)}
+"""SQLite's table-valued functions. A table or view must not have one of these names."""
+
 
 INTERNAL_PREFIX: Final = "SQLITE_RAFTSQL_"
 """The prefix of raftsql's system tables."""

@@ -429,6 +429,14 @@ def without_leading_blank(sql: str) -> str:
     return sql[blank.end() :] if blank else sql
 
 
+def may_create_index(sql: str) -> bool:
+    """Return whether a statement may be a CREATE INDEX, or an EXPLAIN of one."""
+    if leading_word(sql) not in ("CREATE", "EXPLAIN"):
+        return False
+    first = islice(iter_tokens(without_leading_blank(sql)), 6)  # EXPLAIN QUERY PLAN CREATE UNIQUE
+    return any(token.key == "INDEX" for token in first)
+
+
 def is_blank(sql: str, start: int = 0) -> bool:
     """Return whether only whitespace, comments and semicolons follow `start`."""
     blank = _BLANK.match(sql, start)

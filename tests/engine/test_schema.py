@@ -6,7 +6,14 @@ import apsw
 import pytest
 
 from raftsql.engine.changed_rows import MAX_ROWID
-from raftsql.engine.schema import OBJECTS_SQL, Schema, _hidden_rowid, quoted, tables_with_prefix
+from raftsql.engine.schema import (
+    OBJECTS_SQL,
+    Schema,
+    _hidden_rowid,
+    generated_expressions,
+    quoted,
+    tables_with_prefix,
+)
 from raftsql.sql.commands import Done, ErrorCode, Failed
 from tests.support.engine import Harness
 
@@ -193,3 +200,18 @@ def test_sqlite_sequence_gets_no_random_rowids(harness: Harness) -> None:
     insert = "INSERT INTO sqlite_sequence(rowid, name, seq) VALUES (?, 'x', 1)"
     assert isinstance(harness.sql(insert, [MAX_ROWID]), Failed)
     assert isinstance(harness.sql(insert, [100]), Done)
+
+
+def test_full_text_tables_are_recognized_by_their_module() -> None:
+    schema = Schema(
+        [
+            ("table", "a", "a", "CREATE VIRTUAL TABLE a USING 'FTS5vocab'(docs, row)", True),
+            ("table", "b", "b", "CREATE VIRTUAL TABLE b USING rtree(id, fts4, fts5)", True),
+        ]
+    )
+    assert schema.full_text == {"a"}
+
+
+def test_generated_expressions_do_not_overlap() -> None:
+    sql = "CREATE TABLE t(a AS (AS (AS (1))), b AS (2))"
+    assert generated_expressions(sql) == ["(AS (AS (1)))", "(2)"]
