@@ -152,7 +152,7 @@ fuzz-concurrent: ## Check that concurrent transactions are serializable
 fuzz-cluster: ## Run random SQL on a cluster while killing nodes
 
 fuzz-replicas fuzz-permissions fuzz-concurrent fuzz-cluster: $(STAMP)
-	$(BIN)/python -m tests.fuzz $(@:fuzz-%=%) $(or $(ROUNDS),--minutes $(MINUTES))
+	$(BIN)/python -m tests.fuzz $(@:fuzz-%=%) --minutes $(MINUTES)
 
 exactly-once: $(STAMP) ## Check retried writes while dropping responses and killing leaders (MINUTES=60)
 	$(BIN)/python -m tests.driver.exactly_once --minutes $(MINUTES)

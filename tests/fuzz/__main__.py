@@ -9,7 +9,6 @@ reproduces it. The report also shows the last statement or phase that was starte
 from __future__ import annotations
 
 import argparse
-import math
 import multiprocessing
 import os
 import sys
@@ -29,8 +28,6 @@ KINDS: Final = {
     "cluster": cluster.run_round,
 }
 MAX_ROUND_SECONDS: Final = 180
-CI_ROUNDS: Final = {"replicas": 30, "permissions": 15, "concurrent": 40, "cluster": 5}
-"""The number of rounds of each fuzzer in CI. Each fuzzer takes about a minute on two idle cores."""
 
 
 def main() -> int:
@@ -40,10 +37,7 @@ def main() -> int:
     parser.add_argument("--minutes", type=float, default=1)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--rounds", type=int, default=1 << 30)
-    parser.add_argument("--ci", action="store_true", help="Run CI's fixed number of rounds")
     options = parser.parse_args()
-    if options.ci:
-        options.rounds, options.minutes = CI_ROUNDS[options.kind], math.inf
     os.environ["TZ"] = "UTC"
     time.tzset()
     # Import sqlglot once, before forking.
