@@ -34,7 +34,7 @@ from raftsql.sql.commands import (
     encode,
 )
 from raftsql_common.frames import Run, Work
-from raftsql_common.tokens import Control, quoted
+from raftsql_common.tokens import Control, quoted, tokenize
 from tests.fuzz import steps
 from tests.fuzz.reference import Environment, Outcome, Reference, image_of
 from tests.fuzz.replica_set import NODES, Node, ReplicaSet
@@ -46,7 +46,7 @@ EXPLANATIONS: Final = (
     "cannot drop table",
     "should this be a string literal",
     "executemany() supports only",
-    "is not allowed in a",
+    " is not allowed",
     "PRAGMA case_sensitive_like cannot be used",
 )
 """Parts of the messages with which raftsql rejects valid SQL, besides NONDETERMINISTIC errors."""
@@ -54,6 +54,9 @@ EXPLANATIONS: Final = (
 HARMLESS: Final = ("malformed inverted", "unable to validate", "CHECK constraint", "NULL value in")
 """Prefixes of the integrity check errors to ignore, because ordinary SQL causes them in plain
 SQLite too."""
+
+ABORTING_CODES: Final = (apsw.SQLITE_CORRUPT, apsw.SQLITE_LOCKED)
+"""The errors after which raftsql rolls a transaction back, although SQLite doesn't."""
 
 _SAVEPOINTS: Final = (Control.SAVEPOINT, Control.RELEASE, Control.ROLLBACK_TO)
 
@@ -201,10 +204,13 @@ class Comparison:
             actual = self._replicas.command(CommandKind.VACUUM, statement, settings=self._settings)
         else:
             actual = self._replicas.write(admitted, self._settings, seed, checks)
-        if not self._count(actual, is_undone=True):
+        if not self._count(request, actual, is_undone=True):
             return
         with closing(self.open_reference()) as reference:
             expected = reference.write(request)
+            if reference.is_undefined:
+                self._adopt_leader_data()
+                return
             if not is_vacuum:  # Unlike SQLite, raftsql keeps the rowids.
                 self._images.append(reference.image)
         if isinstance(actual, Done) and not actual.last_insert_rowid:  # Only an INSERT reports it.
@@ -222,7 +228,7 @@ class Comparison:
                 continue  # The reader has no timeout.
             actual = node.query(statement, self._settings)
             # Readers use the system's clock and random numbers.
-            if self._count(actual, is_undone=False) and not (
+            if self._count(request, actual, is_undone=False) and not (
                 self._environment.was_used or _is_explain(request)
             ):
                 expected.last_insert_rowid = 0
@@ -240,32 +246,48 @@ class Comparison:
         actual = self._replicas.execute(admitted.statements[0], self._settings, seed, checks)
         has_ended = self._replicas.transaction is None
         reference.use_settings(self._settings)
-        if not self._count(actual, is_undone=has_ended) or _is_explain(request):
+        if not self._count(request, actual, is_undone=has_ended):
+            reference.has_undefined_counters = True  # The statement may have run for a while.
             return
-        rowid = reference.connection.last_insert_rowid()
+        if _is_explain(request):
+            return
         expected = reference.run(request)
-        if isinstance(actual, Done) and actual.changes < 0 and actual.last_insert_rowid == rowid:
-            # In SQLite, FTS3 and FTS4 overwrite the value whenever they flush their buffers.
-            reference.connection.set_last_insert_rowid(rowid)
-            expected.last_insert_rowid = rowid
+        if admitted.info.control is Control.ROLLBACK_TO and expected.message == "SQL logic error":
+            reference.is_undefined = True  # FTS3 can fail here, unless it has been flushed.
+        if reference.is_undefined:
+            return
+        if reference.has_undefined_counters and isinstance(actual, Done):
+            expected.last_insert_rowid = actual.last_insert_rowid
         if isinstance(request, ExecuteMany):
             expected.rows = []
         _compare(request, actual, expected)
-        assert has_ended != reference.connection.in_transaction, (
-            f"the transaction has ended on one side only: {actual}"
-        )
+        if expected.code & 0xFF not in ABORTING_CODES:
+            assert has_ended != reference.connection.in_transaction, (
+                f"the transaction has ended on one side only: {actual}"
+            )
 
     def _commit(self) -> None:
         reference, request = self._transaction, Execute("COMMIT")
         if reference is None:
             return
         actual = self._replicas.commit()
-        if self._count(actual, is_undone=self._replicas.transaction is None):
+        if reference.is_undefined:
+            if isinstance(actual, Done):
+                self._adopt_leader_data()
+        elif self._count(request, actual, is_undone=self._replicas.transaction is None):
             _compare(request, actual, Outcome((ran := reference.run(request)).code, ran.message))
             if isinstance(actual, Done):
                 self._images.append(reference.image)
 
-    def _count(self, result: Done | Failed, *, is_undone: bool) -> bool:
+    def _adopt_leader_data(self) -> None:
+        """Use the leader's data for the last entry, because plain SQLite's data is undefined.
+
+        The nodes are still compared with each other.
+        """
+        self._replicas.replicate()
+        self._images.append(image_of(self._replicas.leader.path))
+
+    def _count(self, request: Request, result: Done | Failed, *, is_undone: bool) -> bool:
         """Count a result. Return False if raftsql has rejected the request with an explanation."""
         if isinstance(result, Done):
             self.counts["succeeded"] += 1
@@ -273,6 +295,7 @@ class Comparison:
         is_rejected = (
             result.error_code is ErrorCode.NONDETERMINISTIC
             or any(part in result.message for part in EXPLANATIONS)
+            or _is_circular(request, result)
             # raftsql undoes a write whose rows it can't return.
             or (is_undone and "not valid UTF-8" in result.message)
         )
@@ -298,8 +321,10 @@ class Comparison:
             for side in sides:
                 side.execute("BEGIN")
             difference = checksum.compare(*map(checksum.compute, sides))
-            if difference:
-                table = "sqlite_schema" if difference.schema else difference.tables[0]
+            # FTS5 stores a segment number in _docsize, which depends on the time of each flush.
+            tables = [name for name in difference.tables if not name.endswith("_docsize")]
+            if difference.schema or tables:
+                table = "sqlite_schema" if difference.schema else tables[0]
                 actual, expected = (_rows(side, table) for side in sides)
                 raise AssertionError(
                     f"the data differs from SQLite's: {table}\n"
@@ -313,11 +338,21 @@ def _is_explain(request: Request) -> bool:
     return isinstance(request, Execute) and leading_word(request.sql) == "EXPLAIN"
 
 
+def _is_circular(request: Request, failed: Failed) -> bool:
+    """Return whether raftsql has refused to add a generated column that depends on itself.
+
+    SQLite adds the column, and then can't read it.
+    """
+    name = failed.message.removeprefix("no such column: ").upper()
+    sql = " ".join(request.statements) if isinstance(request, Script) else request.sql
+    return f"ADD COLUMN {name} AS" in " ".join(token.key for token in tokenize(sql))
+
+
 def _compare(request: Request, actual: Done | Failed, expected: Outcome) -> None:
     """Check raftsql's result against plain SQLite's."""
     if isinstance(actual, Failed):
         code = apsw.SQLITE_MISUSE if actual.code == apsw.SQLITE_RANGE else actual.code
-        differs = "error" if code != expected.code else ""
+        differs = "" if code == expected.code else "error"
     elif expected.code:
         differs = "success"
     elif isinstance(request, Script):

@@ -107,10 +107,10 @@ class Grammar:
         rng = self.rng
         match rule:
             case "table":
-                self._table = rng.choice(self._names[rule] or ["t0"])
+                self._table = self._choose_table(rule)
                 return quoted(self._table)
             case "other" | "full" | "spatial" | "view":
-                self._other = rng.choice(self._names[rule] or self._names["other"] or ["t0"])
+                self._other = self._choose_table(rule)
                 return quoted(self._other)
             case "again":
                 return quoted(self._other)
@@ -131,6 +131,13 @@ class Grammar:
         if earlier is not None:
             earlier.append(text)
         return text
+
+    def _choose_table(self, kind: str) -> str:
+        """Return a table of the given kind. Consecutive statements often use the same table."""
+        names = self._names[kind] or self._names["other"] or ["t0"]
+        if self._table in names and self.rng.random() < 0.4:
+            return self._table
+        return self.rng.choice(names)
 
     def expand(self, line: str, depth: int = 0) -> str:
         """Expand the words in braces in a line."""

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any, Final
@@ -24,6 +25,7 @@ from raftsql.engine.functions import FunctionHost, integer_of
 from raftsql.engine.seeded_random import SeededRandom
 from raftsql.sql.commands import PRAGMA_SETTINGS, Settings
 from raftsql_common.sqlite_config import DB_CONFIG, LIMITS, PRAGMAS
+from raftsql_common.tokens import split
 from tests.fuzz.steps import MAX_CHECKS, Execute, ExecuteMany, Request, Script
 from tests.support.engine import SEGMENT_SUFFIXES
 
@@ -63,11 +65,16 @@ class Environment(FunctionHost, ClockVFS):
         FunctionHost.__init__(self)
         ClockVFS.__init__(self, "")
         self._numbers = SeededRandom(0)
+        self._seeds = count()
         self.was_used = False
         """Whether a statement has read the clock or a random number since `set`."""
 
     def set(self, clock_ms: int, seed: int) -> None:
-        self.clock_ms, self._numbers, self.was_used = clock_ms, SeededRandom(seed), False
+        self.clock_ms, self._seeds, self.was_used = clock_ms, count(seed), False
+
+    def start_statement(self) -> None:
+        """Restart the random numbers. Each statement of a script gets the next seed."""
+        self._numbers = SeededRandom(next(self._seeds))
 
     def draw(self) -> SeededRandom:
         self.was_used = True
@@ -91,6 +98,7 @@ class Reference:
         self.connection = connection = apsw.Connection(
             ":memory:", vfs=environment.vfs_name, statementcachesize=0
         )
+        self._environment = environment
         connection.deserialize("main", image)
         for limit, maximum in LIMITS.items():
             connection.limit(limit, maximum)
@@ -98,8 +106,18 @@ class Reference:
             connection.config(option, setting)
         connection.pragma("analysis_limit", PRAGMAS["analysis_limit"])
         environment.install(connection)
-        connection.authorizer = self._authorize
         self._is_local = False
+        self.has_undefined_counters = False
+        """Whether changes() and last_insert_rowid() may legitimately differ from raftsql's.
+        Full-text tables overwrite both when they flush their buffers, which may be at any time."""
+        self.is_undefined = False
+        """Whether a statement has read an undefined counter. The data is then meaningless."""
+        connection.authorizer = self._authorize
+        for counter in (connection.changes, connection.last_insert_rowid):
+            read = partial(self._read_counter, counter)
+            connection.create_scalar_function(
+                counter.__name__, read, 0, flags=apsw.SQLITE_INNOCUOUS
+            )
         connection.execute("SELECT count(*) FROM sqlite_schema").fetchall()  # Loads the schema.
         connection.pragma("recursive_triggers", False)
         self._settings = Settings.FOREIGN_KEYS
@@ -108,9 +126,17 @@ class Reference:
     def _authorize(self, action: int, first: str | None, second: str | None, *_: object) -> int:
         if not _LOCAL_NAMES.isdisjoint((first, second)):
             self._is_local = True
-        # Like raftsql, keep ANALYZE from counting the segments of full-text indexes.
-        is_skipped = action == apsw.SQLITE_ANALYZE and str(first).endswith(SEGMENT_SUFFIXES)
-        return apsw.SQLITE_IGNORE if is_skipped else apsw.SQLITE_OK
+        if second == "fts5_locale":  # Its result starts with random bytes.
+            self._environment.was_used = True
+        if str(first).endswith(SEGMENT_SUFFIXES):
+            self.has_undefined_counters |= action == apsw.SQLITE_INSERT
+            if action == apsw.SQLITE_ANALYZE:  # raftsql keeps no statistics of segments.
+                return apsw.SQLITE_IGNORE
+        return apsw.SQLITE_OK
+
+    def _read_counter(self, counter: Callable[[], int]) -> int:
+        self.is_undefined |= self.has_undefined_counters
+        return counter()
 
     def use_settings(self, settings: Settings) -> None:
         for setting in (settings ^ self._settings) & PRAGMA_SETTINGS:
@@ -144,22 +170,33 @@ class Reference:
         try:
             match request:
                 case Execute(sql, parameters):
+                    self._environment.start_statement()
                     self._execute(sql, parameters, outcome)
                 case ExecuteMany(sql, rows):
+                    self._environment.start_statement()
                     for parameters in rows:
                         self._execute(sql, parameters, outcome)
                 case Script(statements):
+                    self.connection.exec_trace = self._start_script_statement
                     self._execute("\n".join(statements), None, outcome)
         except (apsw.BindingsError, TypeError) as error:
             return Outcome(apsw.SQLITE_MISUSE, str(error))
         except (apsw.Error, UnicodeDecodeError) as error:
             return Outcome(getattr(error, "extendedresult", apsw.SQLITE_ERROR), str(error))
         finally:
+            self.connection.exec_trace = None
             self.connection.set_progress_handler(None)
         outcome.is_local = self._is_local
         return outcome
 
+    def _start_script_statement(self, cursor: apsw.Cursor, *_: object) -> bool:
+        if cursor.has_vdbe:
+            self._environment.start_statement()
+        return True
+
     def _execute(self, sql: str, parameters: Sequence[Any] | None, outcome: Outcome) -> None:
+        if parameters:  # If more text follows, APSW counts the parameters only after running.
+            sql = next(split(sql)).text
         cursor = self.connection.cursor()
         try:
             for row in cursor.execute(sql, parameters):

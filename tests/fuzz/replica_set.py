@@ -23,6 +23,7 @@ from raftsql.sql.commands import (
     Batch,
     CommandKind,
     Done,
+    ErrorCode,
     Failed,
     Settings,
     Statement,
@@ -159,13 +160,13 @@ class ReplicaSet:
     def _timeout(self, checks: int) -> Check:
         """Return a timeout that expires after `checks` calls.
 
-        With an odd number, SQLite is also interrupted in the way that the watchdog's thread does.
+        With an even number, SQLite is also interrupted in the way that the watchdog's thread does.
         """
         calls, machine = count(), self.leader.machine
 
         def check() -> Failed | None:
             call = next(calls)
-            if call == checks and checks % 2:
+            if call == checks and checks % 2 == 0:
                 machine.enforce_limits()
             return TIMED_OUT if call >= checks else None
 
@@ -187,6 +188,8 @@ class ReplicaSet:
         for entry, packed in zip(entries, node.machine.apply(entries), strict=True):
             if packed is not None:  # A node sends this result if the client retries the write.
                 actual, expected = _decoded(packed), self._results[entry.index]
+                if isinstance(actual, Failed) and actual.error_code is ErrorCode.RESULT_DISCARDED:
+                    continue
                 assert _effect(actual) == _effect(expected), (
                     f"a replay has another result: {actual!r:.300}, instead of {expected!r:.300}"
                 )

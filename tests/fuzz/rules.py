@@ -37,6 +37,7 @@ _WRITES: Final = {
         {numbers} INSERT {or} INTO {table}({column}) SELECT i FROM n
         INSERT {or} INTO {table}(b, c) SELECT * FROM ({catalog})
     """,
+    "fill": "INSERT OR IGNORE INTO {table}(a, b, c) {numbers} SELECT i, i % 4, i + {n} FROM n",
     "upsert": """
         NOTHING | UPDATE SET b = {expression} | UPDATE SET c = excluded.c + 1 WHERE {condition}
     """,
@@ -222,7 +223,7 @@ _QUERIES: Final = {
         EXPLAIN {statement} | EXPLAIN QUERY PLAN {select}
     """,
     "select": """
-        3* SELECT * FROM {other}
+        5* SELECT * FROM {other}
         3* SELECT * FROM {other} WHERE {condition}
         2* SELECT {expression}, {expression} FROM {source}
         SELECT b FROM {other} WHERE {letter} {compares} {value} AND {condition}
@@ -247,7 +248,7 @@ _QUERIES: Final = {
     "catalog": """
         SELECT name, sql FROM sqlite_schema
         SELECT name, rootpage FROM sqlite_master
-        SELECT name, ncol FROM pragma_table_list WHERE schema = 'main' ORDER BY name
+        3* SELECT name, ncol FROM pragma_table_list WHERE schema = 'main' ORDER BY name
         SELECT name, type FROM pragma_table_xinfo('{name}')
         SELECT m.name, p.name FROM sqlite_schema AS m, pragma_index_list(m.name) AS p
         SELECT "table", parent FROM pragma_foreign_key_check
@@ -256,14 +257,16 @@ _QUERIES: Final = {
     """,
     "system_table": "sqlite_master | sqlite_sequence | sqlite_stat1 | pragma_table_list",
     "pragma": """
-        PRAGMA table_list | PRAGMA table_info({other}) | PRAGMA index_list({other})
+        3* PRAGMA table_list | PRAGMA table_info({other}) | PRAGMA index_list({other})
         PRAGMA foreign_key_list({other}) | PRAGMA foreign_key_check | PRAGMA user_version
         PRAGMA quick_check({other})
     """,
     "slow": """
-        WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 3000)
-            SELECT sum(i) FROM n
+        {many_numbers} SELECT sum(i) FROM n
+        {many_numbers} SELECT count(*) FROM n LEFT JOIN {other} AS o ON o.rowid = i
+        {many_numbers} INSERT {or} INTO {table}(b, c) SELECT i, i FROM n WHERE i % 99 = 0
     """,
+    "many_numbers": "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 500)",
     "source": """
         8* {other}
         {other} AS x JOIN {other} AS y USING (a, b, c)

@@ -13,8 +13,11 @@ from tests.fuzz.grammar import Grammar
 from tests.fuzz.replica_set import NODES
 from tests.fuzz.steps import Execute, ExecuteMany, Request, Script, Step
 
-MIN_TABLES: Final = 3
-"""The number of tables to create before any other step."""
+SETUP: Final = (
+    ["create_table"] * 3 + ["create_virtual"] * 2 + ["create_index"] + ["fill"] * 6
+    + ["create_view"] * 3 + ["create_trigger"]
+)  # fmt: skip
+"""The rules of the first statements, which create a schema and some rows."""
 
 VALUES: Final[tuple[Value, ...]] = (None, -1.5, 2**63 - 1, "x y", "7", "{}", "a\0b", b"\xff", "")
 """The values of parameters, besides small integers."""
@@ -36,6 +39,7 @@ class Workload:
         self._rng = rng
         self.grammar = Grammar(rng)
         self.grammar.specialize()
+        self._setup = deque(SETUP)
         self._recent: deque[str] = deque(maxlen=8)
         """Statements to repeat. Each node has cached a different subset of them."""
         self._noise = rng.choice([0, 0.05, 0.3])
@@ -44,18 +48,19 @@ class Workload:
 
     def next_step(self, *, in_transaction: bool) -> Step:
         rng, generate = self._rng, self.grammar.generate
-        if len(self.grammar.columns) < MIN_TABLES and not in_transaction:
-            return Execute(generate(rng.choice(["create_table", "create_table", "create_virtual"])))
+        if self._setup:
+            return Execute(generate(self._setup.popleft()))
         common = {"request": 50, "timeout": 2, "toggle": 1, "event": 16}
         if in_transaction:
-            kind = self._choose(**common, savepoint=6, commit=10, rollback=1)
+            kind = self._choose(**common, savepoint=6, commit=6, rollback=1)
         else:
             kind = self._choose(**common, script=4, begin=7, watch=0.6)
         match kind:
             case "request":
                 return self._request()
             case "timeout":
-                return steps.Timeout(self._request(), rng.randrange(4))
+                request = rng.choice([self._request(), Execute(generate("slow"))])
+                return steps.Timeout(request, rng.randrange(4))
             case "script":
                 rules = rng.choices(["statement", "query"], [5, 1], k=rng.randint(1, 4))
                 return Script([self._with_noise(f"{generate(rule)};") for rule in rules])
@@ -91,7 +96,10 @@ class Workload:
         return steps.Verify()
 
     def _request(self) -> Request:
-        rng, rule = self._rng, self._choose(statement=10, parameterized=3, query=5, repeat=6)
+        rng, rule = (
+            self._rng,
+            self._choose(statement=10, parameterized=3, query=5, repeat=6, alter=1),
+        )
         if rule == "repeat" and self._recent:
             sql = rng.choice(self._recent)
         else:
