@@ -32,6 +32,7 @@ from raftsql.sql.commands import (
     Batch,
     ErrorCode,
     Failed,
+    Many,
     Settings,
     Statement,
     encode,
@@ -120,9 +121,15 @@ class Admission:
                 "rows into several requests"
             )
         statements: list[Statement] | list[Batch]
+        body = run.body
+        # If a comment follows the semicolon, APSW takes the SQL for several statements. It would
+        # then report surplus parameters only after the statement has changed rows.
         if run.work == Work.EXECUTE:
             statement = check_statement(run.body)
             info, work = self.cache.get(statement.sql), Work.EXECUTE
+            if info.trimmed and statement.parameters:
+                statement = Statement(info.trimmed, statement.parameters)
+                body = encode(statement)
             statements = [statement]
         elif run.work == Work.MANY:
             many = check_many(run.body)
@@ -132,7 +139,10 @@ class Admission:
                     "executemany() supports only INSERT, UPDATE, DELETE and REPLACE; use "
                     "execute() for other statements"
                 )
-            statements = [Batch(many, run.body)] if many.rows else []
+            if info.trimmed and any(many.rows):
+                many = Many(info.trimmed, many.rows)
+                body = encode(many)
+            statements = [Batch(many, body)] if many.rows else []
         elif run.work == Work.SCRIPT:
             return self._script(check_script(run.body))
         else:
@@ -141,7 +151,7 @@ class Admission:
             )
         if info.kind is StatementKind.REJECTED:
             return rejection_error(info)
-        return AdmittedRequest(info.kind, work, run.body, statements, info, info.uses_counters)
+        return AdmittedRequest(info.kind, work, body, statements, info, info.uses_counters)
 
     def _script(self, script: list[Statement]) -> AdmittedRequest | Failed:
         """Split a script into statements. Drop BEGIN and COMMIT, because a script is atomic."""

@@ -32,7 +32,7 @@ from raftsql.sql.commands import (
     decode_statement,
 )
 from raftsql.sql.validator import validate
-from raftsql_common.tokens import Control
+from raftsql_common.tokens import SEMICOLON, Control, tokenize
 
 
 class StatementInfo(NamedTuple):
@@ -49,6 +49,8 @@ class StatementInfo(NamedTuple):
     """The error message, if the kind is REJECTED."""
     uses_counters: bool = False
     """Whether the statement may call changes(), total_changes() or last_insert_rowid()."""
+    trimmed: str = ""
+    """The statement without the comments after its final semicolon, or "" if there are none."""
 
 
 _COUNTERS: Final = re.compile("changes|last_insert_rowid", re.IGNORECASE)
@@ -84,7 +86,17 @@ def statement_info(text: str, mode: Mode = Mode.PINNED) -> StatementInfo:
         classification.setting,
         message,
         uses_counters,
+        "" if classification.kind is StatementKind.REJECTED else _trimmed(text),
     )
+
+
+def _trimmed(text: str) -> str:
+    if ";" not in text or not ("--" in text or "/*" in text):
+        return ""
+    tokens, end = tokenize(text), len(text)
+    while tokens and tokens[-1].kind is SEMICOLON:
+        end = tokens.pop().end
+    return text[:end] if text[end:].strip() else ""
 
 
 class StatementCache:

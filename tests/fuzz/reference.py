@@ -195,8 +195,8 @@ class Reference:
         return True
 
     def _execute(self, sql: str, parameters: Sequence[Any] | None, outcome: Outcome) -> None:
-        if parameters:  # If more text follows, APSW counts the parameters only after running.
-            sql = next(split(sql)).text
+        if parameters and ";" in sql[(end := next(split(sql)).end) :]:
+            sql = sql[:end]  # If a comment follows, APSW counts the parameters only after running.
         cursor = self.connection.cursor()
         try:
             for row in cursor.execute(sql, parameters):

@@ -13,15 +13,23 @@ from raftsql.engine.writer import Writer
 from raftsql.sql.commands import Settings
 from tests.fuzz import replicas
 from tests.fuzz.replicas import Reproduction, run_round, run_steps, shrink
-from tests.fuzz.steps import Begin, Commit, Elect, Execute, Replicate, Step, Toggle
+from tests.fuzz.steps import Begin, Commit, Elect, Execute, ExecuteMany, Replicate, Step, Toggle
 
 CREATE = Execute("CREATE TABLE t(a PRIMARY KEY, b REFERENCES t)")
+COMMENTED = "INSERT INTO t(a) VALUES (?); -- comment"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2])
 def test_round_passes(tmp_path: Path, seed: int) -> None:
     run_round(tmp_path, seed, lambda _: None)
+
+
+@pytest.mark.parametrize(
+    "step", [Execute(COMMENTED, [1, 2]), ExecuteMany(COMMENTED, [[1], [2], [3], [4, 5]])]
+)
+def test_statement_with_surplus_parameter_changes_nothing(step: Step) -> None:
+    run_steps([CREATE, Begin(), step, Commit()])
 
 
 def ignore_settings(patch: pytest.MonkeyPatch) -> None:
