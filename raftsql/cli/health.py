@@ -47,8 +47,12 @@ def summarize(own: Status, view: Status, statuses: Mapping[int, Status]) -> list
     ]
     voters = [member["node_id"] for member in view["members"] if member["voter"]]
     working = sum(node not in faults for node in voters)
-    if any(fault.startswith(_NEEDS_REPAIR) for fault in faults.values()):
-        verdict = f"{_NEEDS_REPAIR}: see {REPAIR_RUNBOOK}"
+    faulty = {node for node, fault in faults.items() if fault.startswith(_NEEDS_REPAIR)}
+    advice = f"run `raftsql repair`, and see {REPAIR_RUNBOOK}"
+    if faulty and (not view["leader"] or view["leader"] in faulty):
+        verdict = f"unavailable: no healthy node leads; {advice}"
+    elif faulty:
+        verdict = f"{_NEEDS_REPAIR}: {advice}"
     elif not view["leader"]:
         verdict = f"unavailable: {NO_LEADER}"
     elif view["role"] != "leader":

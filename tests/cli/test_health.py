@@ -58,8 +58,16 @@ def test_reports_stuck_member_that_only_the_leader_reaches() -> None:
     del statuses[3]
     statuses[1]["members"][2]["stuck"] = True
     verdict, problem = health(statuses)
-    assert verdict.startswith("needs repair")
+    assert verdict.startswith("needs repair: run `raftsql repair`")
     assert problem.startswith("node 3 ")
+
+
+@pytest.mark.parametrize("leader", [None, 1])
+def test_cluster_is_unavailable_if_no_healthy_node_leads(leader: int | None) -> None:
+    stuck = {"leader": leader, "ready": False, "repair_reason": "entry 7 differs"}
+    verdict = health({node: status | stuck for node, status in three_nodes().items()})[0]
+    assert verdict.startswith("unavailable")
+    assert "`raftsql repair`" in verdict
 
 
 def test_health_is_unknown_without_the_leaders_view() -> None:
