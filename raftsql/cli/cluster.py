@@ -94,7 +94,7 @@ def _watch(options: argparse.Namespace) -> int:
     return 0
 
 
-def _number(text: str) -> int:
+def positive_number(text: str) -> int:
     try:
         return int(integer().read(text))
     except ValueError as error:
@@ -178,7 +178,7 @@ def _remove(admin: AdminClient, options: argparse.Namespace) -> Output:
 def _number_argument(name: str, description: str, *, optional: bool = False) -> Flags:
     """Declare a positional argument for a positive integer. An optional argument defaults to 0."""
     default = {"nargs": "?", "default": 0} if optional else {}
-    return {name: {"type": _number, "help": description, **default}}
+    return {name: {"type": positive_number, "help": description, **default}}
 
 
 COMMANDS: Final[dict[str, tuple[Flags, Callable[[AdminClient, argparse.Namespace], Output]]]] = {

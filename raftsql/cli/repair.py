@@ -8,14 +8,14 @@ import sys
 import time
 from typing import Any, Final
 
-from raftsql.cli import JSON, URL, Flags, add_arguments, switch
-from raftsql.cli.cluster import report_errors
+from raftsql.cli import JSON, URL, YES, Flags, add_arguments
+from raftsql.cli.cluster import positive_number, report_errors
 from raftsql.cli.health import REPAIR_RUNBOOK
 from raftsql_shell.admin import AdminClient
 from raftsql_shell.credentials import parse_and_prompt
 from raftsql_shell.formats import DisplayOptions, formatted
-from raftsql_shell.members import build_in
-from raftsql_shell.output import CommandError
+from raftsql_shell.members import build_in, no_such_node
+from raftsql_shell.output import CommandError, confirm
 
 POLL_SECONDS: Final = 0.2
 
@@ -31,11 +31,11 @@ FLAGS: Final[Flags] = {
     **URL,
     **JSON,
     "--keep": {
-        "type": int,
+        "type": positive_number,
         "metavar": "NODE",
         "help": "Keep this node's data, and copy it to all others",
     },
-    **switch("--yes", "Apply --keep (default: only print the plan)"),
+    **YES,
 }
 
 
@@ -45,20 +45,20 @@ def run(name: str, parser: argparse.ArgumentParser, arguments: list[str]) -> int
     options = parser.parse_args(arguments)
     if options.keep is None and options.yes:
         parser.error("--yes needs --keep NODE")
-    if options.keep is not None and options.keep < 1:
-        parser.error(f"invalid node ID: {options.keep}")
     return report_errors(name, lambda: _repair(options))
 
 
 def _repair(options: argparse.Namespace) -> int:
     admin = AdminClient(parse_and_prompt(options.url))
-    if options.yes:
+    if options.keep is None:
+        report = admin.call("Inspect")
+        advice = _advice(report)
+    else:
+        if not options.yes:
+            _confirm(admin.call("Inspect"), options.keep)
         index = admin.call("Repair", seconds=REPAIR_SECONDS, keep=options.keep)["index"]
         report = _wait_for_repair(admin, options.keep, index)
         advice = _summary(report, options.keep)
-    else:
-        report = admin.call("Inspect")
-        advice = _advice(report) if options.keep is None else _plan(report, options.keep)
     print(json.dumps(report, indent=2) if options.json else f"{_describe(report)}\n{advice}")
     return 1 if _faulty(report) else 0
 
@@ -69,14 +69,16 @@ def _wait_for_repair(admin: AdminClient, keep: int, index: int) -> dict[str, Any
     while True:
         report = admin.call("Inspect")
         responsive = [node for node in report["nodes"] if node["state"] != "unreachable"]
-        if all(node["kept_index"] >= index for node in responsive):
+        kept = {node["kept_index"] for node in responsive}
+        if kept == {index}:
             return report
-        has_copy = any(node["kept_index"] >= index for node in responsive)
-        if not has_copy and keep not in [node["node_id"] for node in responsive]:
+        if max(kept) > index:
             raise CommandError(
-                f"node {keep} became unreachable before any node had copied its data; start it, or"
-                " choose another node"
+                f"a later choice has replaced this one, in entry {max(kept)}; run `raftsql repair`"
+                " to see the state of the nodes"
             )
+        if index not in kept:
+            _chosen_node(report, keep)  # Its data is still the only copy.
         if time.monotonic() > report_at:
             report_at += PROGRESS_SECONDS
             print(f"{_describe(report)}\nwaiting for entry {index}", file=sys.stderr)
@@ -118,18 +120,35 @@ def _advice(report: dict[str, Any]) -> str:
     return f"choose whose data to keep with `raftsql repair --keep NODE`; see {REPAIR_RUNBOOK}"
 
 
-def _plan(report: dict[str, Any], keep: int) -> str:
-    node = next((node for node in report["nodes"] if node["node_id"] == keep), None)
+def _chosen_node(report: dict[str, Any], keep: int) -> dict[str, Any]:
+    """Return the state of node `keep`. Raise CommandError if no node could copy its data."""
+    node: dict[str, Any] | None = next((n for n in report["nodes"] if n["node_id"] == keep), None)
     if node is None:
-        raise CommandError(f"node {keep} is not a member of the cluster")
-    lines = [f"Every other node will copy the database of node {keep}, and keep its old file."]
+        raise no_such_node(keep, report["nodes"])
+    if node["state"] == "unreachable":
+        raise CommandError(f"node {keep} is unreachable; start it, or choose another node")
+    if node["state"] == "damaged":
+        raise CommandError(f"the data of node {keep} is damaged; choose another node")
+    return node
+
+
+def _confirm(report: dict[str, Any], keep: int) -> None:
+    """Print the plan. Raise CommandError unless the user accepts it on a terminal."""
+    node = _chosen_node(report, keep)
+    lines = [_describe(report)]
+    if not _faulty(report):
+        lines.append("warning: no node that responded needs a repair")
+    lines.append(f"Every other node will copy the database of node {keep}, and keep its old file.")
     if node["state"] == "stuck":
         lines += [
             f"Node {keep} will first run the writes after entry {node['applied_index']} on its own"
             " data.",
             "Their effects can differ from what clients saw, and a write that fails is discarded.",
         ]
-    return "\n".join([*lines, "nothing was changed; run the command again with --yes"])
+    print(*lines, sep="\n", file=sys.stderr)
+    if not sys.stdin.isatty():
+        raise CommandError("--keep replaces the other nodes' databases; pass --yes to confirm")
+    confirm(f"Keep the data of node {keep}?")
 
 
 def _summary(report: dict[str, Any], keep: int) -> str:

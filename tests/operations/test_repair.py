@@ -205,7 +205,7 @@ def test_leader_serves_until_operator_keeps_its_data(tmp_path: Path) -> None:
         assert nodes.run("transfer", str(first)).code == 1
 
         plan = nodes.run("repair", "--keep", str(leader))
-        assert (plan.code, DIVERGE in plan.out) == (1, True)
+        assert (plan.code, DIVERGE in plan.err) == (1, True)
         assert (nodes.leader(), nodes.replaced()) == (leader, set())
 
         with background_requests(nodes, second):
