@@ -14,8 +14,11 @@ CREATE_COMPUTED: Final = "CREATE TABLE computed (id INTEGER PRIMARY KEY, value)"
 INSERT_COMPUTED: Final = "INSERT INTO computed (value) VALUES (sin(1))"
 """A statement that has the same result on all builds, but stores a build-specific value."""
 
-INSERT_SELECTED: Final = "INSERT INTO computed (value) SELECT 0 WHERE sin(1) < 0.5"
-"""A statement whose row count depends on the build."""
+UPDATE_COMPUTED: Final = "UPDATE computed SET value = 0 WHERE id = 1 AND sin(1) < 0.5"
+"""A statement whose row count depends on the build.
+
+It can't make a later write fail, so no choice of the operator may lose an acknowledged write.
+"""
 
 
 class Build(NamedTuple):

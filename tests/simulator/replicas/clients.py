@@ -38,7 +38,7 @@ from raftsql.sql.commands import (
 )
 from raftsql_common.frames import decode_rows
 from tests.simulator.replicas import random_sql
-from tests.simulator.replicas.builds import INSERT_COMPUTED, INSERT_SELECTED
+from tests.simulator.replicas.builds import INSERT_COMPUTED, UPDATE_COMPUTED
 from tests.simulator.replicas.process import Process
 from tests.simulator.timeline import MS
 
@@ -387,9 +387,9 @@ class Client:
         if self.sim.corrupt_node and rng.random() < 0.5:
             yield from self._write(Work.EXECUTE, encode(Statement(UPDATE_BALLAST)))
         if self.sim.mixes_builds and rng.random() < 0.7:
-            sql = INSERT_SELECTED if rng.random() < 0.3 else INSERT_COMPUTED
+            sql = UPDATE_COMPUTED if rng.random() < 0.3 else INSERT_COMPUTED
             result = yield from self._write(Work.EXECUTE, encode(Statement(sql)))
-            if isinstance(result, Done) and result.changes:
+            if isinstance(result, Done) and sql == INSERT_COMPUTED:
                 self.sim.oracle.computed.add(result.last_insert_rowid)
         work, body = random_sql.write(rng)
         yield from self._write(work, body, random_sql.settings(rng))

@@ -259,13 +259,13 @@ def injected(name: str) -> Iterator[None]:
 
 
 KNOWN_SEEDS: dict[str, int] = {
-    "an outdated speculative read result is returned": 7,
+    "an outdated speculative read result is returned": 19,
     "a retried write is applied again": 5,
-    "a write with an unknown outcome is reported as failed": 21,
-    "a COMMIT is acknowledged before a majority has it": 8,
-    "a write is acknowledged before it is committed": 3,
+    "a write with an unknown outcome is reported as failed": 79,
+    "a COMMIT is acknowledged before a majority has it": 96,
+    "a write is acknowledged before it is committed": 1,
     "a deposed leader does not roll back": 15,
-    "a new leader executes before it has applied its log": 8,
+    "a new leader executes before it has applied its log": 26,
     "the stored position advances over staged chunks": 1,
     "the chunks of a deposed leader are applied": 33,
     "a node that copied an entry counts toward the majority": 2,

@@ -434,7 +434,7 @@ class ReplicaSimulation:
             assert self.oracle.applied_marks <= marks, "writes: an acknowledged write is missing"
             assert not self.oracle.failed_marks & marks, "writes: a failed write was applied"
             self._check_transactions(process)
-            if self.mixes_builds and not self.forced_replays:  # Those can assign other rowids.
+            if self.mixes_builds:
                 ((rowids,),) = _query(process, "SELECT json_group_array(id) FROM computed")
                 assert self.oracle.computed <= set(json.loads(rowids)), (
                     "builds: an acknowledged write is missing"
