@@ -20,6 +20,7 @@ from raftsql.net.calls import CALL, Context
 from raftsql.net.file_transfer import FileTransfer
 from raftsql.net.leader_proxy import (
     LeaderService,
+    ProposalFailed,
     RetryLater,
     propose,
     transfer_leadership,
@@ -221,7 +222,12 @@ class AdminService(LeaderService):
 
     @on_leader(backup_service.VERIFY_SECONDS)
     async def Verify(self, request: admin_pb2.VerifyRequest) -> admin_pb2.VerifyResponse:
-        report = await self.verify(request.timeout_ms / 1000 or backup_service.VERIFY_SECONDS)
+        try:
+            report = await self.verify(request.timeout_ms / 1000 or backup_service.VERIFY_SECONDS)
+        except ProposalFailed as error:
+            if error.error_code is ErrorCode.NOT_LEADER:  # For example, right after a repair.
+                raise RetryLater(str(error)) from error
+            raise
         return to_message(admin_pb2.VerifyResponse, report)
 
     async def Inspect(self, _: object, context: Context) -> admin_pb2.InspectResponse:

@@ -434,12 +434,17 @@ class Leader:
         self._continue_transfer(target)
 
     def _continue_transfer(self, peer: NodeId) -> None:
-        """Send TimeoutNow if `peer` is the transfer target and has caught up."""
+        """Send TimeoutNow if `peer` is the transfer target and has caught up.
+
+        A stuck target would ignore the message, so the transfer is aborted instead.
+        """
         transfer, node = self.transfer, self.node
-        if transfer is None or transfer.target != peer or transfer.sent:
+        if transfer is None or transfer.target != peer:
             return
         progress = self.progress[peer]
-        if progress.match == node.log.last.index and not progress.is_behind:
+        if progress.is_stuck:
+            self.transfer = None
+        elif progress.match == node.log.last.index and not (progress.is_behind or transfer.sent):
             transfer.sent = self.lease_revoked = True
             node.send(peer, TimeoutNow(node.term))
 

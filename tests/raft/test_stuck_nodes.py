@@ -57,3 +57,11 @@ def test_stuck_leader_transfers_leadership_to_a_healthy_voter() -> None:
     cluster[1].is_stuck = cluster[2].is_stuck = True
     cluster.advance(LONG_MS, stabilize=True)
     assert cluster.leader == 3
+
+
+def test_transfer_ends_when_its_target_gets_stuck() -> None:
+    cluster = leading(1, 2, 3)
+    cluster[2].is_stuck = True
+    cluster.do(1, lambda raft: raft.transfer_leadership(2))
+    cluster.advance(200, stabilize=True)
+    assert (cluster.leader, cluster[1].status().transferring_to) == (1, 0)
