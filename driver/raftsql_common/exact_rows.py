@@ -12,6 +12,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
+_MAX_COLUMNS: Final = 2_000
+"""SQLite's limit for the columns of a table, and also of a result."""
+
 _TAGGED: Final = (
     "CASE typeof({0}) WHEN 'text' THEN CAST('t' || {0} AS BLOB)"
     " WHEN 'blob' THEN CAST('b' || {0} AS BLOB) ELSE {0} END"
@@ -31,6 +34,11 @@ def exact_rows(
     transaction, and must raise `decode_error` for invalid UTF-8. `table` and `columns` must already
     be quoted.
     """
+    if len(columns) > _MAX_COLUMNS:  # The rowid can be one column too many.
+        first = exact_rows(execute, table, columns[:1], decode_error)
+        rest = exact_rows(execute, table, columns[1:], decode_error)
+        yield from ((*left, *right) for left, right in zip(first, rest, strict=True))
+        return
     # Without an index, both queries return the rows in the same order.
     source, count = f"{table} NOT INDEXED", 0
     with suppress(decode_error):

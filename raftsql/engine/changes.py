@@ -39,6 +39,9 @@ are lost, and clients must read the affected tables again."""
 
 TOO_MANY_CHANGES: Final = f"the transaction changed more than {MAX_ENTRY_BYTES >> 20} MiB of rows"
 
+_ALL_LOST: Final = "all lost"
+"""The kind of the only record of an entry for which even the list of lost tables is too large."""
+
 CREATED_WITH_ROWS: Final = (
     "the table was created with rows, by ALTER TABLE RENAME or CREATE TABLE AS"
 )
@@ -56,10 +59,7 @@ JOIN: Final = f"INSERT INTO {UNDO_TABLE} SELECT 1 WHERE 0"
 """An INSERT of zero rows into the recorder's virtual table. After this statement, SQLite notifies
 the recorder of rollbacks in the open transaction."""
 
-_TABLES_SQL: Final = (
-    "SELECT t.name, t.sql, c.name, c.hidden FROM main.sqlite_schema t, pragma_table_xinfo(t.name) c"
-    " WHERE t.type = 'table' AND t.rootpage ORDER BY t.name, c.cid"
-)
+_TABLES_SQL: Final = "SELECT name, sql FROM main.sqlite_schema WHERE type = 'table' AND rootpage"
 
 _COLUMNS_SQL: Final = (
     "SELECT t.type, t.rootpage, c.name, c.hidden FROM main.sqlite_schema t"
@@ -233,6 +233,8 @@ def changes_since(
         selected: list[Any] = []
         for change in _decode(packed):
             kind, table, old, _ = change
+            if kind == _ALL_LOST:
+                return page if page.commits else changes_lost(f"entry {index}: {TOO_MANY_CHANGES}")
             if table not in is_visible:
                 is_visible[table] = _is_visible(table, tables, permissions)
             if not is_visible[table]:
@@ -387,11 +389,11 @@ class Recorder:
 
     def _read_tables(self) -> dict[str, Table]:
         tables: dict[str, Table] = {}
-        for (name, sql), columns in groupby(self._query(_TABLES_SQL), itemgetter(0, 1)):
+        for name, sql in self._query(_TABLES_SQL):
             if self._statements.schema.kinds.get(name) == "table" and not name.startswith(
                 "sqlite_"
             ):
-                info = [(column, hidden) for _, _, column, hidden in columns]
+                info = self._query("SELECT name, hidden FROM pragma_table_xinfo(?)", [name])
                 is_readable = all(hidden != _VIRTUAL_COLUMN for _, hidden in info)
                 tables[name] = Table(sql, [column for column, _ in info], is_readable)
         return tables
@@ -492,6 +494,8 @@ class Recorder:
             changes = encode(
                 [msgspec.Raw(r.packed) for r in records if r.is_lost or r.table not in lost]
             )
+            if len(changes) > 2 * MAX_ENTRY_BYTES:
+                changes = encode([(_ALL_LOST, "", None, None)])
             self._query(_INSERT, [index, records[-1].clock_ms, changes])
             self._retained_bytes += len(changes)
         self.newest, clock_ms = index, records[-1].clock_ms

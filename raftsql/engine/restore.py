@@ -34,6 +34,7 @@ from raftsql.engine.schema import (
     HIDES_FUNCTION,
     INVALID_CONTENT,
     MISPLACED,
+    NESTED_TOO_DEEPLY,
     OBJECTS_SQL,
     Schema,
     generated_expressions,
@@ -226,6 +227,8 @@ def _schema_problems(connection: apsw.Connection, mode: Mode) -> Iterator[Restor
             yield RestoreProblem(f"{_truncate(kind)} {_truncate(name)}", reason)
     if is_readable:
         schema = Schema(connection.execute(OBJECTS_SQL).fetchall())
+        if (deep := schema.too_deep) is not None:
+            yield RestoreProblem(_truncate(deep), NESTED_TOO_DEEPLY.format(_truncate(deep)))
         if name := schema.hidden_function:
             yield RestoreProblem(name, HIDES_FUNCTION.format(name))
         for names, message in (

@@ -22,6 +22,7 @@ from raftsql.sql.allowlist import (
     table_rejection,
 )
 from raftsql.sql.classify import alter_action_index
+from raftsql.sql.nesting import TOO_DEEP, find_deep_view, is_too_deep
 from raftsql.sql.references import joined_tables, tables_read
 from raftsql_common.tokens import (
     OPERATOR,
@@ -61,6 +62,8 @@ INVALID_CONTENT: Final = (
     "full-text table {} cannot read its external content from {}, not even through a view;"
     " use an ordinary table as the content"
 )
+
+NESTED_TOO_DEEPLY: Final = f"{{}} is not allowed: {TOO_DEEP.reason}; {TOO_DEEP.alternative}"
 
 HIDES_FUNCTION: Final = (
     "the name {} is reserved, because it would hide SQLite's table-valued function of that name;"
@@ -252,6 +255,21 @@ class Schema:
         """
         virtual = (name for name, kind in self.kinds.items() if kind == "virtual")
         return [f"SELECT 1 FROM {quoted(name)} LIMIT 0" for name in virtual]
+
+    @property
+    def fts4_contents(self) -> list[str]:
+        """The tables and views that FTS4 may compile a query for when a node loads the schema."""
+        definitions = (sql for _, name, _, sql in self._objects if name in self.fts3)
+        contents = {table for sql in definitions for table in self._content_tables(sql)}
+        return sorted(contents.intersection(map(fold_name, self.kinds)))
+
+    @property
+    def too_deep(self) -> str | None:
+        """The first table or view that could overflow SQLite's stack, or None."""
+        tables = (
+            name for kind, name, _, sql in self._objects if kind == "table" and is_too_deep(sql)
+        )
+        return next(tables, find_deep_view(self.views))
 
     @property
     def misplaced(self) -> tuple[str, str] | None:

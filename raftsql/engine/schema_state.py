@@ -16,10 +16,18 @@ import apsw
 from raftsql.engine.authorizer import Authorizer
 from raftsql.engine.automerge import AUTOMERGE, may_set_automerge
 from raftsql.engine.connection import InternalQuery
-from raftsql.engine.errors import StatementFailure
-from raftsql.engine.schema import HIDES_FUNCTION, INVALID_CONTENT, MISPLACED, OBJECTS_SQL, Schema
+from raftsql.engine.errors import SQL_ERRORS, StatementFailure
+from raftsql.engine.schema import (
+    HIDES_FUNCTION,
+    INVALID_CONTENT,
+    MISPLACED,
+    NESTED_TOO_DEEPLY,
+    OBJECTS_SQL,
+    Schema,
+)
 from raftsql.engine.subtypes import INDEXES_SUBTYPE, find_subtype_index
 from raftsql.sql.commands import Effects, ErrorCode, Failed
+from raftsql_common.tokens import quoted
 
 
 class SchemaState:
@@ -96,6 +104,8 @@ class SchemaState:
     def check_schema(self) -> None:
         """Raise StatementFailure if the last statement has created a schema that is not allowed."""
         schema = self._authorizer.schema
+        if (name := schema.too_deep) is not None:
+            raise _rejection(NESTED_TOO_DEEPLY.format(name))
         if misplaced := schema.misplaced:
             raise _rejection(MISPLACED.format(*misplaced))
         if tables := schema.invalid_content:
@@ -105,6 +115,12 @@ class SchemaState:
         with self._authorizer.disabled():
             if index := find_subtype_index(self._connection, schema):
                 raise _rejection(INDEXES_SUBTYPE.format(*index))
+            # Every node compiles these queries after COMMIT and at startup, without a timeout. If
+            # that takes too long, the statement must fail before it is logged.
+            for content in schema.fts4_contents:
+                with suppress(*SQL_ERRORS):
+                    sql = f"SELECT * FROM main.{quoted(content)} LIMIT 0"
+                    self._connection.execute(sql, can_cache=False).fetchall()
 
     def after_undo(self) -> None:
         """Schedule a schema reload after a rollback, if necessary.

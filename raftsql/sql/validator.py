@@ -47,6 +47,8 @@ from raftsql.sql.classify import (
     reject,
     single_statement,
 )
+from raftsql.sql.nesting import MAX_DEPTH, TOO_DEEP, depth_of
+from raftsql.sql.references import joined_tables
 from raftsql.sql.tree import FunctionCall, Outline, outline_of
 from raftsql_common.tokens import (
     QUOTED,
@@ -64,6 +66,12 @@ _NOTABLE_FUNCTIONS: Final = PINNED_FUNCTIONS | REJECTED_FUNCTIONS
 
 _DATE_LITERAL: Final = re.compile(r"[-+0-9.]")
 """A pattern for the first character of a fixed date or time, as opposed to 'now' or 'subsec'."""
+
+_DATABASE_LIST: Final = "PRAGMA_DATABASE_LIST"
+
+_REVEALS_PATH: Final = Explanation(
+    "it could reveal the path of the database file", "join the tables with ON"
+)
 
 _STRICT_PINNED: Final = Explanation(
     "it uses the clock or random numbers, and the cluster runs in strict mode",
@@ -94,6 +102,10 @@ def validate(text: str, mode: Mode) -> tuple[Classification, Deterministic | Pin
     """
     tokens = single_statement(text)
     classification = classify(tokens)
+    if len(tokens) > MAX_DEPTH and depth_of(tokens) > MAX_DEPTH:
+        reject(tokens, 0, "this statement", TOO_DEEP)
+    if _DATABASE_LIST in text.upper() and _DATABASE_LIST in joined_tables(text):
+        reject(tokens, 0, "a NATURAL or USING join with pragma_database_list", _REVEALS_PATH)
     if classification.kind is StatementKind.READ and _is_notable(tokens):
         return classification, _validate_query(explained(tokens))
     is_pragma = word(tokens, 0) == "PRAGMA"

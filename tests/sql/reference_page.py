@@ -109,6 +109,9 @@ unpaired surrogates are rejected.
 A statement can have at most 2,000 columns and 500 terms in a compound SELECT. Expression depth, function arguments and
 trigger depth are each limited to 1,000. See [Limits](limits.md) for the full list.
 
+A chain of views, common table expressions or generated columns that use each other is limited to a depth of about
+10,000 tokens, because a much deeper chain would overflow SQLite's stack.
+
 The running time of some functions is the product of their arguments' lengths, and a timeout cannot interrupt them:
 
 - A LIKE or GLOB pattern is limited to 1,000 bytes.

@@ -1,0 +1,107 @@
+"""Estimates how deeply SQLite recurses when it compiles a statement.
+
+SQLite's parser limits the depth of each definition. But views, common table expressions and
+generated columns can refer to each other, and SQLite expands such a chain recursively without a
+limit. A long chain overflows the stack, which crashes the process.
+
+Depth is measured in tokens, because each level of a syntax tree needs at least one token.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from graphlib import CycleError, TopologicalSorter
+from typing import Final
+
+from raftsql.sql.access import fold_name
+from raftsql.sql.allowlist import Explanation
+from raftsql.sql.references import tables_read
+from raftsql_common.tokens import OPERATOR, Token, tokenize
+
+MAX_DEPTH: Final = 10_000
+"""Maximum depth of a statement, a table definition or a chain of views. One statement can combine
+all three, and still needs less than half of an 8 MiB stack."""
+
+_MAX_ITEM_DEPTH: Final = 2_000
+"""The depth at which SQLite's limit for an expression applies. A longer item, such as a CASE with
+many branches, is wide instead of deep."""
+
+TOO_DEEP: Final = Explanation(
+    "its subqueries, views or generated columns are nested too deeply",
+    "store intermediate results in a table",
+)
+
+
+@dataclass(slots=True)
+class _Group:
+    """The comma-separated items between two parentheses."""
+
+    is_named: bool = False
+    """Whether the group defines a common table expression or a generated column."""
+    tokens: int = 0
+    inner: int = 0
+    """The depth of the deepest unnamed group in the current item."""
+    deepest_item: int = 0
+    named: int = 0
+    """The total depth of the named groups inside this one, which may all form one chain."""
+
+    def end_item(self) -> None:
+        self.deepest_item = max(self.deepest_item, min(self.tokens, _MAX_ITEM_DEPTH) + self.inner)
+        self.tokens = self.inner = 0
+
+    def depth(self) -> int:
+        self.end_item()
+        return self.deepest_item + self.named
+
+
+def depth_of(tokens: list[Token]) -> int:
+    """Return the depth of one statement, without the views and tables that it uses."""
+    groups, previous = [_Group()], ""
+    for kind, key, _, _ in tokens:
+        group = groups[-1]
+        group.tokens += 1
+        if kind is OPERATOR and key == "(":
+            groups.append(_Group(is_named=previous in ("AS", "MATERIALIZED")))
+        elif kind is OPERATOR and key == ",":
+            group.end_item()
+        elif kind is OPERATOR and key == ")" and len(groups) > 1:
+            groups.pop()
+            if group.is_named:
+                groups[-1].named += group.depth()
+            else:
+                groups[-1].inner = max(groups[-1].inner, group.depth())
+        previous = key
+    return groups[0].depth()
+
+
+def is_too_deep(sql: str) -> bool:
+    return len(sql) > MAX_DEPTH and depth_of(tokenize(sql)) > MAX_DEPTH
+
+
+def find_deep_view(views: Mapping[str, str]) -> str | None:
+    """Return a view that is too deep together with the views that it reads, or None.
+
+    `views` maps lowercase names to SQL.
+    """
+    if sum(map(len, views.values())) <= MAX_DEPTH:
+        return None
+    own = {name: depth_of(tokenize(sql)) for name, sql in views.items()}
+    reads = {
+        name: {read for read in map(fold_name, tables_read(sql)) if read in views and read != name}
+        for name, sql in views.items()
+    }
+    sorter = TopologicalSorter(reads)
+    with suppress(CycleError):
+        sorter.prepare()
+    depths: dict[str, int] = {}
+    while ready := sorter.get_ready():
+        for name in ready:
+            depths[name] = own[name] + max((depths[read] for read in reads[name]), default=0)
+        sorter.done(*ready)
+    # The other views lead to a cycle. SQLite may expand all of them before it notices the cycle.
+    cyclic = views.keys() - depths.keys()
+    worst = max(depths.values(), default=0) + sum(own[name] for name in cyclic)
+    depths.update(dict.fromkeys(cyclic, worst))
+    return min((name for name, depth in depths.items() if depth > MAX_DEPTH), default=None)

@@ -1,0 +1,91 @@
+"""Definitions at the edge of SQLite's limits must not stop a node."""
+
+from __future__ import annotations
+
+import time
+
+import apsw
+import pytest
+
+from raftsql.engine import changes
+from raftsql.engine.checksum import checksum_file
+from raftsql.engine.connection import ConnectionKind, open_connection
+from raftsql.sql.admission import statement_info
+from raftsql.sql.commands import CommandKind, Done, Failed
+from tests.support.engine import Harness
+
+COLUMNS = ", ".join(f"c{n}" for n in range(2_000))
+
+
+def nested(table: str) -> str:
+    return "SELECT * FROM (" * 300 + f"SELECT * FROM {table}" + ")" * 300
+
+
+def test_rejects_deep_chain_of_common_table_expressions() -> None:
+    chain = ", ".join(f"a{n + 1} AS ({nested(f'a{n}')})" for n in range(10))
+    assert "nested too deeply" in statement_info(f"WITH {chain} SELECT * FROM a10").message
+
+
+def test_long_statements_are_not_deep() -> None:
+    rows, cases = ", ".join(["(1, 2)"] * 5_000), "WHEN 1 THEN 2 " * 5_000
+    sql = f"WITH a AS (VALUES {rows}) SELECT CASE column1 {cases} END FROM a"
+    assert statement_info(sql).message == ""
+
+
+@pytest.mark.parametrize("first", ["sqlite_schema", "v10"], ids=["chain", "cycle"])
+def test_rejects_deep_chain_of_views(harness: Harness, first: str) -> None:
+    views = [f"CREATE VIEW v{n + 1} AS {nested(f'v{n}' if n else first)}" for n in range(10)]
+    assert isinstance(harness.script(*views[:5]), Done)
+    assert "nested too deeply" in harness.script(*views[5:]).message
+
+
+def test_rejects_deep_chain_of_generated_columns(harness: Harness) -> None:
+    columns = [f"ALTER TABLE t ADD c{n + 1} AS (c{n}{' + 1' * 900})" for n in range(6)]
+    assert "nested too deeply" in harness.script("CREATE TABLE t(c0)", *columns).message
+
+
+def test_fts4_content_is_compiled_before_it_is_logged(harness: Harness) -> None:
+    """FTS4 compiles its content whenever a node loads the schema."""
+    harness.script("CREATE VIEW v AS SELECT 1 a", "CREATE VIRTUAL TABLE f USING fts4(content=v)")
+    views = [f"CREATE VIEW v{n + 1} AS SELECT a + a AS a FROM v{n}" for n in range(3)]
+    compiled: list[object] = []
+    harness.machine.connection.trace_v2(
+        apsw.SQLITE_TRACE_STMT, lambda event: compiled.append(event["sql"]), id="statements"
+    )
+    harness.script(
+        "DROP VIEW v", "CREATE VIEW v0 AS SELECT 1 a", *views, "CREATE VIEW v AS SELECT a FROM v3"
+    )
+    assert 'SELECT * FROM main."v" LIMIT 0' in compiled
+
+
+def test_checksum_covers_table_with_most_columns(harness: Harness) -> None:
+    harness.script(f"CREATE TABLE t({COLUMNS})", "INSERT INTO t(c0) VALUES (CAST(x'ff' AS TEXT))")
+    before = checksum_file(harness.path)
+    harness.sql("UPDATE t SET c1999 = 1")
+    assert checksum_file(harness.path) != before
+
+
+def test_watch_does_not_copy_definition_for_each_column(harness: Harness) -> None:
+    harness.sql(f"CREATE TABLE t(/*{'x' * 500_000}*/ {COLUMNS})")
+    start = time.process_time()
+    harness.apply(harness.log.append(CommandKind.WATCH, None))
+    assert time.process_time() - start < 0.5
+
+
+def test_names_of_lost_tables_do_not_add_up(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(changes, "MAX_ENTRY_BYTES", 1_000)
+    since = harness.log.append(CommandKind.WATCH, None)
+    harness.apply(since)
+    harness.script(*(f"CREATE TABLE t{n}{'x' * 900}(a)" for n in range(10)))
+    assert harness.rows("SELECT max(length(content)) < 2000 FROM sqlite_raftsql_history") == [(1,)]
+    connection = open_connection(harness.path, ConnectionKind.SERVICE)
+    page = changes.changes_since(connection, since.index, changes.ChangeFilter(("other",)), None)
+    connection.close()
+    assert isinstance(page, Failed)
+
+
+def test_join_does_not_reveal_file_path() -> None:
+    sql = "SELECT file FROM pragma_database_list NATURAL FULL JOIN (SELECT 1 file)"
+    assert "path" in statement_info(sql).message
