@@ -258,10 +258,13 @@ class Schema:
 
     @property
     def fts4_contents(self) -> list[str]:
-        """The tables and views that FTS4 may compile a query for when a node loads the schema."""
+        """The content of each FTS4 table, for which SQLite may compile a query whenever a node
+        loads the schema. Shared content is listed once for each table."""
+        names = set(map(fold_name, self.kinds))
         definitions = (sql for _, name, _, sql in self._objects if name in self.fts3)
-        contents = {table for sql in definitions for table in self._content_tables(sql)}
-        return sorted(contents.intersection(map(fold_name, self.kinds)))
+        return [
+            table for sql in definitions for table in names.intersection(self._content_tables(sql))
+        ]
 
     @property
     def too_deep(self) -> str | None:

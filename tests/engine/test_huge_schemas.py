@@ -46,7 +46,8 @@ def test_rejects_deep_chain_of_generated_columns(harness: Harness) -> None:
 
 def test_fts4_content_is_compiled_before_it_is_logged(harness: Harness) -> None:
     """FTS4 compiles its content whenever a node loads the schema."""
-    harness.script("CREATE VIEW v AS SELECT 1 a", "CREATE VIRTUAL TABLE f USING fts4(content=v)")
+    tables = [f"CREATE VIRTUAL TABLE {name} USING fts4(content=v)" for name in "fg"]
+    harness.script("CREATE VIEW v AS SELECT 1 a", *tables)
     views = [f"CREATE VIEW v{n + 1} AS SELECT a + a AS a FROM v{n}" for n in range(3)]
     compiled: list[object] = []
     harness.machine.connection.trace_v2(
@@ -55,7 +56,7 @@ def test_fts4_content_is_compiled_before_it_is_logged(harness: Harness) -> None:
     harness.script(
         "DROP VIEW v", "CREATE VIEW v0 AS SELECT 1 a", *views, "CREATE VIEW v AS SELECT a FROM v3"
     )
-    assert 'SELECT * FROM main."v" LIMIT 0' in compiled
+    assert compiled.count('SELECT * FROM main."v" LIMIT 0') == len(tables)
 
 
 def test_checksum_covers_table_with_most_columns(harness: Harness) -> None:
