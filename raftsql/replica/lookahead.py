@@ -43,6 +43,8 @@ class Lookahead:
         """The users and grants at `index`."""
         self.choice: Choice | None = None
         """The last KEEP_DATA entry."""
+        self.last_change = 0
+        """The index of the last entry that has set `access` or `choice`."""
         self.statement = ""
         """The SQL of the first unapplied statement or transaction."""
 
@@ -68,12 +70,13 @@ class Lookahead:
     def _examine(self, entry: Entry) -> None:
         kind, body = kind_of(entry.payload), memoryview(entry.payload)[HEADER_BYTES:]
         if kind is CommandKind.KEEP_DATA:
-            self.choice = Choice(entry.index, decode_number(body))
+            self.choice, self.last_change = Choice(entry.index, decode_number(body)), entry.index
         elif kind is CommandKind.ACCESS:
             user = header_of(entry.payload).settings >> USER_SHIFT
             with suppress(InvalidAccessChange, msgspec.MsgspecError):  # The change has no effect.
                 change = decode_change(body)
                 self.access = apply_change(self.access, change, by=user, index=entry.index)
+                self.last_change = entry.index
         elif not (self.statement or self.choice):
             sql = "; ".join(text for text, _ in texts_of(kind, body))
             self.statement = sql[:MAX_STATEMENT_CHARACTERS]

@@ -146,6 +146,12 @@ class Repair:
         self._replaced_ms = self._backoff_ms = 0
         if record.failed <= self._node.log.last.index:
             self._node.commit(record.failed)  # Retry the entry now, even if there is no leader.
+        machine = replica.io.machine
+        if machine.applied.index < record.foreseen <= self._node.log.last.index:
+            # Don't authenticate any client with users that were already outdated before a restart.
+            self._node.commit(record.foreseen)
+            while not self.lookahead.read(machine.applied.index, machine.access):
+                pass
 
     @property
     def reason(self) -> str:
@@ -235,6 +241,17 @@ class Repair:
             return True
         machine = self._replica.io.machine
         return self.lookahead.read(machine.applied.index, machine.access)
+
+    def update_record(self) -> bool:
+        """Record how far a restarted node must read ahead. Return whether to save the record.
+
+        The commit index is not durable, and a restarted node may have no leader to learn it from.
+        """
+        index = self.lookahead.last_change
+        is_new = self._record.foreseen < index <= self._node.log.stored
+        if is_new:
+            self._record.foreseen = index
+        return is_new
 
     def polled(self) -> list[NodeId]:
         """Return the nodes whose statuses `next_action` needs."""

@@ -97,6 +97,8 @@ class RepairRunner:
             await self._database.run(self._stores.save_repair_record)
             while self._stores.machine is faulty:
                 action = await self._next_action()
+                if self._repair.update_record():
+                    await self._database.run(self._stores.save_repair_record)
                 try:
                     await self._perform(action, fault)
                 except FileMissing as missing:

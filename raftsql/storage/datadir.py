@@ -59,6 +59,8 @@ class RepairRecord(msgspec.Struct):
 
     failed: int = 0
     """The end of the last batch of committed entries that the database failed to apply."""
+    foreseen: int = 0
+    """The last committed change to the users, or KEEP_DATA entry, that a stuck node has read."""
     copied: int = 0
     """The last entry of the latest snapshot that replaced the database."""
     keep_until: int = 0

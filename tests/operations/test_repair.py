@@ -17,6 +17,7 @@ import raftsql
 from raftsql.engine.connection import ConnectionKind, open_connection
 from raftsql.engine.restore import install
 from raftsql.engine.snapshot import Disk
+from raftsql.storage.files import Files, read_metadata
 from raftsql_proto import admin_pb2, database_pb2
 from raftsql_proto.database_pb2_grpc import DatabaseStub
 from tests.http.client import Client
@@ -313,7 +314,7 @@ def test_stuck_node_forwards_watches(tmp_path: Path) -> None:
             assert next(filter(None, watch))
 
 
-def test_stuck_node_follows_changes_to_users(tmp_path: Path) -> None:
+def test_stuck_node_follows_changes_to_users_and_remembers_them(tmp_path: Path) -> None:
     with FaultyCluster(tmp_path, 2) as nodes:
         leader, stuck = nodes.roles()
         nodes.diverge({stuck: 1})
@@ -330,10 +331,17 @@ def test_stuck_node_follows_changes_to_users(tmp_path: Path) -> None:
             raftsql.connect(f"raftsql://ann:password@{nodes.addresses[stuck - 1]}/")
         ) as ann:
             assert ann.execute("SELECT count(*) FROM sines").fetchone() == (1,)
+        record = nodes.data(stuck) / "repair"
+        nodes.wait_until(lambda: read_metadata(Files(), record)["foreseen"], "a saved record")
+        nodes.kill(leader)
+        nodes.kill(stuck)
+        nodes.start(stuck)
+        nodes.wait_until(lambda: DIVERGE in run("root", stuck, "repair").stdout, "the stuck node")
         for user in ("", "ann"):
             denied = run(user, stuck, "repair")
             assert (denied.returncode, denied.stdout) == (1, "")
-        assert DIVERGE in run("root", stuck, "repair").stdout
+        nodes.start(leader)
+        nodes.wait_until(lambda: "healthy" in run("root", stuck, "repair").stdout, "the leader")
         assert run("root", stuck, "repair", "--keep", str(leader), "--yes").returncode == 0
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -145,6 +146,21 @@ def test_knows_users_that_it_cannot_apply() -> None:
     assert list(stuck.repair.access.users) == ["ann"]
     stuck.machine.applied = Position(13, 1)
     assert stuck.repair.access is stuck.machine.access
+
+
+def test_knows_those_users_after_a_restart_without_a_leader() -> None:
+    stuck = Subject().get_stuck()
+    stuck.commit(CommandKind.ACCESS, AddUser("ann", b"secret", Role.ADMIN))
+    stuck.repair.read_ahead()
+    log = stuck.node.log
+    assert not stuck.repair.update_record()  # A crash could still leave another entry 13 on disk.
+    log.stored = 13
+    assert stuck.repair.update_record()
+    assert not stuck.repair.update_record()
+
+    log.committed = 9
+    stuck.node.commit.side_effect = partial(setattr, log, "committed")
+    assert list(Repair(stuck.replica, stuck.record).access.users) == ["ann"]
 
 
 def test_pauses_between_consecutive_repairs() -> None:
