@@ -77,9 +77,14 @@ def _wait_for_repair(admin: AdminClient, keep: int, index: int) -> dict[str, Any
                 f"a later choice has replaced this one, in entry {max(kept)}; run `raftsql repair`"
                 " to see the state of the nodes"
             )
-        if index not in kept:
-            _chosen_node(report, keep)  # Its data is still the only copy.
+        # Until a node has applied the entry, the repair depends on the chosen node.
+        has_begun = index in kept or _chosen_node(report, keep)["state"] != "stuck"
         if time.monotonic() > report_at:
+            if not (has_begun or report["leader"]):  # Stuck nodes don't campaign on their own.
+                raise CommandError(
+                    f"the leader failed before node {keep} acted on the choice; run the command"
+                    " again"
+                )
             report_at += PROGRESS_SECONDS
             print(f"{_describe(report)}\nwaiting for entry {index}", file=sys.stderr)
         time.sleep(POLL_SECONDS)

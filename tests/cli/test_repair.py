@@ -22,6 +22,7 @@ class Cluster:
         self.before = ["healthy", "stuck", "stuck"]
         self.after = ["healthy"] * 3
         self.kept_index = CHOICE_INDEX
+        self.leader: int | None = 1
         self.choices: list[int] = []
 
     def call(self, method: str, **fields: Any) -> dict[str, Any]:
@@ -31,7 +32,8 @@ class Cluster:
         states, kept = (self.after, self.kept_index) if self.choices else (self.before, 0)
         common = {"applied_index": 9, "kept_index": kept, "reason": "it differs"}
         nodes = [common | {"node_id": n, "state": state} for n, state in enumerate(states, 1)]
-        return to_dict(to_message(admin_pb2.InspectResponse, {"leader": 1, "nodes": nodes}))
+        report = {"leader": self.leader, "nodes": nodes}
+        return to_dict(to_message(admin_pb2.InspectResponse, report))
 
 
 @pytest.fixture
@@ -111,3 +113,14 @@ def test_stops_waiting_if_the_only_copy_is_lost(
     scripted.after, scripted.kept_index = [state, "stuck", "stuck"], 0
     assert main(["repair", "--keep", "1", "--yes"]) == 1
     assert state in capsys.readouterr().err
+
+
+@pytest.mark.timeout(5)
+def test_stops_waiting_if_no_leader_can_announce_the_choice(
+    scripted: Cluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr("raftsql.cli.repair.PROGRESS_SECONDS", -1)
+    scripted.after = ["unreachable", "stuck", "stuck"]
+    scripted.kept_index, scripted.leader = 0, None
+    assert main(["repair", "--keep", "2", "--yes"]) == 1
+    assert "run the command again" in capsys.readouterr().err
