@@ -439,6 +439,8 @@ class Process:
         statuses = [peers[node].repair.status() for node in self.repair.polled() if node in peers]
         while not self.repair.read_ahead():
             pass
+        if self.repair.update_record():
+            self._save_record()
         delay_us = self.sim.apply_us()
         match action := self.repair.next_action(statuses, self.clock.now()):
             case Wait():
