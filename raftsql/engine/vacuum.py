@@ -37,6 +37,10 @@ log = logging.getLogger("raftsql.engine")
 SPARE_BYTES: Final = 16 << 20
 """The disk space that VACUUM leaves free for the Raft log."""
 
+MAX_INSTRUCTIONS: Final = 1_000_000
+"""Maximum size of a program that VACUUM compiles. Recreating a table compiles all of its generated
+columns, which the leader may have compiled only one at a time. That could take gigabytes."""
+
 _PLAIN_VFS: Final = "unix"
 """A VFS that ignores page checksums, which VACUUM INTO doesn't write."""
 
@@ -100,6 +104,7 @@ def _write_copy(writer: Writer) -> Failed | None:
         path.touch(mode=0o600)
         with closing(open_connection(writer.path, service, vfs=writer.vfs)) as source:
             source.set_progress_handler(lambda: writer.interrupter.is_shutting_down, PROGRESS_STEPS)
+            source.limit(apsw.SQLITE_LIMIT_VDBE_OP, MAX_INSTRUCTIONS)
             source.execute("PRAGMA synchronous = OFF")
             source.execute("VACUUM INTO ?", (str(path),))
             with closing(open_connection(path, service, vfs=_PLAIN_VFS)) as copy:

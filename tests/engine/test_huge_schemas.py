@@ -90,3 +90,12 @@ def test_names_of_lost_tables_do_not_add_up(
 def test_join_does_not_reveal_file_path() -> None:
     sql = "SELECT file FROM pragma_database_list NATURAL FULL JOIN (SELECT 1 file)"
     assert "path" in statement_info(sql).message
+
+
+@pytest.mark.slow
+def test_vacuum_skips_table_whose_generated_columns_expand_too_much(harness: Harness) -> None:
+    doubling = [f"ALTER TABLE t ADD c{n + 1} AS (c{n} + c{n})" for n in range(14)]
+    copies = [f"ALTER TABLE t ADD d{n} AS (c14)" for n in range(40)]
+    harness.script("CREATE TABLE t(c0)", *doubling, *copies)
+    assert "skipped" in harness.sql("VACUUM").message
+    assert harness.sql("CREATE TABLE other(a)").changes == -1
