@@ -32,6 +32,8 @@ from tests.support.engine import SEGMENT_SUFFIXES
 _FILE_FORMAT: Final = slice(18, 20)
 """The bytes of SQLite's file header that select WAL mode, which a database in memory can't use."""
 
+_SHADOW_SUFFIXES: Final = ("_content", "_docsize", "_rowid")
+"""The suffixes of the shadow tables that have a row for each row of their virtual table."""
 _LOCAL_NAMES: Final = frozenset({"rootpage", "table_list", "pragma_table_list"})
 """The columns, PRAGMAs and tables that describe a connection or a file, and not the data."""
 
@@ -106,7 +108,7 @@ class Reference:
             connection.config(option, setting)
         connection.pragma("analysis_limit", PRAGMAS["analysis_limit"])
         environment.install(connection)
-        self._is_local = False
+        self._is_local = self._writes_shadow_table = False
         self.has_undefined_counters = False
         """Whether changes() and last_insert_rowid() may legitimately differ from raftsql's.
         Full-text tables overwrite both when they flush their buffers, which may be at any time."""
@@ -128,6 +130,8 @@ class Reference:
             self._is_local = True
         if second == "fts5_locale":  # Its result starts with random bytes.
             self._environment.was_used = True
+        if action == apsw.SQLITE_INSERT and str(first).endswith(_SHADOW_SUFFIXES):
+            self._writes_shadow_table = True
         if str(first).endswith(SEGMENT_SUFFIXES):
             self.has_undefined_counters |= action == apsw.SQLITE_INSERT
             if action == apsw.SQLITE_ANALYZE:  # raftsql keeps no statistics of segments.
@@ -135,7 +139,8 @@ class Reference:
         return apsw.SQLITE_OK
 
     def _read_counter(self, counter: Callable[[], int]) -> int:
-        self.is_undefined |= self.has_undefined_counters
+        # The internal statements of a virtual table change the counters in the middle of a write.
+        self.is_undefined |= self.has_undefined_counters or self._writes_shadow_table
         return counter()
 
     def use_settings(self, settings: Settings) -> None:
