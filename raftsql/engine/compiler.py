@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 import apsw
+from msgspec.structs import replace
 
 from raftsql.engine.authorizer import Authorizer
 from raftsql.engine.automerge import AUTOMERGE, may_set_automerge
@@ -39,6 +40,11 @@ MAX_CACHED_STATEMENTS: Final = 4_096
 
 MAX_CACHED_CHARACTERS: Final = 16 << 20
 """Maximum total length of the cached statements."""
+
+MAX_CACHED_PROGRAM_BYTES: Final = 2 << 20
+"""Maximum size of a compiled statement in the statement cache of any node. That cache limits only
+the number of statements, and a short statement can compile to hundreds of megabytes. The size
+includes the bound parameters, so it is measured again at each use of a large statement."""
 
 _ROW_CHANGING_WORDS: Final = frozenset({"INSERT", "REPLACE", "UPDATE", "DELETE", "WITH"})
 
@@ -152,7 +158,7 @@ class Compiler:
 
     def remember(self, sql: str, statement: CompiledStatement) -> None:
         """Cache a statement that has left the schema unchanged."""
-        if not statement.is_cacheable:
+        if not statement.is_cacheable or statement.effects.is_large:
             return
         if (
             len(self.cache) >= MAX_CACHED_STATEMENTS
@@ -179,10 +185,14 @@ class Compiler:
         APSW compiles and starts a statement in one call, so the checks run in its exec tracer.
         """
         compiled: list[CompiledStatement] = []
+        memory_before = apsw.memory_used()
 
         def trace(cursor: apsw.Cursor, text: str, _: object) -> bool:
             if not compiled:  # APSW calls again for trailing comments.
+                is_large = apsw.memory_used() - memory_before > MAX_CACHED_PROGRAM_BYTES
                 compiled.append(self._inspect(cursor, sql, text))
+                if is_large:
+                    compiled[0].effects = replace(compiled[0].effects, is_large=True)
                 before_first_step(compiled[0])
             return True
 
@@ -320,6 +330,8 @@ class Compiler:
         """
         statement.is_examined = True
         if statement.effects.has_nested_counters:  # Loading the counters can be slow.
+            return
+        if statement.effects.is_large:
             return
         if not statement.effects.changes_rows and leading_word(sql) != "SELECT":
             return

@@ -33,6 +33,12 @@ error is not stored in the Raft log, so a retry executes the write again."""
 PROGRESS_STEPS: Final = 1_000
 """Number of SQLite's virtual machine instructions between two calls of the progress handler."""
 
+MAX_MEMORY_BYTES: Final = 1 << 30
+"""Maximum amount of memory that SQLite may allocate on the leader for one request.
+
+Subqueries, aliases and generated columns can double the size of a statement at each level, and
+SQLite expands them without calling the authorizer or the progress handler."""
+
 
 def no_limit() -> None:
     """Never stop a statement. This is the `Check` for statements that are replayed from the log."""
@@ -92,6 +98,15 @@ class Interrupter:
         """
         self._interrupts = interrupts
         self.error, self.check = None, check
+        self.limit_memory()
+
+    def limit_memory(self) -> None:
+        """Let a client's request allocate `MAX_MEMORY_BYTES` from now on, or else lift the limit.
+
+        SQLite has only one limit for the whole process, so other threads share the allowance.
+        """
+        is_limited = self.check not in (None, no_limit)
+        apsw.hard_heap_limit(apsw.memory_used() + MAX_MEMORY_BYTES if is_limited else 0)
 
     def finish(self) -> Failed | None:
         """Call `check` one last time, and return the statement's interruption error, if any.
@@ -105,6 +120,7 @@ class Interrupter:
         self()
         with self._lock:
             error, self.check, self.error = self.error, None, None
+        self.limit_memory()
         if self.is_shutting_down:
             raise Interrupted
         return error

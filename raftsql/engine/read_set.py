@@ -228,7 +228,7 @@ def find_changed_read(
                 or size > MAX_COMPARED_BYTES
             ):
                 return read
-            cursor = statements.query(read.sql, read.parameters)
+            cursor = statements.query(read.sql, read.parameters, cached)
             try:
                 if read.failed is not None:
                     deque(islice(cursor, MAX_PAGE_ROWS), maxlen=0)  # It failed in its first page.

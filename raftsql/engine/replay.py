@@ -136,6 +136,7 @@ def _run_request(writer: Writer, request: LoggedStatement) -> None:
 def _run(statements: Statements, sql: str, rows: Sequence[Any], effects: Effects) -> None:
     """Run a statement for each row of parameters."""
     statements.like.prepare(sql, statements.schema)
+    can_cache = not effects.is_large
     for group in [rows] if effects.is_repeatable else [[row] for row in rows]:
         if not effects.continues_buffer:
             statements.state.flush()
@@ -144,7 +145,7 @@ def _run(statements: Statements, sql: str, rows: Sequence[Any], effects: Effects
             with statements.foreign_keys.settings_for(sql):
                 deque(statements.cursor.executemany(sql, group, can_cache=False), maxlen=0)
         else:
-            deque(statements.cursor.executemany(sql, group), maxlen=0)
+            deque(statements.cursor.executemany(sql, group, can_cache=can_cache), maxlen=0)
         statements.finish_statement(effects)
 
 

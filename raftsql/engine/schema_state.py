@@ -16,7 +16,7 @@ import apsw
 from raftsql.engine.authorizer import Authorizer
 from raftsql.engine.automerge import AUTOMERGE, may_set_automerge
 from raftsql.engine.connection import InternalQuery
-from raftsql.engine.errors import SQL_ERRORS, StatementFailure
+from raftsql.engine.errors import BINDING_ERRORS, StatementFailure
 from raftsql.engine.schema import (
     HIDES_FUNCTION,
     INVALID_CONTENT,
@@ -115,10 +115,10 @@ class SchemaState:
         with self._authorizer.disabled():
             if index := find_subtype_index(self._connection, schema):
                 raise _rejection(INDEXES_SUBTYPE.format(*index))
-            # Every node compiles these queries after COMMIT and at startup, without a timeout. If
-            # that takes too long, the statement must fail before it is logged.
+            # Every node compiles these queries after COMMIT and at startup, without limits. If that
+            # takes too much time or memory, the statement must fail before it is logged.
             for content in schema.fts4_contents:
-                with suppress(*SQL_ERRORS):
+                with suppress(apsw.SQLError, *BINDING_ERRORS):
                     sql = f"SELECT * FROM main.{quoted(content)} LIMIT 0"
                     self._connection.execute(sql, can_cache=False).fetchall()
 

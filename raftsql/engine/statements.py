@@ -232,10 +232,10 @@ class Statements:
         done = self._done(statement, result, self.connection.last_insert_rowid())
         return replace(done, columns=None, rows=None)
 
-    def query(self, sql: str, parameters: Parameters) -> apsw.Cursor:
+    def query(self, sql: str, parameters: Parameters, statement: CompiledStatement) -> apsw.Cursor:
         """Start a query that `Compiler.describe` has checked."""
         self._authorizer.run(is_query=True)
-        return self.connection.execute(sql, parameters)
+        return self.connection.execute(sql, parameters, can_cache=not statement.effects.is_large)
 
     def logged(self, work: Work, body: bytes, *, failed: bool) -> LoggedStatement:
         """Describe the last request for a replay."""
@@ -394,6 +394,7 @@ class Statements:
 
     def failure(self, error: Exception, sql: str) -> Failed:
         """Return the result for an error, or raise StateMachineStopped if this node has failed."""
+        self._interrupter.limit_memory()  # The request may have used up its allowance.
         running, self._running = self._running, None
         self.counters.finish_statement(ran=_failed_while_running(error))
         self.state.after_undo()

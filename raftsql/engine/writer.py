@@ -18,7 +18,7 @@ from raftsql.engine.changes import JOIN, Recorder, begin_history, watched
 from raftsql.engine.connection import open_writer
 from raftsql.engine.errors import DatabaseLocked, Interrupted, StateMachineStopped, fatal_error_for
 from raftsql.engine.fingerprint import build_id
-from raftsql.engine.interrupt import PROGRESS_STEPS, Interrupter
+from raftsql.engine.interrupt import PROGRESS_STEPS, Interrupter, no_limit
 from raftsql.engine.sessions import MAX_UNSAVED_BYTES, Sessions
 from raftsql.engine.statements import Statements
 from raftsql.raft.messages import Entry, Position
@@ -145,6 +145,7 @@ class Writer:
     def close(self) -> None:
         """Close the connection, which rolls back the open transaction."""
         self.is_stopped = self.authorizer.internal = True
+        self.interrupter.start(no_limit)  # An error may have skipped `finish`.
         self.connection.close(force=True)
 
     def begin(self) -> None:

@@ -166,6 +166,8 @@ class Effects(msgspec.Struct, array_like=True, frozen=True):
     """Whether the statement is a DELETE without WHERE that changes only one table."""
     is_query: bool = False
     """Whether the statement only reads. A query is never replayed."""
+    is_large: bool = False
+    """Whether the compiled statement needs too much memory to stay in the statement cache."""
 
     @property
     def is_repeatable(self) -> bool:

@@ -65,6 +65,7 @@ CONSTANTS = {
         "raftsql.engine.reader.MAX_PAGE_ROWS raftsql.engine.reader.MAX_PAGE_BYTES"
     ),
     "Columns and functions used by a write": "raftsql.engine.authorizer.MAX_ACTIONS",
+    "Memory that SQLite allocates": "raftsql.engine.interrupt.MAX_MEMORY_BYTES",
     "Dimensions of a vector": "raftsql.engine.vectors.MAX_DIMENSIONS",
     "Largest rowid": (
         "raftsql.engine.changed_rows.MAX_ROWID raftsql.engine.changed_rows.MAX_SEQUENCE_ROWID"

@@ -7,7 +7,7 @@ import time
 import apsw
 import pytest
 
-from raftsql.engine import changes
+from raftsql.engine import changes, interrupt
 from raftsql.engine.checksum import checksum_file
 from raftsql.engine.connection import ConnectionKind, open_connection
 from raftsql.sql.admission import statement_info
@@ -99,3 +99,59 @@ def test_vacuum_skips_table_whose_generated_columns_expand_too_much(harness: Har
     harness.script("CREATE TABLE t(c0)", *doubling, *copies)
     assert "skipped" in harness.sql("VACUUM").message
     assert harness.sql("CREATE TABLE other(a)").changes == -1
+
+
+def doubling_query(levels: int) -> str:
+    """Return a query whose expression doubles with each subquery that SQLite flattens."""
+    return "SELECT a + a AS a FROM (" * levels + "SELECT a FROM t" + ")" * levels
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        doubling_query(16),
+        "SELECT " + "(SELECT " * 3 + "1" + f" x WHERE x{' + x' * 40})" * 3,
+        "SELECT length(max(" + ", ".join(["randomblob(1000000)"] * 20) + "))",
+    ],
+    ids=["subqueries", "aliases", "values"],
+)
+def test_leader_limits_memory_of_write(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, query: str
+) -> None:
+    harness.sql("CREATE TABLE t(a)")
+    monkeypatch.setattr(interrupt, "MAX_MEMORY_BYTES", 4 << 20)
+    assert harness.sql(f"INSERT INTO t {query}").code == apsw.SQLITE_NOMEM
+    assert harness.sql("INSERT INTO t VALUES (1)").changes == 1
+
+
+def test_replay_has_no_memory_limit(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    entry = harness.log.script("CREATE TABLE t(a)", "INSERT INTO t VALUES (randomblob(2000000))")
+    monkeypatch.setattr(interrupt, "MAX_MEMORY_BYTES", 1 << 20)
+    assert harness.apply(entry).changes == 1
+
+
+def test_large_programs_do_not_add_up_in_statement_cache(harness: Harness) -> None:
+    doubling = ", ".join(f"c{n + 1} AS (c{n} + c{n})" for n in range(15))
+    harness.apply(harness.log.sql(f"CREATE TABLE t(c0, {doubling})"))
+    writes = [f"INSERT INTO t(c0) SELECT c15 + {n} FROM t" for n in range(5)]
+    before = apsw.memory_used()
+    harness.apply(harness.log.script(*writes, *writes))
+    assert apsw.memory_used() - before < 2 << 20
+
+
+def test_large_parameter_does_not_keep_statement_out_of_cache(harness: Harness) -> None:
+    harness.sql("CREATE TABLE t(a)")
+    sql = "INSERT INTO t VALUES (?)"
+    harness.sql(sql, [bytes(3 << 20)])
+    harness.sql(sql, [1])
+    assert not harness.machine.statements.compiler.cache[sql].effects.is_large
+
+
+def test_fts4_content_that_needs_too_much_memory_is_not_logged(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fts4 = "CREATE VIRTUAL TABLE f USING fts4(content=v)"
+    harness.script("CREATE TABLE t(a)", "CREATE VIEW v AS SELECT 1 a", fts4)
+    monkeypatch.setattr(interrupt, "MAX_MEMORY_BYTES", 4 << 20)
+    result = harness.script("DROP VIEW v", f"CREATE VIEW v AS {doubling_query(16)}")
+    assert result.code == apsw.SQLITE_NOMEM
