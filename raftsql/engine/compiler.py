@@ -42,9 +42,11 @@ MAX_CACHED_CHARACTERS: Final = 16 << 20
 """Maximum total length of the cached statements."""
 
 MAX_CACHED_PROGRAM_BYTES: Final = 2 << 20
-"""Maximum size of a compiled statement in the statement cache of any node. That cache limits only
-the number of statements, and a short statement can compile to hundreds of megabytes. The size
-includes the bound parameters, so it is measured again at each use of a large statement."""
+"""Maximum memory that compiling a statement may need if nodes are to cache the statement.
+
+A short statement can expand to hundreds of megabytes. It must not fill the statement cache, which
+limits only the number of statements, or be compiled again in the event loop. The measurement
+includes the bound parameters, so it is repeated at each use of a large statement."""
 
 _ROW_CHANGING_WORDS: Final = frozenset({"INSERT", "REPLACE", "UPDATE", "DELETE", "WITH"})
 
@@ -185,11 +187,12 @@ class Compiler:
         APSW compiles and starts a statement in one call, so the checks run in its exec tracer.
         """
         compiled: list[CompiledStatement] = []
+        apsw.memory_high_water(reset=True)
         memory_before = apsw.memory_used()
 
         def trace(cursor: apsw.Cursor, text: str, _: object) -> bool:
             if not compiled:  # APSW calls again for trailing comments.
-                is_large = apsw.memory_used() - memory_before > MAX_CACHED_PROGRAM_BYTES
+                is_large = apsw.memory_high_water() - memory_before > MAX_CACHED_PROGRAM_BYTES
                 compiled.append(self._inspect(cursor, sql, text))
                 if is_large:
                     compiled[0].effects = replace(compiled[0].effects, is_large=True)

@@ -167,7 +167,7 @@ class Effects(msgspec.Struct, array_like=True, frozen=True):
     is_query: bool = False
     """Whether the statement only reads. A query is never replayed."""
     is_large: bool = False
-    """Whether the compiled statement needs too much memory to stay in the statement cache."""
+    """Whether compiling the statement needs so much memory that it must not be cached."""
 
     @property
     def is_repeatable(self) -> bool:

@@ -155,3 +155,13 @@ def test_fts4_content_that_needs_too_much_memory_is_not_logged(
     monkeypatch.setattr(interrupt, "MAX_MEMORY_BYTES", 4 << 20)
     result = harness.script("DROP VIEW v", f"CREATE VIEW v AS {doubling_query(16)}")
     assert result.code == apsw.SQLITE_NOMEM
+
+
+def test_short_program_that_is_expensive_to_compile_is_not_cheap(harness: Harness) -> None:
+    harness.script("CREATE TABLE t(a)", "CREATE TABLE u(a)")
+    one_row = doubling_query(15).replace("FROM t", "FROM t WHERE rowid = 1")
+    sql = f"INSERT INTO u SELECT true OR a FROM ({one_row})"
+    for _ in range(3):
+        assert isinstance(harness.sql(sql), Done)
+    pipeline = harness.machine.pipeline
+    assert not pipeline.is_cheap_statement(sql, pipeline.writer.settings)
