@@ -9,6 +9,11 @@ from typing import Any, Final
 
 import apsw
 
+MAX_INSTRUCTIONS: Final = 1_000_000
+"""Maximum size of a program that VACUUM or the check of a backup compiles. Both compile all of a
+table's generated columns, which the leader may have compiled only one at a time. That could take
+gigabytes."""
+
 _UNCHANGED: Final = 1
 """The flag of a VColumn instruction that only passes a column back to the table in an UPDATE."""
 

@@ -20,6 +20,7 @@ from typing import Final
 
 import apsw
 
+from raftsql.engine.bytecode import MAX_INSTRUCTIONS
 from raftsql.engine.compiler import CompiledStatement
 from raftsql.engine.connection import ConnectionKind, open_connection
 from raftsql.engine.errors import SQL_ERRORS, Interrupted, code_of, is_exhaustion
@@ -36,10 +37,6 @@ log = logging.getLogger("raftsql.engine")
 
 SPARE_BYTES: Final = 16 << 20
 """The disk space that VACUUM leaves free for the Raft log."""
-
-MAX_INSTRUCTIONS: Final = 1_000_000
-"""Maximum size of a program that VACUUM compiles. Recreating a table compiles all of its generated
-columns, which the leader may have compiled only one at a time. That could take gigabytes."""
 
 _PLAIN_VFS: Final = "unix"
 """A VFS that ignores page checksums, which VACUUM INTO doesn't write."""

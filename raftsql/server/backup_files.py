@@ -28,11 +28,14 @@ from urllib.parse import unquote, urlsplit
 
 import apsw
 
+from raftsql.engine.bytecode import MAX_INSTRUCTIONS
 from raftsql.engine.functions import add_functions
 from raftsql.engine.restore import describe_corruption, run_check
+from raftsql.engine.schema import tables_with_prefix
 from raftsql.engine.snapshot import open_immutable
 from raftsql.storage.files import Files
 from raftsql_common import platform
+from raftsql_common.tokens import quoted
 
 GET_BYTES: Final = 8 << 20
 
@@ -234,11 +237,23 @@ def find_file_corruption(path: Path) -> str:
     """
     with closing(open_immutable(path)) as connection:
         connection.config(apsw.SQLITE_DBCONFIG_ENABLE_VIEW, 0)  # FTS4 would read its content.
+        connection.limit(apsw.SQLITE_LIMIT_VDBE_OP, MAX_INSTRUCTIONS)
         try:
-            messages, _ = run_check(connection, "PRAGMA quick_check")
+            messages = _quick_check(connection)
         except apsw.Error as error:
             return describe_corruption(error)
     return next((message for message in messages if message.startswith(_STRUCTURAL_ERRORS)), "")
+
+
+def _quick_check(connection: apsw.Connection) -> list[str]:
+    """Check the whole file or, if that program is too large, each table whose program is not."""
+    with suppress(apsw.NoMemError):
+        return run_check(connection, "PRAGMA quick_check")[0]
+    messages = []
+    for table in "sqlite_schema", *tables_with_prefix(connection, ""):
+        with suppress(apsw.NoMemError):
+            messages += run_check(connection, f"PRAGMA quick_check({quoted(table)})")[0]
+    return messages
 
 
 @contextmanager

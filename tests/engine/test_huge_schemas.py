@@ -10,6 +10,7 @@ import pytest
 from raftsql.engine import changes, interrupt
 from raftsql.engine.checksum import checksum_file
 from raftsql.engine.connection import ConnectionKind, open_connection
+from raftsql.server.backup_files import find_file_corruption
 from raftsql.sql.admission import statement_info
 from raftsql.sql.commands import CommandKind, Done, Failed
 from tests.support.engine import Harness
@@ -165,3 +166,14 @@ def test_short_program_that_is_expensive_to_compile_is_not_cheap(harness: Harnes
         assert isinstance(harness.sql(sql), Done)
     pipeline = harness.machine.pipeline
     assert not pipeline.is_cheap_statement(sql, pipeline.writer.settings)
+
+
+@pytest.mark.slow
+def test_backup_check_skips_table_whose_generated_columns_expand_too_much(harness: Harness) -> None:
+    doubling = [f"ALTER TABLE t ADD c{n + 1} AS (c{n} + c{n})" for n in range(14)]
+    copies = [f"ALTER TABLE t ADD d{n} INTEGER AS (c14)" for n in range(100)]
+    harness.script("CREATE TABLE t(c0)", *doubling, *copies)
+    harness.machine.connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
+    apsw.memory_high_water(reset=True)
+    assert find_file_corruption(harness.path) == ""
+    assert apsw.memory_high_water() - apsw.memory_used() < 64 << 20
