@@ -257,11 +257,11 @@ class Schema:
         return [f"SELECT 1 FROM {quoted(name)} LIMIT 0" for name in virtual]
 
     @property
-    def fts4_contents(self) -> list[str]:
-        """The content of each FTS4 table, for which SQLite may compile a query whenever a node
-        loads the schema. Shared content is listed once for each table."""
+    def full_text_contents(self) -> list[str]:
+        """The external content of each full-text table. Shared content is listed for each table."""
+        tables = {*self.fts3, *self.fts5}
         names = set(map(fold_name, self.kinds))
-        definitions = (sql for _, name, _, sql in self._objects if name in self.fts3)
+        definitions = (sql for _, name, _, sql in self._objects if name in tables)
         return [
             table for sql in definitions for table in names.intersection(self._content_tables(sql))
         ]

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from typing import Final
 
 import apsw
 
@@ -28,6 +29,14 @@ from raftsql.engine.schema import (
 from raftsql.engine.subtypes import INDEXES_SUBTYPE, find_subtype_index
 from raftsql.sql.commands import Effects, ErrorCode, Failed
 from raftsql_common.tokens import quoted
+
+MAX_CONTENT_BYTES: Final = 128 << 20
+"""Maximum total memory for compiling the external content of all full-text tables."""
+
+_COMPLEX_CONTENT: Final = (
+    "the external content of the full-text tables is too complex: {}; simplify its views and"
+    " generated columns, or use an ordinary table as the content"
+)
 
 
 class SchemaState:
@@ -115,12 +124,24 @@ class SchemaState:
         with self._authorizer.disabled():
             if index := find_subtype_index(self._connection, schema):
                 raise _rejection(INDEXES_SUBTYPE.format(*index))
-            # Every node compiles these queries after COMMIT and at startup, without limits. If that
-            # takes too much time or memory, the statement must fail before it is logged.
-            for content in schema.fts4_contents:
-                with suppress(apsw.SQLError, *BINDING_ERRORS):
-                    sql = f"SELECT * FROM main.{quoted(content)} LIMIT 0"
-                    self._connection.execute(sql, can_cache=False).fetchall()
+            self._check_contents(schema)
+
+    def _check_contents(self, schema: Schema) -> None:
+        """Compile the external content of the full-text tables within the statement's limits.
+
+        Every node compiles such queries without limits, in FTS4 even at startup, and keeps them in
+        memory. If that takes too much time or memory, the statement must fail before it is logged.
+        """
+        total = 0
+        for content in schema.full_text_contents:
+            apsw.memory_high_water(reset=True)
+            before = apsw.memory_used()
+            with suppress(apsw.SQLError, *BINDING_ERRORS):
+                sql = f"SELECT * FROM main.{quoted(content)} LIMIT 0"
+                self._connection.execute(sql, can_cache=False).fetchall()
+            total += apsw.memory_high_water() - before
+            if total > MAX_CONTENT_BYTES:
+                raise _rejection(_COMPLEX_CONTENT.format(content))
 
     def after_undo(self) -> None:
         """Schedule a schema reload after a rollback, if necessary.

@@ -66,6 +66,7 @@ CONSTANTS = {
     ),
     "Columns and functions used by a write": "raftsql.engine.authorizer.MAX_ACTIONS",
     "Memory that SQLite allocates": "raftsql.engine.interrupt.MAX_MEMORY_BYTES",
+    "Memory for compiling the external": "raftsql.engine.schema_state.MAX_CONTENT_BYTES",
     "Dimensions of a vector": "raftsql.engine.vectors.MAX_DIMENSIONS",
     "Largest rowid": (
         "raftsql.engine.changed_rows.MAX_ROWID raftsql.engine.changed_rows.MAX_SEQUENCE_ROWID"

@@ -7,7 +7,7 @@ import time
 import apsw
 import pytest
 
-from raftsql.engine import changes, interrupt
+from raftsql.engine import changes, interrupt, schema_state
 from raftsql.engine.checksum import checksum_file
 from raftsql.engine.connection import ConnectionKind, open_connection
 from raftsql.server.backup_files import find_file_corruption
@@ -177,3 +177,13 @@ def test_backup_check_skips_table_whose_generated_columns_expand_too_much(harnes
     apsw.memory_high_water(reset=True)
     assert find_file_corruption(harness.path) == ""
     assert apsw.memory_high_water() - apsw.memory_used() < 64 << 20
+
+
+def test_compiled_full_text_contents_do_not_add_up(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(schema_state, "MAX_CONTENT_BYTES", 4 << 20)
+    doubling = ", ".join(f"c{n + 1} AS (c{n} + c{n})" for n in range(12))
+    tables = [f"CREATE VIRTUAL TABLE f{n} USING fts5(c12, content=t)" for n in range(8)]
+    assert isinstance(harness.script(f"CREATE TABLE t(c0, {doubling})", tables[0]), Done)
+    assert "too complex" in harness.script(*tables[1:]).message
