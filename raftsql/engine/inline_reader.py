@@ -121,6 +121,7 @@ class InlineReader(Reader):
 
     def begin(self) -> None:
         """Take a read snapshot, which all queries use until `end_transaction` is called."""
+        self.end_transaction()  # The last ROLLBACK may have failed for lack of memory.
         self._pin_schema()
 
     def try_read(

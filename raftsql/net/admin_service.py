@@ -214,7 +214,8 @@ class AdminService(LeaderService):
         compacted = await future
         if compacted is None:
             raise CallRejected(
-                "cannot compact the log while the database is being replaced; try again later"
+                "cannot compact the log while the database is being replaced or memory is short;"
+                " try again later"
             )
         return admin_pb2.CompactResponse(
             compacted_index=replica_loop.node.log.base.index, durable_index=compacted.index

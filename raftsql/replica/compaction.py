@@ -12,7 +12,7 @@ import asyncio
 import logging
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -203,7 +203,8 @@ class Checkpoints:
     def make_durable(self) -> asyncio.Future[Position | None]:
         """Make the applied entries durable in the database. A disk error stops the node.
 
-        The result is the last durable position, or None if the database is being replaced.
+        The result is the last durable position, or None if the database is being replaced or SQLite
+        is out of memory.
         """
         future = self._in_thread(Compactor.compact)
         return asyncio.shield(future)  # Cancelling the caller must not hide a disk error.
@@ -326,12 +327,13 @@ class Compactor:
         except OSError as error:
             raise StateMachineStopped(f"cannot sync {self._path}: {error}") from error
 
-    def compact(self) -> Position:
+    def compact(self) -> Position | None:
         """Make the applied entries durable, and return the position of the last applied entry.
 
-        The duration depends on the number of changed pages.
+        The duration depends on the number of changed pages. Return None if SQLite is out of memory,
+        which a client's write can cause while it runs (see `Interrupter.limit_memory`).
         """
-        with self._errors_are_fatal():
+        with self._errors_are_fatal(), suppress(apsw.NoMemError):
             durable, _ = system_tables.position(self._connection)
             pages, copied = self._connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_PASSIVE)
             self.progress = CheckpointProgress(copied, copied == pages)
@@ -342,6 +344,7 @@ class Compactor:
                 self._disk.sync_directory(self._path.parent)
                 self._directory_synced = True
             return durable
+        return None
 
     def sync(self) -> None:
         """Sync the WAL, so that a later `compact` has less to write."""

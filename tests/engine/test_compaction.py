@@ -207,3 +207,13 @@ class UnsyncableVFS(apsw.VFS):
 class UnsyncableFile(apsw.VFSFile):
     def xSync(self, flags: int) -> None:
         raise apsw.IOError("fsync")
+
+
+def test_checkpoint_is_postponed_while_write_uses_all_memory(node: Node) -> None:
+    node.apply(5)
+    apsw.hard_heap_limit(1)
+    try:
+        assert node.compactor.compact() is None
+    finally:
+        apsw.hard_heap_limit(0)
+    assert node.compactor.compact() == Position(index=5, term=1)
