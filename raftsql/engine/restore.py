@@ -41,6 +41,7 @@ from raftsql.engine.schema import (
     rowid_name,
     tables_with_prefix,
 )
+from raftsql.engine.schema_state import size_problem
 from raftsql.engine.sessions import Sessions
 from raftsql.engine.snapshot import FILE_HEADER_BYTES, SQLITE_FILE, Disk
 from raftsql.engine.subtypes import INDEXES_SUBTYPE, find_subtype_index
@@ -55,9 +56,18 @@ from raftsql_common.tokens import ascii_upper, quoted
 MAX_INTEGRITY_ERRORS: Final = 10
 """Maximum number of errors that the integrity check reports."""
 
+MAX_CHECK_INSTRUCTIONS: Final = 10_000_000
+"""Maximum size of the integrity check's program, which covers all tables at once. Generated columns
+that refer to each other could otherwise expand to gigabytes."""
+
 CHECKSUM_MISMATCH: Final = (
     "page checksums do not match: the file is corrupted, or another application modified it after "
     "the backup. If it was modified on purpose, use `raftsql restore --changed`"
+)
+
+_TOO_COMPLEX: Final = (
+    "out of memory while checking the file: its schema may be too complex; try again, or simplify"
+    " its generated columns"
 )
 
 _CHECKSUM_ERROR: Final = f"error code={apsw.SQLITE_IOERR_DATA}"
@@ -130,6 +140,8 @@ def inspect(
         return problems or list(_rowid_problems(connection))
     except apsw.InterruptError as error:
         raise InspectionTimeout(f"timed out while checking {path.name}") from error
+    except apsw.NoMemError:
+        return [RestoreProblem("file", _TOO_COMPLEX)]
     except (apsw.Error, UnicodeError) as error:
         return [RestoreProblem("file", describe_corruption(error))]
     finally:
@@ -165,6 +177,7 @@ def _open_to_inspect(path: Path, expired: Callable[[], bool] | None) -> apsw.Con
     connection = snapshot.open_immutable(path)
     _harden(connection)
     connection.config(apsw.SQLITE_DBCONFIG_ENABLE_VIEW, 0)
+    connection.limit(apsw.SQLITE_LIMIT_VDBE_OP, MAX_CHECK_INSTRUCTIONS)
     connection.execute("PRAGMA query_only = ON")
     connection.authorizer = _authorize_inspection
     if expired is not None:
@@ -227,6 +240,8 @@ def _schema_problems(connection: apsw.Connection, mode: Mode) -> Iterator[Restor
             yield RestoreProblem(f"{_truncate(kind)} {_truncate(name)}", reason)
     if is_readable:
         schema = Schema(connection.execute(OBJECTS_SQL).fetchall())
+        if problem := size_problem(connection, schema):
+            yield RestoreProblem("file", problem)
         if (deep := schema.too_deep) is not None:
             yield RestoreProblem(_truncate(deep), NESTED_TOO_DEEPLY.format(_truncate(deep)))
         if name := schema.hidden_function:

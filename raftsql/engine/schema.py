@@ -113,6 +113,8 @@ class Schema:
         self.triggers = self._definitions_of("trigger")
         """The SQL of each trigger."""
         text = "\n".join(sql for *_, sql in self._objects).lower()
+        self.characters = len(text)
+        """The total length of all definitions."""
         self.defers = "deferred" in text
         """Whether a foreign key may be deferred."""
         self.uses_fail = FAIL.search(text) is not None

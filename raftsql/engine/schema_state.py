@@ -30,6 +30,13 @@ from raftsql.engine.subtypes import INDEXES_SUBTYPE, find_subtype_index
 from raftsql.sql.commands import Effects, ErrorCode, Failed
 from raftsql_common.tokens import quoted
 
+MAX_SCHEMA_BYTES: Final = 64 << 20
+"""Maximum memory for the parsed schema. Every connection on every node holds a copy, and a short
+definition can take hundreds of megabytes."""
+
+MAX_SCHEMA_CHARACTERS: Final = 8 << 20
+"""Maximum total length of all definitions, which a node analyzes after every schema change."""
+
 MAX_CONTENT_BYTES: Final = 128 << 20
 """Maximum total memory for compiling the external content of all full-text tables."""
 
@@ -113,6 +120,8 @@ class SchemaState:
     def check_schema(self) -> None:
         """Raise StatementFailure if the last statement has created a schema that is not allowed."""
         schema = self._authorizer.schema
+        if problem := size_problem(self._connection, schema):
+            raise _rejection(problem)
         if (name := schema.too_deep) is not None:
             raise _rejection(NESTED_TOO_DEEPLY.format(name))
         if misplaced := schema.misplaced:
@@ -176,6 +185,18 @@ class SchemaState:
             self._query("SAVEPOINT raftsql_flush")
             self._query("RELEASE raftsql_flush")
             self._connection.set_last_insert_rowid(rowid)
+
+
+def size_problem(connection: apsw.Connection, schema: Schema) -> str | None:
+    """Return an error message if the schema that `connection` has loaded is too large."""
+    used, _ = connection.status(apsw.SQLITE_DBSTATUS_SCHEMA_USED)
+    if schema.characters > MAX_SCHEMA_CHARACTERS:
+        problem = f"its definitions have more than {MAX_SCHEMA_CHARACTERS} characters"
+    elif not 0 <= used <= MAX_SCHEMA_BYTES:  # SQLite's 32-bit count can overflow.
+        problem = f"it needs more than {MAX_SCHEMA_BYTES >> 20} MiB of memory"
+    else:
+        return None
+    return f"the schema is too large: {problem}; drop or simplify tables, views or triggers"
 
 
 def _rejection(message: str) -> StatementFailure:

@@ -187,3 +187,21 @@ def test_compiled_full_text_contents_do_not_add_up(
     tables = [f"CREATE VIRTUAL TABLE f{n} USING fts5(c12, content=t)" for n in range(8)]
     assert isinstance(harness.script(f"CREATE TABLE t(c0, {doubling})", tables[0]), Done)
     assert "too complex" in harness.script(*tables[1:]).message
+
+
+def test_definitions_do_not_add_up_in_memory(harness: Harness) -> None:
+    """SQLite copies a window's definition for each window that extends it."""
+    windows = ", ".join(f"w{n} AS (w)" for n in range(200))
+    query = f"SELECT 1 WINDOW w AS (PARTITION BY {COLUMNS}), {windows}"
+    assert isinstance(harness.sql(f"CREATE VIEW a AS {query}"), Done)
+    assert "schema is too large" in harness.sql(f"CREATE VIEW b AS {query}").message
+    assert isinstance(harness.script("DROP VIEW a", f"CREATE VIEW b AS {query}"), Done)
+
+
+def test_text_of_definitions_does_not_add_up(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(schema_state, "MAX_SCHEMA_CHARACTERS", 50_000)
+    columns = f"(/*{'x' * 30_000}*/ x)"
+    assert isinstance(harness.sql(f"CREATE TABLE a{columns}"), Done)
+    assert "schema is too large" in harness.sql(f"CREATE TABLE b{columns}").message

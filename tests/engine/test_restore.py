@@ -495,3 +495,17 @@ def test_checks_other_tables_after_expression_fails(path: Path) -> None:
         "UPDATE sqlite_schema SET sql = replace(sql, '(a)', '(a NOT NULL)')",
     )
     assert len(set(restore.inspect(path))) == len(tables)
+
+
+def test_rejects_schema_that_is_too_large(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftsql.engine.schema_state.MAX_SCHEMA_CHARACTERS", 10)
+    assert "schema is too large" in reasons(create_file(path))
+
+
+def test_rejects_generated_columns_that_expand_too_much(
+    path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(restore, "MAX_CHECK_INSTRUCTIONS", 10_000)
+    doubling = [f"ALTER TABLE t ADD c{n + 1} AS (c{n} + c{n})" for n in range(10)]
+    copies = [f"ALTER TABLE t ADD d{n} INTEGER AS (c10)" for n in range(10)]
+    assert "too complex" in reasons(create_file(path, "CREATE TABLE t(c0)", *doubling, *copies))
