@@ -282,6 +282,12 @@ def _check_definition(tokens: list[Token]) -> None:
         _check_module(tokens)
 
 
+_COMPRESSION: Final = Explanation(
+    "it needs a user-defined function, and FTS4 keeps a copy of its name for every column",
+    "remove the compress and uncompress options",
+)
+
+
 def _check_module(tokens: list[Token]) -> None:
     """Check the module of CREATE VIRTUAL TABLE, and the tables that its arguments name."""
     index = next((i for i in range(4, len(tokens)) if word(tokens, i - 1) == "USING"), None)
@@ -293,6 +299,9 @@ def _check_module(tokens: list[Token]) -> None:
     for argument in range(index + 1, len(tokens)):
         if INTERNAL_PREFIX in ascii_upper(tokens[argument].key):
             reject(tokens, argument, "this argument", SYSTEM_TABLE)
+        is_value = module == "FTS4" and tokens[argument].key.startswith("=")
+        if is_value and word(tokens, argument - 1) == "COMPRESS":
+            reject(tokens, argument - 1, "FTS4 compression", _COMPRESSION)
 
 
 def alter_action_index(tokens: list[Token]) -> int:

@@ -66,6 +66,10 @@ CONSTANTS = {
     ),
     "Columns and functions used by a write": "raftsql.engine.authorizer.MAX_ACTIONS",
     "Memory that SQLite allocates": "raftsql.engine.interrupt.MAX_MEMORY_BYTES",
+    "Size of the schema": (
+        "raftsql.engine.schema_state.MAX_SCHEMA_CHARACTERS"
+        " raftsql.engine.schema_state.MAX_SCHEMA_BYTES"
+    ),
     "Memory for compiling the external": "raftsql.engine.schema_state.MAX_CONTENT_BYTES",
     "Dimensions of a vector": "raftsql.engine.vectors.MAX_DIMENSIONS",
     "Largest rowid": (

@@ -205,3 +205,11 @@ def test_text_of_definitions_does_not_add_up(
     columns = f"(/*{'x' * 30_000}*/ x)"
     assert isinstance(harness.sql(f"CREATE TABLE a{columns}"), Done)
     assert "schema is too large" in harness.sql(f"CREATE TABLE b{columns}").message
+
+
+@pytest.mark.parametrize("option", ["compress=f", "Compress==f", "compress='f'"])
+def test_rejects_fts4_compression(option: str) -> None:
+    """FTS4 copies the function names for each column, outside the schema's measured memory."""
+    sql = f"CREATE VIRTUAL TABLE t USING fts4(a, {option}, uncompress=g)"
+    assert "FTS4 compression" in statement_info(sql).message
+    assert statement_info("CREATE VIRTUAL TABLE t USING fts4(compress)").message == ""

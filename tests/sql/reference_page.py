@@ -82,6 +82,8 @@ A write can search with `MATCH`, read `rank`, and run a command such as `INSERT 
 cannot read the hidden column, or call `bm25`, `highlight`, `snippet` or `fts5_get_locale` on an FTS5 table, even through
 a view or trigger. Queries and the views that they read have no such restriction.
 
+FTS4 tables do not support the `compress` option.
+
 FTS3 and FTS4 tables do not support `automerge`, because nodes would merge at different times. Their other commands must
 be written as one string literal, as in `INSERT INTO docs(docs) VALUES ('merge=200,8')`.
 
