@@ -46,6 +46,10 @@ stored after a large value."""
 MAX_SECONDS: Final = 0.01
 """Maximum running time of a query in seconds. A query can reach this limit if the disk is slow."""
 
+MAX_SCHEMA_CHARACTERS: Final = 512 << 10
+"""Maximum total length of the schema's definitions. Analyzing a larger schema could block the event
+loop for seconds, so all queries then run in workers."""
+
 CHECK_STEPS: Final = 100
 """Number of steps between two calls of the progress handler."""
 
@@ -115,6 +119,7 @@ class InlineReader(Reader):
         """A cache of whether each recent query is cheap, keyed by SQL. The results are valid only
         for the current schema."""
         self._computed_tables: set[str] = set()
+        self._has_large_schema = False
         self._is_expensive = False
         """Whether the authorizer has found that the running query is not cheap."""
         self.connection.set_progress_handler(self._budget.spend_steps, CHECK_STEPS)
@@ -133,7 +138,7 @@ class InlineReader(Reader):
         max_rows: int,
     ) -> Page | Failed | None:
         """Return the complete result of a query, or None if it is not cheap or exceeds one page."""
-        if not self._has_cheap_text(sql):
+        if self._has_large_schema or not self._has_cheap_text(sql):
             return None
         self._is_expensive = False
         self._budget.start()
@@ -163,7 +168,9 @@ class InlineReader(Reader):
     def _load_schema(self) -> None:
         # Lift the limit on the size of values, because CREATE statements may exceed it.
         self.connection.limit(apsw.SQLITE_LIMIT_LENGTH, MAX_LENGTH)
-        self._schema = Schema(self.control(OBJECTS_SQL, can_cache=False))
+        rows = self.control(OBJECTS_SQL, can_cache=False)
+        self._has_large_schema = sum(len(sql) for _, _, _, sql, _ in rows) > MAX_SCHEMA_CHARACTERS
+        self._schema = Schema(() if self._has_large_schema else rows)
         self.connection.limit(apsw.SQLITE_LIMIT_LENGTH, MAX_VALUE_BYTES)
         self._computed_tables = set(map(ascii_upper, self._schema.computed))
         self._checked_texts.clear()

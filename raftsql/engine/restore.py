@@ -36,6 +36,7 @@ from raftsql.engine.schema import (
     MISPLACED,
     NESTED_TOO_DEEPLY,
     OBJECTS_SQL,
+    VOCABULARY_OF_VIEW,
     Schema,
     generated_expressions,
     rowid_name,
@@ -249,6 +250,7 @@ def _schema_problems(connection: apsw.Connection, mode: Mode) -> Iterator[Restor
         for names, message in (
             (schema.misplaced, MISPLACED),
             (schema.invalid_content, INVALID_CONTENT),
+            (schema.vocabulary_of_view, VOCABULARY_OF_VIEW),
         ):
             if names:
                 yield RestoreProblem(_truncate(names[0]), message.format(*map(_truncate, names)))

@@ -63,6 +63,10 @@ INVALID_CONTENT: Final = (
     " use an ordinary table as the content"
 )
 
+VOCABULARY_OF_VIEW: Final = (
+    "fts5vocab table {} cannot refer to the view {}; name an FTS5 table instead"
+)
+
 NESTED_TOO_DEEPLY: Final = f"{{}} is not allowed: {TOO_DEEP.reason}; {TOO_DEEP.alternative}"
 
 HIDES_FUNCTION: Final = (
@@ -313,6 +317,30 @@ class Schema:
                     return name, min(others)
         return None
 
+    @property
+    def vocabulary_of_view(self) -> tuple[str, str] | None:
+        """The first fts5vocab table that names a view as its FTS5 table, and that view.
+
+        An fts5vocab table queries the table that it names. A view could read another fts5vocab
+        table, and a long chain of them would overflow SQLite's stack.
+        """
+        vocabularies = set(self._using("FTS5VOCAB"))
+        for _, name, _, sql in self._objects:
+            if name not in vocabularies:
+                continue
+            text = fold_name(sql)
+            for before, token in pairwise(tokenize(sql)):
+                # Find the first argument. SQLite skips empty ones.
+                if before[:2] in ((OPERATOR, "("), (OPERATOR, ",")) and token[:2] != (
+                    OPERATOR,
+                    ",",
+                ):
+                    for view in self.views:
+                        if view == fold_name(token.key) or _is_name_at(text, token.start, view):
+                            return name, view
+                    break
+        return None
+
     def _content_tables(self, sql: str) -> Iterator[str]:
         """Yield each table that the `content` option of a full-text table's definition may name."""
         tokens, text = tokenize(sql), fold_name(sql)
@@ -324,11 +352,7 @@ class Schema:
             if option and "CONTENT".startswith(option):  # FTS5 accepts any abbreviation.
                 yield fold_name(value.key)
                 # FTS4 takes an unquoted value verbatim, even if it consists of several tokens.
-                start = operator.start + 1
-                for name in names:
-                    end = start + len(name)
-                    if text.startswith(name, start) and not _WORD_CHARACTER.match(text, end):
-                        yield name
+                yield from (name for name in names if _is_name_at(text, operator.start + 1, name))
 
     def _read_through(self, names: set[str]) -> set[str]:
         """Return `names`, and all tables that the views among them read directly or indirectly."""
@@ -340,6 +364,11 @@ class Schema:
                 read.update(map(fold_name, tables_read(self.views[name])))
             names = read - result
         return result
+
+
+def _is_name_at(text: str, start: int, name: str) -> bool:
+    """Return whether `text` has the unquoted `name` at `start`, and not just a longer word."""
+    return text.startswith(name, start) and not _WORD_CHARACTER.match(text, start + len(name))
 
 
 def _module_of(sql: str) -> str:

@@ -24,6 +24,7 @@ from raftsql.engine.schema import (
     MISPLACED,
     NESTED_TOO_DEEPLY,
     OBJECTS_SQL,
+    VOCABULARY_OF_VIEW,
     Schema,
 )
 from raftsql.engine.subtypes import INDEXES_SUBTYPE, find_subtype_index
@@ -128,6 +129,8 @@ class SchemaState:
             raise _rejection(MISPLACED.format(*misplaced))
         if tables := schema.invalid_content:
             raise _rejection(INVALID_CONTENT.format(*tables))
+        if tables := schema.vocabulary_of_view:
+            raise _rejection(VOCABULARY_OF_VIEW.format(*tables))
         if any(may_set_automerge(sql, schema.fts3) for sql in schema.triggers.values()):
             raise _rejection(AUTOMERGE)
         with self._authorizer.disabled():

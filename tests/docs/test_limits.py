@@ -79,6 +79,7 @@ CONSTANTS = {
         "raftsql.sql.cost.MAX_CHEAP_CHARACTERS raftsql.sql.cost.MAX_CHEAP_TOKENS "
         "raftsql.sql.cost.MAX_CHEAP_TABLES"
     ),
+    "Size of a schema that allows cheap": "raftsql.engine.inline_reader.MAX_SCHEMA_CHARACTERS",
     "Size of the values in a cheap read": "raftsql.engine.inline_reader.MAX_VALUE_BYTES",
     "Cost of a cheap read": (
         "raftsql.engine.inline_reader.MAX_STEPS raftsql.engine.inline_reader.MAX_PAGES"

@@ -10,6 +10,8 @@ import pytest
 from raftsql.engine import changes, interrupt, schema_state
 from raftsql.engine.checksum import checksum_file
 from raftsql.engine.connection import ConnectionKind, open_connection
+from raftsql.engine.inline_reader import InlineReader
+from raftsql.engine.reader import ConnectionCounters
 from raftsql.server.backup_files import find_file_corruption
 from raftsql.sql.admission import statement_info
 from raftsql.sql.commands import CommandKind, Done, Failed
@@ -213,3 +215,43 @@ def test_rejects_fts4_compression(option: str) -> None:
     sql = f"CREATE VIRTUAL TABLE t USING fts4(a, {option}, uncompress=g)"
     assert "FTS4 compression" in statement_info(sql).message
     assert statement_info("CREATE VIRTUAL TABLE t USING fts4(compress)").message == ""
+
+
+@pytest.mark.parametrize("name", ["v", "'V'", ", , v", "v w"])
+@pytest.mark.parametrize("order", [1, -1], ids=["view_first", "view_last"])
+def test_rejects_vocabulary_of_view(harness: Harness, name: str, order: int) -> None:
+    """A long chain of views and fts5vocab tables would overflow the stack."""
+    view = "v w" if name == "v w" else "v"
+    statements = [
+        f'CREATE VIEW "{view}" AS SELECT 1',
+        f"CREATE VIRTUAL TABLE terms USING fts5vocab({name}, row)",
+    ]
+    assert "cannot refer to the view" in harness.script(*statements[::order]).message
+
+
+def test_vocabulary_allows_views_with_similar_names(harness: Harness) -> None:
+    result = harness.script(
+        "CREATE VIRTUAL TABLE docs_text USING fts5(a)",
+        "CREATE VIRTUAL TABLE terms USING fts5vocab(docs_text, instance)",
+        "CREATE VIEW docs AS SELECT * FROM terms",
+        "CREATE VIEW instance AS SELECT 1",
+    )
+    assert isinstance(result, Done)
+
+
+def test_event_loop_does_not_analyze_large_schema(harness: Harness) -> None:
+    harness.sql("CREATE TABLE t(a)")
+    reader = InlineReader(harness.path, lambda: 0.0)
+
+    def runs_inline() -> bool:
+        reader.begin()
+        result = reader.try_read("SELECT a FROM t", None, ConnectionCounters(), None, 10)
+        reader.end_transaction()
+        return result is not None
+
+    assert runs_inline()
+    harness.sql(f"CREATE TABLE large(/*{'x' * 600_000}*/ a)")
+    assert not runs_inline()
+    harness.sql("DROP TABLE large")
+    assert runs_inline()
+    reader.close()

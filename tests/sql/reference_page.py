@@ -75,7 +75,7 @@ Indexes and foreign keys may not refer to SQLite's internal `sqlite_` tables eit
 name of a PRAGMA function that reads the schema, such as `pragma_table_info`. The external content of a full-text table
 (its `content` option) may not come from a full-text table, `sqlite_schema` or a table that writes cannot read, directly
 or through a view. Do not name it like a shadow table, such as `docs_content` for `docs`, because SQLite would make it
-read-only.
+read-only. An `fts5vocab` table may not name a view as its FTS5 table.
 
 An FTS5 table has a hidden column with the same name as the table. Its value is a cursor ID, which differs between nodes.
 A write can search with `MATCH`, read `rank`, and run a command such as `INSERT INTO docs(docs) VALUES ('optimize')`. It
