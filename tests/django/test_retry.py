@@ -104,6 +104,7 @@ def test_function_is_not_retried_after_other_error(account: models.Account) -> N
     assert len(attempts) == 1
 
 
+@pytest.mark.smoke
 def test_request_is_retried_after_conflict(database: Any, account: models.Account) -> None:
     body = {"cents": "1", "more": SimpleUploadedFile("more", b"10")}
     with database.isolated("SERIALIZABLE"):

@@ -12,7 +12,7 @@ import time
 from typing import Any
 
 from raftsql.cli.main import main
-from raftsql.engine import reservations
+from raftsql.engine.statements import Statements
 from raftsql.replica import watchdog
 
 INSTANT_CRASH = "/* crash */"
@@ -21,7 +21,7 @@ SLOW_CRASH = "/* out of memory */"
 
 
 def inject() -> None:
-    run = reservations.run
+    run = Statements.run
 
     def crashing_run(statements: Any, work: Any, body: bytes, *rest: Any) -> Any:
         if SLOW_CRASH.encode() in body:
@@ -30,7 +30,7 @@ def inject() -> None:
             os.kill(os.getpid(), signal.SIGKILL)
         return run(statements, work, body, *rest)
 
-    reservations.run = crashing_run
+    Statements.run = crashing_run
     watchdog.NOTICE_MS, watchdog.GRACE_MS = 200, 500
 
 

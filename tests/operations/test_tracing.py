@@ -54,6 +54,7 @@ def attribute(span: ReadableSpan, name: str) -> Any:
     return dict(span.attributes or {}).get(name)
 
 
+@pytest.mark.smoke
 async def test_write_is_one_trace_from_driver_to_apply(tmp_path: Path) -> None:
     spans = application_spans()
     async with cluster(tmp_path, spans) as servers:

@@ -90,17 +90,11 @@ def test_transaction_keeps_snapshot_for_expensive_query(cluster: Secured) -> Non
 
 @pytest.mark.parametrize("sql", ["BEGIN IMMEDIATE", "BEGIN EXCLUSIVE", "SELECT 1 FOR UPDATE"])
 def test_read_only_user_cannot_read_on_writer(cluster: Secured, sql: str) -> None:
-    """The test uses `sqlite_version()` to detect which connection runs a query.
-
-    Only the writer connection rejects that function, because its result can differ between nodes.
-    """
-    with closing(cluster.connect("ann", autocommit=False)) as ann:
-        ann.execute(sql)
-        with pytest.raises(raftsql.NotSupportedError):
-            ann.execute("SELECT sqlite_version()")
-    with closing(cluster.connect("eva", autocommit=False)) as eva:
-        eva.execute(sql)
-        assert eva.execute("SELECT sqlite_version()").fetchall() == [(apsw.sqlite_lib_version(),)]
+    """`query_only` shows which connection runs a query, because it is off only on the writer."""
+    for user, is_query_only in (("ann", 0), ("eva", 1)):
+        with closing(cluster.connect(user, autocommit=False)) as connection:
+            connection.execute(sql)
+            assert connection.execute("PRAGMA query_only").fetchall() == [(is_query_only,)]
 
 
 def test_stuck_worker_exits_with_killed_node(cluster: Secured) -> None:

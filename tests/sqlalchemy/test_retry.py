@@ -79,6 +79,7 @@ def test_conflicting_transaction_is_retried_with_write_lock(counter: Engine) -> 
     assert count(counter) == 11
 
 
+@pytest.mark.smoke
 def test_orm_session_is_retried(counter: Engine) -> None:
     work = ConflictingIncrement(counter, 1)
     assert run_transaction(sessionmaker(counter), work.in_session) == "done"
