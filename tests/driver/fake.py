@@ -21,7 +21,7 @@ import msgspec
 from raftsql.engine.errors import position_of
 from raftsql_common import frames as f
 from raftsql_common import scram
-from tests.support.ports import free_port
+from tests.support.ports import free_port, stop_listening
 
 PAGE_ROWS = 1000
 decode_statement = msgspec.msgpack.Decoder(f.Statement).decode
@@ -554,10 +554,10 @@ class FakeServer:
         self.call(self._stop(node))
 
     async def _stop(self, node: Node) -> None:
+        if node.listener is not None:
+            await stop_listening(node.listener)
         for stream in list(node.streams):
             stream.out.put_nowait(None)
-        if node.listener is not None:
-            node.listener.close()
         for writer in list(node.sockets):
             writer.transport.abort()
         if node.grpc is not None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import socket
 import subprocess
 import sys
 import time
@@ -16,6 +17,7 @@ import pytest
 from tests.faults.namespaces import Namespaces, run
 from tests.faults.network import LINKS_VARIABLE
 from tests.faults.proxies import Proxies
+from tests.support.waiting import wait_until
 
 TIMEOUT_S = 10.0
 NO_RESPONSE_S = 0.4
@@ -195,3 +197,14 @@ def test_close_removes_namespaces_and_interface(namespaces: Namespaces) -> None:
     namespaces.close()
     assert namespace not in run("ip", "netns")
     assert namespace.rpartition("n")[0] not in run("ip", "link")
+
+
+def test_closing_the_proxies_closes_a_connection_that_waits_for_a_cut_link() -> None:
+    network = Proxies()
+    network.cut({(1, 2)})
+    proxy = json.loads(network.environment(1)[LINKS_VARIABLE])[network.address(2)]
+    with socket.create_connection(("127.0.0.1", int(proxy.rpartition(":")[2])), 10) as client:
+        wait_until(lambda: network._tasks, "the proxy to accept the connection")
+        network.stop()
+        with suppress(ConnectionResetError):
+            assert client.recv(1) == b""

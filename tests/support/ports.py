@@ -1,7 +1,8 @@
-"""Allocates free ports for servers that tests start."""
+"""Allocates free ports for servers that tests start, and releases them."""
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import os
 import random
@@ -43,6 +44,19 @@ def is_free(port: int) -> bool:
         except OSError:
             return False
     return True
+
+
+async def stop_listening(server: asyncio.Server) -> None:
+    """Close a server, after its callback has received every connection that it has accepted.
+
+    asyncio takes several iterations to set up an accepted connection, and leaks the socket if the
+    server is closed in between.
+    """
+    for listening in server.sockets:
+        asyncio.get_running_loop().remove_reader(listening.fileno())
+    for _ in range(5):
+        await asyncio.sleep(0)
+    server.close()
 
 
 _worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0")[2:])

@@ -17,6 +17,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from raftsql_common.frames import PREAMBLE
+from tests.support.ports import stop_listening
 
 MAX_READ_BYTES: Final = 1 << 16
 FAULTS: Final = {"cut": 4, "drop_responses": 6, "drop_requests": 3, "hang": 1}
@@ -102,7 +103,7 @@ class Proxies:
 
     async def _end(self) -> None:
         for server in self._servers:
-            server.close()
+            await stop_listening(server)
         for link in list(self._links):
             link.cut()
         for task in self._tasks:
@@ -115,6 +116,7 @@ class Proxies:
         task = self._loop.create_task(self._serve(reader, writer, port))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(lambda _: writer.transport.abort())  # It may have no link yet.
 
     async def _serve(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, port: int
