@@ -564,3 +564,12 @@ def test_segments_do_not_depend_on_batching(tmp_path: Path, module: str, segment
     apply_log(tmp_path / "follower.db", leader.log, 7, restarts=False)
     query = f"SELECT * FROM {segments}"
     assert rows(tmp_path / "follower.db", query) == rows(leader.path, query)
+
+
+@pytest.mark.parametrize("sql", ["ANALYZE", "CREATE TABLE other(a)"])
+def test_schema_change_after_fts3_write_keeps_last_insert_rowid(pair: Pair, sql: str) -> None:
+    pair.both(pair.leader.log.script("ANALYZE", "CREATE VIRTUAL TABLE old USING fts3(a)"))
+    transaction = pair.leader.machine.begin_transaction(ON)
+    pair.run(transaction, "INSERT INTO old(rowid, a) VALUES (7, 'alpha')")
+    assert pair.run(transaction, sql).last_insert_rowid == 7
+    pair.commit(transaction)
