@@ -11,6 +11,7 @@ from selenium.webdriver.common.keys import Keys
 from tests.console.browser.chromium import PHONE, UNKNOWN, Browser
 from tests.console.browser.nodes import Consoles
 from tests.support.archive import archive_flags
+from tests.support.nodes import wait_until_archived
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(300)]
@@ -163,6 +164,7 @@ def test_archive_lists_writes_with_restore_commands(browser: Browser, tmp_path: 
     flags = archive_flags(tmp_path)
     nodes = Consoles(tmp_path, 1, *flags)
     try:
+        wait_until_archived(nodes.nodes[0].status)  # The writes must follow the base backup.
         nodes.execute("CREATE TABLE customers(name); CREATE TABLE other(x)")
         nodes.execute("DELETE FROM customers")
         nodes.execute("DELETE FROM other")
