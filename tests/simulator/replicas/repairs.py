@@ -72,6 +72,8 @@ class Operator:
         self._sim = sim
         self._verifier = verifier
         self._times_blocked = 0
+        self._repairable: set[tuple[int, int]] = set()
+        """The ID and applied index of each blocked node that had a majority at the last look."""
 
     def run(self) -> None:
         sim = self._sim
@@ -79,14 +81,17 @@ class Operator:
         running = [p for p in sim.processes.values() if p.replica is not None]
         blocked = [p for p in running if p.repair.blocked_by]
         self._times_blocked = self._times_blocked + 1 if blocked else 0
+        earlier = self._repairable
+        self._repairable = {(p.id, p.applied) for p in blocked if self._has_majority(p)}
         if sim.workload_running:
             if blocked and sim.rng.random() < IMPATIENCE:
                 self._keep_one_of(running)
         elif self._times_blocked >= PATIENCE:
-            if not sim.active_clients or len(blocked) == len(running):
-                assert not any(map(self._has_majority, blocked)), (
-                    "repair: a node waits although a majority has applied its entry"
-                )
+            # A node notices a new majority only at its next poll, which is before the next look.
+            assert earlier.isdisjoint(self._repairable), (
+                "repair: a node waits although a majority has applied its entry"
+            )
+            if not self._repairable and (not sim.active_clients or len(blocked) == len(running)):
                 self._keep_one_of(running)
         elif self._verifier.lacks_majority:
             self._keep_one_of(running)
