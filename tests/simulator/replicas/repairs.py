@@ -81,12 +81,12 @@ class Operator:
         running = [p for p in sim.processes.values() if p.replica is not None]
         blocked = [p for p in running if p.repair.blocked_by]
         self._times_blocked = self._times_blocked + 1 if blocked else 0
-        earlier = self._repairable
-        self._repairable = {(p.id, p.applied) for p in blocked if self._has_majority(p)}
+        earlier, self._repairable = self._repairable, set()
         if sim.workload_running:
             if blocked and sim.rng.random() < IMPATIENCE:
                 self._keep_one_of(running)
         elif self._times_blocked >= PATIENCE:
+            self._repairable = {(p.id, p.applied) for p in blocked if self._has_majority(p)}
             # A node notices a new majority only at its next poll, which is before the next look.
             assert earlier.isdisjoint(self._repairable), (
                 "repair: a node waits although a majority has applied its entry"
