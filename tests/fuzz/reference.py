@@ -170,8 +170,9 @@ class Reference:
 
     def run(self, request: Request) -> Outcome:
         """Run the statements of a request, up to the first error."""
-        # After a failed ALTER TABLE, SQLite keeps the altered schema until it runs a query.
-        self.connection.execute("SELECT 1 FROM sqlite_schema LIMIT 0").fetchall()
+        if self.connection.in_transaction:
+            # After a failed ALTER TABLE, SQLite keeps the altered schema until it runs a query.
+            self.connection.execute("SELECT 1 FROM sqlite_schema LIMIT 0").fetchall()
         outcome, self._is_local = Outcome(), False
         self.connection.set_progress_handler(_interrupt_after(10 * MAX_CHECKS), 1_000)
         try:
