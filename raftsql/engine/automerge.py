@@ -74,7 +74,7 @@ def _is_allowed_command(sql: str, tokens: list[Token], start: int) -> bool:
 
 
 def has_automerge(connection: apsw.Connection, table: str) -> bool:
-    """Return whether automerge is on for an FTS3 or FTS4 table in a file from elsewhere."""
+    """Return whether automerge is on for an FTS3 or FTS4 table."""
     settings = f"{table}_stat"
     return connection.table_exists("main", settings) and bool(
         connection.execute(f"SELECT 1 FROM {quoted(settings)} WHERE id = 2 AND value").fetchall()

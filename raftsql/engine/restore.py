@@ -31,6 +31,7 @@ from raftsql.engine.functions import add_functions
 from raftsql.engine.headers import header_of
 from raftsql.engine.reader import PROGRESS_STEPS
 from raftsql.engine.schema import (
+    FOREIGN_SETTINGS,
     HIDES_FUNCTION,
     INVALID_CONTENT,
     MISPLACED,
@@ -249,6 +250,7 @@ def _schema_problems(connection: apsw.Connection, mode: Mode) -> Iterator[Restor
             yield RestoreProblem(name, HIDES_FUNCTION.format(name))
         for names, message in (
             (schema.misplaced, MISPLACED),
+            (schema.foreign_settings, FOREIGN_SETTINGS),
             (schema.invalid_content, INVALID_CONTENT),
             (schema.vocabulary_of_view, VOCABULARY_OF_VIEW),
         ):
@@ -265,7 +267,7 @@ def _automerge_problems(connection: apsw.Connection, schema: Schema) -> Iterator
     for name, sql in schema.triggers.items():
         if may_set_automerge(sql, schema.fts3):
             yield RestoreProblem(f"trigger {_truncate(name)}", AUTOMERGE)
-    for name in schema.fts3:
+    for name in () if schema.foreign_settings else schema.fts3:
         if has_automerge(connection, name):
             reason = (
                 "FTS3 and FTS4 tables cannot use automerge; run the command 'automerge=0' on it"

@@ -52,6 +52,13 @@ _SEGMENT_SUFFIXES: Final = ("_data", "_idx", "_segments", "_segdir", "_stat")
 
 _DATA_SUFFIXES: Final = ("_content", "_node", "_parent", "_rowid")
 
+_FTS3_SETTINGS_COLUMNS: Final = "(id INTEGER PRIMARY KEY, value BLOB)"
+"""The columns of the `_stat` table of an FTS3 or FTS4 table, as SQLite spells them."""
+
+FOREIGN_SETTINGS: Final = (
+    "full-text table {} would store its settings in {}, which already exists; rename one of them"
+)
+
 MISPLACED: Final = (
     "{} cannot refer to {}, which is internal to SQLite or to a virtual table: indexes, foreign"
     " keys, triggers and views on such tables can crash SQLite. If the table is your own,"
@@ -293,11 +300,25 @@ class Schema:
         for kind, name, table, sql in self._objects:
             if kind != "index" and not any(map(sql.lower().__contains__, hints)):
                 continue
-            if fold_name(name) in self._shadows or name.startswith("sqlite_"):
+            if name.startswith("sqlite_"):
                 continue
             for other in sorted(_base_tables(kind, table, sql)):
                 if other in self._shadows or other.startswith("sqlite_"):
                     return name, other
+        return None
+
+    @property
+    def foreign_settings(self) -> tuple[str, str] | None:
+        """The first FTS3 or FTS4 table whose `_stat` table SQLite didn't define, and that table.
+
+        SQLite adopts an existing table or view of that name, and may write to it during COMMIT. A
+        constraint or a trigger would then fail the COMMIT of a logged write on every node.
+        """
+        owners = {f"{fold_name(name)}_stat": name for name in self.fts3}
+        for kind, name, _, sql in self._objects:
+            owner = owners.get(fold_name(name)) if kind in ("table", "view") else None
+            if owner is not None and sql[tokenize(sql)[2].end :] != _FTS3_SETTINGS_COLUMNS:
+                return owner, name
         return None
 
     @property

@@ -15,10 +15,11 @@ from typing import Final
 import apsw
 
 from raftsql.engine.authorizer import Authorizer
-from raftsql.engine.automerge import AUTOMERGE, may_set_automerge
+from raftsql.engine.automerge import AUTOMERGE, has_automerge, may_set_automerge
 from raftsql.engine.connection import InternalQuery
 from raftsql.engine.errors import BINDING_ERRORS, StatementFailure
 from raftsql.engine.schema import (
+    FOREIGN_SETTINGS,
     HIDES_FUNCTION,
     INVALID_CONTENT,
     MISPLACED,
@@ -127,6 +128,8 @@ class SchemaState:
             raise _rejection(NESTED_TOO_DEEPLY.format(name))
         if misplaced := schema.misplaced:
             raise _rejection(MISPLACED.format(*misplaced))
+        if tables := schema.foreign_settings:
+            raise _rejection(FOREIGN_SETTINGS.format(*tables))
         if tables := schema.invalid_content:
             raise _rejection(INVALID_CONTENT.format(*tables))
         if tables := schema.vocabulary_of_view:
@@ -134,6 +137,8 @@ class SchemaState:
         if any(may_set_automerge(sql, schema.fts3) for sql in schema.triggers.values()):
             raise _rejection(AUTOMERGE)
         with self._authorizer.disabled():
+            if any(has_automerge(self._connection, table) for table in schema.fts3):
+                raise _rejection(AUTOMERGE)
             if index := find_subtype_index(self._connection, schema):
                 raise _rejection(INDEXES_SUBTYPE.format(*index))
             self._check_contents(schema)

@@ -247,6 +247,14 @@ def test_rejects_object_that_depends_on_shadow_table(harness: Any, sql: str) -> 
     assert harness.sql("INSERT INTO f VALUES ('c')") == Done(1, 1)
 
 
+def test_table_named_like_shadow_table_cannot_depend_on_one(harness: Any) -> None:
+    harness.script(VIRTUAL, "CREATE TABLE f_node(a)")
+    result = harness.sql("CREATE TABLE f_parent(x REFERENCES f_data(id))")
+    assert isinstance(result, Failed)
+    assert "cannot refer to f_data" in result.message
+    assert harness.sql("INSERT INTO f VALUES ('c')") == Done(1, 1)
+
+
 @pytest.mark.parametrize(
     "last", [VIRTUAL, "ALTER TABLE g RENAME TO f", "ALTER TABLE n RENAME TO m; " + VIRTUAL]
 )
@@ -536,6 +544,28 @@ def test_rejects_fts3_automerge(harness: Any, module: str, sql: str) -> None:
     assert harness.sql(sql).message == AUTOMERGE
     for command in "optimize", "rebuild", "merge=5,2", "automerge=0":
         assert isinstance(harness.sql(f"INSERT INTO f(f) VALUES ('{command}'); -- ok"), Done)
+
+
+@pytest.mark.parametrize(
+    "last",
+    [
+        "CREATE VIRTUAL TABLE f USING fts3(a)",
+        "CREATE VIRTUAL TABLE f USING fts4(a)",
+        "ALTER TABLE g RENAME TO f",
+    ],
+)
+@pytest.mark.parametrize(
+    "first",
+    [
+        "CREATE TABLE f_stat(id INTEGER PRIMARY KEY, value BLOB); INSERT INTO f_stat VALUES (2, 2)",
+        "CREATE TABLE F_STAT(id INTEGER PRIMARY KEY, value BLOB CHECK (id != 1))",
+        "CREATE VIEW f_stat(id, value) AS SELECT 2, 2",
+    ],
+)
+def test_fts3_table_cannot_adopt_settings_of_user(harness: Any, first: str, last: str) -> None:
+    harness.script("CREATE VIRTUAL TABLE g USING fts3(a)", *first.split("; "))
+    assert isinstance(harness.sql(last), Failed)
+    assert harness.rows("SELECT * FROM sqlite_schema WHERE name = 'f'") == []
 
 
 def test_rejects_fts3_table_for_earlier_trigger_that_sets_automerge(harness: Any) -> None:
