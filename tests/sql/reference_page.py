@@ -86,6 +86,7 @@ FTS4 tables do not support the `compress` option.
 
 FTS3 and FTS4 tables do not support `automerge`, because nodes would merge at different times. Their other commands must
 be written as one string literal, as in `INSERT INTO docs(docs) VALUES ('merge=200,8')`.
+If such a table is named `docs`, no table or view of your own may be named `docs_stat`.
 
 If the database has virtual tables, a write cannot call `total_changes()`. Use a separate SELECT.
 """
