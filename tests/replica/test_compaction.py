@@ -190,17 +190,21 @@ async def test_wal_restarts_between_back_to_back_transactions(tmp_path: Path) ->
     async with running(tmp_path / "d") as node:
         await node.write("CREATE TABLE t (x)")
         loop, insert = node.replica_loop, [Statement("INSERT INTO t VALUES (1)")]
-        loop.checkpoints._held_until = inf  # The checkpoint must find an open transaction.
+        checkpoints = loop.checkpoints
+        checkpoints._held_until = inf  # The checkpoint must find an open transaction.
         await node.write("INSERT INTO t VALUES (?)", MB * 5)
+        await until(lambda: checkpoints._synced > len(MB) and not checkpoints._busy)
         first, second = (
             loop.replica.scheduler.begin(Settings(0), mode=Mode.IMMEDIATE) for _ in "12"
         )
         inserted = FutureResponder()
         first.execute(TransactionRequest(insert, 10, inserted))
-        second.execute(TransactionRequest(insert, 10, FutureResponder()))
         await inserted.future
-        loop.checkpoints._held_until = 0.0
-        await until(lambda: loop.checkpoints._awaits_apply)
+        checkpoints._held_until = 0.0
+        # A restart is skipped while the checkpoint thread syncs or copies pages.
+        await until(lambda: checkpoints._awaits_apply and not checkpoints._busy)
+        checkpoints._held_until = inf
+        second.execute(TransactionRequest(insert, 10, FutureResponder()))
         first.commit(Write(CommandKind.WRITE, b"", FutureResponder()))
         await until(lambda: loop.machine.wal_bytes < len(MB) and loop.machine.in_transaction)
 
