@@ -271,8 +271,13 @@ def test_stuck_nodes_survive_restarts_and_compaction(tmp_path: Path) -> None:
         leader, stuck, lagging = nodes.roles()
         nodes.kill(lagging)
         nodes.execute("DELETE FROM sines")
+        # The leader has queued that entry for the lagging node, which would then need no snapshot.
+        nodes.kill(leader)
+        nodes.start(leader)
         nodes.execute("DELETE FROM sines")
         nodes.execute("DELETE FROM sines")
+        if nodes.wait_for_leader() != leader:
+            leader, stuck = stuck, leader
         assert nodes.run("snapshot", url=nodes.addresses[leader - 1]).code == 0
         nodes.diverge({stuck: 1, lagging: 1})
         nodes.wait_until_blocked(stuck)
