@@ -194,7 +194,7 @@ constraints: ## Update constraints.txt after changing a dependency (needs uv; UP
 
 screenshots: $(STAMP) ## Regenerate the README's terminal recording and the console screenshots
 	$(BIN)/python tools/genrecording.py
-	$(BIN)/python -m pytest -q tests/console/browser/test_appearance.py --rewrite
+	$(BIN)/python -m pytest -q tests/api/console/browser/test_appearance.py --rewrite
 
 docs: $(STAMP) ## Build the documentation in site/
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict --quiet

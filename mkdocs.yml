@@ -29,7 +29,7 @@ plugins:
         python:
           paths: [., driver]
           options:
-            preload_modules: [raftsql_driver, raftsql_django]
+            preload_modules: [raftsql_driver]
             extensions: [tools/api_exports.py]
             heading_level: 3
             show_root_heading: true

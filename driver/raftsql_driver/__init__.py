@@ -23,43 +23,24 @@ sqlite_version_info: Final = (3, 54, 1)
 """`sqlite_version` as a tuple of integers."""
 
 if TYPE_CHECKING:
-    from raftsql_driver._execution import ValidationResult as ValidationResult
-    from raftsql_driver.connection import Connection as Connection
-    from raftsql_driver.connection import Cursor as Cursor
-    from raftsql_driver.connection import Pipeline as Pipeline
-    from raftsql_driver.connection import Transaction as Transaction
-    from raftsql_driver.connection import Watch as Watch
-    from raftsql_driver.connection import connect as connect
-    from raftsql_driver.connection_async import AsyncConnection as AsyncConnection
-    from raftsql_driver.connection_async import AsyncCursor as AsyncCursor
-    from raftsql_driver.connection_async import AsyncPipeline as AsyncPipeline
-    from raftsql_driver.connection_async import AsyncTransaction as AsyncTransaction
-    from raftsql_driver.connection_async import AsyncWatch as AsyncWatch
-    from raftsql_driver.connection_async import connect_async as connect_async
+    from raftsql_driver.connection.aio import AsyncConnection as AsyncConnection
+    from raftsql_driver.connection.aio import AsyncCursor as AsyncCursor
+    from raftsql_driver.connection.aio import AsyncPipeline as AsyncPipeline
+    from raftsql_driver.connection.aio import AsyncTransaction as AsyncTransaction
+    from raftsql_driver.connection.aio import AsyncWatch as AsyncWatch
+    from raftsql_driver.connection.aio import connect_async as connect_async
+    from raftsql_driver.connection.blocking import Connection as Connection
+    from raftsql_driver.connection.blocking import Cursor as Cursor
+    from raftsql_driver.connection.blocking import Pipeline as Pipeline
+    from raftsql_driver.connection.blocking import Transaction as Transaction
+    from raftsql_driver.connection.blocking import Watch as Watch
+    from raftsql_driver.connection.blocking import connect as connect
+    from raftsql_driver.connection.execution import ValidationResult as ValidationResult
+    from raftsql_driver.connection.watch import Change as Change
+    from raftsql_driver.connection.watch import Changes as Changes
     from raftsql_driver.conninfo import ConsistencyLevel as ConsistencyLevel
     from raftsql_driver.conninfo import IsolationLevel as IsolationLevel
     from raftsql_driver.conninfo import TransactionMode as TransactionMode
-    from raftsql_driver.conversion import BINARY as BINARY
-    from raftsql_driver.conversion import DATETIME as DATETIME
-    from raftsql_driver.conversion import NUMBER as NUMBER
-    from raftsql_driver.conversion import PARSE_COLNAMES as PARSE_COLNAMES
-    from raftsql_driver.conversion import PARSE_DECLTYPES as PARSE_DECLTYPES
-    from raftsql_driver.conversion import ROWID as ROWID
-    from raftsql_driver.conversion import STRING as STRING
-    from raftsql_driver.conversion import Binary as Binary
-    from raftsql_driver.conversion import Date as Date
-    from raftsql_driver.conversion import DateFromTicks as DateFromTicks
-    from raftsql_driver.conversion import Parameters as Parameters
-    from raftsql_driver.conversion import PrepareProtocol as PrepareProtocol
-    from raftsql_driver.conversion import Time as Time
-    from raftsql_driver.conversion import TimeFromTicks as TimeFromTicks
-    from raftsql_driver.conversion import Timestamp as Timestamp
-    from raftsql_driver.conversion import TimestampFromTicks as TimestampFromTicks
-    from raftsql_driver.conversion import adapt as adapt
-    from raftsql_driver.conversion import adapters as adapters
-    from raftsql_driver.conversion import converters as converters
-    from raftsql_driver.conversion import register_adapter as register_adapter
-    from raftsql_driver.conversion import register_converter as register_converter
     from raftsql_driver.errors import AuthenticationFailed as AuthenticationFailed
     from raftsql_driver.errors import ChangesLost as ChangesLost
     from raftsql_driver.errors import DatabaseError as DatabaseError
@@ -97,23 +78,42 @@ if TYPE_CHECKING:
     from raftsql_driver.rows import namedtuple_row as namedtuple_row
     from raftsql_driver.rows import scalar_row as scalar_row
     from raftsql_driver.rows import tuple_row as tuple_row
-    from raftsql_driver.statements import complete_statement as complete_statement
-    from raftsql_driver.watch import Change as Change
-    from raftsql_driver.watch import Changes as Changes
+    from raftsql_driver.sql.conversion import BINARY as BINARY
+    from raftsql_driver.sql.conversion import DATETIME as DATETIME
+    from raftsql_driver.sql.conversion import NUMBER as NUMBER
+    from raftsql_driver.sql.conversion import PARSE_COLNAMES as PARSE_COLNAMES
+    from raftsql_driver.sql.conversion import PARSE_DECLTYPES as PARSE_DECLTYPES
+    from raftsql_driver.sql.conversion import ROWID as ROWID
+    from raftsql_driver.sql.conversion import STRING as STRING
+    from raftsql_driver.sql.conversion import Binary as Binary
+    from raftsql_driver.sql.conversion import Date as Date
+    from raftsql_driver.sql.conversion import DateFromTicks as DateFromTicks
+    from raftsql_driver.sql.conversion import Parameters as Parameters
+    from raftsql_driver.sql.conversion import PrepareProtocol as PrepareProtocol
+    from raftsql_driver.sql.conversion import Time as Time
+    from raftsql_driver.sql.conversion import TimeFromTicks as TimeFromTicks
+    from raftsql_driver.sql.conversion import Timestamp as Timestamp
+    from raftsql_driver.sql.conversion import TimestampFromTicks as TimestampFromTicks
+    from raftsql_driver.sql.conversion import adapt as adapt
+    from raftsql_driver.sql.conversion import adapters as adapters
+    from raftsql_driver.sql.conversion import converters as converters
+    from raftsql_driver.sql.conversion import register_adapter as register_adapter
+    from raftsql_driver.sql.conversion import register_converter as register_converter
+    from raftsql_driver.sql.statements import complete_statement as complete_statement
 
 _EXPORTS: Final = {
-    "connection": "connect Connection Cursor Transaction Pipeline Watch",
-    "connection_async": "connect_async AsyncConnection AsyncCursor AsyncTransaction AsyncPipeline "
+    "connection.blocking": "connect Connection Cursor Transaction Pipeline Watch",
+    "connection.aio": "connect_async AsyncConnection AsyncCursor AsyncTransaction AsyncPipeline "
     "AsyncWatch",
     "conninfo": "ConsistencyLevel IsolationLevel TransactionMode",
     "pool": "ConnectionPool AsyncConnectionPool",
     "rows": "Row RowFactory tuple_row dict_row class_row namedtuple_row scalar_row",
-    "conversion": "Parameters adapt adapters converters register_adapter register_converter "
+    "sql.conversion": "Parameters adapt adapters converters register_adapter register_converter "
     "PrepareProtocol PARSE_DECLTYPES PARSE_COLNAMES Date Time Timestamp DateFromTicks "
     "TimeFromTicks TimestampFromTicks Binary STRING BINARY NUMBER DATETIME ROWID",
-    "_execution": "ValidationResult",
-    "watch": "Change Changes",
-    "statements": "complete_statement",
+    "connection.execution": "ValidationResult",
+    "connection.watch": "Change Changes",
+    "sql.statements": "complete_statement",
     "errors": "Warning Error InterfaceError DatabaseError DataError OperationalError "
     "IntegrityError InternalError ProgrammingError NotSupportedError Unavailable "
     "TimedOut QueryCancelled TooStale ChangesLost AuthenticationFailed OutcomeUnknown "

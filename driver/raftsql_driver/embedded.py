@@ -10,10 +10,10 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from raftsql_common.frames import Column, Work
-from raftsql_driver._connection_state import DEFAULT_SETTINGS
-from raftsql_driver.connection_async import AsyncConnection, AsyncCursor
+from raftsql_driver.connection.aio import AsyncConnection, AsyncCursor
+from raftsql_driver.connection.state import DEFAULT_SETTINGS
 from raftsql_driver.errors import Error
-from raftsql_driver.statements import StatementTraits
+from raftsql_driver.sql.statements import StatementTraits
 
 
 class Counters(NamedTuple):

@@ -19,10 +19,10 @@ from typing import Any, Final, Generic, Self, TypeVar
 from weakref import WeakSet
 
 from raftsql_common import platform
-from raftsql_driver.connection import Connection
-from raftsql_driver.connection_async import AsyncConnection
+from raftsql_driver.connection.aio import AsyncConnection
+from raftsql_driver.connection.blocking import Connection
 from raftsql_driver.errors import Error, PoolClosed, PoolTimeout, ProgrammingError, TooManyRequests
-from raftsql_driver.generators import MAX_TIMEOUT_S
+from raftsql_driver.network.generators import MAX_TIMEOUT_S
 
 C = TypeVar("C", Connection, AsyncConnection)
 R = TypeVar("R")

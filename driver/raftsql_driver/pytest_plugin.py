@@ -26,7 +26,7 @@ def raftsql_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 @pytest.fixture
 def raftsql_url(raftsql_cluster: str) -> str:
     """Return the URL of the shared cluster, after dropping all its tables and views."""
-    from raftsql_driver.connection import connect
+    from raftsql_driver.connection.blocking import connect
 
     connection = connect(raftsql_cluster, autocommit=True)
     try:

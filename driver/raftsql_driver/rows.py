@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, TypeVar
 
 from raftsql_common.frames import Column
 from raftsql_common.tokens import quoted
-from raftsql_driver import conversion
-from raftsql_driver.conversion import PARSE_COLNAMES, PARSE_DECLTYPES, Converter, as_bytes
 from raftsql_driver.errors import InvalidType, describe_type
+from raftsql_driver.sql import conversion
+from raftsql_driver.sql.conversion import PARSE_COLNAMES, PARSE_DECLTYPES, Converter, as_bytes
 
 T = TypeVar("T")
 

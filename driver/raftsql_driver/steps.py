@@ -14,7 +14,7 @@ from typing import Any, TypeAlias, TypeVar
 
 from msgspec import Struct
 
-from raftsql_driver._local_query import LocalQuery
+from raftsql_driver.local.query import LocalQuery
 
 T = TypeVar("T")
 

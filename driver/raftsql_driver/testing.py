@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from raftsql_driver.connection import Connection
+    from raftsql_driver.connection.blocking import Connection
 
 PAUSE_TIMEOUT_MS: Final = 3_600_000
 """The transaction timeouts of a test cluster, in milliseconds. The long timeouts keep a transaction

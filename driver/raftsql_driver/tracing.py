@@ -19,13 +19,13 @@ import msgspec
 
 from raftsql_common.frames import Commit, ErrorCode, ErrorResponse, OpenSession, Rollback, Run, Work
 from raftsql_driver.errors import InterfaceError, OutcomeUnknown
-from raftsql_driver.statements import statement_traits
+from raftsql_driver.sql.statements import statement_traits
 from raftsql_driver.steps import Lost, Request, Send
 
 if TYPE_CHECKING:
-    from raftsql_driver._connection_state import ConnectionState
+    from raftsql_driver.connection.state import ConnectionState
     from raftsql_driver.steps import Steps
-    from raftsql_driver.transaction import RemoteTransaction
+    from raftsql_driver.transactions.transaction import RemoteTransaction
 
 try:
     from opentelemetry import trace

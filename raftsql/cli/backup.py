@@ -24,18 +24,8 @@ from typing import IO, Any, Final
 
 import apsw
 
-from raftsql.cli import JSON, URL, YES, add_arguments, switch
-from raftsql.cli.cluster import report_errors
-from raftsql.engine.authorizer import INTERNAL_PREFIX
-from raftsql.engine.backup import checksum_of, dump, remove_internals
-from raftsql.engine.restore import describe_corruption, header_problem
-from raftsql.engine.snapshot import FILE_HEADER_BYTES, Disk, open_immutable
-from raftsql.net.metrics import shortened
-from raftsql.replica.file_store import IncrementalSync
-from raftsql.replica.stores import bootstrap_branch
-from raftsql.server import backup_files as files
-from raftsql.server import encryption
-from raftsql.server.archive import (
+from raftsql.backup import encryption, files
+from raftsql.backup.archive import (
     END_OF_TIME_MS,
     Archive,
     ArchiveError,
@@ -47,8 +37,17 @@ from raftsql.server.archive import (
     format_time,
     newest_writes,
 )
-from raftsql.server.archive_signing import ArchiveKey, ArchiveKeyError
+from raftsql.backup.signing import ArchiveKey, ArchiveKeyError
+from raftsql.cli import JSON, URL, YES, add_arguments, switch
+from raftsql.cli.cluster import report_errors
+from raftsql.engine.files.backup import checksum_of, dump, remove_internals
+from raftsql.engine.files.restore import describe_corruption, header_problem
+from raftsql.engine.files.snapshot import FILE_HEADER_BYTES, Disk, open_immutable
+from raftsql.engine.sqlite.authorizer import INTERNAL_PREFIX
+from raftsql.replica.files.file_store import IncrementalSync
+from raftsql.replica.files.stores import bootstrap_branch
 from raftsql.server.status import printable_line
+from raftsql.session.metrics import shortened
 from raftsql.storage.datadir import check_directory, check_free
 from raftsql.storage.errors import DataDirError
 from raftsql.storage.files import Files

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from raftsql.net.tls import valid_until
+from raftsql.auth.tls import valid_until
 
 LIFETIME: Final = timedelta(days=365)
 """Validity of the certificates of `raftsql up`."""

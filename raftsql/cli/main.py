@@ -213,7 +213,7 @@ def _command(arguments: list[str]) -> int:
         case "serve":
             return _serve(parser, rest)
         case "version":
-            from raftsql.engine.fingerprint import fingerprint
+            from raftsql.engine.sqlite.fingerprint import fingerprint
 
             parser.parse_args(rest)
             _print_version()

@@ -17,11 +17,11 @@ from secrets import randbelow, randbits
 from typing import Final
 
 from raftsql.engine.errors import StateMachineStopped
-from raftsql.engine.headers import header_of, kind_of
+from raftsql.engine.statements.headers import header_of, kind_of
 from raftsql.raft.membership import Member, Membership, decode
 from raftsql.raft.messages import Entry, EntryKind, HardState
-from raftsql.replica.install import missing, restore_file_of
-from raftsql.replica.stores import Stores, open_stores
+from raftsql.replica.files.install import missing, restore_file_of
+from raftsql.replica.files.stores import Stores, open_stores
 from raftsql.server.settings import address
 from raftsql.sql.commands import CommandKind, encode, encode_command
 from raftsql.storage.datadir import DataDir

@@ -4,7 +4,7 @@ Install Django with `pip install 'raftsql[django]'`. The backend doesn't need th
 dependencies.
 """
 
-from raftsql_django.barrier import ReadBarrierMiddleware, read_barrier
-from raftsql_django.retry import RetryMiddleware, run_transaction
+from raftsql_driver.django.barrier import ReadBarrierMiddleware, read_barrier
+from raftsql_driver.django.retry import RetryMiddleware, run_transaction
 
 __all__ = ["run_transaction", "RetryMiddleware", "read_barrier", "ReadBarrierMiddleware"]

@@ -1,5 +1,5 @@
 """The module that Django imports for `"ENGINE": "raftsql.django"`."""
 
-from raftsql_django.base import DatabaseWrapper
+from raftsql_driver.django.base import DatabaseWrapper
 
 __all__ = ["DatabaseWrapper"]

@@ -14,7 +14,7 @@ All other commands, such as those for sessions and users, are logged first and t
 transaction of their own. VACUUM is also logged first, but runs outside any transaction (`vacuum`).
 
 An error that may be specific to this node stops the state machine. So does a KEEP_DATA entry that
-names another node (see `replica/repair.py`).
+names another node (see `replica/repair/rules.py`).
 """
 
 from __future__ import annotations
@@ -28,9 +28,7 @@ from typing import Final
 import apsw
 import msgspec
 
-from raftsql.engine import system_tables
 from raftsql.engine.changes import end_watch, extend_watch
-from raftsql.engine.chunks import StagedChunks, is_chunk
 from raftsql.engine.errors import (
     MALFORMED,
     DatabaseCorrupted,
@@ -38,7 +36,10 @@ from raftsql.engine.errors import (
     StateMachineStopped,
     fatal_error_for,
 )
-from raftsql.engine.headers import (
+from raftsql.engine.files.snapshot import check_all_pages, check_last_page
+from raftsql.engine.files.vacuum import remove_copy, vacuum
+from raftsql.engine.sqlite import system_tables
+from raftsql.engine.statements.headers import (
     COMMAND,
     HEADER_BYTES,
     MEMBERSHIP,
@@ -48,12 +49,11 @@ from raftsql.engine.headers import (
     header_of,
     kind_of,
 )
-from raftsql.engine.pipeline import Pipeline
-from raftsql.engine.replay import replay
-from raftsql.engine.snapshot import check_all_pages, check_last_page
-from raftsql.engine.transaction import DONE, OpenTransaction
-from raftsql.engine.vacuum import remove_copy, vacuum
-from raftsql.engine.writer import Writer
+from raftsql.engine.transactions.ordinary import DONE, OpenTransaction
+from raftsql.engine.writes.chunks import StagedChunks, is_chunk
+from raftsql.engine.writes.pipeline import Pipeline
+from raftsql.engine.writes.replay import replay
+from raftsql.engine.writes.writer import Writer
 from raftsql.raft.messages import NO_NODE, Entry, NodeId, Position
 from raftsql.sql.access import InvalidAccessChange, decode_change
 from raftsql.sql.commands import (

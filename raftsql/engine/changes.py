@@ -19,9 +19,9 @@ from typing import Any, Final, NamedTuple, cast
 import apsw
 import msgspec
 
-from raftsql.engine import system_tables
-from raftsql.engine.connection import PinnedEnvironment
-from raftsql.engine.statements import Statements
+from raftsql.engine.sqlite import system_tables
+from raftsql.engine.sqlite.connection import PinnedEnvironment
+from raftsql.engine.statements.runner import Statements
 from raftsql.sql.access import READS, Access, Permissions, fold_name
 from raftsql.sql.commands import ErrorCode, Failed, encode
 from raftsql_common.tokens import quoted

@@ -18,7 +18,15 @@ from typing import Any, Final, Self, TypeAlias
 import grpc
 from google.protobuf.json_format import MessageToDict
 
-from raftsql.net.auth import NODE, PREFIX, Authenticator, AuthError, Caller, CallRejected, as_token
+from raftsql.auth.authenticator import (
+    NODE,
+    PREFIX,
+    Authenticator,
+    AuthError,
+    Caller,
+    CallRejected,
+    as_token,
+)
 from raftsql.net.dialer import Metadata, bearer
 from raftsql.net.listener import Connection
 from raftsql.net.messages import role_name

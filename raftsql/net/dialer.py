@@ -17,9 +17,9 @@ from typing import Any, Final, TypeVar
 
 import grpc
 
-from raftsql.net.derived_certificates import NODE_NAME, DerivedCertificates
-from raftsql.net.secret import ClusterSecret
-from raftsql.net.tls import Certificates
+from raftsql.auth.derived_certificates import NODE_NAME, DerivedCertificates
+from raftsql.auth.secret import ClusterSecret
+from raftsql.auth.tls import Certificates
 from raftsql_proto.peers_pb2_grpc import PeersStub
 
 P = TypeVar("P", bound=asyncio.Protocol)

@@ -32,9 +32,9 @@ from enum import Enum, auto
 from ipaddress import IPv6Address, ip_address
 from typing import Any, Final, NamedTuple, cast
 
-from raftsql.net.derived_certificates import NODE_NAME
+from raftsql.auth.derived_certificates import NODE_NAME
+from raftsql.auth.log_limit import LogLimit
 from raftsql.net.dialer import host_and_port
-from raftsql.net.log_limit import LogLimit
 from raftsql_common import platform
 
 log = logging.getLogger("raftsql.net")

@@ -11,7 +11,7 @@ Appends and heartbeats carry a `read_sequence` number that the response echoes. 
 to confirm reads and to renew its lease (see `read_index.py`).
 
 The classes are msgspec structs because each write creates many of them, and their constructors run
-in C. `raftsql.net.peer_codec` converts them to and from protobuf messages.
+in C. `raftsql.cluster.peer_codec` converts them to and from protobuf messages.
 """
 
 from __future__ import annotations

@@ -15,8 +15,8 @@ from functools import partial
 from raftsql.raft.node import Node
 from raftsql.raft.ready import Save
 from raftsql.replica.executor import SerialExecutor
+from raftsql.replica.files.stores import Stores
 from raftsql.replica.metrics import NodeMetrics
-from raftsql.replica.stores import Stores
 
 SMALL_ENTRIES = 256
 """Maximum number of entries in a save that runs in the event loop."""

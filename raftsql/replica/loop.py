@@ -39,24 +39,24 @@ from raftsql.raft.messages import (
 from raftsql.raft.ready import RoleChange, Save
 from raftsql.replica.applier import Applier
 from raftsql.replica.cluster_clock import ClusterClock
-from raftsql.replica.compaction import Checkpoints, LogCompaction
-from raftsql.replica.disk_space import DiskSpace
 from raftsql.replica.executor import SerialExecutor
-from raftsql.replica.install import DatabaseInstaller, FetchedSnapshot
+from raftsql.replica.files.compaction import Checkpoints, LogCompaction
+from raftsql.replica.files.disk_space import DiskSpace
+from raftsql.replica.files.install import DatabaseInstaller, FetchedSnapshot
+from raftsql.replica.files.stores import Stores, open_node
 from raftsql.replica.journal_writer import JournalWriter
 from raftsql.replica.maintenance import Periodic, SessionExpiry
 from raftsql.replica.metrics import NodeMetrics
-from raftsql.replica.read_executor import ReadExecutor
-from raftsql.replica.repair import Repair
-from raftsql.replica.repair_runner import RepairRunner
+from raftsql.replica.reads.read_executor import ReadExecutor
+from raftsql.replica.reads.watches import Watches
+from raftsql.replica.repair.rules import Repair
+from raftsql.replica.repair.runner import RepairRunner
 from raftsql.replica.replica import Replica
 from raftsql.replica.requests import Read
-from raftsql.replica.stores import Stores, open_node
 from raftsql.replica.timeouts import TimeoutPolicy
 from raftsql.replica.transport import Transport
-from raftsql.replica.watchdog import Watchdog
-from raftsql.replica.watches import Watches
-from raftsql.replica.writer_executor import WriterExecutor
+from raftsql.replica.writes.watchdog import Watchdog
+from raftsql.replica.writes.writer_executor import WriterExecutor
 from raftsql.sql.commands import Restore
 from raftsql_common import platform
 

@@ -16,13 +16,11 @@ from functools import partial
 from typing import Protocol, TypeVar
 
 from raftsql.engine.apply import StateMachine
-from raftsql.engine.interrupt import DiskCheck
+from raftsql.engine.statements.interrupt import DiskCheck
 from raftsql.raft.membership import Change, InvalidMembershipChange
 from raftsql.raft.messages import NO_NODE, Entry, EntryKind, Envelope, NodeId, SnapshotMeta
 from raftsql.raft.node import Node
 from raftsql.raft.ready import DropReason, ProposalDropped, Proposed, RoleChange, Save
-from raftsql.replica.batches import WriteBatcher
-from raftsql.replica.chunks import ChunkProposer
 from raftsql.replica.requests import (
     PendingReads,
     PendingWrites,
@@ -31,7 +29,9 @@ from raftsql.replica.requests import (
     Write,
     not_leader,
 )
-from raftsql.replica.scheduler import TransactionScheduler
+from raftsql.replica.writes.batches import WriteBatcher
+from raftsql.replica.writes.chunks import ChunkProposer
+from raftsql.replica.writes.scheduler import TransactionScheduler
 from raftsql.sql.commands import CommandKind, ErrorCode, changes_data
 
 T = TypeVar("T")

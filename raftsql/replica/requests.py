@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Final, Protocol, assert_never
 
 from msgspec import Struct
 
-from raftsql.engine.interrupt import ABANDONED, DiskCheck
-from raftsql.engine.reader import NO_COUNTERS, ConnectionCounters, Page
+from raftsql.engine.queries.reader import NO_COUNTERS, ConnectionCounters, Page
+from raftsql.engine.statements.interrupt import ABANDONED, DiskCheck
 from raftsql.raft.messages import Entry, NodeId
 from raftsql.raft.node import Node
 from raftsql.raft.ready import Proposed, ReadGranted
@@ -32,7 +32,7 @@ from raftsql.sql.commands import (
 )
 
 if TYPE_CHECKING:
-    from raftsql.replica.worker_pool import ReadSnapshot
+    from raftsql.replica.reads.worker_pool import ReadSnapshot
 
 
 class RequestError(Exception):

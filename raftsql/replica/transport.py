@@ -1,6 +1,6 @@
 """The interfaces through which a replica communicates with other nodes.
 
-`server/peers.py` and `net/file_transfer.py` implement them.
+`cluster/peers.py` and `cluster/file_transfer.py` implement them.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ from typing import NamedTuple, Protocol
 
 from raftsql.raft.messages import Envelope, NodeId
 from raftsql.raft.ready import RoleChange
-from raftsql.replica.install import FetchedSnapshot
-from raftsql.replica.repair import RepairStatus
+from raftsql.replica.files.install import FetchedSnapshot
+from raftsql.replica.repair.rules import RepairStatus
 from raftsql.sql.commands import Restore
 
 

@@ -20,10 +20,10 @@ import asyncio
 import time
 from typing import Final
 
-from raftsql.replica.compaction import CheckpointProgress
+from raftsql.replica.files.compaction import CheckpointProgress
+from raftsql.replica.files.shared_database import SharedDatabase
 from raftsql.replica.loop import ReplicaLoop
-from raftsql.replica.shared_database import SharedDatabase
-from raftsql.replica.worker_pool import ReadSnapshot
+from raftsql.replica.reads.worker_pool import ReadSnapshot
 from raftsql_common.replica_status import Instant
 
 CHECK_SECONDS: Final = 0.1

@@ -21,7 +21,7 @@ import apsw
 
 from raftsql.engine.errors import DatabaseCorrupted
 from raftsql.raft.follower import LogLost
-from raftsql.replica.stores import DatabaseBehind
+from raftsql.replica.files.stores import DatabaseBehind
 from raftsql.storage.errors import CorruptJournal, JournalLost
 
 

@@ -20,11 +20,11 @@ from prometheus_client.core import (
 from prometheus_client.exposition import generate_latest
 from prometheus_client.registry import Collector
 
-from raftsql.net.metrics import Kind, Outcome, RequestMetrics
 from raftsql.raft.ready import RoleName
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.replica.metrics import Histogram
 from raftsql.server.status import NodeStatus, describe
+from raftsql.session.metrics import Kind, Outcome, RequestMetrics
 
 if TYPE_CHECKING:
     from raftsql.server.node import NodeServer

@@ -23,35 +23,35 @@ import msgspec
 from grpc_health.v1 import health, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
-from raftsql.net.admin_service import AdminService
-from raftsql.net.auth import Audit, Authenticator
-from raftsql.net.client_service import ClientService
-from raftsql.net.database_service import DatabaseService
+from raftsql.api.grpc.admin_service import AdminService
+from raftsql.api.grpc.database_service import DatabaseService
+from raftsql.api.grpc.server import CLIENT_OPTIONS, NODE_OPTIONS, GrpcServer
+from raftsql.api.grpc.users_service import UsersService
+from raftsql.auth.authenticator import Audit, Authenticator
+from raftsql.auth.secret import ClusterSecret
+from raftsql.auth.tls import HTTP2, CertificateFileError, Certificates
+from raftsql.cluster.bootstrap import Bootstrap
+from raftsql.cluster.file_transfer import FileTransfer
+from raftsql.cluster.leader_proxy import ProposalFailed, catch_up, until
+from raftsql.cluster.peer_service import PeerService
+from raftsql.cluster.peers import Peers
+from raftsql.cluster.upgrades import track_cluster_version
 from raftsql.net.dialer import Dialer, host_and_port
-from raftsql.net.file_transfer import FileTransfer
-from raftsql.net.grpc_server import CLIENT_OPTIONS, NODE_OPTIONS, GrpcServer
-from raftsql.net.idempotency import IdempotencyKeys
-from raftsql.net.leader_proxy import ProposalFailed, catch_up, until
 from raftsql.net.listener import Connection, Listener, PortKind
-from raftsql.net.peer_service import PeerService
-from raftsql.net.secret import ClusterSecret
-from raftsql.net.tls import HTTP2, CertificateFileError, Certificates
-from raftsql.net.users_service import UsersService
 from raftsql.raft import membership
 from raftsql.raft.config import Config
 from raftsql.raft.messages import NO_NODE, NodeId
-from raftsql.replica.compaction import LogLimits
+from raftsql.replica.files.compaction import LogLimits
+from raftsql.replica.files.shared_database import SharedDatabase, stop_sharing
+from raftsql.replica.files.stores import open_stores
 from raftsql.replica.loop import ReplicaLoop
-from raftsql.replica.shared_database import SharedDatabase, stop_sharing
-from raftsql.replica.stores import open_stores
 from raftsql.replica.timeouts import TimeoutPolicy
-from raftsql.server.bootstrap import Bootstrap
 from raftsql.server.local_reads import LocalReads
 from raftsql.server.logs import ExitContext, LogContext
-from raftsql.server.peers import Peers
 from raftsql.server.settings import ServeSettings, group_id, is_loopback, requires_login
 from raftsql.server.status import describe
-from raftsql.server.upgrades import track_cluster_version
+from raftsql.session.client_service import ClientService
+from raftsql.session.idempotency import IdempotencyKeys
 from raftsql.sql.classify import Mode
 from raftsql.storage.datadir import DataDir
 from raftsql.storage.files import Files
@@ -61,7 +61,7 @@ from raftsql_proto.peers_pb2_grpc import add_PeersServicer_to_server
 from raftsql_proto.users_pb2_grpc import add_UsersServicer_to_server
 
 if TYPE_CHECKING:
-    from raftsql.server.archiver import Archiver
+    from raftsql.backup.archiver import Archiver
 
 log = logging.getLogger("raftsql.server")
 
@@ -315,9 +315,9 @@ class NodeServer:
         if not settings.archive_to:
             return
         # Imported here because most nodes have no archive, and these modules slow down startup.
-        from raftsql.server.archive_signing import ArchiveKey
-        from raftsql.server.archiver import Archiver
-        from raftsql.server.backup_files import destination
+        from raftsql.backup.archiver import Archiver
+        from raftsql.backup.files import destination
+        from raftsql.backup.signing import ArchiveKey
 
         assert backups is not None, "the admin service is attached before archiving starts"
         self.archiver = Archiver(

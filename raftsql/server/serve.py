@@ -20,13 +20,13 @@ from typing import TYPE_CHECKING, Final, NoReturn, TypeVar
 
 from grpc_health.v1 import health, health_pb2
 
+from raftsql.auth.secret import SecretFileError, read_secret
+from raftsql.auth.tls import CertificateFileError
+from raftsql.cluster.bootstrap import Bootstrap, JoinError
 from raftsql.engine.errors import StateMachineStopped
-from raftsql.engine.fingerprint import fingerprint
-from raftsql.net.secret import SecretFileError, read_secret
-from raftsql.net.tls import CertificateFileError
-from raftsql.replica.stores import DatabaseBehind
+from raftsql.engine.sqlite.fingerprint import fingerprint
+from raftsql.replica.files.stores import DatabaseBehind
 from raftsql.server import logs, tracing
-from raftsql.server.bootstrap import Bootstrap, JoinError
 from raftsql.server.logs import ExitContext, exit_code, exit_message
 from raftsql.server.node import SERVICES, NodeServer, load_tls
 from raftsql.server.settings import Configuration, ServeSettings, SettingsError, merge_reloaded

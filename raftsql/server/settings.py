@@ -180,7 +180,7 @@ LOCATION: Final = SettingType(string, "DIR|URL")
 
 def recipient_list(raw: object) -> tuple[str, ...]:
     """Parse a comma-separated string or a list of age public keys."""
-    from raftsql.server.encryption import parse_recipient  # Most nodes don't need this import.
+    from raftsql.backup.encryption import parse_recipient  # Most nodes don't need this import.
 
     parts = raw if isinstance(raw, list | tuple) else str(raw).split(",")
     return tuple(parse_recipient(str(part).strip()) for part in parts)
@@ -439,8 +439,8 @@ def check(settings: ServeSettings) -> None:
 
 
 def _check_archive(settings: ServeSettings) -> None:
-    from raftsql.server.archive_signing import CREATE_KEY, ArchiveKey, ArchiveKeyError
-    from raftsql.server.backup_files import BackupFileError, destination
+    from raftsql.backup.files import BackupFileError, destination
+    from raftsql.backup.signing import CREATE_KEY, ArchiveKey, ArchiveKeyError
 
     try:
         destination(settings.archive_to)

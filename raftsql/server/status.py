@@ -19,13 +19,13 @@ import msgspec
 from msgspec import Struct
 
 import raftsql
-from raftsql.engine.fingerprint import fingerprint
-from raftsql.net.metrics import Kind, Outcome, RequestMetrics, shortened
+from raftsql.engine.sqlite.fingerprint import fingerprint
 from raftsql.raft.messages import NO_NODE
 from raftsql.raft.ready import RoleName, Status
 from raftsql.replica.loop import ReplicaLoop
-from raftsql.replica.scheduler import Holder
+from raftsql.replica.writes.scheduler import Holder
 from raftsql.server.settings import ALL_INTERFACES, host_of
+from raftsql.session.metrics import Kind, Outcome, RequestMetrics, shortened
 from raftsql.sql.commands import USER_SHIFT
 from raftsql_common import platform
 

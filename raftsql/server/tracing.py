@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from opentelemetry.sdk.trace import TracerProvider
     from opentelemetry.sdk.trace.export import SpanExporter
 
-    from raftsql.net.tracing import Tracing
+    from raftsql.session.tracing import Tracing
 
 FLUSH_TIMEOUT_SECONDS: Final = 2.0
 """Maximum time that a stopping node waits to export spans, in case the collector is down."""
@@ -75,7 +75,7 @@ def _exporter(environment: Mapping[str, str]) -> SpanExporter | None:
 
 
 def create_tracing(provider: TracerProvider, node: Callable[[], int]) -> Tracing:
-    from raftsql.net.tracing import Tracing
+    from raftsql.session.tracing import Tracing
 
     return Tracing(provider, raftsql.__version__, node)
 

@@ -20,14 +20,14 @@ from starlette.responses import PlainTextResponse, RedirectResponse, Response
 from starlette.routing import BaseRoute, Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from raftsql.net.tls import HTTP1
-from raftsql.server.http_connections import HttpConnections
+from raftsql.auth.tls import HTTP1
+from raftsql.net.http_connections import HttpConnections
 from raftsql.server.node import NodeServer, client_certificates
 from raftsql.server.status import failure, unready_reason
 
 if TYPE_CHECKING:
-    from raftsql.console.service import Console
-    from raftsql.http.api import Api
+    from raftsql.api.console.service import Console
+    from raftsql.api.http.api import Api
 
 log = logging.getLogger("raftsql.server")
 
@@ -75,7 +75,7 @@ def application(node: NodeServer, console: Console | None, sql: Api | None) -> A
 
     console_routes: list[BaseRoute] = []
     if console is not None:
-        from raftsql.console.app import mount
+        from raftsql.api.console.app import mount
 
         console_routes.append(mount(console))
         if sql is None:  # Otherwise the SQL API lists all endpoints there.
@@ -202,11 +202,11 @@ def _services(node: NodeServer) -> tuple[Console | None, Api | None]:
     """Return the console and the SQL API, with None in place of a disabled service."""
     console = sql = None
     if node.settings.console:
-        from raftsql.console.service import Console
+        from raftsql.api.console.service import Console
 
         console = Console(node)
     if node.settings.http_sql:
-        from raftsql.http.api import Api
+        from raftsql.api.http.api import Api
 
         sql = Api(node)
     return console, sql

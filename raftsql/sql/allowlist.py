@@ -1,8 +1,8 @@
 """The allowlists of functions, virtual tables and PRAGMAs. Anything unlisted is rejected.
 
-The validator (`sql/validator.py`) and SQLite's authorizer (`engine/authorizer.py`) both enforce
-these lists. Tests fail if the SQLite in use has a function or module that is missing here, so each
-new SQLite release is reviewed before it is shipped.
+The validator (`sql/validator.py`) and SQLite's authorizer (`engine/sqlite/authorizer.py`) both
+enforce these lists. Tests fail if the SQLite in use has a function or module that is missing here,
+so each new SQLite release is reviewed before it is shipped.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ ADDED_FUNCTIONS: Final = {
     **dict.fromkeys(words("vector_distance_cos vector_distance_l2"), 2),
     "LIBSQL_VECTOR_IDX": -1,
 }
-"""The scalar functions that raftsql adds (`raftsql.engine.functions`), and their argument
+"""The scalar functions that raftsql adds (`raftsql.engine.functions.registry`), and their argument
 counts. A count of -1 allows any number."""
 
 ADDED_AGGREGATES: Final = words(
@@ -54,7 +54,8 @@ INEXACT_FUNCTIONS: Final = words(
     """
 )
 """Vector distances and arithmetic, whose results can differ between processors. Only queries may
-call these functions. The query may be part of a write transaction. See `raftsql.engine.vectors`."""
+call these functions. The query may be part of a write transaction. See
+`raftsql.engine.functions.vectors`."""
 
 DETERMINISTIC_FUNCTIONS: Final = (
     words(
@@ -91,10 +92,11 @@ SUBTYPE_FUNCTIONS: Final = words(
     """
 )
 """Scalar functions that read the subtypes of their arguments, and are therefore not allowed in
-indexes. See `raftsql.engine.subtypes`."""
+indexes. See `raftsql.engine.statements.subtypes`."""
 
 COUNTER_FUNCTIONS: Final = words("changes last_insert_rowid total_changes")
-"""Functions that depend on the client's earlier statements. See `raftsql.engine.counters`."""
+"""Functions that depend on the client's earlier statements. See
+`raftsql.engine.statements.counters`."""
 
 CLOCK_WORDS: Final = frozenset({"CURRENT_DATE", "CURRENT_TIME", "CURRENT_TIMESTAMP"})
 """Keywords that read the clock. They take no parentheses."""

@@ -72,7 +72,7 @@ class CommandKind(IntEnum):
     """Marks a recovery from lost quorum. Committed entries may have been lost in the recovery. The
     command has no body."""
     CHUNK = 13
-    """A slice of the statements of a large write. See `raftsql.engine.chunks`."""
+    """A slice of the statements of a large write. See `raftsql.engine.writes.chunks`."""
     CHUNKED_WRITE = 14
     """A WRITE whose statements are in the preceding chunks. The body is a `ChunkedWrite`."""
     DISCARD_CHUNKS = 15
@@ -210,7 +210,8 @@ class WriteBody(msgspec.Struct, array_like=True, frozen=True):
     interactive: bool = False
     """Whether the statements are those of an interactive transaction."""
     build: int = 0
-    """The build ID of the leader that executed the statements. See `raftsql.engine.fingerprint`."""
+    """The build ID of the leader that executed the statements. See
+    `raftsql.engine.sqlite.fingerprint`."""
 
 
 class ChunkedWrite(msgspec.Struct, array_like=True, frozen=True):

@@ -12,7 +12,8 @@ must be cheap too:
 - A step is cheap if values are small, every function takes linear time, and few pages are read. A
   cheap query uses no virtual table, and calls only `CHEAP_FUNCTIONS`.
 
-This module checks the text. `raftsql.engine.inline_reader` enforces the rest while the query runs.
+This module checks the text. `raftsql.engine.queries.inline_reader` enforces the rest while the
+query runs.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 SQLite gives a new row the largest rowid plus one, and has no API to choose another value. A
 concurrent transaction must get the same rowids each time it is replayed, so the leader passes them
-as parameters (see `raftsql.engine.reservations`):
+as parameters (see `raftsql.engine.writes.reservations`):
 
     INSERT INTO t (a) VALUES (?)           ->  INSERT INTO t (a, "id") VALUES (?, ?)
     INSERT INTO t VALUES (NULL, ?)         ->  INSERT INTO t VALUES (?, ?)

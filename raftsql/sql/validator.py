@@ -11,8 +11,8 @@ allowlist (`sql/allowlist.py`), and returns one of three results:
 
 The validator does not know the schema, and therefore cannot inspect the views and triggers that a
 statement uses. In addition, sqlglot cannot parse every valid statement. SQLite's authorizer
-(`engine/authorizer.py`) is the backstop for both cases. The authorizer enforces the same allowlist
-when the leader compiles the statement.
+(`engine/sqlite/authorizer.py`) is the backstop for both cases. The authorizer enforces the same
+allowlist when the leader compiles the statement.
 """
 
 from __future__ import annotations

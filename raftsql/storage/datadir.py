@@ -55,7 +55,7 @@ class Identity(msgspec.Struct, frozen=True):
 
 
 class RepairRecord(msgspec.Struct):
-    """The log indexes that repairs must remember across restarts (see `replica/repair.py`)."""
+    """The log indexes that repairs must remember across restarts (see `replica/repair`)."""
 
     failed: int = 0
     """The end of the last batch of committed entries that the database failed to apply."""

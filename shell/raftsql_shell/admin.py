@@ -23,7 +23,7 @@ import grpc
 from blake3 import blake3
 from google.protobuf.message_factory import GetMessageClass
 
-from raftsql_driver.protocol import Login
+from raftsql_driver.network.protocol import Login
 from raftsql_proto import admin_pb2, users_pb2
 from raftsql_proto.admin_pb2_grpc import AdminStub
 from raftsql_proto.users_pb2_grpc import UsersStub

@@ -37,7 +37,7 @@ from pygments.util import ClassNotFound
 
 from raftsql import __version__
 from raftsql_common.tokens import BEGIN_MODES, KEYWORDS
-from raftsql_driver.statements import Control, statement_traits
+from raftsql_driver.sql.statements import Control, statement_traits
 from raftsql_shell import config as configs
 from raftsql_shell.commands import command_for_alias
 from raftsql_shell.completion import SchemaCache, ShellCompleter

@@ -16,7 +16,7 @@ from urllib.parse import parse_qsl
 
 from raftsql_driver import errors
 from raftsql_driver.conninfo import ConnInfo, consistency_level
-from raftsql_driver.dumps import DumpLoader
+from raftsql_driver.sql.dumps import DumpLoader
 from raftsql_shell import commands
 from raftsql_shell.credentials import expand_url, parse_and_prompt
 from raftsql_shell.formats import Batches, DisplayOptions, Row, formatted

@@ -171,7 +171,7 @@ UNNAMED: Final = "?"
 
 def parameters(sql: str) -> list[str]:
     """Return a statement's parameter names without their prefixes. `?` is returned as UNNAMED."""
-    from raftsql_driver.statements import numbered_parameters
+    from raftsql_driver.sql.statements import numbered_parameters
 
     return list(dict.fromkeys(name[1:] or UNNAMED for name in numbered_parameters(sql)))
 

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
+from raftsql.auth.tls import CertificateFileError, Certificates
 from raftsql.cli.certificates import create_authority
 from raftsql.cli.main import main
-from raftsql.net.tls import CertificateFileError, Certificates
 
 CERTS = Path("certs")
 NODE = CERTS / "10.0.0.1"

@@ -8,7 +8,7 @@ import pytest
 
 from raftsql.cli.main import main
 from raftsql.cli.recover import _parse_members, _recover, newest_membership
-from raftsql.engine.headers import header_of
+from raftsql.engine.statements.headers import header_of
 from raftsql.raft.membership import Member, Membership
 from raftsql.raft.messages import Entry, EntryKind, HardState
 from raftsql.sql.commands import CommandKind, Restore, encode, encode_command

@@ -13,7 +13,7 @@ pytest.importorskip("django")
 
 import raftsql
 from raftsql_common.frames import TIMEOUT_PRAGMAS
-from raftsql_driver.timeouts import MIGRATION_MS
+from raftsql_driver.connection.timeouts import MIGRATION_MS
 from tests.django import models
 from tests.support.admin_cluster import AdminCluster
 

@@ -11,7 +11,7 @@ pytest.importorskip("django")
 
 import raftsql
 from raftsql.django import run_transaction
-from raftsql_django.retry import _fresh_copy
+from raftsql_driver.django.retry import _fresh_copy
 from tests.django import models
 from tests.django.conftest import connect_databases
 from tests.support import slow_transaction

@@ -22,23 +22,23 @@ CONSTANTS = {
     "Transaction timeout": f"{SETTINGS}.transaction_timeout_ms",
     "Idle transaction timeout": f"{SETTINGS}.idle_transaction_timeout_ms",
     "Maximum timeout": f"{SETTINGS}.max_timeout_ms",
-    "Interrupt grace period": "raftsql.replica.watchdog.GRACE_MS",
+    "Interrupt grace period": "raftsql.replica.writes.watchdog.GRACE_MS",
     "Duration of a driver call": "raftsql_driver.conninfo.ConnInfo.timeout",
     "Idle time of a transaction that blocks no writer": (
-        "raftsql.replica.scheduler.UNCONTENDED_IDLE_MS"
+        "raftsql.replica.writes.scheduler.UNCONTENDED_IDLE_MS"
     ),
-    "Age of a transaction's snapshot": "raftsql.replica.scheduler.MAX_SNAPSHOT_AGE_MS",
+    "Age of a transaction's snapshot": "raftsql.replica.writes.scheduler.MAX_SNAPSHOT_AGE_MS",
     "Lifetime of a partly fetched result": (
-        "raftsql.net.cursors.MAX_CURSOR_IDLE_MS raftsql.net.cursors.MAX_CURSOR_AGE_MS"
+        "raftsql.session.cursors.MAX_CURSOR_IDLE_MS raftsql.session.cursors.MAX_CURSOR_AGE_MS"
     ),
     "Time to receive one message from a client": (
-        "raftsql.net.client_limits.PARTIAL_TIMEOUT_SECONDS"
+        "raftsql.session.client_limits.PARTIAL_TIMEOUT_SECONDS"
     ),
-    "Time that `raftsql verify` waits for a node": "raftsql.net.backup_service.VERIFY_SECONDS",
-    "Size of a local result": "raftsql_driver.replica.MAX_RESULT_BYTES",
-    "Length of a local query": "raftsql_driver._local_reads.MAX_SQL_LENGTH",
-    "Time since the local node": "raftsql_driver.replica.MAX_AGE_SECONDS",
-    "Time to wait for the local node": "raftsql_driver._local_reads.CATCH_UP_MS",
+    "Time that `raftsql verify` waits for a node": "raftsql.backup.backups.VERIFY_SECONDS",
+    "Size of a local result": "raftsql_driver.local.replica.MAX_RESULT_BYTES",
+    "Length of a local query": "raftsql_driver.local.reads.MAX_SQL_LENGTH",
+    "Time since the local node": "raftsql_driver.local.replica.MAX_AGE_SECONDS",
+    "Time to wait for the local node": "raftsql_driver.local.reads.CATCH_UP_MS",
     "Size of the WAL during local reads": "raftsql.server.local_reads.PAUSE_WAL_BYTES",
     "WAL restarts that a reader": "raftsql.server.local_reads.MAX_BLOCKED_RESTARTS",
     "Size of a string": "raftsql.sql.admission.MAX_LENGTH",
@@ -46,93 +46,106 @@ CONSTANTS = {
     "Length of a statement": "raftsql.sql.admission.MAX_STATEMENT_CHARACTERS",
     "Tokens per statement": "raftsql_common.tokens.MAX_TOKENS",
     "Length of a script": (
-        "raftsql.sql.commands.MAX_STATEMENTS raftsql.net.admission.MAX_SCRIPT_CHARACTERS"
+        "raftsql.sql.commands.MAX_STATEMENTS raftsql.session.admission.MAX_SCRIPT_CHARACTERS"
     ),
-    "Size of a statement or script": "raftsql_driver._connection_state.MAX_BODY_BYTES",
+    "Size of a statement or script": "raftsql_driver.connection.state.MAX_BODY_BYTES",
     "Parameters per statement": "raftsql.sql.admission.MAX_PARAMETERS",
     "Values per request": "raftsql.sql.admission.MAX_VALUES",
     "Size of a transaction": "raftsql_common.frames.MAX_TRANSACTION_BYTES",
-    "Size of the statements in one log entry": "raftsql.engine.chunks.CHUNK_BYTES",
+    "Size of the statements in one log entry": "raftsql.engine.writes.chunks.CHUNK_BYTES",
     "Results compared for": (
-        "raftsql.engine.read_set.MAX_RECORDED_READS "
-        "raftsql.engine.read_set.MAX_COMPARED_ROWS raftsql.engine.read_set.MAX_COMPARED_BYTES"
+        "raftsql.engine.transactions.read_set.MAX_RECORDED_READS "
+        "raftsql.engine.transactions.read_set.MAX_COMPARED_ROWS "
+        "raftsql.engine.transactions.read_set.MAX_COMPARED_BYTES"
     ),
-    "Size of a `RETURNING` result": "raftsql.engine.statements.MAX_ROWS_BYTES",
+    "Size of a `RETURNING` result": "raftsql.engine.statements.runner.MAX_ROWS_BYTES",
     "Size of an `executemany` chunk": (
-        "raftsql_driver.conversion.MAX_CHUNK_ROWS raftsql_driver.conversion.MAX_CHUNK_BYTES"
+        "raftsql_driver.sql.conversion.MAX_CHUNK_ROWS raftsql_driver.sql.conversion.MAX_CHUNK_BYTES"
     ),
     "Size of a result page": (
-        "raftsql.engine.reader.MAX_PAGE_ROWS raftsql.engine.reader.MAX_PAGE_BYTES"
+        "raftsql.engine.queries.reader.MAX_PAGE_ROWS raftsql.engine.queries.reader.MAX_PAGE_BYTES"
     ),
-    "Columns and functions used by a write": "raftsql.engine.authorizer.MAX_ACTIONS",
-    "Memory that SQLite allocates": "raftsql.engine.interrupt.MAX_MEMORY_BYTES",
+    "Columns and functions used by a write": "raftsql.engine.sqlite.authorizer.MAX_ACTIONS",
+    "Memory that SQLite allocates": "raftsql.engine.statements.interrupt.MAX_MEMORY_BYTES",
     "Size of the schema": (
-        "raftsql.engine.schema_state.MAX_SCHEMA_CHARACTERS"
-        " raftsql.engine.schema_state.MAX_SCHEMA_BYTES"
+        "raftsql.engine.statements.schema_state.MAX_SCHEMA_CHARACTERS"
+        " raftsql.engine.statements.schema_state.MAX_SCHEMA_BYTES"
     ),
-    "Memory for compiling the external": "raftsql.engine.schema_state.MAX_CONTENT_BYTES",
-    "Dimensions of a vector": "raftsql.engine.vectors.MAX_DIMENSIONS",
+    "Memory for compiling the external": "raftsql.engine.statements.schema_state.MAX_CONTENT_BYTES",
+    "Dimensions of a vector": "raftsql.engine.functions.vectors.MAX_DIMENSIONS",
     "Largest rowid": (
-        "raftsql.engine.changed_rows.MAX_ROWID raftsql.engine.changed_rows.MAX_SEQUENCE_ROWID"
+        "raftsql.engine.statements.changed_rows.MAX_ROWID "
+        "raftsql.engine.statements.changed_rows.MAX_SEQUENCE_ROWID"
     ),
     "Length of a cheap read": (
         "raftsql.sql.cost.MAX_CHEAP_CHARACTERS raftsql.sql.cost.MAX_CHEAP_TOKENS "
         "raftsql.sql.cost.MAX_CHEAP_TABLES"
     ),
-    "Size of a schema that allows cheap": "raftsql.engine.inline_reader.MAX_SCHEMA_CHARACTERS",
-    "Size of the values in a cheap read": "raftsql.engine.inline_reader.MAX_VALUE_BYTES",
+    "Size of a schema that allows cheap": (
+        "raftsql.engine.queries.inline_reader.MAX_SCHEMA_CHARACTERS"
+    ),
+    "Size of the values in a cheap read": "raftsql.engine.queries.inline_reader.MAX_VALUE_BYTES",
     "Cost of a cheap read": (
-        "raftsql.engine.inline_reader.MAX_STEPS raftsql.engine.inline_reader.MAX_PAGES"
+        "raftsql.engine.queries.inline_reader.MAX_STEPS "
+        "raftsql.engine.queries.inline_reader.MAX_PAGES"
     ),
     "Concurrent reads in workers": f"{SETTINGS}.max_read_workers",
-    "Reads waiting for a worker": "raftsql.replica.worker_pool.MAX_WAITING",
+    "Reads waiting for a worker": "raftsql.replica.reads.worker_pool.MAX_WAITING",
     "Memory per worker": f"{SETTINGS}.max_read_memory_bytes",
-    "Partly fetched results and read-only transactions": "raftsql.replica.worker_pool.MAX_HELD",
-    "Partly fetched results per transaction": "raftsql.replica.worker_pool.MAX_CURSORS",
-    "Memory of partly fetched results": "raftsql.replica.worker_pool.SMALL_SNAPSHOT_BYTES",
-    "Time for a worker to stop after a timeout or cancellation": (
-        "raftsql.replica.worker_pool.GRACE_MS"
+    "Partly fetched results and read-only transactions": (
+        "raftsql.replica.reads.worker_pool.MAX_HELD"
     ),
-    "Idle time of a worker": "raftsql.replica.worker_pool.IDLE_MS",
+    "Partly fetched results per transaction": "raftsql.replica.reads.worker_pool.MAX_CURSORS",
+    "Memory of partly fetched results": "raftsql.replica.reads.worker_pool.SMALL_SNAPSHOT_BYTES",
+    "Time for a worker to stop after a timeout or cancellation": (
+        "raftsql.replica.reads.worker_pool.GRACE_MS"
+    ),
+    "Idle time of a worker": "raftsql.replica.reads.worker_pool.IDLE_MS",
     "Total length of the table and column names in one `watch": (
-        "raftsql.net.client_stream.MAX_WATCH_CHARACTERS"
+        "raftsql.session.client_stream.MAX_WATCH_CHARACTERS"
     ),
     "Size of the recorded changes of one transaction": "raftsql.engine.changes.MAX_ENTRY_BYTES",
     "Retention of recorded changes": (
         "raftsql.engine.changes.RETENTION_MS raftsql.engine.changes.MAX_RETAINED_BYTES"
     ),
-    "Sessions per cluster": "raftsql.engine.sessions.MAX_SESSIONS",
+    "Sessions per cluster": "raftsql.engine.writes.sessions.MAX_SESSIONS",
     "Lifetime of an idle session": (
-        "raftsql_driver.session.KEEP_MS raftsql.engine.sessions.MAX_KEEP_MS"
+        "raftsql_driver.network.session.KEEP_MS raftsql.engine.writes.sessions.MAX_KEEP_MS"
     ),
-    "Writes in flight per session": "raftsql.engine.sessions.MAX_UNACKNOWLEDGED",
-    "Size of one stored result": "raftsql.engine.sessions.MAX_STORED_RESULT_BYTES",
-    "Stored results per session": "raftsql.engine.sessions.MAX_SESSION_BYTES",
-    "Stored results per cluster": "raftsql.engine.sessions.MAX_RETAINED_BYTES",
-    "Client processes per node": "raftsql.net.client_service.MAX_STREAMS",
-    "Requests in flight": "raftsql.net.open_requests.MAX_OPEN_REQUESTS",
-    "Open transactions": "raftsql.net.stream_transactions.MAX_TRANSACTIONS",
+    "Writes in flight per session": "raftsql.engine.writes.sessions.MAX_UNACKNOWLEDGED",
+    "Size of one stored result": "raftsql.engine.writes.sessions.MAX_STORED_RESULT_BYTES",
+    "Stored results per session": "raftsql.engine.writes.sessions.MAX_SESSION_BYTES",
+    "Stored results per cluster": "raftsql.engine.writes.sessions.MAX_RETAINED_BYTES",
+    "Client processes per node": "raftsql.session.client_service.MAX_STREAMS",
+    "Requests in flight": "raftsql.session.open_requests.MAX_OPEN_REQUESTS",
+    "Open transactions": "raftsql.session.transactions.MAX_TRANSACTIONS",
     "Open concurrent transactions": (
-        "raftsql.replica.scheduler.MAX_CONCURRENT_TRANSACTIONS_PER_USER "
-        "raftsql.replica.scheduler.MAX_CONCURRENT_TRANSACTIONS"
+        "raftsql.replica.writes.scheduler.MAX_CONCURRENT_TRANSACTIONS_PER_USER "
+        "raftsql.replica.writes.scheduler.MAX_CONCURRENT_TRANSACTIONS"
     ),
-    "Statements in a concurrent transaction": "raftsql.engine.concurrent.MAX_HISTORY_STATEMENTS",
-    "Size of a concurrent transaction": "raftsql.engine.concurrent.MAX_HISTORY_BYTES",
-    "Duration of a statement in a concurrent": "raftsql.replica.transactions.MAX_REPLAYABLE_MS",
-    "Length of an `INSERT`": "raftsql.engine.reservations.MAX_REWRITTEN_CHARACTERS",
-    "Reserved ids per request": "raftsql.engine.reservations.MAX_REWRITTEN_ROWS",
+    "Statements in a concurrent transaction": (
+        "raftsql.engine.transactions.concurrent.MAX_HISTORY_STATEMENTS"
+    ),
+    "Size of a concurrent transaction": "raftsql.engine.transactions.concurrent.MAX_HISTORY_BYTES",
+    "Duration of a statement in a concurrent": (
+        "raftsql.replica.writes.transactions.MAX_REPLAYABLE_MS"
+    ),
+    "Length of an `INSERT`": "raftsql.engine.writes.reservations.MAX_REWRITTEN_CHARACTERS",
+    "Reserved ids per request": "raftsql.engine.writes.reservations.MAX_REWRITTEN_ROWS",
     "Transactions holding the write lock": "",
-    "Transactions waiting for the write lock": "raftsql.replica.scheduler.MAX_WAITING_TRANSACTIONS",
+    "Transactions waiting for the write lock": (
+        "raftsql.replica.writes.scheduler.MAX_WAITING_TRANSACTIONS"
+    ),
     "Writes queued on the leader": (
         "raftsql.replica.requests.MAX_QUEUED_WRITES raftsql.replica.requests.MAX_QUEUED_WRITE_BYTES"
     ),
-    "Writes queued for forwarding": "raftsql.net.forwarding.MAX_QUEUED_BYTES",
+    "Writes queued for forwarding": "raftsql.session.forwarding.MAX_QUEUED_BYTES",
     "Reads waiting for their read index to be applied": (
         "raftsql.replica.requests.MAX_WAITING_READS"
     ),
-    "Partly received messages": "raftsql.net.client_limits.MAX_PARTIAL_BYTES",
-    "Unread responses per connection": "raftsql.net.responses.MAX_QUEUED_BYTES",
-    "Concurrent backups per node": "raftsql.net.backup_service.MAX_BACKUPS",
+    "Partly received messages": "raftsql.session.client_limits.MAX_PARTIAL_BYTES",
+    "Unread responses per connection": "raftsql.session.responses.MAX_QUEUED_BYTES",
+    "Concurrent backups per node": "raftsql.backup.backups.MAX_BACKUPS",
     "Connections per node": "raftsql.net.listener.RESERVED_FILE_DESCRIPTORS",
     "Unauthenticated connections per node": "raftsql.net.listener.MAX_UNAUTHENTICATED_CONNECTIONS",
     "Connections waiting to be served": "raftsql.net.listener.MAX_WAITING_CONNECTIONS",
@@ -142,45 +155,45 @@ CONSTANTS = {
     "Length of a user name": "raftsql.sql.access.MAX_NAME_LENGTH",
     "Length of a password": "raftsql_common.scram.MAX_PASSWORD_BYTES",
     "Lifetime of a login token": (
-        "raftsql.net.auth.TOKEN_SECONDS raftsql.net.auth.MAX_LOGIN_SECONDS"
+        "raftsql.auth.authenticator.TOKEN_SECONDS raftsql.auth.authenticator.MAX_LOGIN_SECONDS"
     ),
     "Lifetime of a login challenge": (
-        "raftsql.net.login_guards.CHALLENGE_SECONDS raftsql.net.login_guards.MAX_USED_NONCES"
+        "raftsql.auth.login_guards.CHALLENGE_SECONDS raftsql.auth.login_guards.MAX_USED_NONCES"
     ),
-    "Longest delay after failed logins": "raftsql.net.login_guards.MAX_BACKOFF_SECONDS",
+    "Longest delay after failed logins": "raftsql.auth.login_guards.MAX_BACKOFF_SECONDS",
     "Records of failed logins": (
-        "raftsql.net.login_guards.MAX_FAILURE_RECORDS raftsql.net.login_guards.UNKNOWN_NAME_SLOTS"
+        "raftsql.auth.login_guards.MAX_FAILURE_RECORDS raftsql.auth.login_guards.UNKNOWN_NAME_SLOTS"
     ),
     "Bytes per gRPC connection before authentication": (
-        "raftsql.net.grpc_server.MAX_UNAUTHENTICATED_BYTES"
+        "raftsql.api.grpc.server.MAX_UNAUTHENTICATED_BYTES"
     ),
-    "Unauthenticated gRPC calls per address": "raftsql.net.grpc_quota.MAX_PUBLIC_CALLS",
-    "gRPC connections per user and node": "raftsql.net.grpc_quota.MAX_CONNECTIONS_PER_USER",
-    "gRPC calls in flight": "raftsql.net.grpc_quota.MAX_CALLS_PER_USER",
-    "gRPC requests being received": "raftsql.net.grpc_quota.MAX_READS_PER_USER",
-    "gRPC calls in flight per connection": "raftsql.net.grpc_server.MAX_CONCURRENT_CALLS",
-    "`Database` calls in flight per node": "raftsql.net.database_service.MAX_CALLS",
+    "Unauthenticated gRPC calls per address": "raftsql.api.grpc.quota.MAX_PUBLIC_CALLS",
+    "gRPC connections per user and node": "raftsql.api.grpc.quota.MAX_CONNECTIONS_PER_USER",
+    "gRPC calls in flight": "raftsql.api.grpc.quota.MAX_CALLS_PER_USER",
+    "gRPC requests being received": "raftsql.api.grpc.quota.MAX_READS_PER_USER",
+    "gRPC calls in flight per connection": "raftsql.api.grpc.server.MAX_CONCURRENT_CALLS",
+    "`Database` calls in flight per node": "raftsql.api.grpc.database_service.MAX_CALLS",
     "Size of a `Database` request": (
-        "raftsql.net.database_messages.MAX_REQUEST_BYTES "
-        "raftsql.net.database_messages.MAX_STATEMENTS"
+        "raftsql.api.grpc.database_messages.MAX_REQUEST_BYTES "
+        "raftsql.api.grpc.database_messages.MAX_STATEMENTS"
     ),
-    "Size of a read's result in `Execute`": "raftsql.net.database_service.MAX_READ_BYTES",
+    "Size of a read's result in `Execute`": "raftsql.api.grpc.database_service.MAX_READ_BYTES",
     "HTTP connections per node": (
         "raftsql.server.web.MAX_PROBE_CONNECTIONS raftsql.server.web.MAX_CLIENT_CONNECTIONS"
     ),
     "Size of the request headers": "raftsql.server.web.MAX_HEADER_BYTES",
-    "Time to send the request headers": "raftsql.server.http_connections.HEADER_TIMEOUT_SECONDS",
-    "Time to send the request body": "raftsql.http.messages.BODY_SECONDS",
+    "Time to send the request headers": "raftsql.net.http_connections.HEADER_TIMEOUT_SECONDS",
+    "Time to send the request body": "raftsql.api.http.messages.BODY_SECONDS",
     "Idle time between HTTP requests": "raftsql.server.web.KEEP_ALIVE_SECONDS",
     "Time that a client may leave a response unread": (
-        "raftsql.server.http_connections.SEND_TIMEOUT_SECONDS"
+        "raftsql.net.http_connections.SEND_TIMEOUT_SECONDS"
     ),
-    "JSON values per request": "raftsql.http.messages.MAX_JSON_VALUES",
-    "Memory for SQL requests and responses": "raftsql.http.exchange.MAX_MEMORY_BYTES",
-    "Open SQL streams per node": "raftsql.http.pipeline.MAX_STREAMS",
-    "Open console tabs per node": "raftsql.console.events.MAX_LISTENERS",
+    "JSON values per request": "raftsql.api.http.messages.MAX_JSON_VALUES",
+    "Memory for SQL requests and responses": "raftsql.api.http.exchange.MAX_MEMORY_BYTES",
+    "Open SQL streams per node": "raftsql.api.http.pipeline.MAX_STREAMS",
+    "Open console tabs per node": "raftsql.api.console.events.MAX_LISTENERS",
     "Concurrent console queries": (
-        "raftsql.console.sql.MAX_QUERIES raftsql.console.sql.MAX_QUERIES_PER_SESSION"
+        "raftsql.api.console.sql.MAX_QUERIES raftsql.api.console.sql.MAX_QUERIES_PER_SESSION"
     ),
     "Entries in the Raft log": f"{SETTINGS}.max_log_entries",
     "Size of the Raft log": f"{SETTINGS}.max_log_bytes",
@@ -192,7 +205,7 @@ CONSTANTS = {
         "raftsql.raft.config.Config.max_unapplied_entries "
         "raftsql.raft.config.Config.max_unapplied_bytes"
     ),
-    "Databases kept after": "raftsql.engine.restore.MAX_REPLACED_FILES",
+    "Databases kept after": "raftsql.engine.files.restore.MAX_REPLACED_FILES",
 }
 """Maps the first words of each table row to the constants that define the row's numbers.
 

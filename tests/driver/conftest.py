@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from raftsql_driver.connection import Connection, connect
-from raftsql_driver.connection_async import AsyncConnection
+from raftsql_driver.connection.aio import AsyncConnection
+from raftsql_driver.connection.blocking import Connection, connect
 from tests.driver.fake import FakeServer
 from tests.support.ports import free_port
 

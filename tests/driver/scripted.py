@@ -8,10 +8,10 @@ from typing import Any
 import msgspec
 
 from raftsql_common import frames as f
-from raftsql_driver.generators import ClusterState
-from raftsql_driver.session import Routes
+from raftsql_driver.network.generators import ClusterState
+from raftsql_driver.network.session import Routes
+from raftsql_driver.network.transport import ThreadTicket
 from raftsql_driver.steps import Lost, Pause, Request, Send, Wait
-from raftsql_driver.transport import ThreadTicket
 
 
 class Clock:

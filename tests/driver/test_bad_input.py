@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-import raftsql_driver._connection_state as connections
-from raftsql.net.admission import MAX_BODY_BYTES
+import raftsql_driver.connection.state as connections
+from raftsql.session.admission import MAX_BODY_BYTES
 from raftsql_driver import errors
-from raftsql_driver.connection import Connection, connect
-from raftsql_driver.connection_async import AsyncConnection
+from raftsql_driver.connection.aio import AsyncConnection
+from raftsql_driver.connection.blocking import Connection, connect
 from tests.driver.fake import FakeServer
 
 INSERT = "INSERT INTO t(a, b) VALUES(?, ?)"

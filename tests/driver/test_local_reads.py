@@ -21,8 +21,8 @@ from msgspec.structs import replace
 
 import raftsql
 from raftsql_common.replica_status import STATUS_FILE, Instant, decode_status, encode_status
-from raftsql_driver import replica
 from raftsql_driver.constants import BUILT_IN_FUNCTIONS
+from raftsql_driver.local import replica
 from tests.support.admin_cluster import AdminCluster
 from tests.support.local_reads import LOCAL_READS, read_locally
 

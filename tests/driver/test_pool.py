@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from raftsql_driver import errors
-from raftsql_driver.connection_async import AsyncConnection, AsyncCursor
+from raftsql_driver.connection.aio import AsyncConnection, AsyncCursor
 from raftsql_driver.pool import AsyncConnectionPool, ConnectionPool
 from tests.driver.fake import FakeServer
 from tests.support.waiting import until

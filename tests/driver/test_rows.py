@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 
 from raftsql_common.frames import Column
-from raftsql_driver import conversion, rows
+from raftsql_driver import rows
+from raftsql_driver.sql import conversion
 
 COLUMNS = [Column("id", "INTEGER"), Column("Name", "VARCHAR(20)"), Column("x", None)]
 

@@ -12,7 +12,7 @@ from opentelemetry.sdk.trace import ReadableSpan
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from raftsql_common import frames as f
-from raftsql_driver.connection import Connection, connect
+from raftsql_driver.connection.blocking import Connection, connect
 from raftsql_driver.errors import OutcomeUnknown
 from raftsql_driver.tracing import MAX_TEXT_LENGTH, summarize
 from tests.driver.fake import FakeServer
@@ -148,11 +148,11 @@ def test_missing_extra_error_says_what_to_install() -> None:
 @pytest.mark.e2e
 def test_opentelemetry_is_imported_only_for_tracing() -> None:
     done = _program(
-        "import sys, raftsql, raftsql.server.serve, raftsql_driver.connection, raftsql_driver.connection_async\n"  # noqa: E501
-        "import raftsql.server.web, raftsql_driver.transport, raftsql_shell.prompt\n"
+        "import sys, raftsql, raftsql.server.serve, raftsql_driver.connection.blocking, raftsql_driver.connection.aio\n"  # noqa: E501
+        "import raftsql.server.web, raftsql_driver.network.transport, raftsql_shell.prompt\n"
         "try: raftsql.connect('raftsql://127.0.0.1:9/', connect_timeout=0.2)\n"
         "except raftsql.OperationalError: pass\n"
-        "assert 'raftsql.net.client_stream' in sys.modules\n"
+        "assert 'raftsql.session.client_stream' in sys.modules\n"
         "print([name for name in sys.modules if name.startswith('opentelemetry')])"
     )
     assert done.stdout.strip() == "[]", done.stderr

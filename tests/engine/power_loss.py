@@ -9,7 +9,7 @@ from typing import Any
 
 import apsw
 
-from raftsql.engine.snapshot import Disk
+from raftsql.engine.files.snapshot import Disk
 
 SECTOR = 512
 

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import apsw
 
-from raftsql.engine.functions import add_functions
+from raftsql.engine.functions.registry import add_functions
 from raftsql.sql.allowlist import (
     CLOCK_WORDS,
     DETERMINISTIC_FUNCTIONS,

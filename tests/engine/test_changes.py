@@ -13,7 +13,7 @@ import pytest
 from raftsql.engine import changes
 from raftsql.engine.apply import StateMachine
 from raftsql.sql.commands import CommandKind, Done, Failed, Settings, Statement
-from tests.engine.test_transaction import Pair
+from tests.engine.transactions.test_transaction import Pair
 from tests.support.engine import Harness, rows
 
 ON = Settings.FOREIGN_KEYS

@@ -11,11 +11,11 @@ import pytest
 
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.errors import StateMachineStopped
-from raftsql.engine.transaction import OpenTransaction
+from raftsql.engine.transactions.ordinary import OpenTransaction
 from raftsql.raft.messages import EntryKind
 from raftsql.sql.commands import CommandKind
 from tests.engine.faulty_disk import FaultyDisk, restored
-from tests.engine.test_executemany import batch
+from tests.engine.statements.test_executemany import batch
 from tests.support.engine import Log, dump, execute
 
 CHECKPOINT_AFTER = 3

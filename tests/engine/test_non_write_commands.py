@@ -8,8 +8,8 @@ import apsw
 
 from raftsql.engine.apply import NOT_APPLIED
 from raftsql.engine.errors import MALFORMED
-from raftsql.engine.transaction import DONE
-from raftsql.engine.writer import Writer
+from raftsql.engine.transactions.ordinary import DONE
+from raftsql.engine.writes.writer import Writer
 from raftsql.sql.commands import CommandKind, Failed, decode_result
 from tests.support.engine import Harness
 

@@ -9,10 +9,10 @@ from pathlib import Path
 import apsw
 import pytest
 
-from raftsql.engine.reader import Page
+from raftsql.engine.queries.reader import Page
 from raftsql.sql.commands import Done, Failed, Statement
 from raftsql_common.frames import MAX_ERROR_CHARACTERS
-from tests.engine.test_transaction import ON, Pair, pair
+from tests.engine.transactions.test_transaction import ON, Pair, pair
 from tests.support.engine import CLOCK_MS, TIMED_OUT, Harness, execute, request
 from tests.support.readers import Readers
 

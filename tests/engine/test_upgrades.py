@@ -7,8 +7,8 @@ from contextlib import closing
 import apsw
 import pytest
 
-from raftsql.engine import system_tables
 from raftsql.engine.errors import StateMachineStopped, UnsupportedVersion
+from raftsql.engine.sqlite import system_tables
 from raftsql.sql.commands import ClusterState, CommandKind
 from tests.support.engine import Harness
 

@@ -177,7 +177,7 @@ def _install_files(knobs: Knobs, undo: UndoLog) -> None:
 
 def _install_syncs(knobs: Knobs, undo: UndoLog) -> None:
     """Patch the syncs of database files that bypass SQLite's VFS."""
-    from raftsql.engine.snapshot import Disk
+    from raftsql.engine.files.snapshot import Disk
 
     original = Disk.sync_file
 
@@ -198,7 +198,7 @@ class _FaultyVFS(apsw.VFS):
     """
 
     def __init__(self, knobs: Knobs, undo: UndoLog) -> None:
-        import raftsql.engine.connection  # noqa: F401 - registers the base VFS.
+        import raftsql.engine.sqlite.connection  # noqa: F401 - registers the base VFS.
 
         self.knobs, self.undo = knobs, undo
         super().__init__("faults", "", makedefault=1)

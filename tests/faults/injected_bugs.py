@@ -145,7 +145,7 @@ def _quorum_reads_use_lease() -> None:
 
 
 def _unreplicated_clock() -> None:
-    from raftsql.engine.connection import UNIX_EPOCH_JULIAN_MS, ClockVFS
+    from raftsql.engine.sqlite.connection import UNIX_EPOCH_JULIAN_MS, ClockVFS
 
     def now(self: Any) -> int:
         return UNIX_EPOCH_JULIAN_MS + time.time_ns() // 1_000_000
@@ -154,14 +154,14 @@ def _unreplicated_clock() -> None:
 
 
 def _unreplicated_randomness() -> None:
-    from raftsql.engine.functions import FunctionHost
-    from raftsql.engine.seeded_random import SeededRandom
+    from raftsql.engine.functions.registry import FunctionHost
+    from raftsql.engine.functions.seeded_random import SeededRandom
 
     _replace(FunctionHost, "draw", lambda self: SeededRandom(secrets.randbits(64)))
 
 
 def _new_leader_loses_changes() -> None:
-    from raftsql.engine.writer import Writer
+    from raftsql.engine.writes.writer import Writer
 
     original, terms = Writer.commit, set[int]()
 
@@ -175,19 +175,19 @@ def _new_leader_loses_changes() -> None:
 
 
 def _local_read_skips_freshness() -> None:
-    from raftsql_driver.replica import Replica
+    from raftsql_driver.local.replica import Replica
 
     _replace(Replica, "_is_fresh", lambda self, status, query: True)
 
 
 def _local_read_skips_bookmark() -> None:
-    from raftsql_driver.replica import Reader
+    from raftsql_driver.local.replica import Reader
 
     _replace(Reader, "_has_reached", lambda self, index, query: True)
 
 
 def _barrier_keeps_bookmark() -> None:
-    from raftsql_driver._local_reads import LocalReads
+    from raftsql_driver.local.reads import LocalReads
 
     original = LocalReads._read_barrier
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from raftsql.engine.connection import ConnectionKind, open_connection
+from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.replica import loop
 from tests.faults import clocks
 from tests.faults.disks import UndoLog, lose
@@ -131,8 +131,8 @@ from tests.faults.knobs import Knobs
 directory = Path(sys.argv[1])
 knobs = Knobs(directory / "knobs")
 disks.install(knobs, directory / "undo")
-from raftsql.engine.snapshot import Disk
-from raftsql.engine.connection import ConnectionKind, open_connection
+from raftsql.engine.files.snapshot import Disk
+from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 import apsw
 path = directory / "data" / "database.db"
 connection = open_connection(path, ConnectionKind.WRITER)

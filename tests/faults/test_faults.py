@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftsql.raft.leader import Leader
-from raftsql_driver.replica import Replica
+from raftsql_driver.local.replica import Replica
 from tests.faults import detection
 from tests.faults.history import CoverageGap
 from tests.faults.injected_bugs import BUGS, _disable_check_quorum, injected_in_clients

@@ -8,7 +8,7 @@ import time
 import pytest
 
 import raftsql
-from raftsql.net.admin_service import MAX_TRANSFER_SECONDS
+from raftsql.api.grpc.admin_service import MAX_TRANSFER_SECONDS
 from raftsql_proto import admin_pb2
 from raftsql_shell.output import CommandError
 from tests.support.nodes import Nodes, call_admin

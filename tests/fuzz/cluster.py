@@ -13,7 +13,7 @@ from random import Random
 from typing import Final
 
 import raftsql as driver
-from raftsql.engine import chunks
+from raftsql.engine.writes import chunks
 from tests.fuzz.grammar import Grammar
 from tests.support import nodes as real_nodes
 from tests.support.fork_server import ForkServer

@@ -15,11 +15,11 @@ from typing import Final, assert_never
 
 import apsw
 
-from raftsql.engine import checksum
 from raftsql.engine.changes import RETENTION_MS
-from raftsql.engine.connection import ConnectionKind, open_connection
-from raftsql.net.admission import Admission, AdmittedRequest
+from raftsql.engine.files import checksum
+from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.raft.messages import EntryKind
+from raftsql.session.admission import Admission, AdmittedRequest
 from raftsql.sql.admission import StatementCache
 from raftsql.sql.classify import StatementKind, leading_word
 from raftsql.sql.commands import (

@@ -27,13 +27,13 @@ from typing import Any, Final
 from unittest.mock import patch
 
 from raftsql.engine.apply import StateMachine
-from raftsql.engine.concurrent import ConcurrentTransaction
-from raftsql.engine.headers import COMMAND, HEADER_BYTES, kind_of
-from raftsql.engine.interrupt import Check
+from raftsql.engine.statements.headers import COMMAND, HEADER_BYTES, kind_of
+from raftsql.engine.statements.interrupt import Check
+from raftsql.engine.transactions.concurrent import ConcurrentTransaction
 from raftsql.raft.messages import Entry
 from raftsql.raft.ready import Save
 from raftsql.replica.requests import Read, Write
-from raftsql.replica.transactions import ClientTransaction, Mode, TransactionRequest
+from raftsql.replica.writes.transactions import ClientTransaction, Mode, TransactionRequest
 from raftsql.sql.commands import (
     Batch,
     CommandKind,

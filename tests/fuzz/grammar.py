@@ -23,7 +23,7 @@ from typing import Final
 
 import apsw
 
-from raftsql.engine.schema import OBJECTS_SQL, Schema
+from raftsql.engine.sqlite.schema import OBJECTS_SQL, Schema
 from raftsql.sql.access import fold_name
 from raftsql_common.tokens import quoted
 from tests.fuzz.rules import REMEMBERED, RULES, UNBIASED

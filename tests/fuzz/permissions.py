@@ -15,10 +15,10 @@ from typing import Any, Final
 
 import apsw
 
-from raftsql.engine.checksum import checksum_file
-from raftsql.engine.reader import ConnectionCounters, Page
-from raftsql.engine.schema import OBJECTS_SQL, Schema
-from raftsql.net.admission import AdmittedRequest
+from raftsql.engine.files.checksum import checksum_file
+from raftsql.engine.queries.reader import ConnectionCounters, Page
+from raftsql.engine.sqlite.schema import OBJECTS_SQL, Schema
+from raftsql.session.admission import AdmittedRequest
 from raftsql.sql.access import AddUser, Grant, Role
 from raftsql.sql.admission import statement_info
 from raftsql.sql.classify import StatementKind

@@ -20,9 +20,9 @@ from typing import Any, Final
 
 import apsw
 
-from raftsql.engine.connection import ClockVFS, ConnectionKind, open_connection
-from raftsql.engine.functions import FunctionHost, integer_of
-from raftsql.engine.seeded_random import SeededRandom
+from raftsql.engine.functions.registry import FunctionHost, integer_of
+from raftsql.engine.functions.seeded_random import SeededRandom
+from raftsql.engine.sqlite.connection import ClockVFS, ConnectionKind, open_connection
 from raftsql.sql.commands import PRAGMA_SETTINGS, Settings
 from raftsql_common.sqlite_config import DB_CONFIG, LIMITS, PRAGMAS
 from raftsql_common.tokens import split

@@ -12,13 +12,13 @@ from pathlib import Path
 from typing import Final
 
 from raftsql.engine.apply import StateMachine
-from raftsql.engine.interrupt import Check
-from raftsql.engine.pipeline import Executed
-from raftsql.engine.reader import Page
-from raftsql.engine.transaction import OpenTransaction
-from raftsql.net.admission import AdmittedRequest
+from raftsql.engine.queries.reader import Page
+from raftsql.engine.statements.interrupt import Check
+from raftsql.engine.transactions.ordinary import OpenTransaction
+from raftsql.engine.writes.pipeline import Executed
 from raftsql.raft.messages import Entry, EntryKind
 from raftsql.replica.requests import Read
+from raftsql.session.admission import AdmittedRequest
 from raftsql.sql.commands import (
     Batch,
     CommandKind,

@@ -6,15 +6,15 @@ from pathlib import Path
 
 import pytest
 
-from raftsql.engine.concurrent import ConcurrentTransaction
-from raftsql.engine.reservations import RowidReservations
+from raftsql.engine.transactions.concurrent import ConcurrentTransaction
+from raftsql.engine.writes.reservations import RowidReservations
 from tests.fuzz.concurrent import run_round
 
 SEED = 1
 
 
 def skip_comparison(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr("raftsql.engine.concurrent._digest", lambda result: b"")
+    patch.setattr("raftsql.engine.transactions.concurrent._digest", lambda result: b"")
 
 
 def reuse_rowids(patch: pytest.MonkeyPatch) -> None:

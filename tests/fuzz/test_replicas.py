@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from raftsql.engine.connection import PinnedEnvironment
 from raftsql.engine.errors import Diverged
-from raftsql.engine.statements import Statements
-from raftsql.engine.writer import Writer
+from raftsql.engine.sqlite.connection import PinnedEnvironment
+from raftsql.engine.statements.runner import Statements
+from raftsql.engine.writes.writer import Writer
 from raftsql.sql.commands import Settings
 from tests.fuzz import replicas
 from tests.fuzz.replicas import Reproduction, run_round, run_steps, shrink

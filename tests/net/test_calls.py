@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 from grpc import StatusCode
 
-from raftsql.net.auth import AuthError
+from raftsql.auth.authenticator import AuthError
 from raftsql.net.calls import CHANGE_USER, PEER_METHODS, STATUS, USER_METHODS, Call
 from raftsql.net.listener import Connection
 from raftsql.sql.access import NO_USERS
 from raftsql_proto import admin_pb2
-from tests.net.test_auth import LOCAL_PEER, AuthEnv, close_authenticators, env, token_of
+from tests.auth.test_authenticator import LOCAL_PEER, AuthEnv, close_authenticators, env, token_of
 
 __all__ = ["close_authenticators", "env"]
 

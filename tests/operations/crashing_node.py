@@ -12,8 +12,8 @@ import time
 from typing import Any
 
 from raftsql.cli.main import main
-from raftsql.engine.statements import Statements
-from raftsql.replica import watchdog
+from raftsql.engine.statements.runner import Statements
+from raftsql.replica.writes import watchdog
 
 INSTANT_CRASH = "/* crash */"
 

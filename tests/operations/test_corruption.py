@@ -15,7 +15,7 @@ import apsw
 import pytest
 
 import raftsql as driver
-from raftsql.engine.connection import ConnectionKind, open_connection
+from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.server.logs import NEEDS_REPLACEMENT
 from tests.operations.corrupting_proxy import CorruptingProxy
 from tests.operations.documented import documented, voters

@@ -153,7 +153,7 @@ def wal_bytes(node: Node) -> int:
 
 OTHER_USER = """
 import json, os, sys, time
-import encodings.idna, raftsql, raftsql_driver.replica
+import encodings.idna, raftsql, raftsql_driver.local.replica
 from raftsql_common.sqlite_config import load_checksum_vfs
 
 url, directory, group, *names = sys.argv[1:]

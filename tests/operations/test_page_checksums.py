@@ -11,12 +11,13 @@ from typing import Any
 import apsw
 import pytest
 
-from raftsql.engine import backup, snapshot, system_tables
+from raftsql.backup.files import find_file_corruption
 from raftsql.engine.apply import StateMachine
-from raftsql.engine.connection import CHECKSUM_BYTES, ConnectionKind, open_connection
-from raftsql.engine.restore import copy_with_checksums
-from raftsql.engine.snapshot import Disk
-from raftsql.server.backup_files import find_file_corruption
+from raftsql.engine.files import backup, snapshot
+from raftsql.engine.files.restore import copy_with_checksums
+from raftsql.engine.files.snapshot import Disk
+from raftsql.engine.sqlite import system_tables
+from raftsql.engine.sqlite.connection import CHECKSUM_BYTES, ConnectionKind, open_connection
 from tests.support.marks import sample
 from tests.support.snapshots import page_checksum, take_backup, take_snapshot
 

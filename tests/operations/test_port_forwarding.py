@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 
 import raftsql
+from raftsql.backup.restore import MAX_PART_BYTES
 from raftsql.cli.main import main
-from raftsql.net.restore_service import MAX_PART_BYTES
 from raftsql_driver.conninfo import parse
 from raftsql_shell import admin
 from raftsql_shell.admin import AdminClient, Unreachable

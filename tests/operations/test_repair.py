@@ -14,13 +14,13 @@ import grpc
 import pytest
 
 import raftsql
-from raftsql.engine.connection import ConnectionKind, open_connection
-from raftsql.engine.restore import install
-from raftsql.engine.snapshot import Disk
+from raftsql.engine.files.restore import install
+from raftsql.engine.files.snapshot import Disk
+from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.storage.files import Files, read_metadata
 from raftsql_proto import admin_pb2, database_pb2
 from raftsql_proto.database_pb2_grpc import DatabaseStub
-from tests.http.client import Client
+from tests.api.http.client import Client
 from tests.support.admin_cluster import AdminCluster, modify_offline, query_file
 from tests.support.nodes import PROGRAM, call_admin
 from tests.support.nodes import raftsql as run_raftsql

@@ -49,9 +49,9 @@ def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
         shutil.copytree(ROOT / name, directory / name, ignore=being_written)
     package = directory / "raftsql"
     replace_in_file(package / "__init__.py", f'= "{driver.__version__}"', f'= "{NEXT}"')
-    replace_in_file(package / "engine" / "fingerprint.py", " probe(),\n", ' probe(), "next",\n')
+    replace_in_file(package / "engine/sqlite/fingerprint.py", " probe(),\n", ' probe(), "next",\n')
     replace_in_file(
-        package / "engine" / "connection.py",
+        package / "engine/sqlite/connection.py",
         "    pinned.install(connection)\n",
         "    pinned.install(connection)\n"
         f"    connection.create_scalar_function('sin', lambda _: {NEXT_SINE}, 1)\n",

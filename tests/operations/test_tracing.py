@@ -15,7 +15,7 @@ from opentelemetry.trace import SpanKind, StatusCode
 import raftsql
 from raftsql_common import frames
 from raftsql_common.traces import join_header
-from raftsql_driver.connection_async import AsyncConnection
+from raftsql_driver.connection.aio import AsyncConnection
 from tests.support.nodes import send_request
 from tests.support.tracing import application_spans, cluster, span_names, url
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from raftsql.engine.connection import ConnectionKind, open_connection
+from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql_common import platform
 from raftsql_common.platform import POLLIN, POLLOUT, SelectPoller
 from tests.support.waiting import wait_until

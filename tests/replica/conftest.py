@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftsql.engine.pipeline import Pipeline
+from raftsql.engine.writes.pipeline import Pipeline
 from tests.support.replica_harness import ReplicaHarness
 
 HarnessFactory = Callable[..., ReplicaHarness]

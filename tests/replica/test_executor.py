@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from raftsql.net.leader_proxy import FutureResponder
+from raftsql.cluster.leader_proxy import FutureResponder
 from raftsql.replica.executor import SerialExecutor
 from raftsql.replica.requests import Read
-from raftsql.replica.transactions import Mode, TransactionRequest
+from raftsql.replica.writes.transactions import Mode, TransactionRequest
 from raftsql.sql.commands import (
     Batch,
     CommandKind,

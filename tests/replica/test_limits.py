@@ -12,8 +12,8 @@ from typing import Any
 import apsw
 import pytest
 
-from raftsql.replica import disk_space
-from raftsql.replica.disk_space import DiskSpace
+from raftsql.replica.files import disk_space
+from raftsql.replica.files.disk_space import DiskSpace
 from raftsql.replica.requests import StatementLimits
 from raftsql.sql.commands import ErrorCode, Failed
 from tests.support.running_replica import running

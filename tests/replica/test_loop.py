@@ -12,14 +12,14 @@ from typing import Any
 
 import pytest
 
-from raftsql.engine.snapshot import Disk
+from raftsql.engine.files.snapshot import Disk
 from raftsql.raft.log import Log
 from raftsql.raft.membership import UpdateMember
 from raftsql.raft.messages import Position, SnapshotMeta
 from raftsql.replica import applier, journal_writer, loop
-from raftsql.replica.install import FetchedSnapshot
+from raftsql.replica.files.install import FetchedSnapshot
 from raftsql.replica.requests import Read, RequestError, Write
-from raftsql.replica.transactions import Mode, TransactionRequest
+from raftsql.replica.writes.transactions import Mode, TransactionRequest
 from raftsql.sql.commands import CommandKind, Consistency, ErrorCode, Settings, Statement
 from tests.support.running_replica import FutureResponder, RunningReplica, opened, running
 from tests.support.snapshots import take_snapshot

@@ -18,7 +18,7 @@ import grpc
 import pytest
 
 import raftsql as driver
-from raftsql.console.app import CSRF_HEADER
+from raftsql.api.console.app import CSRF_HEADER
 from raftsql_proto import admin_pb2
 from tests.support.nodes import Cluster, Node, raftsql
 from tests.support.ports import free_port

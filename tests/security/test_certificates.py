@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 import raftsql
+from raftsql.auth.secret import new_secret
+from raftsql.auth.tls import CertificateFileError, Certificates
 from raftsql.cli.main import main
-from raftsql.net.secret import new_secret
-from raftsql.net.tls import CertificateFileError, Certificates
 from raftsql.server.node import load_tls
 from raftsql.server.settings import ServeSettings, SettingsError, check, requires_login
 from tests.support import nodes

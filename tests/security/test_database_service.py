@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from raftsql_proto import users_pb2
-from tests.database.client import Client, Failure, basic, failure
+from tests.api.grpc.client import Client, Failure, basic, failure
 from tests.support.secure_cluster import PASSWORDS, Secured
 
 pytestmark = pytest.mark.e2e

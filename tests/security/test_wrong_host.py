@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 import raftsql
+from raftsql.auth.tls import Certificates
 from raftsql.cli.main import main
-from raftsql.net.tls import Certificates
 from raftsql_shell.shell import Session
 from tests.support.certificates import Authority
 from tests.support.secure_cluster import Secured

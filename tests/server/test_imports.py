@@ -37,7 +37,7 @@ def test_node_loads_only_required_packages() -> None:
 
 
 def test_fork_server_loads_only_what_a_query_needs() -> None:
-    packages = loaded("raftsql.replica.fork_server")
+    packages = loaded("raftsql.replica.reads.fork_server")
     assert packages <= {
         "apsw",
         "msgspec",

@@ -14,7 +14,7 @@ import pytest
 
 from raftsql.engine.errors import DatabaseCorrupted, StateMachineStopped
 from raftsql.raft.follower import LogLost
-from raftsql.replica.stores import DatabaseBehind
+from raftsql.replica.files.stores import DatabaseBehind
 from raftsql.server.logs import (
     FAILED,
     NEEDS_REPLACEMENT,

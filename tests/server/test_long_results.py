@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 import raftsql as client
-from raftsql.replica.worker_pool import MAX_HELD
+from raftsql.replica.reads.worker_pool import MAX_HELD
 from tests.support.admin_cluster import AdminCluster
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]

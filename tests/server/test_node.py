@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from raftsql.net import admin_service
-from raftsql.net.auth import CallRejected
+from raftsql.api.grpc import admin_service
+from raftsql.auth.authenticator import CallRejected
+from raftsql.cluster import peers
+from raftsql.cluster.peers import membership_changes
 from raftsql.net.dialer import Dialer, SecretRejected
 from raftsql.raft.membership import Member, Membership, RemoveMember
 from raftsql.replica.requests import RequestError
-from raftsql.server import peers
 from raftsql.server.logs import LogContext
-from raftsql.server.peers import membership_changes
 from raftsql.sql.commands import ErrorCode
 from raftsql_proto import admin_pb2
 from raftsql_proto import peers_pb2 as wire

@@ -9,12 +9,12 @@ from typing import Any
 import msgspec
 import pytest
 
-from raftsql.net.admin_service import redact_status
+from raftsql.api.grpc.admin_service import redact_status
 from raftsql.net.messages import to_message
 from raftsql.raft.progress import StateProbe, StateReplicate, StateSnapshot
 from raftsql.raft.ready import RoleName
-from raftsql.replica.scheduler import Hold
-from raftsql.replica.transactions import Mode
+from raftsql.replica.writes.scheduler import Hold
+from raftsql.replica.writes.transactions import Mode
 from raftsql.server.status import (
     MAX_STATUS_CHARACTERS,
     MemberStatus,

@@ -15,9 +15,10 @@ from typing import Any
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from raftsql.net.leader_proxy import propose
+from raftsql.cluster.leader_proxy import propose
+from raftsql.net import http_connections
 from raftsql.raft.ready import RoleChange, RoleName
-from raftsql.server import http_connections, web
+from raftsql.server import web
 from raftsql.server.metrics import METRICS
 from raftsql.server.node import NodeServer
 from raftsql.server.settings import merge_reloaded

@@ -372,7 +372,7 @@ def test_infers_numeric_type_only_if_lossless(values: list[str], kind: str) -> N
 
 
 def test_chunk_fits_in_one_log_entry() -> None:
-    from raftsql_driver import conversion
+    from raftsql_driver.sql import conversion
 
     assert CHUNK_ROWS <= conversion.MAX_CHUNK_ROWS
     assert CHUNK_CHARACTERS <= conversion.MAX_CHUNK_BYTES

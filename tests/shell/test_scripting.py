@@ -250,7 +250,7 @@ PROMPT_ONLY = (
     *(
         "raftsql.server.serve",
         "raftsql.replica",
-        "raftsql_driver.connection_async",
+        "raftsql_driver.connection.aio",
         "raftsql_driver.pool",
     ),
 )

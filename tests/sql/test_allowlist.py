@@ -7,7 +7,7 @@ from pathlib import Path
 import apsw
 import pytest
 
-from raftsql.engine.functions import add_functions
+from raftsql.engine.functions.registry import add_functions
 from raftsql.sql import allowlist
 from raftsql.sql.admission import statement_info
 from raftsql.sql.classify import FixedSetting, SettingChange, StatementKind

@@ -14,7 +14,7 @@ from sqlalchemy.exc import DBAPIError, IntegrityError
 from sqlalchemy.ext.asyncio import AsyncEngine, async_sessionmaker, create_async_engine
 from sqlalchemy.pool import AsyncAdaptedQueuePool
 
-from raftsql_driver.connection_async import AsyncConnection
+from raftsql_driver.connection.aio import AsyncConnection
 from raftsql_driver.sqlalchemy.aio import AsyncRaftsqlDialect
 
 pytestmark = [pytest.mark.e2e, pytest.mark.smoke]

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import apsw
 
 import raftsql
-from raftsql.engine.connection import ConnectionKind, open_connection
+from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql_driver.testing import clean
 from tests.support import nodes
 

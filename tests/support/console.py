@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from raftsql.console.service import Console
-from raftsql.http.api import Api
+from raftsql.api.console.service import Console
+from raftsql.api.http.api import Api
 from raftsql.server.node import NodeServer
 from raftsql.server.web import HttpServer
 from raftsql.storage.files import Files

@@ -13,12 +13,12 @@ from typing import Any
 
 import apsw
 
-from raftsql.engine import system_tables
 from raftsql.engine.apply import StateMachine
-from raftsql.engine.connection import ConnectionKind, open_connection
-from raftsql.engine.interrupt import Check
-from raftsql.engine.pipeline import Executed
-from raftsql.engine.transaction import OpenTransaction
+from raftsql.engine.sqlite import system_tables
+from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
+from raftsql.engine.statements.interrupt import Check
+from raftsql.engine.transactions.ordinary import OpenTransaction
+from raftsql.engine.writes.pipeline import Executed
 from raftsql.raft.messages import Entry, EntryKind
 from raftsql.replica.requests import CommandReply, Write
 from raftsql.sql import commands

@@ -14,14 +14,14 @@ from functools import partial
 
 import grpc.aio
 
-from raftsql.net.auth import Audit, Authenticator
+from raftsql.api.grpc.server import NODE_OPTIONS, GrpcServer
+from raftsql.auth.authenticator import Audit, Authenticator
+from raftsql.auth.secret import new_secret
+from raftsql.cluster.handshake import NodeInfo
+from raftsql.cluster.peer_links import PeerLinks
+from raftsql.cluster.peer_service import PeerService
 from raftsql.net.dialer import Dialer
-from raftsql.net.grpc_server import NODE_OPTIONS, GrpcServer
-from raftsql.net.handshake import NodeInfo
 from raftsql.net.listener import Listener, PortKind
-from raftsql.net.peer_links import PeerLinks
-from raftsql.net.peer_service import PeerService
-from raftsql.net.secret import new_secret
 from raftsql.raft import messages as m
 from raftsql.raft.membership import Member, Membership
 from raftsql_proto import peers_pb2 as wire

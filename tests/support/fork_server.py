@@ -35,7 +35,7 @@ MAX_REQUEST_BYTES: Final = 1 << 18
 PRELOADED: Final = (
     "raftsql.cli.main",
     "raftsql.server.serve",
-    "raftsql.console.app",
+    "raftsql.api.console.app",
     "raftsql_shell.commands",
     "raftsql_shell.prompt",
     # A node imports these lazily.
@@ -43,7 +43,7 @@ PRELOADED: Final = (
     "raftsql.server.metrics",
     "raftsql.server.web",
     "raftsql.sql.tree",
-    "raftsql_driver.connection",
+    "raftsql_driver.connection.blocking",
     "sqlglot.dialects.sqlite",
     "uvicorn.protocols.http.h11_impl",
     "uvloop",

@@ -6,7 +6,7 @@ import asyncio
 from dataclasses import dataclass
 from typing import Any
 
-from raftsql.net.auth import Audit, Authenticator, Caller
+from raftsql.auth.authenticator import Audit, Authenticator, Caller
 from raftsql.net.calls import Call
 from raftsql.net.listener import Connection
 from raftsql.sql.access import NO_USERS

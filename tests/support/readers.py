@@ -13,11 +13,17 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from raftsql.engine.read_worker import Request, WorkerSession
-from raftsql.engine.reader import NO_COUNTERS, ConnectionCounters, Page, ReadBusy, ServerCursor
-from raftsql.replica import readers
+from raftsql.engine.queries.read_worker import Request, WorkerSession
+from raftsql.engine.queries.reader import (
+    NO_COUNTERS,
+    ConnectionCounters,
+    Page,
+    ReadBusy,
+    ServerCursor,
+)
+from raftsql.replica.reads import readers
+from raftsql.replica.reads.worker_pool import ReadSnapshot, WorkerPool
 from raftsql.replica.requests import Read
-from raftsql.replica.worker_pool import ReadSnapshot, WorkerPool
 from raftsql.sql.access import Access
 from raftsql.sql.commands import ErrorCode, Failed, Parameters
 

@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from raftsql.engine.apply import StateMachine
-from raftsql.engine.interrupt import DiskCheck
-from raftsql.engine.reader import Page, ServerCursor
+from raftsql.engine.queries.reader import Page, ServerCursor
+from raftsql.engine.statements.interrupt import DiskCheck
 from raftsql.raft.config import Config
 from raftsql.raft.log import Log
 from raftsql.raft.membership import Member, Membership, first_membership_entry
@@ -39,7 +39,7 @@ from raftsql.raft.node import Node
 from raftsql.raft.ready import RoleChange, Save
 from raftsql.replica.replica import FOLLOWER_APPLY_MS, Replica
 from raftsql.replica.requests import Read, Write
-from raftsql.replica.transactions import ClientTransaction, Mode, TransactionRequest
+from raftsql.replica.writes.transactions import ClientTransaction, Mode, TransactionRequest
 from raftsql.sql.commands import (
     CommandKind,
     Consistency,

@@ -8,13 +8,13 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from raftsql.engine.reader import Page
+from raftsql.engine.queries.reader import Page
 from raftsql.raft.config import Config
 from raftsql.raft.membership import Member, Membership
-from raftsql.replica.compaction import LogLimits
+from raftsql.replica.files.compaction import LogLimits
+from raftsql.replica.files.stores import Stores, bootstrap_cluster, open_stores
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.replica.requests import Read, RequestError, Write
-from raftsql.replica.stores import Stores, bootstrap_cluster, open_stores
 from raftsql.replica.transport import Release
 from raftsql.sql.commands import (
     CommandKind,

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from raftsql.net.handshake import PROTOCOL
-from raftsql.server.bootstrap import Bootstrap
+from raftsql.cluster.bootstrap import Bootstrap
+from raftsql.cluster.handshake import PROTOCOL
 from raftsql.server.node import NodeServer, Tls
 from raftsql.server.settings import (
     Configuration,

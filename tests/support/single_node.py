@@ -7,16 +7,16 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from raftsql.engine.snapshot import Disk
-from raftsql.net.leader_proxy import FutureResponder
+from raftsql.cluster.leader_proxy import FutureResponder
+from raftsql.engine.files.snapshot import Disk
 from raftsql.raft.config import Config
 from raftsql.raft.membership import Member, Membership
 from raftsql.raft.messages import Envelope
 from raftsql.raft.ready import RoleChange
-from raftsql.replica.install import FetchedSnapshot, FileMissing
+from raftsql.replica.files.install import FetchedSnapshot, FileMissing
+from raftsql.replica.files.stores import bootstrap_cluster, open_stores
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.replica.requests import Read, Write
-from raftsql.replica.stores import bootstrap_cluster, open_stores
 from raftsql.replica.transport import Release
 from raftsql.sql.commands import CommandKind, Restore, Statement, decode_result, encode
 from raftsql.storage.datadir import DataDir, Identity, is_data_dir

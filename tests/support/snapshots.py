@@ -7,9 +7,9 @@ from pathlib import Path
 
 from blake3 import blake3
 
-from raftsql.engine.backup import remove_internals
-from raftsql.engine.connection import CHECKSUM_BYTES
-from raftsql.engine.snapshot import Disk, copy, meta_of, open_immutable
+from raftsql.engine.files.backup import remove_internals
+from raftsql.engine.files.snapshot import Disk, copy, meta_of, open_immutable
+from raftsql.engine.sqlite.connection import CHECKSUM_BYTES
 from raftsql.raft.messages import Position, SnapshotMeta
 
 

@@ -17,10 +17,10 @@ from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
+from raftsql.auth.secret import new_secret
+from raftsql.cluster.bootstrap import Bootstrap
 from raftsql.net.dialer import Dialer
-from raftsql.net.secret import new_secret
 from raftsql.server import tracing
-from raftsql.server.bootstrap import Bootstrap
 from raftsql.server.node import NodeServer, Tls
 from raftsql.server.settings import ServeSettings
 from raftsql.storage.files import Files

@@ -16,7 +16,7 @@ from sqlalchemy.engine.url import URL
 from sqlalchemy.util import await_only
 
 import raftsql_driver
-from raftsql_driver.connection_async import AsyncConnection
+from raftsql_driver.connection.aio import AsyncConnection
 from raftsql_driver.sqlalchemy.dialect import (
     AsyncRaftsqlPool,
     RaftsqlDialect,

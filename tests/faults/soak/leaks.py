@@ -48,7 +48,7 @@ def handles() -> None:
 
 def disk() -> None:
     """Disable log compaction."""
-    from raftsql.replica.compaction import LogCompaction
+    from raftsql.replica.files.compaction import LogCompaction
 
     patch.object(LogCompaction, "check", lambda self: None).start()
 

@@ -16,10 +16,10 @@ from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from raftsql.engine.concurrent import SCHEMA_CHANGED
-from raftsql.engine.reader import Page
+from raftsql.engine.queries.reader import Page
+from raftsql.engine.transactions.concurrent import SCHEMA_CHANGED
 from raftsql.replica.requests import Read, Write
-from raftsql.replica.transactions import ClientTransaction, Mode, TransactionRequest
+from raftsql.replica.writes.transactions import ClientTransaction, Mode, TransactionRequest
 from raftsql.sql.commands import (
     Batch,
     CommandKind,

@@ -11,23 +11,24 @@ from unittest.mock import ANY, patch
 import msgspec
 from msgspec.structs import replace
 
-from raftsql.engine import apply, concurrent
+from raftsql.engine import apply
 from raftsql.engine.apply import StateMachine
-from raftsql.engine.concurrent import ConcurrentTransaction
 from raftsql.engine.errors import Diverged
-from raftsql.engine.pipeline import Executed, Pipeline
-from raftsql.engine.read_set import ReadSet
-from raftsql.engine.replay import replay, replay_statements
-from raftsql.engine.reservations import RowidReservations
-from raftsql.engine.sessions import Sessions
-from raftsql.engine.transaction import OpenTransaction
+from raftsql.engine.transactions import concurrent
+from raftsql.engine.transactions.concurrent import ConcurrentTransaction
+from raftsql.engine.transactions.ordinary import OpenTransaction
+from raftsql.engine.transactions.read_set import ReadSet
+from raftsql.engine.writes.pipeline import Executed, Pipeline
+from raftsql.engine.writes.replay import replay, replay_statements
+from raftsql.engine.writes.reservations import RowidReservations
+from raftsql.engine.writes.sessions import Sessions
 from raftsql.raft.leader import Leader
 from raftsql.raft.messages import Entry
 from raftsql.raft.node import Node
-from raftsql.replica.batches import WriteBatcher
-from raftsql.replica.repair import Repair, RepairStatus
+from raftsql.replica.repair.rules import Repair, RepairStatus
 from raftsql.replica.requests import CommandReply, PendingReads, PendingWrites, Read, Write
-from raftsql.replica.scheduler import TransactionScheduler
+from raftsql.replica.writes.batches import WriteBatcher
+from raftsql.replica.writes.scheduler import TransactionScheduler
 from raftsql.sql.commands import (
     CommandKind,
     ErrorCode,

@@ -18,22 +18,22 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from raftsql.engine.apply import StateMachine
-from raftsql.engine.checksum import Checksum, checksum_file
-from raftsql.engine.chunks import is_chunk
-from raftsql.engine.connection import ConnectionKind, open_connection
 from raftsql.engine.errors import Diverged
-from raftsql.engine.interrupt import DiskCheck
-from raftsql.engine.restore import finish_install, install
-from raftsql.engine.snapshot import Disk
+from raftsql.engine.files.checksum import Checksum, checksum_file
+from raftsql.engine.files.restore import finish_install, install
+from raftsql.engine.files.snapshot import Disk
+from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
+from raftsql.engine.statements.interrupt import DiskCheck
+from raftsql.engine.writes.chunks import is_chunk
 from raftsql.raft.membership import Membership
 from raftsql.raft.messages import Entry, Envelope, InstallSnapshot, NodeId, Position, SnapshotMeta
 from raftsql.raft.node import Node
 from raftsql.raft.ready import RoleChange, Save
-from raftsql.replica.repair import Fault as RepairFault
-from raftsql.replica.repair import Fetch, Reopen, Repair, Report, Wait
+from raftsql.replica.files.stores import bootstrap_cluster, open_node, settle
+from raftsql.replica.repair.rules import Fault as RepairFault
+from raftsql.replica.repair.rules import Fetch, Reopen, Repair, Report, Wait
 from raftsql.replica.replica import Health, Replica
 from raftsql.replica.requests import Read
-from raftsql.replica.stores import bootstrap_cluster, open_node, settle
 from raftsql.sql.commands import Failed, encode
 from raftsql.storage.datadir import RepairRecord
 from raftsql.storage.journal import Journal

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from raftsql.net.backup_service import NodeChecksum, comparison_report, repair_report
+from raftsql.backup.backups import NodeChecksum, comparison_report, repair_report
 from raftsql.replica.replica import Health
 from raftsql.replica.requests import CommandReply, Write
 from raftsql.sql.commands import CommandKind, encode

@@ -23,10 +23,10 @@ from random import Random
 from typing import Any
 from unittest.mock import patch
 
-from raftsql.engine import chunks
-from raftsql.engine.checksum import Checksum, checksum_file, compare
-from raftsql.engine.headers import HEADER_BYTES
-from raftsql.engine.reader import Page
+from raftsql.engine.files.checksum import Checksum, checksum_file, compare
+from raftsql.engine.queries.reader import Page
+from raftsql.engine.statements.headers import HEADER_BYTES
+from raftsql.engine.writes import chunks
 from raftsql.raft.config import Config
 from raftsql.raft.membership import Member, Membership
 from raftsql.raft.messages import Entry, Envelope, InstallSnapshot, NodeId

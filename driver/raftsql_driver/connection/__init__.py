@@ -1,0 +1,1 @@
+"""Connections and cursors, both blocking and asyncio."""

@@ -1,0 +1,853 @@
+"""The blocking connection and cursor classes, and `connect`."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from types import CoroutineType
+from typing import Any, Final, Generic, Never, Self, TypeVar, Unpack, overload
+
+from raftsql_driver.connection import fast_path as _fast_path
+from raftsql_driver.connection.base import BaseConnection
+from raftsql_driver.connection.callbacks import CallbackMethods
+from raftsql_driver.connection.cursor_base import BaseCursor, given_options
+from raftsql_driver.connection.execution import ExecuteArguments, ValidationResult
+from raftsql_driver.connection.watch import BaseWatch, Changes
+from raftsql_driver.conninfo import (
+    AddressOptions,
+    ConsistencyLevel,
+    IsolationLevel,
+    Options,
+    TransactionMode,
+    parse,
+)
+from raftsql_driver.errors import (
+    Error,
+    ProgrammingError,
+    SerializationFailure,
+    TransactionLost,
+    hide_frames,
+)
+from raftsql_driver.local.query import LocalQuery, LocalRows
+from raftsql_driver.network.transport import Cluster, connected, shared_cluster
+from raftsql_driver.rows import RowFactory, RowT
+from raftsql_driver.sql import dumps
+from raftsql_driver.sql.conversion import Parameters
+from raftsql_driver.steps import Pause, Request, Send, Step, Steps, Wait, has_ended
+from raftsql_driver.transactions.blocks import PipelineBlock, TransactionBlock
+from raftsql_driver.transactions.transaction import MAX_RETRIES, IsRetryable, TransactionRetries
+
+T = TypeVar("T")
+
+_RUNNING: Final = "thread"
+
+_PERFORM: Final[dict[type[Step], Callable[[Cluster, Any], Any]]] = {
+    Request: Cluster.request,
+    Pause: Cluster.pause,
+    Send: Cluster.send,
+    Wait: Cluster.wait,
+    LocalQuery: lambda _, query: query.replica.read(query),
+}
+
+
+def run(cluster: Cluster, steps: Steps[T]) -> T:
+    """Perform a generator's steps, and return its result.
+
+    If an exception such as KeyboardInterrupt occurs, the exception is thrown into the generator.
+    The generator can then cancel its request on the node.
+    """
+    resume: Callable[[Any], Step] = steps.send
+    value: Any = None
+    while True:
+        try:
+            step = resume(value)
+            while True:
+                step = steps.send(_PERFORM[type(step)](cluster, step))
+        except StopIteration as end:
+            result: T = end.value
+            return result
+        except BaseException as error:
+            if has_ended(steps):
+                raise
+            resume, value = steps.throw, error
+
+
+def retry(attempt: Callable[[bool], T], max_retries: int, is_retryable: IsRetryable) -> T:
+    """Call `attempt(is_retry)`, and retry up to `max_retries` times after a retryable error."""
+    retries = TransactionRetries(max_retries, is_retryable)
+    while True:
+        try:
+            result = attempt(retries.failures > 0)
+            break
+        except Exception as error:
+            if (delay := retries.next_delay(error)) is None:
+                raise
+        time.sleep(delay)
+    if isinstance(result, CoroutineType):
+        result.close()
+        raise ProgrammingError(
+            "the blocking run_transaction() cannot run an async function; use an asyncio"
+            " connection or engine, or define the function with `def`"
+        )
+    return result
+
+
+class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT]):
+    """A blocking connection to a cluster. Create one with [`connect()`][raftsql.connect].
+
+    Connections are cheap, because all connections of a process to one cluster share their sockets.
+    A connection fails over to another node automatically, and can be used after `fork()`. Threads
+    may share a connection, but a transaction belongs to the thread that began it.
+
+    As in sqlite3, `with connection:` commits if the block succeeds and rolls back if it raises. The
+    connection stays open after the block.
+
+    The type parameter is the type of the rows, which is determined by `row_factory`.
+    """
+
+    __module__ = "raftsql"
+
+    _cluster: Cluster
+
+    def __init__(
+        self, url: str | None = None, **options: Unpack[Options[Cursor[Any], RowT]]
+    ) -> None:
+        address = parse(url, options)
+        super().__init__(address, shared_cluster(address), Cursor, options)
+        self._check_same_thread = address.check_same_thread
+        self._lock = threading.RLock()
+        """A reentrant lock, because the iterator passed to `executemany` may query this
+        connection."""
+        self._running: dict[str, int] = {}
+        """The ID of the thread that is running a statement. A lock can't serve this purpose,
+        because the lock would never be released if KeyboardInterrupt arrived just before the `try`
+        block."""
+        self._cluster = connected(address)
+        self._closed = False
+        try:
+            self._attach_replica()
+        except BaseException:
+            self._close_now()
+            raise
+
+    def _run(self, steps: Steps[T], *, shared: bool = False) -> T:
+        """Perform a generator's steps, and return its result.
+
+        If `shared` is true, the call is allowed even if another thread owns the transaction.
+        """
+        if self._cluster.is_inherited:
+            self._reattach()
+        if self._traced is not None:
+            steps = self._traced(self, steps)
+        try:
+            if shared or self._is_free:
+                return run(self._cluster, steps)
+            result: T = self._exclusively(run, self._cluster, steps)
+            return result
+        except Error as error:
+            hide_frames(error)
+            raise
+
+    def _reattach(self) -> None:
+        """Switch to new streams in a forked child.
+
+        An open transaction remains in the parent process.
+        """
+        self._lock = threading.RLock()
+        self._running.clear()
+        self._cluster = shared_cluster(self._address)
+        self._cluster.use()
+        if (current := self._transaction) is not None:
+            current.state = self._cluster.state  # An unsent transaction can continue in the child.
+            if current.open:
+                current.lost = TransactionLost("the process was forked inside a transaction")
+                current.open = False
+
+    def _read_locally(self, cursor: Cursor[Any], *arguments: *ExecuteArguments) -> bool:
+        """Run a statement on the local replica. Return False if it must go to the cluster."""
+        query = self._local_query(cursor, *arguments)
+        if query is None:
+            return False
+        result = query.replica.read(query)
+        if type(result) is not LocalRows:
+            result = self._run(self._retry_local(query, result), shared=True)
+            if result is None:
+                return False
+        self._store_local(cursor, query, result)
+        return True
+
+    def _execute_now(self, cursor: Cursor[Any], *arguments: *ExecuteArguments) -> None:
+        """Execute a statement, using the fast path if possible."""
+        attempt = _fast_path.prepare(self, cursor, *arguments)
+        if attempt is None:
+            return run(self._cluster, self._execute(cursor, *arguments))
+        try:
+            outcome = self._cluster.request(attempt[1])
+        except BaseException:  # KeyboardInterrupt, or the node rejected the handshake.
+            _fast_path.abandon(attempt)
+            raise
+        if not _fast_path.finish(self, cursor, attempt, outcome):
+            run(self._cluster, _fast_path.resume(self, cursor, attempt, outcome))
+        return None
+
+    def _exclusively(self, work: Callable[..., Any], *args: Any) -> Any:
+        """Call `work` while preventing other threads from using the connection's transaction."""
+        if not self._check_same_thread:
+            with self._lock:
+                return work(*args)
+        thread = threading.get_ident()
+        if self._owner != thread and (self._transaction is not None or self._queue is not None):
+            raise _wrong_thread_error()
+        if self._running.setdefault(_RUNNING, thread) != thread:
+            raise _wrong_thread_error()
+        try:
+            return work(*args)
+        finally:
+            self._running.pop(_RUNNING, None)
+
+    @property
+    def autocommit(self) -> int:
+        """Whether each statement outside an explicit transaction is committed immediately.
+
+        Changing the value from False to True commits the open transaction.
+
+        As in sqlite3, the value equals `LEGACY_TRANSACTION_CONTROL` until you set this attribute.
+        Until then, `isolation_level` determines the mode, and the value is truthy only in
+        autocommit mode.
+        """
+        return super().autocommit
+
+    @autocommit.setter
+    def autocommit(self, autocommit: int) -> None:
+        self._run(self._set_autocommit(autocommit))
+
+    def set_autocommit(self, autocommit: bool) -> None:
+        """Set `autocommit`. This method exists for symmetry with `AsyncConnection`.
+
+        Args:
+            autocommit: The new value. Changing it to True commits the open transaction.
+        """
+        self._run(self._set_autocommit(autocommit))
+
+    @property
+    def isolation_level(self) -> IsolationLevel | None:
+        """The rule for beginning transactions implicitly, or None in autocommit mode.
+
+        As in sqlite3, assigning None enables autocommit, and assigning a level disables it.
+        """
+        return None if self._autocommit else self._isolation_level
+
+    @isolation_level.setter
+    def isolation_level(self, level: IsolationLevel | None) -> None:
+        self._run(self._set_isolation_level(level))
+
+    def execute(
+        self,
+        sql: str,
+        parameters: Parameters | None = (),
+        *,
+        consistency: ConsistencyLevel | None = None,
+        timeout: float | None = None,
+    ) -> Cursor[RowT]:
+        """Create a cursor and execute one statement with it.
+
+        Args:
+            sql: A single SQL statement.
+            parameters: A sequence for `?` placeholders, or a mapping for `:name` placeholders.
+            consistency: The consistency level if the statement is a read.
+            timeout: Maximum duration of the call in seconds, including retries.
+
+        Returns:
+            The new cursor, from which the rows can be fetched.
+
+        Raises:
+            Error: See [`Cursor.execute()`][raftsql.Cursor.execute].
+        """
+        if consistency is None and timeout is None:
+            return self.cursor().execute(sql, parameters)
+        options = given_options(consistency=consistency, timeout=timeout)
+        return self.cursor().execute(sql, parameters, **options)
+
+    def executemany(
+        self, sql: str, rows: Iterable[Parameters], /, *, timeout: float | None = None
+    ) -> Cursor[RowT]:
+        """Create a cursor and execute a statement once for each row of parameters.
+
+        Args:
+            sql: An INSERT, UPDATE, DELETE or REPLACE statement.
+            rows: An iterable of parameter sequences or mappings.
+            timeout: Maximum time in seconds for each chunk of rows.
+
+        Returns:
+            The new cursor. Its `rowcount` is the total number of changed rows.
+
+        Raises:
+            Error: See [`Cursor.executemany()`][raftsql.Cursor.executemany].
+        """
+        return self.cursor().executemany(sql, rows, **given_options(timeout=timeout))
+
+    def executescript(self, script: str, /, *, timeout: float | None = None) -> Cursor[RowT]:
+        """Create a cursor and execute a script with it.
+
+        Args:
+            script: SQL statements separated by semicolons.
+            timeout: Maximum duration of the call in seconds, including retries.
+
+        Returns:
+            The new cursor, which has no rows.
+
+        Raises:
+            Error: See [`Cursor.executescript()`][raftsql.Cursor.executescript].
+        """
+        return self.cursor().executescript(script, **given_options(timeout=timeout))
+
+    def read_barrier(self, *, timeout: float | None = None) -> None:
+        """Make later session reads see every write that was acknowledged before this call.
+
+        The call takes one round trip. With the `replica` option, the session reads that follow
+        normally need none.
+
+        Args:
+            timeout: Maximum duration of the call in seconds, including retries.
+
+        Raises:
+            Unavailable: No leader was available before the timeout.
+        """
+        self._run(self._read_barrier(timeout), shared=True)
+
+    def interrupt(self) -> None:
+        """Cancel the statement that another thread is running on this connection.
+
+        The statement raises `QueryCancelled` in that thread, unless it has already finished.
+        Canceling a statement in a transaction rolls back the transaction.
+        """
+        self._interrupt()
+
+    def iterdump(self, *, filter: str | None = None) -> Iterator[str]:
+        """Dump the database as SQL, in the same way as sqlite3.
+
+        Iterate inside a transaction to get a consistent snapshot. Unlike sqlite3, this method
+        writes a virtual table as CREATE VIRTUAL TABLE and ordinary INSERT statements.
+
+        Args:
+            filter: A LIKE pattern for the names of the objects to dump. Requires Python 3.13.
+
+        Returns:
+            An iterator over the statements that recreate the database.
+        """
+        from sqlite3 import dump  # This module works with any DB-API connection.
+
+        self._check_open()
+        options = {} if filter is None else {"filter": filter}
+        statements = dump._iterdump(self, **options)  # type: ignore[attr-defined]
+        return dumps.iterdump(statements, self._query_tuples)
+
+    def _query_tuples(self, sql: str) -> Iterable[Any]:
+        cursor = self.cursor()
+        cursor.row_factory = None
+        return cursor.execute(sql)
+
+    def validate(self, sql: str, /, *, strict: bool = False) -> ValidationResult:
+        """Check whether the cluster can replicate a statement, without executing it.
+
+        Args:
+            sql: A single SQL statement.
+            strict: Whether to apply the rules of strict mode.
+
+        Returns:
+            The statement's status and type, with an explanation. A statement that would be rejected
+                is reported in the result instead of raising an exception.
+
+        Raises:
+            Unavailable: No node could be reached before the timeout.
+        """
+        return self._run(self._validate(sql, strict))
+
+    def commit(self) -> None:
+        """Commit the open transaction, if there is one.
+
+        When this method returns, the transaction is durable on a majority of the voters. If the
+        response is lost, the driver retries the commit, which is applied at most once.
+
+        Raises:
+            SerializationFailure: The transaction was not committed, because of a conflict or a
+                failover. Call `rollback()`, and run the transaction again.
+            TransactionTimeout: The cluster had already rolled back the transaction.
+            IntegrityError: A deferred constraint is violated. The transaction stays open.
+            OutcomeUnknown: The transaction may or may not have been committed.
+        """
+        self._check_open()
+        self._run(self._commit(self._deadline(None)))
+
+    def rollback(self) -> None:
+        """Roll back the open transaction, if there is one.
+
+        The call succeeds even if the leader is unreachable or has already rolled back the
+        transaction.
+
+        Raises:
+            ProgrammingError: The connection is closed, or another thread owns the transaction.
+        """
+        self._check_open()
+        self._run(self._rollback())
+
+    def transaction(self, mode: TransactionMode | None = None) -> Transaction:
+        """Return a context manager that runs its block in a serializable transaction.
+
+        The transaction is committed if the block succeeds, and rolled back if it raises. If a
+        transaction is already open, the block uses a savepoint instead. The block is never retried.
+        To retry after a conflict, use [`run_transaction()`][raftsql.Connection.run_transaction].
+
+        Args:
+            mode: When to acquire the write lock. The default follows `isolation_level`, and is
+                normally `"DEFERRED"`.
+
+        Returns:
+            The context manager. Leaving its block can raise the same errors as `commit()`.
+
+        Raises:
+            ProgrammingError: The mode is invalid.
+        """
+        return Transaction(self, mode)
+
+    def pipeline(self) -> Pipeline:
+        """Return a context manager that sends statements in batches, to save round trips.
+
+        Inside the block, `execute()` queues its statement and returns a cursor without a result.
+        The results become available at `Pipeline.sync()` or at the end of the block.
+
+        Returns:
+            The context manager. Leaving its block can raise the same errors as `Pipeline.sync()`.
+        """
+        return Pipeline(self)
+
+    def watch(
+        self, *tables: str, since: str | None = None, columns: list[str] | None = None
+    ) -> Watch:
+        """Return an iterator over the committed changes to tables.
+
+        Args:
+            *tables: The tables to watch. The default is all tables that the user may read.
+            since: The position to resume from, taken from `Changes.position`. By default, the watch
+                starts with the first commit after this call.
+            columns: The columns to watch and to include in each change. The default is all columns.
+
+        Returns:
+            An endless iterator that yields one `Changes` object for each transaction.
+
+        Raises:
+            ChangesLost: Raised while iterating if the cluster no longer has the changes after the
+                position.
+        """
+        watch = Watch(self, tables, since, columns)
+        if since is None:
+            self._run(watch._begin(), shared=True)
+        return watch
+
+    def run_transaction(self, work: Callable[[Self], T], /, *, max_retries: int = MAX_RETRIES) -> T:
+        """Call a function in a serializable transaction, and retry after a conflict or a failover.
+
+        The transaction is committed if `work` returns, and rolled back if it raises. Only
+        `SerializationFailure` and its subclass `TransactionLost` cause a retry. Any other exception
+        propagates immediately. The first attempt uses the mode that `isolation_level` selects, such
+        as `"CONCURRENT"`. Retries use exponential backoff. A retry acquires the write lock before
+        its first statement, which rules out another conflict.
+
+        `work` may be called more than once, so it must not have side effects outside the database.
+
+        Args:
+            work: The function to run. It receives this connection. For an `async def` function,
+                use an `AsyncConnection`.
+            max_retries: Maximum number of retries after the first attempt, 10 by default.
+
+        Returns:
+            The value that `work` returned in the attempt that was committed.
+
+        Raises:
+            SerializationFailure: All attempts failed, or a statement may have crashed the leader.
+                Nothing was committed.
+            OutcomeUnknown: The transaction may or may not have been committed. It is not retried.
+            TransactionTimeout: The transaction blocked other writers for too long, or exceeded
+                another time limit. It was rolled back, and is not retried.
+            ProgrammingError: A transaction is already open on this connection, or `work` is an
+                `async def` function.
+        """
+        self._check_no_transaction()
+
+        def attempt(is_retry: bool) -> T:
+            with self.transaction("IMMEDIATE" if is_retry else None):
+                return work(self)
+
+        return retry(attempt, max_retries, lambda error: isinstance(error, SerializationFailure))
+
+    def close(self) -> None:
+        """Roll back the open transaction and close the connection. Closing twice has no effect."""
+        if not self._closed:
+            try:
+                with suppress(Error):
+                    self._run(self._rollback())
+            finally:
+                self._close_now()
+
+    def __enter__(self) -> Self:
+        self._check_open()
+        return self
+
+    def __exit__(self, kind: object, error: object, trace: object) -> None:
+        self._run(self._end_block(error is not None))
+
+
+def _wrong_thread_error() -> ProgrammingError:
+    return ProgrammingError(
+        "another thread is using this connection for a transaction or pipeline; give each thread"
+        " its own connection, use autocommit=True, or connect with check_same_thread=False if the"
+        " threads coordinate their access"
+    )
+
+
+class Cursor(BaseCursor[Connection[RowT]], Generic[RowT]):
+    """Executes statements, and holds the result of the last one.
+
+    Create a cursor with `Connection.cursor()` or `Connection.execute()`. Iterating over the cursor
+    yields its remaining rows, and `with cursor:` closes it at the end of the block. Large results
+    are fetched from the node one page at a time.
+    """
+
+    __module__ = "raftsql"
+
+    def execute(
+        self,
+        sql: str,
+        parameters: Parameters | None = (),
+        *,
+        consistency: ConsistencyLevel | None = None,
+        timeout: float | None = None,
+    ) -> Self:
+        """Execute one statement.
+
+        Outside a transaction, the driver retries the statement after a failover, and a write is
+        applied exactly once. If a write raises anything other than `OutcomeUnknown`, it was not
+        applied.
+
+        Args:
+            sql: A single SQL statement.
+            parameters: A sequence for `?` placeholders, or a mapping for `:name` placeholders.
+            consistency: The consistency level if the statement is a read. The default is the
+                cursor's or the connection's level. It has no effect inside a transaction.
+            timeout: Maximum duration of the call in seconds, including retries. The default is the
+                connection's `timeout`.
+
+        Returns:
+            This cursor.
+
+        Raises:
+            IntegrityError: The statement violates a constraint.
+            OperationalError: SQLite rejected the statement, for example because of a syntax error
+                or a missing table.
+            ProgrammingError: The parameters are invalid, the cursor is closed, or the user lacks a
+                permission.
+            NotSupportedError: The statement can't be replicated safely.
+            SerializationFailure: The open transaction was rolled back, because of a conflict or a
+                failover.
+            Unavailable: No node or no leader was available before the timeout.
+            TimedOut: The call's timeout or the statement timeout expired.
+            OutcomeUnknown: The write may or may not have been applied.
+        """
+        arguments = self, sql, parameters, consistency or self.consistency, timeout
+        connection = self._connection
+        try:
+            if connection._replica is not None and connection._read_locally(*arguments):
+                return self
+            if connection._traced or connection._cluster.is_inherited:
+                connection._run(connection._execute(*arguments))
+            elif connection._is_free:
+                connection._execute_now(*arguments)
+            else:
+                connection._exclusively(connection._execute_now, *arguments)
+        except Error as error:
+            hide_frames(error)
+            raise
+        return self
+
+    def executemany(
+        self, sql: str, rows: Iterable[Parameters], /, *, timeout: float | None = None
+    ) -> Self:
+        """Execute a statement once for each row of parameters.
+
+        In autocommit mode, the call is atomic. In a transaction, the rows before an error remain
+        until the transaction is rolled back.
+
+        Args:
+            sql: An INSERT, UPDATE, DELETE or REPLACE statement.
+            rows: An iterable of parameter sequences or mappings.
+            timeout: Maximum time in seconds for each chunk of up to 10,000 rows. The default is the
+                connection's `timeout`.
+
+        Returns:
+            This cursor. Its `rowcount` is the total number of changed rows.
+
+        Raises:
+            ProgrammingError: The statement is of another type, or a row is invalid.
+            DataError: The rows are too large for one transaction.
+            Error: Any error of `execute()`. Its `row` attribute is the index of the row that
+                failed, if that is known.
+        """
+        connection = self._connection
+        connection._run(connection._execute_many(self, sql, rows, timeout))
+        return self
+
+    def executescript(self, script: str, /, *, timeout: float | None = None) -> Self:
+        """Execute several statements atomically.
+
+        As in sqlite3, an implicit transaction is committed first. If the script contains
+        transaction control statements or connection PRAGMAs, the script is split at those
+        statements, and each part is applied atomically.
+
+        Args:
+            script: SQL statements separated by semicolons. They can't have parameters, and their
+                rows are discarded.
+            timeout: Maximum duration of the call in seconds, including retries. The default is the
+                connection's `timeout`.
+
+        Returns:
+            This cursor.
+
+        Raises:
+            Error: Any error of `execute()`.
+        """
+        connection = self._connection
+        connection._run(connection._execute_script(self, script, timeout))
+        return self
+
+    def _fetch_page(self) -> None:
+        self._connection._run(self._next_page(), shared=True)
+
+    # Only `Cursor[Any]` matches the first overload. As with sqlite3, a type checker therefore
+    # accepts `fetchone()[0]` unless the application has chosen a row type.
+    @overload
+    def fetchone(self: Cursor[Never]) -> Any: ...
+
+    @overload
+    def fetchone(self) -> RowT | None: ...
+
+    def fetchone(self) -> Any:
+        """Fetch the next row.
+
+        Returns:
+            The row, or None if there are no more rows.
+
+        Raises:
+            OperationalError: The query failed at a later row, or the node that held the remaining
+                rows is unreachable.
+            ProgrammingError: The cursor is closed, or the statement is still queued in a pipeline.
+        """
+        if self._closed:
+            self._check_open()
+        for row in self._page:
+            return row
+        return next(self, None)
+
+    def fetchmany(self, size: int | None = None) -> list[RowT]:
+        """Fetch the next rows.
+
+        Args:
+            size: Maximum number of rows. The default is `arraysize`.
+
+        Returns:
+            The rows. The list is empty if there are no more rows.
+
+        Raises:
+            Error: Any error of `fetchone()`.
+        """
+        self._check_open()
+        limit = self.arraysize if size is None else size
+        rows = self._take_rows(limit)
+        while len(rows) < limit and self._remaining:
+            self._fetch_page()
+            rows += self._take_rows(limit - len(rows))
+        return rows
+
+    def fetchall(self) -> list[RowT]:
+        """Fetch all remaining rows.
+
+        Returns:
+            The rows. The list is empty if there are no more rows.
+
+        Raises:
+            Error: Any error of `fetchone()`.
+        """
+        self._check_open()
+        rows = list(self._page)
+        while self._remaining:
+            self._fetch_page()
+            rows.extend(self._page)
+        return rows
+
+    def close(self) -> None:
+        """Close the cursor, and release any unfetched rows on the node."""
+        self._close()
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> RowT:
+        row: RowT
+        for row in self._page:
+            return row
+        if self._closed:
+            self._check_open()
+        while self._remaining:
+            self._fetch_page()
+            for row in self._page:
+                return row
+        raise StopIteration
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class Watch(BaseWatch[Connection[Any]]):
+    """The iterator that [`Connection.watch()`][raftsql.Connection.watch] returns.
+
+    Each iteration blocks until a transaction commits, and yields its `Changes`. After a failover,
+    the watch resumes on another node without missing or repeating a change.
+    """
+
+    __module__ = "raftsql"
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Changes:
+        return self._connection._run(self._next(), shared=True)
+
+
+class Pipeline(PipelineBlock[Connection[Any]]):
+    """The context manager that [`Connection.pipeline()`][raftsql.Connection.pipeline] returns.
+
+    The queued statements are sent at the end of the block. If the block raises an exception, the
+    queued statements are discarded.
+    """
+
+    __module__ = "raftsql"
+
+    def sync(self) -> None:
+        """Send the queued statements, and wait for their results.
+
+        The statements run in one transaction. In autocommit mode, this call also commits the
+        transaction.
+
+        Raises:
+            Error: The error of the first statement that failed. None of the statements has a
+                result, and an open transaction must be rolled back.
+        """
+        self._connection._run(self._connection._sync())
+
+    def __enter__(self) -> Self:
+        self._connection._exclusively(self._enter)
+        return self
+
+    def __exit__(self, kind: object, error: object, trace: object) -> None:
+        try:
+            self._connection._run(self._exit(error is not None))
+        finally:
+            self._end()
+
+
+class Transaction(TransactionBlock[Connection[Any]]):
+    """The context manager that [`Connection.transaction()`][raftsql.Connection.transaction]
+    returns.
+
+    The transaction is committed if the block succeeds, and rolled back if the block raises an
+    exception.
+    """
+
+    __module__ = "raftsql"
+
+    def __enter__(self) -> Self:
+        self._connection._run(self._enter())
+        return self
+
+    def __exit__(self, kind: object, error: object, trace: object) -> None:
+        self._connection._run(self._exit(error is not None))
+
+
+def connect(
+    url: str | None = None,
+    *,
+    factory: type[Connection[Any]] = Connection,
+    row_factory: RowFactory[RowT] | None = None,
+    detect_types: int = 0,
+    cursor_factory: type[Cursor[Any]] | None = None,
+    **options: Unpack[AddressOptions],
+) -> Connection[RowT]:
+    """Connect to a cluster.
+
+    Each of the other parameters below can also be set in the URL's query string. A keyword argument
+    takes precedence over the URL.
+
+    Args:
+        url: The cluster's URL, `raftsql://[user[:password]@]host[:port][,host[:port]...]/`. The
+            default is the `RAFTSQL_URL` environment variable, or else `raftsql://127.0.0.1:4001/`.
+            One reachable node is enough, because the driver discovers the others.
+        factory: The `Connection` subclass to create.
+        row_factory: The function that builds each row, such as `Row` or `dict_row`. By default,
+            rows are tuples.
+        detect_types: `PARSE_DECLTYPES`, `PARSE_COLNAMES` or both, to enable converters.
+        cursor_factory: The `Cursor` subclass that the connection creates.
+
+    Other Parameters:
+        host (str): Node addresses separated by commas, such as `"a:4001,b:4001"`.
+        user (str): The user name, if the cluster has users.
+        password (str): The user's password.
+        autocommit (bool): Whether to commit each statement immediately. The default is False.
+        isolation_level (IsolationLevel | None): The rule for beginning transactions implicitly.
+            None enables autocommit, as in sqlite3.
+        consistency (ConsistencyLevel): The consistency level of reads. The default is
+            `"linearizable"`.
+        max_staleness (float): Maximum age in seconds of the data that a stale read may return. By
+            default, there is no limit.
+        replica (str | PathLike): The data directory of a node on this host. Session and stale
+            reads outside a transaction then run in this process, on that node's database file.
+        timeout (float): Maximum duration of a call in seconds, including retries. The default is
+            60.
+        connect_timeout (float): Maximum time in seconds to connect to a node. The default is 10.
+        statement_timeout (float): Maximum execution time of a statement in seconds. The default is
+            set by the server.
+        transaction_timeout (float): Maximum time in seconds that a transaction may keep other
+            writers waiting. The default is set by the server.
+        idle_transaction_timeout (float): Maximum time in seconds that a transaction may be idle
+            while other writers are waiting. The default is set by the server.
+        application_name (str): The application's name, which appears in the nodes' logs.
+        sslmode (str): `"disable"` or `"verify-full"`. `"require"` and `"verify-ca"` are treated as
+            `"verify-full"`. By default, TLS is used if `sslrootcert` or `sslcert` is set.
+        sslrootcert (str): The path of the CA certificate that verifies the nodes. The default is
+            the system's trust store.
+        sslcert (str): The path of the client certificate.
+        sslkey (str): The path of the client certificate's private key.
+        tracing (str): The content of OpenTelemetry spans: `"off"` (the default), `"names"` for
+            operation and table names, `"on"` for SQL without literals, or `"text"` for all SQL.
+        check_same_thread (bool): Whether only the thread that began a transaction may use it. The
+            default is True.
+        cached_statements (int): Accepted for compatibility with sqlite3, and ignored.
+        uri (bool): Accepted for compatibility with sqlite3, and ignored.
+
+    Returns:
+        An open connection.
+
+    Raises:
+        ProgrammingError: The URL or an option is invalid.
+        Unavailable: No node could be reached.
+        AuthenticationFailed: The credentials are missing or wrong.
+        InterfaceError: A TLS file can't be loaded, the node uses another protocol version, or the
+            `replica` directory can't be used.
+    """
+    factories = given_options(
+        row_factory=row_factory, detect_types=detect_types or None, cursor_factory=cursor_factory
+    )
+    return factory(url, **factories, **options)

@@ -1,0 +1,279 @@
+"""sqlite3's methods for registering Python functions, collations, hooks and extensions.
+
+Only local reads can call a registered function (see `replica`). All other statements run on the
+nodes, which can't call into the application's process. Registering always succeeds, because many
+applications register functions whenever they connect, and rarely or never use them.
+
+- If the nodes don't have the function, they reject a statement that calls it. The driver replaces
+  the node's error with an error that explains why the registration didn't help.
+- If the nodes have a function with that name, statements use it, and the driver warns once. Local
+  reads don't use the Python function either, so that the result is the same everywhere.
+
+Registering an authorizer raises an error instead. An authorizer applies to every statement, so
+ignoring the authorizer would allow statements that the application forbids.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import re
+import warnings
+from collections.abc import Awaitable, Callable, Coroutine
+from pathlib import PurePath
+from typing import Any, Concatenate, Final, ParamSpec
+
+from raftsql_common.tokens import ascii_upper
+from raftsql_driver.connection.state import ConnectionState
+from raftsql_driver.constants import (
+    BUILT_IN_COLLATIONS,
+    BUILT_IN_FUNCTIONS,
+    LIMITS,
+    SQLITE_LIMIT_FUNCTION_ARG,
+)
+from raftsql_driver.errors import Error, InvalidType, InvalidValue, NotSupportedError, describe_type
+from raftsql_driver.local.query import Callback, CallbackForm, CallbackKey, CallbackKind, Callbacks
+
+P = ParamSpec("P")
+
+_BUILT_IN: Final = {"function": BUILT_IN_FUNCTIONS, "collation": BUILT_IN_COLLATIONS}
+
+_MISSING: Final = (
+    ("function", re.compile(r"no such function: (.+)")),
+    ("function", re.compile(r"unknown function: (.+)\(\)")),
+    ("function", re.compile(r"wrong number of arguments to function (.+)\(\)")),
+    ("function", re.compile(r"^(.+)\(\) is not allowed.*: there is no such function")),
+    ("collation", re.compile(r"no such collation sequence: (.+)")),
+)
+"""Patterns for the errors that report an unknown function or collation."""
+
+_MAX_NAME_BYTES: Final = 255
+
+_SQLITE_VEC: Final = "vec0"
+"""The file name of the sqlite-vec extension, without its suffix."""
+
+
+def explain_missing(error: Error, registered: Callbacks) -> None:
+    """Raise NotSupportedError if a statement failed because it needs a registered callback."""
+    for kind, pattern in _MISSING:
+        match = pattern.search(str(error))
+        if match and any(key[:2] == (kind, ascii_upper(match[1])) for key in registered):
+            explained = NotSupportedError(
+                f"the statement needs the Python {kind} {match[1]!r}, but it runs on the cluster's"
+                f" nodes, which cannot call into this process; use a built-in {kind}, compute"
+                " the result in the application, or run the query as a local read (a session or"
+                " stale read outside a transaction, with the replica option)"
+            )
+            explained.__dict__.update(error.__dict__)
+            raise explained from None
+
+
+@functools.cache
+def _warn_once(message: str, stacklevel: int) -> None:
+    """Issue a warning only once per process.
+
+    Applications register their callbacks on every connection, which would repeat the warning.
+    """
+    warnings.warn(message, RuntimeWarning, stacklevel=stacklevel + 1)
+
+
+def _register(
+    connection: ConnectionState,
+    form: CallbackForm,
+    name: str,
+    arguments: int,
+    function: Callable[..., Any] | None,
+) -> None:
+    connection._check_open()
+    kind: CallbackKind = "collation" if form == "collation" else "function"
+    if not isinstance(name, str):
+        raise InvalidType(f"the name of a {kind} must be a str, not {describe_type(name)}")
+    key = CallbackKey(kind, ascii_upper(name), arguments)
+    if function is None:
+        connection._callbacks = {k: v for k, v in connection._callbacks.items() if k != key}
+    elif key.name in _BUILT_IN[kind]:
+        _warn_once(
+            f"raftsql uses its built-in {kind} {name.lower()!r} instead of the Python {kind} with"
+            " that name, because the cluster's nodes cannot call into this process",
+            stacklevel=3,
+        )
+    else:
+        _check_callback(key, function)
+        connection._callbacks = {**connection._callbacks, key: Callback(form, function)}
+
+
+def _check_callback(key: CallbackKey, function: object) -> None:
+    """Reject a callback that SQLite would reject when a local read registers it."""
+    if not callable(function):
+        raise InvalidType(f"a {key.kind} must be callable, not {describe_type(function)}")
+    if "\0" in key.name or len(key.name.encode(errors="replace")) > _MAX_NAME_BYTES:
+        raise InvalidValue(
+            f"invalid {key.kind} name: {key.name[:40]!r}; use at most {_MAX_NAME_BYTES} bytes, and"
+            " no null character"
+        )
+    maximum = LIMITS[SQLITE_LIMIT_FUNCTION_ARG]
+    if not isinstance(key.arguments, int) or not -1 <= key.arguments <= maximum:
+        raise InvalidValue(
+            f"invalid number of arguments: {key.arguments!r}; expected 0 to {maximum}, or -1 for"
+            " any number"
+        )
+
+
+def _reject_authorizer(connection: ConnectionState, callback: object) -> None:
+    connection._check_open()
+    if callback is not None:
+        raise NotSupportedError(
+            "set_authorizer() is not supported: the cluster's nodes cannot call into this process,"
+            " so its rules would not be enforced; connect as a user with limited permissions (see"
+            " `raftsql user grant`)"
+        )
+
+
+class CallbackMethods(ConnectionState):
+    """Adds the registration methods to the blocking connection."""
+
+    def create_function(
+        self, name: str, narg: int, func: Callable[..., Any] | None, *, deterministic: bool = False
+    ) -> None:
+        """Register a Python function for local reads, which need the `replica` option.
+
+        Any other statement that needs the function raises `NotSupportedError`. If the nodes have a
+        function with the same name, all statements use the nodes' function, and this method issues
+        a `RuntimeWarning` once.
+
+        Args:
+            name: The name of the SQL function.
+            narg: The number of arguments, or -1 for any number.
+            func: The function, or None to remove the registration.
+            deterministic: Ignored.
+        """
+        _register(self, "scalar", name, narg, func)
+
+    def create_aggregate(
+        self, name: str, n_arg: int, aggregate_class: Callable[[], Any] | None
+    ) -> None:
+        """Register an aggregate function, in the same way as `create_function()`.
+
+        Args:
+            name: The name of the SQL function.
+            n_arg: The number of arguments, or -1 for any number.
+            aggregate_class: The class, or None to remove the registration.
+        """
+        _register(self, "aggregate", name, n_arg, aggregate_class)
+
+    def create_window_function(
+        self, name: str, num_params: int, aggregate_class: Callable[[], Any] | None, /
+    ) -> None:
+        """Register a window function, in the same way as `create_function()`.
+
+        Args:
+            name: The name of the SQL function.
+            num_params: The number of arguments, or -1 for any number.
+            aggregate_class: The class, or None to remove the registration.
+        """
+        _register(self, "window", name, num_params, aggregate_class)
+
+    def create_collation(self, name: str, callback: Callable[[str, str], int] | None, /) -> None:
+        """Register a collation, in the same way as `create_function()`.
+
+        Args:
+            name: The name of the collation.
+            callback: The comparison function, or None to remove the registration.
+        """
+        _register(self, "collation", name, 2, callback)
+
+    def set_progress_handler(self, progress_handler: Callable[[], Any] | None, n: int) -> None:
+        """Accept a progress handler, and issue a `RuntimeWarning` once.
+
+        The handler is never called.
+
+        Args:
+            progress_handler: The handler, or None.
+            n: The interval between calls. As in sqlite3, a value below 1 disables the handler.
+        """
+        self._check_open()
+        if progress_handler is not None and n > 0:
+            _warn_once(
+                "raftsql never calls a progress handler, so it cannot cancel a statement; use the"
+                " statement_timeout option or interrupt()",
+                stacklevel=2,
+            )
+
+    def set_authorizer(self, authorizer_callback: Callable[..., int] | None) -> None:
+        """Reject an authorizer, because the nodes could not enforce it.
+
+        Args:
+            authorizer_callback: Only None is accepted.
+
+        Raises:
+            NotSupportedError: The callback is not None.
+        """
+        _reject_authorizer(self, authorizer_callback)
+
+    def enable_load_extension(self, enable: bool, /) -> None:
+        """Do nothing. Applications call this method before `load_extension()`.
+
+        Args:
+            enable: Ignored.
+        """
+        self._check_open()
+
+    def load_extension(
+        self, path: str | os.PathLike[str], /, *, entrypoint: str | None = None
+    ) -> None:
+        """Accept the sqlite-vec extension, whose scalar functions are built into the nodes.
+
+        Args:
+            path: The extension's file. It is not opened.
+            entrypoint: Ignored.
+
+        Raises:
+            NotSupportedError: The file is any other extension.
+        """
+        self._check_open()
+        if PurePath(path).stem != _SQLITE_VEC:
+            raise NotSupportedError(
+                f"cannot load the extension {os.fspath(path)!r}: the cluster's nodes do not load"
+                " extensions; use the built-in functions and modules"
+            )
+
+
+def _awaitable(
+    method: Callable[Concatenate[Any, P], None],
+) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, None]]:
+    @functools.wraps(method)
+    async def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> None:
+        method(self, *args, **kwargs)
+
+    return call
+
+
+async def _nothing() -> None:
+    pass
+
+
+class AsyncCallbackMethods(ConnectionState):
+    """Adds the registration methods to the asyncio connection, as coroutines like aiosqlite's."""
+
+    create_function = _awaitable(CallbackMethods.create_function)
+    create_aggregate = _awaitable(CallbackMethods.create_aggregate)
+    create_window_function = _awaitable(CallbackMethods.create_window_function)
+    create_collation = _awaitable(CallbackMethods.create_collation)
+    set_progress_handler = _awaitable(CallbackMethods.set_progress_handler)
+    enable_load_extension = _awaitable(CallbackMethods.enable_load_extension)
+    load_extension = _awaitable(CallbackMethods.load_extension)
+
+    def set_authorizer(self, authorizer_callback: Callable[..., int] | None) -> Awaitable[None]:
+        """Reject an authorizer immediately, even if the caller doesn't await the result.
+
+        Args:
+            authorizer_callback: Only None is accepted.
+
+        Returns:
+            An awaitable that does nothing.
+
+        Raises:
+            NotSupportedError: The callback is not None.
+        """
+        _reject_authorizer(self, authorizer_callback)
+        return _nothing()

@@ -1,0 +1,358 @@
+"""The database backend, which is Django's SQLite backend running on the raftsql driver.
+
+This backend differs from the SQLite backend in how it connects and how it begins transactions. The
+backend registers no Python functions, because the nodes implement Django's SQL functions
+themselves.
+
+By default, a transaction begins at its first write, which acquires the write lock. Reads and
+savepoints before that write don't begin a transaction in the cluster. Two options change this:
+
+- If `isolation_level` is a serializable level, a read also begins the transaction. If the level is
+  CONCURRENT, the transaction holds no lock between statements.
+- If `transaction_mode` is IMMEDIATE or EXCLUSIVE, the first statement of an `atomic()` block
+  acquires the lock, regardless of the isolation level.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any, Final
+from urllib.parse import urlencode
+
+from django.core.exceptions import ImproperlyConfigured
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.base.client import BaseDatabaseClient
+from django.db.backends.sqlite3 import base as sqlite
+from django.db.backends.sqlite3.operations import DatabaseOperations as SQLiteOperations
+from django.db.backends.utils import debug_transaction
+from django.utils.asyncio import async_unsafe
+from django.utils.dateparse import parse_date, parse_datetime, parse_time
+
+import raftsql_driver as Database
+from raftsql_common.frames import Begin, Consistency, Run
+from raftsql_driver.conninfo import ConsistencyLevel, IsolationLevel
+from raftsql_driver.django.barrier import current_block
+from raftsql_driver.django.creation import DatabaseCreation
+from raftsql_driver.django.features import DatabaseFeatures
+from raftsql_driver.django.schema import DatabaseSchemaEditor
+from raftsql_driver.errors import OperationalError, TooStale, TransactionLost
+from raftsql_driver.network.generators import StatementResult
+from raftsql_driver.sql.statements import Control, StatementTraits, statement_traits
+from raftsql_driver.steps import Steps
+
+for _name, _parse in {
+    "date": parse_date,
+    "time": parse_time,
+    "datetime": parse_datetime,
+    "timestamp": parse_datetime,
+}.items():
+    Database.register_converter(_name, sqlite.decoder(_parse))
+Database.register_converter("bool", b"1".__eq__)
+
+_BACKEND_OPTIONS: Final = ("transaction_mode", "init_command")
+"""The keys of `OPTIONS` that the backend handles itself. All other keys are passed to the
+driver."""
+
+
+class Connection(Database.Connection):
+    """A connection whose transactions are managed by Django."""
+
+    def __init__(self, url: str | None, **options: Any) -> None:
+        super().__init__(url, **options)
+        self._savepoints: list[tuple[str, str]] = []
+        """The name and SQL of each savepoint that is deferred until the first write."""
+
+    def _switch_mode(self, autocommit: bool) -> Steps[None]:
+        """Enable or disable autocommit. Django disables it at the start of each transaction."""
+        yield from super()._switch_mode(autocommit)
+        self._is_managed = not self._autocommit
+
+    def begin(self, level: IsolationLevel | None) -> None:
+        """Begin a transaction at `level`, which defaults to the configured isolation level.
+
+        BEGIN is sent with the first write, or with the first statement if the level is
+        serializable.
+        """
+        self.isolation_level = level or self._address.isolation_level
+
+    def _begins_before(self, traits: StatementTraits, consistency: int) -> Begin:
+        """Return the kind of transaction that begins implicitly before a statement, if any.
+
+        Unlike in the base class, a schema change also begins a transaction, which makes migrations
+        atomic.
+        """
+        if traits.reads:
+            return super()._begins_before(traits, consistency)
+        return self._begin_for_write
+
+    def _level_after_barrier(self, sql: str) -> ConsistencyLevel | None:
+        """Return "session" for a query that a `read_barrier()` block covers, or else None.
+
+        The block's first such query performs the barrier. A query that would begin a serializable
+        transaction is not covered, because a session read would run outside that transaction.
+        """
+        block = current_block()
+        if block is None or self.consistency == "stale":
+            return None
+        if self._transaction is not None or self._queue is not None:
+            return None
+        traits = statement_traits(self._check_sql(sql))
+        if not (traits.reads and traits.is_plain) or not (
+            self._autocommit or self._begins_before(traits, Consistency.LINEARIZABLE) is Begin.NO
+        ):
+            return None
+        block.prepare_read(self)
+        return "session"
+
+    @property
+    def _has_written(self) -> bool:
+        return self._transaction is not None and not self._transaction.reads_only
+
+    def _savepoint(self, traits: StatementTraits, sql: str, deadline: float) -> Steps[None]:
+        """Run a savepoint statement, or defer the statement if the transaction hasn't written yet.
+
+        Before the first write, a savepoint has nothing to undo.
+        """
+        if self._autocommit or (self._has_written and not self._savepoints):
+            yield from super()._savepoint(traits, sql, deadline)
+            return
+        name, deferred = traits.argument.casefold(), self._savepoints
+        if traits.control is Control.SAVEPOINT:
+            deferred.append((name, sql))
+            return
+        matches = [index for index, (other, _) in enumerate(deferred) if other == name]
+        if not matches:
+            raise OperationalError(f"no such savepoint: {traits.argument}")
+        del deferred[matches[-1] + (traits.control is Control.ROLLBACK_TO) :]
+
+    def _send(
+        self, run: Run, traits: StatementTraits, deadline: float, *texts: str, alone: bool
+    ) -> Steps[StatementResult]:
+        """Send a statement, preceded by the deferred savepoints if it is the first write.
+
+        If the transaction is lost before the first write returns, the driver restarts the
+        transaction. Restarting is safe because the application hasn't seen any result from the
+        transaction yet.
+        """
+        if alone or not self._savepoints or (traits.reads and not traits.locks):
+            return (yield from super()._send(run, traits, deadline, *texts, alone=alone))
+        deferred, self._savepoints = self._savepoints, []
+        began = self._transaction is None
+        while True:
+            try:
+                for _, sql in deferred:
+                    yield from super()._savepoint(statement_traits(sql), sql, deadline)
+                return (yield from super()._send(run, traits, deadline, *texts, alone=alone))
+            except TransactionLost:
+                if not began or self._cluster.state.clock() >= deadline:
+                    raise
+                yield from self._rollback()
+
+    def _sync(self) -> Steps[None]:
+        """Flush the pipeline.
+
+        If the pipeline contains a write, send the deferred savepoints first.
+        """
+        if self._savepoints and any(
+            traits.locks or not traits.reads for _, traits, _ in self._queue or ()
+        ):
+            deferred, self._savepoints = self._savepoints, []
+            for _, sql in deferred:
+                yield from super()._savepoint(statement_traits(sql), sql, self._deadline(None))
+        yield from super()._sync()
+
+    def _pragma(self, cursor: Any, traits: StatementTraits, deadline: float) -> Steps[None]:
+        """Ignore changes to `foreign_keys` inside a transaction, as SQLite does.
+
+        The base class can't detect every such transaction. Django's transaction may be open
+        although its BEGIN has not been sent yet.
+        """
+        if traits.argument != "foreign_keys" or traits.value is None or not self._is_managed:
+            yield from super()._pragma(cursor, traits, deadline)
+
+    def _commit(self, deadline: float) -> Steps[None]:
+        self._savepoints.clear()
+        yield from super()._commit(deadline)
+
+    def _rollback(self) -> Steps[None]:
+        self._savepoints.clear()
+        yield from super()._rollback()
+
+
+class Cursor(Database.Cursor):
+    """A cursor that accepts Django's placeholders, `%s` and `%(name)s`."""
+
+    convert_query = sqlite.SQLiteCursorWrapper.convert_query
+
+    def execute(self, query: str, params: Any = None) -> Cursor:  # type: ignore[override]
+        if params is not None:
+            names = list(params) if isinstance(params, Mapping) else None
+            query = self.convert_query(query, param_names=names)
+        connection: Any = self._connection
+        level = None
+        if connection._replica is not None and self.consistency is None:
+            level = connection._level_after_barrier(query)
+        return super().execute(query, () if params is None else params, consistency=level)
+
+    def executemany(self, query: str, param_list: Any) -> Cursor:  # type: ignore[override]
+        rows = list(param_list)
+        names = list(rows[0]) if rows and isinstance(rows[0], Mapping) else None
+        return super().executemany(self.convert_query(query, param_names=names), rows)
+
+
+class DatabaseOperations(SQLiteOperations):
+    """Generates SQL for the nodes' SQLite version instead of the local sqlite3 module's."""
+
+    def force_group_by(self) -> list[str]:
+        return []
+
+    def for_update_sql(
+        self, nowait: bool = False, skip_locked: bool = False, of: Any = (), no_key: bool = False
+    ) -> str:
+        """Return the FOR UPDATE clause without SKIP LOCKED.
+
+        FOR UPDATE acquires the database's write lock, so there are never any locked rows to skip.
+        """
+        sql: str = super().for_update_sql(nowait=nowait, of=of, no_key=no_key)
+        return sql
+
+
+class DatabaseClient(BaseDatabaseClient):
+    """Starts the raftsql shell for `manage.py dbshell`."""
+
+    executable_name = "raftsql"
+
+    @classmethod
+    def settings_to_cmd_args_env(
+        cls, settings_dict: dict[str, Any], parameters: list[str]
+    ) -> tuple[list[str], dict[str, str]]:
+        """Return the shell's command line and environment.
+
+        The URL is passed in the environment, because other users of the machine can see command
+        lines.
+        """
+        url = settings_dict["NAME"] or os.environ.get("RAFTSQL_URL") or "raftsql://"
+        options = urlencode(driver_options(settings_dict))
+        if options:
+            url += ("&" if "?" in url else "?") + options
+        return [cls.executable_name, *parameters], {"RAFTSQL_URL": url}
+
+
+def driver_options(settings_dict: dict[str, Any]) -> dict[str, Any]:
+    """Return the driver options for an entry in `DATABASES`."""
+    if settings_dict["HOST"] or settings_dict["PORT"]:
+        raise ImproperlyConfigured(
+            'raftsql does not support the HOST and PORT settings; use "NAME":'
+            ' "raftsql://host:port,host:port/" instead'
+        )
+    login = {"user": settings_dict["USER"], "password": settings_dict["PASSWORD"]}
+    options = {name: value for name, value in login.items() if value} | settings_dict["OPTIONS"]
+    return {name: value for name, value in options.items() if name not in _BACKEND_OPTIONS}
+
+
+class DatabaseWrapper(sqlite.DatabaseWrapper):
+    """Django's connection to a raftsql cluster."""
+
+    display_name = "raftsql"
+    Database = Database
+    SchemaEditorClass = DatabaseSchemaEditor
+    client_class = DatabaseClient
+    creation_class = DatabaseCreation
+    features_class = DatabaseFeatures
+    ops_class = DatabaseOperations
+
+    connection: Connection
+    _isolation_level: IsolationLevel | None = None
+    write_commits = 0
+    """The number of write transactions that this connection has committed. The retry helpers check
+    this counter to avoid repeating code that has already committed."""
+
+    def get_connection_params(self) -> dict[str, Any]:
+        """Return the driver's options, and set `transaction_mode` as the SQLite backend does."""
+        mode = self.settings_dict["OPTIONS"].get("transaction_mode")
+        if mode is not None and mode.upper() not in self.transaction_modes:
+            modes = ", ".join(map(repr, sorted(self.transaction_modes)))
+            raise ImproperlyConfigured(
+                f"settings.DATABASES[{self.alias!r}]['OPTIONS']['transaction_mode'] is improperly"
+                f" configured to {mode!r}. Use one of {modes}, or None."
+            )
+        self.transaction_mode = mode and mode.upper()
+        return {
+            "url": self.settings_dict["NAME"] or None,
+            "detect_types": Database.PARSE_DECLTYPES | Database.PARSE_COLNAMES,
+            **driver_options(self.settings_dict),
+            # Django does its own check for connections that are shared between threads.
+            "check_same_thread": False,
+            "autocommit": True,
+        }
+
+    @async_unsafe
+    def get_new_connection(self, conn_params: dict[str, Any]) -> Connection:
+        connection = Connection(**conn_params)
+        for command in self.settings_dict["OPTIONS"].get("init_command", "").split(";"):
+            if command.strip():
+                connection.execute(command)
+        return connection
+
+    def create_cursor(self, name: str | None = None) -> Any:
+        if (block := current_block()) is not None:
+            block.used.add(self.connection)
+        return self.connection.cursor(Cursor)
+
+    def is_in_memory_db(self) -> bool:
+        """Return False, because the data outlives the connection."""
+        return False
+
+    def _start_transaction_under_autocommit(self) -> None:
+        """Begin the transaction of an `atomic()` block.
+
+        `transaction_mode` is read on every call, because third-party packages may change the mode
+        for a single block.
+        """
+        mode, level = self.transaction_mode, self._isolation_level
+        if mode in ("IMMEDIATE", "EXCLUSIVE"):
+            level = "SERIALIZABLE IMMEDIATE"
+        with debug_transaction(self, f"BEGIN {mode or ''}".strip()), self.wrap_database_errors:
+            self.connection.begin(level)
+
+    def _set_autocommit(self, autocommit: bool) -> None:
+        with self.wrap_database_errors:
+            if autocommit:
+                self.connection.autocommit = True
+            else:
+                self.connection.begin(self._isolation_level)
+
+    def _commit(self) -> None:
+        has_written = self.connection is not None and self.connection._has_written
+        super()._commit()
+        self.write_commits += has_written
+
+    @property
+    def transaction_level(self) -> IsolationLevel:
+        """The driver isolation level of the next transaction."""
+        self.ensure_connection()
+        return self._isolation_level or self.connection._address.isolation_level
+
+    @contextmanager
+    def isolated(self, level: IsolationLevel) -> Iterator[None]:
+        """Use the given driver isolation level for transactions that begin inside this block."""
+        before, self._isolation_level = self._isolation_level, level
+        try:
+            yield
+        finally:
+            self._isolation_level = before
+
+    def _savepoint_allowed(self) -> bool:
+        return BaseDatabaseWrapper._savepoint_allowed(self)
+
+    def is_usable(self) -> bool:
+        """Return whether a node responds. The driver fails over to another node if necessary."""
+        try:
+            self.connection.execute("SELECT 1", consistency="stale").close()
+        except TooStale:  # The node responded, so the connection works.
+            return True
+        except Database.Error:
+            return False
+        return True

@@ -1,0 +1,1 @@
+"""Local reads, which run on the database file of a node on the same host."""

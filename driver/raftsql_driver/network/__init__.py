@@ -1,0 +1,1 @@
+"""Reaches the cluster: the protocol, the transports, retries and failover."""

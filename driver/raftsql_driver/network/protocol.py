@@ -1,0 +1,355 @@
+"""The client side of the handshake and of a stream, without any I/O.
+
+A stream carries the requests of all connections in a process to one node. `BaseStream` batches
+queued requests into messages, and delivers each response to the request's ticket. The I/O is done
+by the calling threads in `transport`, and by an event loop in `transport_async`.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from itertools import count
+from typing import Any, Final, Protocol
+
+from msgspec import DecodeError
+
+from raftsql_common import scram
+from raftsql_common.frames import (
+    MAX_RESPONSE_BYTES,
+    PREAMBLE,
+    PROTOCOL,
+    Challenge,
+    CloseReason,
+    ErrorCode,
+    ErrorResponse,
+    Executing,
+    Fatal,
+    FramingError,
+    Hello,
+    Leader,
+    MessageReader,
+    Page,
+    Proof,
+    Release,
+    Validate,
+    Welcome,
+    batch_length,
+    decode_server_frames,
+    encode_message,
+)
+from raftsql_driver.conninfo import ConnInfo, tls_context
+from raftsql_driver.errors import AuthenticationFailed, InterfaceError, Unavailable, hint
+from raftsql_driver.network import dial
+from raftsql_driver.network.generators import next_id
+from raftsql_driver.steps import Lost
+
+_NOT_A_NODE: Final = "the server is not a raftsql node: it responded in a different protocol"
+
+_UNREADABLE: Final = (FramingError, DecodeError, UnicodeDecodeError, RecursionError)
+"""The errors that invalid bytes from a node can cause."""
+
+# The handshake.
+
+
+class Login:
+    """The client's side of a login, which proves the password without sending it (SCRAM)."""
+
+    def __init__(self, user: str, password: str) -> None:
+        self.user = user
+        self.nonce = secrets.token_bytes(16)
+        self._password = password
+        self._signature = b""
+
+    def prove(self, salt: bytes, cost: int, block: int, nonce: bytes) -> bytes:
+        """Return the proof for a node's challenge. The computation takes about 0.1 seconds."""
+        message = scram.auth_message(self.user, self.nonce, nonce)
+        try:
+            proof, self._signature = scram.prove(self._password, salt, cost, block, message)
+        except ValueError as error:
+            raise AuthenticationFailed(f"the login was aborted: {error}") from error
+        return proof
+
+    def check(self, signature: bytes) -> None:
+        """Verify the node's signature, or raise AuthenticationFailed.
+
+        A cluster without users sends no challenge, and then there is no signature to verify.
+        """
+        if self._signature and not secrets.compare_digest(signature, self._signature):
+            raise AuthenticationFailed(
+                "the node failed to prove its identity during login and may be an impostor; check"
+                " the address in the URL"
+            )
+
+
+class Handshake:
+    """The handshake that opens a stream, authenticated by a token or by a password.
+
+    The transport sends `take_output()` and passes the bytes it reads to `receive`, until `frames`
+    is no longer empty. The stream then continues with the same `reader`.
+    """
+
+    def __init__(self, node: str, address: ConnInfo, token: str) -> None:
+        self.context = tls_context(address)
+        self.reader = MessageReader(MAX_RESPONSE_BYTES)
+        self._output = PREAMBLE
+        self.frames: list[Any] = []
+        """The `Welcome` frame, and any frames that arrived after it."""
+        self._node = node
+        self._login: Login | None = None
+        name = address.application_name or "raftsql-python"
+        if address.user and not token:
+            self._login = Login(address.user, address.password)
+            self._send(Hello(PROTOCOL, name, user=address.user, nonce=self._login.nonce))
+        else:
+            self._send(Hello(PROTOCOL, name, token))
+
+    @property
+    def may_block(self) -> bool:
+        """Whether `receive` may block for about 0.1 seconds to compute a password proof."""
+        return self._login is not None and not self.frames
+
+    def _send(self, frame: Hello | Proof) -> None:
+        self._output += encode_message([frame])
+
+    def take_output(self) -> bytes:
+        """Return the bytes to send next, which may be empty."""
+        output, self._output = self._output, b""
+        return output
+
+    def receive(self, data: bytes) -> None:
+        """Process bytes from the node. Raises a driver error if the node rejects this client."""
+        self.reader.feed(data)
+        for frame in self._read_frames():
+            if type(frame) is Fatal:
+                raise self._rejection(frame)
+            if self.frames:
+                self.frames.append(frame)
+            else:
+                self._handle(frame)
+
+    def _read_frames(self) -> Iterator[Any]:
+        try:
+            while (message := self.reader.next_message()) is not None:
+                yield from decode_server_frames(message)
+        except _UNREADABLE as error:
+            raise self._unavailable(_NOT_A_NODE) from error
+
+    def _handle(self, frame: Any) -> None:
+        node, login = self._node, self._login
+        if type(frame) is Challenge:
+            if login is None:
+                raise InterfaceError(f"{node} sent an unexpected password challenge")
+            self._send(Proof(login.prove(frame.salt, frame.cost, frame.block, frame.nonce)))
+            return
+        if type(frame) is not Welcome:
+            raise InterfaceError(f"{node} sent an unexpected response to the handshake")
+        if frame.protocol != PROTOCOL:
+            older = "driver" if frame.protocol > PROTOCOL else "server"
+            raise InterfaceError(
+                f"protocol version mismatch: {node} uses version {frame.protocol} (raftsql"
+                f" {frame.version}) and this driver uses version {PROTOCOL}; upgrade the {older}"
+            )
+        if login is not None:
+            login.check(frame.signature)
+        self.frames.append(frame)
+
+    def _rejection(self, fatal: Fatal) -> Exception:
+        message = f"{self._node}: {fatal.message}"
+        if fatal.reason == CloseReason.AUTHENTICATION:
+            return AuthenticationFailed(message)
+        if fatal.reason == CloseReason.PROTOCOL:
+            return InterfaceError(message)
+        return Unavailable(message)
+
+    def lost(self, error: Exception | None) -> Unavailable:
+        """Return the error for a connection that closed during the handshake."""
+        if self.reader.buffered:
+            return self._unavailable(_NOT_A_NODE)
+        details = f"{loss_reason(error)} before the handshake completed"
+        if self.context is not None:
+            details += "; does the node require a client certificate?"
+        return self._unavailable(details)
+
+    def _unavailable(self, details: str) -> Unavailable:
+        advice = hint(details, tls=self.context is not None)
+        return Unavailable(f"{self._node}: {details}" + (f" ({advice})" if advice else ""))
+
+    @contextmanager
+    def translating_errors(self, seconds: float) -> Iterator[None]:
+        """Convert network errors to `Unavailable`. `seconds` is the handshake timeout."""
+        try:
+            yield
+        except TimeoutError:
+            reason = f"{self._node}: the handshake timed out after {round(seconds, 2):g} s"
+            raise Unavailable(reason) from None
+        except (ConnectionResetError, BrokenPipeError) as error:
+            raise self.lost(error) from error
+        except OSError as error:
+            raise self._unavailable(dial.reason(error)) from error
+
+
+def loss_reason(error: Exception | None) -> str:
+    """Describe why a connection was lost. `error` is None if the node closed the connection."""
+    return "the node closed the connection" if error is None else dial.reason(error)
+
+
+# The stream.
+
+PROBE_AFTER_S: Final = 1.5
+"""Seconds without any received data after which the driver probes a node that has requests in
+flight. If the node stays unresponsive for the same time again, the driver closes the stream. TCP
+alone would not detect a suspended process or a network partition."""
+
+LARGE_MESSAGE_BYTES: Final = 64 << 10
+
+MIN_BYTES_PER_SECOND: Final = 128 << 10
+"""The slowest transfer rate assumed for messages larger than `LARGE_MESSAGE_BYTES`. The kernel
+buffers megabytes, so such a message may still be in transit long after it was written."""
+
+_LAST_FRAMES: Final = (Fatal, Welcome, Challenge)
+"""The frames that cause an established stream to close."""
+
+_next_serial: Final = count(1).__next__
+
+
+class Ticket(Protocol):
+    """An object that receives the response to a request.
+
+    A ticket has only those methods of a future that a stream needs.
+    """
+
+    def done(self) -> bool: ...
+
+    def set_result(self, outcome: Any, /) -> None: ...
+
+
+class BaseStream:
+    """Tracks the queued and in-flight requests of a stream. Subclasses do the I/O."""
+
+    cancelled_errors: tuple[type[Exception], ...] = ()
+    """The errors that a canceled ticket raises from `set_result`."""
+
+    def __init__(self, node: str, frames: list[Any], reader: MessageReader | None = None) -> None:
+        """Create a stream from a completed handshake.
+
+        `frames` holds the `Welcome` frame and any frames that followed it. `reader` holds any bytes
+        that have not been parsed yet.
+        """
+        self.node = node
+        self._messages = reader or MessageReader(MAX_RESPONSE_BYTES)
+        self.serial = _next_serial()
+        """A number that distinguishes this stream from earlier and later streams to the same
+        node."""
+        self.welcome: Welcome
+        self.welcome, *self.early_frames = frames
+        self.closed = ""
+        """The reason why the stream was closed, or an empty string while it is open."""
+        self.on_leader: Callable[[Leader], None] = lambda leader: None
+        self.on_close: Callable[[BaseStream], None] = lambda stream: None
+        self._pending: dict[int, Ticket] = {}
+        self._executing: set[int] = set()
+        """The pending requests for which the node has sent `Executing`."""
+        self._term = self.welcome.term
+        self._waiting: list[Any] = []
+        """The frames that haven't been sent yet. Any thread may append a frame. The sending thread
+        removes frames from the front."""
+        self._is_probed = False
+        """Whether the node has been probed and has sent nothing since."""
+        self._grace_s = 0.0
+        """Additional seconds to wait before probing, because large messages are in transit."""
+
+    def submit(self, frame: Any, ticket: Ticket | None) -> None:
+        """Send a frame without waiting. Its response is delivered to the ticket."""
+        raise NotImplementedError
+
+    def next_message(self) -> bytes:
+        """Remove as many queued frames as fit in one message, and return that message."""
+        waiting = self._waiting
+        number = 1 if len(waiting) == 1 else batch_length(waiting)
+        message = encode_message(waiting[:number])
+        del waiting[:number]
+        if len(message) > LARGE_MESSAGE_BYTES:
+            self._grace_s += len(message) / MIN_BYTES_PER_SECOND
+        return message
+
+    def receive(self, data: bytes) -> None:
+        """Process bytes from the node. If they are invalid, close the stream."""
+        self._is_probed = False
+        messages = self._messages
+        messages.feed(data)
+        while not self.closed:
+            try:
+                message = messages.next_message()
+                if message is None:
+                    return
+                frames = decode_server_frames(message)
+            except _UNREADABLE as error:
+                self.end(f"{self.node} sent an invalid message: {error}")
+                return
+            self.dispatch(frames)
+
+    def dispatch(self, frames: list[Any]) -> None:
+        """Deliver each response to its ticket, and handle the node's notices."""
+        for frame in frames:
+            if isinstance(frame, Leader):
+                self._term = frame.term
+                self.on_leader(frame)
+                continue
+            if type(frame) is Executing:
+                self._executing.add(frame.id)
+                continue
+            if isinstance(frame, _LAST_FRAMES):
+                reason = frame.message if isinstance(frame, Fatal) else "unexpected handshake frame"
+                self.end(f"{self.node}: {reason}")
+                return
+            outcome = frame
+            if type(frame) is ErrorResponse and frame.error_code == ErrorCode.OUTCOME_UNKNOWN:
+                outcome = self._lost(frame.id, f"{self.node}: {frame.message}", sent=True)
+            if self._executing:
+                self._executing.discard(frame.id)
+            ticket = self._pending.pop(frame.id, None)
+            if ticket is None:
+                self.discard(frame)
+                continue
+            try:
+                ticket.set_result(outcome)
+            except self.cancelled_errors:
+                self.discard(frame)
+
+    def _lost(self, number: int, reason: str, *, sent: bool) -> Lost:
+        return Lost(reason, sent, term=self._term, was_executing=number in self._executing)
+
+    def discard(self, response: Any) -> None:
+        """Drop a response that arrived too late, and release its cursor on the node."""
+        if type(response) is Page and response.cursor:
+            self._waiting.append(Release(response.cursor))
+
+    def on_unresponsive(self) -> None:
+        """Handle a node that has sent nothing for `PROBE_AFTER_S`.
+
+        The first call sends a probe. If the node is still unresponsive, the second call closes the
+        stream.
+        """
+        if self._grace_s > 0:
+            self._grace_s -= PROBE_AFTER_S
+        elif self._is_probed:
+            self.end(f"{self.node} has not responded for {2 * PROBE_AFTER_S:g} s")
+        else:
+            self._is_probed = True
+            self._waiting.append(Validate(next_id(), "SELECT 1"))
+
+    def end(self, reason: str) -> None:
+        """Close the stream, and complete all pending requests with `Lost`.
+
+        If KeyboardInterrupt stops this method, the next call finishes the work.
+        """
+        self.closed = self.closed or reason
+        unsent = {getattr(frame, "id", 0) for frame in self._waiting}
+        self._waiting.clear()
+        self.on_close(self)
+        while self._pending:
+            number, ticket = self._pending.popitem()
+            if not ticket.done():
+                ticket.set_result(self._lost(number, self.closed, sent=number not in unsent))

@@ -1,0 +1,626 @@
+"""The blocking transport, in which the application's threads do all I/O.
+
+The driver starts no threads. A thread sends its request and then polls the socket for the response.
+If several threads are waiting, one thread (the *reader*) receives the responses for all threads
+while the other threads sleep. When the reader's own response arrives, the reader wakes another
+thread to take over.
+
+Sending and receiving are short, non-blocking steps under a lock. KeyboardInterrupt almost always
+arrives while a thread is waiting, which leaves the stream intact. If KeyboardInterrupt arrives
+during sending or receiving, part of a message may be lost, so the stream is closed. The other
+requests are then retried with their original sequence numbers.
+"""
+
+from __future__ import annotations
+
+import atexit
+import socket
+import threading
+import time
+from _thread import LockType, allocate_lock, get_ident
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakSet
+
+from raftsql_common import platform
+from raftsql_common.frames import Cancel, CloseSession, Rollback
+from raftsql_driver.errors import AuthenticationFailed, InterfaceError, Unavailable
+from raftsql_driver.network import dial
+from raftsql_driver.network.cluster import BaseCluster, stream_lost, unreachable_error
+from raftsql_driver.network.protocol import (
+    PROBE_AFTER_S,
+    BaseStream,
+    Handshake,
+    Ticket,
+    loss_reason,
+)
+from raftsql_driver.steps import Lost, Pause, Request, Wait
+
+if TYPE_CHECKING:
+    import ssl
+
+    from raftsql_driver.conninfo import ConnInfo
+
+WAIT_SLICE_S: Final = 0.5
+"""Maximum length of one wait in seconds. A signal that arrives just before a wait doesn't
+interrupt the wait, so the thread must wake up regularly to handle it."""
+
+POLL_S: Final = 0.02
+"""Interval in seconds at which a thread that is waiting to retry checks for a new leader."""
+
+IDLE_S: Final = 1.0
+"""Seconds of inactivity after which a stream is checked before use, because the node may have
+closed it."""
+
+RECEIVE_BYTES: Final = 64 << 10
+
+MAX_BATCH: Final = 32
+"""Number of queued requests that triggers a send, so that the node can start working on them."""
+
+MAX_IDLE_YIELDS: Final = 2
+"""Maximum number of consecutive thread yields that add no request to a batch.
+
+At this limit, the collecting thread sends the batch.
+"""
+
+
+class ThreadTicket:
+    """A minimal future that one thread waits on."""
+
+    outcome: Any = None
+    wakeup: LockType | None = None
+    """The lock on which the thread sleeps, or None if the thread hasn't slept yet."""
+
+    def done(self) -> bool:
+        return self.outcome is not None
+
+    def result(self) -> Any:
+        return self.outcome
+
+    def set_result(self, outcome: Any, /) -> None:
+        self.outcome = outcome
+        if self.wakeup is not None:
+            self.wake()
+
+    def wake(self) -> None:
+        assert self.wakeup is not None, "only a thread that has slept can be woken"
+        with suppress(RuntimeError):  # The thread has already been woken.
+            self.wakeup.release()
+
+
+class Stream(BaseStream):
+    """A stream that is driven by the threads that use it."""
+
+    def __init__(self, node: str, handshake: Handshake, opened: socket.socket) -> None:
+        super().__init__(node, handshake.frames, handshake.reader)
+        self.last_response_at = time.monotonic()
+        self._socket = opened
+        self._fileno = opened.fileno()
+        self._decrypted: Any = getattr(opened, "pending", None)
+        """With TLS, a function that returns the number of bytes that are decrypted but not yet
+        read. Polling the socket doesn't reveal these bytes."""
+        self._would_block = _would_block(opened)
+        self._unsent = bytearray()
+        """Bytes that did not fit into the socket's buffer."""
+        self._lock = threading.RLock()
+        self._exchanging = 0
+        """The ID of the thread that is inside `exchange`, or 0. This field detects a recursive call
+        to `exchange` from a finalizer or a signal handler, which the reentrant lock would not
+        prevent."""
+        self._reader: ThreadTicket | None = None
+        """The ticket of the reader, which is the thread that is polling the socket. No other thread
+        may read from the socket. If another thread consumed the reader's response, the kernel would
+        never wake the reader."""
+        self._sleepers: dict[ThreadTicket, None] = {}
+        self._unresponsive_s = 0.0
+        """Seconds for which readers have polled the socket without receiving anything."""
+        self._expected = 0
+        """Number of threads that just received responses, and will probably send new requests."""
+        self._is_collecting = False
+
+    def fileno(self) -> int:
+        return self._fileno
+
+    def request(self, frame: Any, deadline: float, ticket: ThreadTicket | None = None) -> Any:
+        """Send a request, and return its response or `Lost`.
+
+        If `ticket` is given, the request has already been queued.
+        """
+        if self._exchanging == get_ident():
+            return self._request_reentrantly(frame)
+        try:
+            if ticket is None:  # Register it first: another thread may send the frame immediately.
+                ticket = self._pending[frame.id] = ThreadTicket()
+                self._waiting.append(frame)
+            if self._waiting and (self._expected == 0 or self._collect_batch()):
+                self.exchange()
+            while ticket.outcome is None:
+                remaining = deadline - time.monotonic()
+                if remaining <= 0:
+                    return self._cancel(frame.id, ticket)
+                if self._reader is None or self._unsent:
+                    self._poll_socket(ticket, min(remaining, WAIT_SLICE_S))
+                else:
+                    self._sleep(ticket, min(remaining, WAIT_SLICE_S))
+            return ticket.outcome
+        except BaseException:  # Usually KeyboardInterrupt.
+            self.submit(Cancel(frame.id), None)
+            raise
+        finally:
+            if self._sleepers:
+                self._wake_reader()
+
+    def enqueue(self, frame: Any, ticket: ThreadTicket) -> None:
+        """Queue a request for the next message. Its response is delivered to the ticket."""
+        self._pending[frame.id] = ticket
+        self._waiting.append(frame)
+
+    def submit(self, frame: Any, ticket: Ticket | None) -> None:
+        if ticket is not None:
+            self._pending[frame.id] = ticket
+        elif type(frame) is Cancel:
+            self._pending.pop(frame.id, None)
+        self._waiting.append(frame)
+        self.exchange()
+
+    def _request_reentrantly(self, frame: Any) -> Lost:
+        """Handle a request from a finalizer or a signal handler that interrupted `exchange`.
+
+        Such a caller can't wait for a response, so only a rollback is allowed.
+        """
+        if type(frame) is not Rollback:
+            raise InterfaceError(
+                "cannot use the database from a finalizer or a signal handler that interrupted the"
+                " driver's I/O; only rollback is allowed there"
+            )
+        self._waiting.append(frame)
+        return Lost("a finalizer cannot wait for the response", sent=True)
+
+    def _cancel(self, number: int, ticket: ThreadTicket) -> Any:
+        """Cancel a request whose deadline has passed, unless its response has just arrived."""
+        with self._lock:  # Another thread may be delivering the response.
+            self._pending.pop(number, None)
+        if ticket.outcome is not None:
+            return ticket.outcome
+        self.submit(Cancel(number), None)
+        return Lost("timed out waiting for the response", sent=True, timed_out=True)
+
+    # Coordination between threads.
+
+    def _poll_socket(self, ticket: ThreadTicket, seconds: float) -> None:
+        """Poll the socket, and receive the responses for all threads.
+
+        If another thread is already the reader, only wait until the socket is writable.
+        """
+        reads = self._reader is None
+        if reads:
+            self._reader = ticket
+        try:
+            with self._lock:  # Another thread may be delivering the response.
+                if ticket.outcome is not None:
+                    return
+            events = platform.POLLIN if reads else platform.POLLOUT
+            poller = platform.poll()
+            poller.register(self._fileno, events | platform.POLLOUT if self._unsent else events)
+            if not poller.poll(seconds * 1000) and reads:
+                self._unresponsive_s += seconds
+            self.exchange(reads=reads)
+        finally:
+            if self._reader is ticket:
+                self._reader = None
+
+    def _sleep(self, ticket: ThreadTicket, seconds: float) -> None:
+        """Sleep until the response arrives or this thread has to become the reader."""
+        if ticket.wakeup is None:
+            wakeup = allocate_lock()
+            wakeup.acquire()
+            ticket.wakeup = wakeup
+        self._sleepers[ticket] = None
+        # Check again: the reader may have finished or delivered the response before it could see
+        # this sleeper.
+        if (
+            self._reader is not None
+            and ticket.outcome is None
+            and not ticket.wakeup.acquire(timeout=seconds)
+        ):
+            self.exchange(reads=True)  # This keeps a lost wakeup from blocking the thread forever.
+        self._sleepers.pop(ticket, None)
+
+    def _wake_reader(self) -> None:
+        """Wake a sleeping thread to become the reader, if there is no reader."""
+        while self._reader is None:
+            try:
+                ticket, _ = self._sleepers.popitem()
+            except KeyError:
+                return
+            if ticket.outcome is None:
+                ticket.wake()
+                return
+
+    def _collect_batch(self) -> bool:
+        """Wait briefly for other threads to queue requests, to batch them into one message.
+
+        Threads whose responses arrived together wake one at a time, and each would otherwise send a
+        separate message. This method yields to threads that are ready to run, but never blocks.
+
+        Returns False if another thread is already collecting a batch. The other thread's batch will
+        include this thread's request.
+        """
+        self._expected -= 1
+        if self._is_collecting:
+            return False
+        self._is_collecting = True
+        try:
+            idle = 0
+            while self._expected > 0 and idle < MAX_IDLE_YIELDS and len(self._waiting) < MAX_BATCH:
+                before = self._expected
+                time.sleep(0)
+                idle = 0 if self._expected < before else idle + 1
+        finally:
+            self._expected = 0
+            self._is_collecting = False
+        return True
+
+    @property
+    def has_reader(self) -> bool:
+        return self._reader is not None
+
+    def poll(self) -> None:
+        """Receive any available data without blocking, unless there is already a reader."""
+        with self._lock:
+            if not self.has_reader:
+                self.exchange(reads=True)
+
+    # I/O, done under the lock.
+
+    def exchange(self, *, reads: bool = False) -> None:
+        """Send the queued requests. If `reads` is true, receive any available data first."""
+        while True:
+            with self._lock:
+                if self._exchanging:
+                    return  # This is a reentrant call. The outer call will send the requests.
+                self._exchanging = get_ident()
+                try:
+                    if reads and not self.closed:
+                        self._receive()
+                    if self.closed:
+                        self.end("")
+                    elif self._waiting or self._unsent:
+                        self._send()
+                except (OSError, ValueError) as error:
+                    self.end(f"{self.node}: {loss_reason(error)}")
+                except BaseException:
+                    self.end("a call was interrupted in the middle of a message")
+                    raise
+                finally:
+                    self._exchanging = 0
+            if not self._waiting or self._unsent:
+                return
+            reads = False  # A finalizer or another thread has added a frame since.
+
+    def _receive(self) -> None:
+        pending = len(self._pending)
+        while True:
+            try:
+                data = self._socket.recv(RECEIVE_BYTES)
+            except self._would_block:
+                break
+            if not data:
+                self.end(f"{self.node}: {loss_reason(None)}")
+                return
+            self.last_response_at = time.monotonic()
+            self._unresponsive_s = 0.0
+            self.receive(data)
+            if self.closed:
+                return
+            if self._decrypted is None or not self._decrypted():
+                break
+        if self._sleepers:
+            self._expected = pending - len(self._pending)
+        if self._unresponsive_s >= PROBE_AFTER_S:
+            self._unresponsive_s = 0.0
+            self.on_unresponsive()
+
+    def _send(self) -> None:
+        if self._unsent:
+            self._write(b"")
+        while self._waiting and not self._unsent:
+            self._write(self.next_message())
+
+    def _write(self, data: bytes) -> None:
+        unsent = self._unsent
+        if unsent:
+            unsent += data
+        try:
+            sent = self._socket.send(unsent or data)
+        except self._would_block:
+            sent = 0
+        if unsent:
+            del unsent[:sent]
+        elif sent < len(data):
+            unsent += data[sent:]
+
+    def end(self, reason: str) -> None:
+        """Close the stream. The caller must hold the lock."""
+        super().end(reason)
+        if self._socket.fileno() >= 0:
+            # close() alone would leave the connection open if a forked child has the socket too.
+            with suppress(OSError):
+                self._socket.shutdown(socket.SHUT_RDWR)
+            self._socket.close()
+
+    def close(self) -> None:
+        """Close the stream, and complete all pending requests with `Lost`."""
+        with self._lock:
+            self.end("the connection was closed")
+
+    def close_in_child(self) -> None:
+        """Close a forked child's copy of the socket, without affecting the parent's connection."""
+        self._socket.close()
+
+    def __del__(self) -> None:
+        self._socket.close()  # Applications never close streams explicitly.
+
+
+def _would_block(opened: socket.socket) -> tuple[type[OSError], ...]:
+    """Return the exception types that a non-blocking socket raises if it isn't ready."""
+    if not hasattr(opened, "pending"):
+        return (BlockingIOError,)
+    import ssl
+
+    return ssl.SSLWantReadError, ssl.SSLWantWriteError
+
+
+def open_socket(node: str, context: ssl.SSLContext | None, deadline: float) -> socket.socket:
+    """Connect to a node, using TLS if `context` is given. Raises OSError or ValueError."""
+    host, _, port = node.rpartition(":")
+    host = host.strip("[]")
+    opened = dial.connect(host, int(port), max(0.001, deadline - time.monotonic()))
+    if context is None:
+        return opened
+    try:
+        opened.settimeout(max(0.001, deadline - time.monotonic()))
+        return context.wrap_socket(opened, server_hostname=host)
+    except BaseException:
+        opened.close()
+        raise
+
+
+def open_stream(node: str, address: ConnInfo, seconds: float, token: str = "") -> Stream:
+    """Connect to a node and log in. Raises Unavailable if the node can't be reached."""
+    deadline = time.monotonic() + seconds
+    handshake = Handshake(node, address, token)
+    with handshake.translating_errors(seconds), ExitStack() as on_error:
+        opened = on_error.enter_context(open_socket(node, handshake.context, deadline))
+        while not handshake.frames:
+            opened.settimeout(max(0.001, deadline - time.monotonic()))
+            if output := handshake.take_output():
+                opened.sendall(output)
+            data = opened.recv(RECEIVE_BYTES)
+            if not data:
+                raise handshake.lost(None)
+            handshake.receive(data)
+        opened.setblocking(False)
+        on_error.pop_all()
+    return Stream(node, handshake, opened)
+
+
+class _Opening:
+    """A stream that one thread is opening, and that other threads may wait for."""
+
+    def __init__(self) -> None:
+        self.done = threading.Event()
+        self.outcome: Stream | Lost | None = None
+        """The opened stream, or the reason for the failure. The value stays None if the opening
+        thread's deadline expired. Another thread may then try to open the stream."""
+        self.thread = get_ident()
+
+
+class Cluster(BaseCluster):
+    """The streams to a cluster's nodes, shared by all blocking connections of the process."""
+
+    _new_ticket = ThreadTicket
+
+    is_inherited = False
+    """Whether this object was inherited from the parent process by `fork()`."""
+
+    def __init__(self, address: ConnInfo) -> None:
+        super().__init__(address)
+        self.streams: dict[str, Stream] = {}
+        self._opening: dict[str, _Opening] = {}
+        self._lock = threading.RLock()
+        self._leader_reports = 0
+        """Number of times that a node has reported a leader. Threads that are waiting to retry
+        stop waiting when this number changes."""
+        _all_clusters.add(self)
+
+    def use(self) -> None:
+        with self._lock:
+            for stream in list(self.streams.values()):
+                stream.poll()  # The node may have closed the stream while it was idle.
+            super().use()
+
+    def release(self) -> None:
+        with self._lock:
+            super().release()
+
+    def defer(self, call: Callable[[], None]) -> None:
+        call()
+
+    def close_in_child(self) -> None:
+        """Close a forked child's copies of the sockets, and replace the lock.
+
+        A thread of the parent process may have held the lock during the fork.
+        """
+        self.is_inherited, self._lock = True, threading.RLock()
+        while self.streams:
+            self.streams.popitem()[1].close_in_child()
+
+    def connect(self) -> None:
+        """Connect to the first reachable node. Raises Unavailable with each node's error."""
+        reasons = []
+        for node in list(self.state.routes.nodes):
+            stream = self.open(node, time.monotonic() + self.address.connect_timeout)
+            if not isinstance(stream, Lost):
+                self.state.routes.home = node
+                return
+            reasons.append(stream.reason)
+        raise unreachable_error(self.address, reasons)
+
+    def open(self, node: str, deadline: float) -> Stream | Lost:
+        """Return the stream to `node`, opening the stream if necessary.
+
+        If another thread is already opening the stream, wait for that thread.
+        """
+        while (remaining := deadline - time.monotonic()) > 0:
+            stream = self.streams.get(node)
+            if stream is not None:
+                return stream
+            mine = _Opening()
+            try:
+                opening = self._opening.setdefault(node, mine)
+                if opening is mine:
+                    opening.outcome = self._open(node, deadline)
+                elif opening.thread == mine.thread:
+                    reason = f"a signal handler interrupted the handshake with {node}"
+                    return Lost(reason, sent=False)
+                else:
+                    opening.done.wait(min(remaining, WAIT_SLICE_S))
+                if opening.outcome is not None:
+                    return opening.outcome
+            finally:
+                if self._opening.get(node) is mine:
+                    del self._opening[node]
+                    mine.done.set()
+        return Lost(f"timed out connecting to {node}", sent=False)
+
+    def _open(self, node: str, deadline: float) -> Stream | Lost | None:
+        seconds = min(deadline - time.monotonic(), self.handshake_seconds)
+        try:
+            stream = self._handshake(node, seconds)
+        except Unavailable as error:
+            if time.monotonic() >= deadline:
+                return None  # Only this caller's deadline has passed. The node may still be up.
+            self.unreachable(node)
+            return Lost(str(error), sent=False)
+        lost = self.add_stream(stream)
+        if lost is not None:
+            stream.close()
+        return lost or stream
+
+    def _handshake(self, node: str, seconds: float) -> Stream:
+        if token := self.valid_token():
+            try:
+                return open_stream(node, self.address, seconds, token)
+            except AuthenticationFailed:
+                self.token = ""  # A password change revokes tokens, so try the password instead.
+        return open_stream(node, self.address, seconds)
+
+    def wake_retries(self) -> None:
+        self._leader_reports += 1
+
+    # The steps that generators yield.
+
+    def request(self, step: Request) -> Any:
+        stream = self.streams.get(step.node)
+        if stream is not None and time.monotonic() - stream.last_response_at > IDLE_S:
+            stream.poll()
+            stream = self.streams.get(step.node)
+        if stream is None or stream.serial != step.serial:
+            if step.serial:
+                return stream_lost(step.node)
+            if stream is None:
+                opened = self.open(step.node, step.deadline)
+                if isinstance(opened, Lost):
+                    return opened
+                stream = opened
+            step.serial = stream.serial
+        if not step.pipelined:
+            return stream.request(step.frame, step.deadline)
+        ticket = ThreadTicket()
+        stream.enqueue(step.frame, ticket)
+        for wait in step.pipelined:
+            wait.ticket = ThreadTicket()
+            stream.enqueue(wait.frame, wait.ticket)
+        return stream.request(step.frame, step.deadline, ticket)
+
+    def wait(self, step: Wait) -> Any:
+        stream = self.streams.get(step.node)
+        if step.ticket.done() or stream is None or stream.serial != step.serial:
+            return step.ticket.outcome or Lost("the connection was lost", sent=True)
+        return stream.request(step.frame, step.deadline, step.ticket)
+
+    def pause(self, step: Pause) -> None:
+        """Perform a `Pause` step.
+
+        The streams are polled during the pause, which ends early if a node reports a new leader.
+        """
+        until, before = time.monotonic() + step.seconds, self._leader_reports
+        while self._leader_reports == before and (remaining := until - time.monotonic()) > 0:
+            streams = [stream for stream in list(self.streams.values()) if not stream.has_reader]
+            poller = platform.poll()
+            for stream in streams:
+                poller.register(stream.fileno(), platform.POLLIN)
+            seconds = WAIT_SLICE_S if len(streams) == len(self.streams) else POLL_S
+            if poller.poll(min(remaining, seconds) * 1000):
+                for stream in streams:
+                    stream.poll()
+
+
+_clusters: dict[Any, Cluster] = {}
+"""The cluster that new connections use, by `ConnInfo.key`."""
+
+_all_clusters: Final[WeakSet[Cluster]] = WeakSet()
+"""All live `Cluster` objects, including replaced clusters that older connections still use."""
+
+
+def shared_cluster(address: ConnInfo) -> Cluster:
+    """Return the `Cluster` that all threads share for `address`, creating it if necessary."""
+    cluster = _clusters.get(address.key)
+    if cluster is not None and cluster.is_replaced:
+        _clusters.pop(address.key, None)
+        cluster = None
+    return cluster or _clusters.setdefault(address.key, Cluster(address))
+
+
+def connected(address: ConnInfo) -> Cluster:
+    """Return the shared cluster for `address`, and register a new connection with the cluster.
+
+    The returned cluster has at least one open stream.
+    """
+    while True:
+        cluster = shared_cluster(address)
+        cluster.use()
+        try:
+            if not cluster.streams:
+                cluster.connect()
+            return cluster
+        except BaseException:
+            cluster.release()
+            if not cluster.is_replaced:
+                raise
+
+
+def _after_fork_in_child() -> None:
+    """Drop the streams inherited from the parent process. The child opens new streams."""
+    for cluster in _all_clusters:
+        cluster.close_in_child()
+    _clusters.clear()
+
+
+platform.register_at_fork(after_in_child=_after_fork_in_child)
+
+
+@atexit.register
+def _end_sessions() -> None:
+    """Close this process's sessions, so that the cluster can discard their stored results now.
+
+    The cluster would otherwise keep the results until the sessions expire, minutes later.
+    """
+    for cluster in _clusters.values():
+        session, routes = cluster.state.session, cluster.state.routes
+        stream = cluster.streams.get(routes.leader)
+        if session.number and stream is not None:
+            cluster.state.renew(session)  # Later atexit handlers may still write.
+            stream.submit(CloseSession(session.number), None)

@@ -1,0 +1,461 @@
+"""The asyncio transport, in which an event loop does all I/O.
+
+All connections on an event loop share the same streams. Requests that are made in one iteration of
+the loop are sent in one message. Streams stay open for `LINGER_S` after the last connection closes,
+so that a new connection doesn't need a handshake.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from raftsql_common import platform
+from raftsql_common.frames import Cancel, MessageReader, Run
+from raftsql_driver.errors import AuthenticationFailed, Unavailable
+from raftsql_driver.network import dial
+from raftsql_driver.network.cluster import BaseCluster, stream_lost, unreachable_error
+from raftsql_driver.network.protocol import (
+    PROBE_AFTER_S,
+    BaseStream,
+    Handshake,
+    Ticket,
+    loss_reason,
+)
+from raftsql_driver.network.session import Session
+from raftsql_driver.steps import Lost, Pause, Request, Wait
+
+if TYPE_CHECKING:
+    from raftsql_driver.conninfo import ConnInfo
+
+MAX_READ_BATCH: Final = 32
+"""Number of queued reads that triggers a send, so that the node can start working on them."""
+
+MAX_WRITE_BATCH: Final = 128
+"""Number of queued requests that triggers a send if the queue contains a write. This limit is
+higher than `MAX_READ_BATCH`, because the leader commits writes that arrive together in one
+batch."""
+
+COARSE_S: Final = 1.0
+"""A request gets its own timer only if its timeout is shorter than this many seconds.
+
+All other requests share one timer that fires every `CHECK_S` seconds. A timer per request would
+double the CPU cost, and the node enforces the deadline anyway.
+"""
+
+CHECK_S: Final = 0.25
+
+POLLED_S: Final = 0.1
+"""Minimum interval in seconds between two checks for closed streams in `poll`.
+
+The interval is shorter than the time that a node needs to restart.
+"""
+
+LINGER_S: Final = 30.0
+"""Seconds for which streams stay open after the last connection closes."""
+
+
+class AsyncStream(BaseStream):
+    """A stream that is driven by an event loop."""
+
+    cancelled_errors = (asyncio.InvalidStateError,)
+
+    def __init__(
+        self, node: str, frames: list[Any], wire: _Connection, reader: MessageReader | None = None
+    ) -> None:
+        super().__init__(node, frames, reader)
+        self._wire = wire
+        self._loop = asyncio.get_running_loop()
+        self._batch_size = MAX_READ_BATCH
+        """Number of queued requests that triggers a send."""
+        self._has_heard = True
+        """Whether the node has sent anything since the last liveness check."""
+        self._liveness_timer: asyncio.TimerHandle | None = None
+        """The timer for the liveness check, which runs while requests are in flight."""
+        self._task = self._loop.create_task(self._close_with_loop())
+        self._task._log_destroy_pending = False  # type: ignore[attr-defined]
+
+    async def _close_with_loop(self) -> None:
+        """Close the stream when the event loop shuts down, so that applications don't have to."""
+        try:
+            await self._wire.wait_closed()
+        except asyncio.CancelledError:
+            self.end("the event loop was closed")
+            raise
+
+    def submit(self, frame: Any, ticket: Ticket | None) -> None:
+        """Queue a frame for the next message. Its response is delivered to the ticket."""
+        if self.closed:
+            if ticket is not None and not ticket.done():
+                ticket.set_result(Lost(self.closed, sent=False))
+            return
+        if ticket is not None:
+            self._pending[frame.id] = ticket
+            if self._liveness_timer is None:
+                self._has_heard = True
+                self._liveness_timer = self._loop.call_later(PROBE_AFTER_S, self._check_liveness)
+        elif type(frame) is Cancel:
+            self._pending.pop(frame.id, None)
+        waiting = self._waiting
+        if not waiting:
+            self._loop.call_soon(self.flush)
+        waiting.append(frame)
+        if type(frame) is Run and frame.session:
+            self._batch_size = MAX_WRITE_BATCH
+        if len(waiting) >= self._batch_size:
+            self.flush()
+
+    def flush(self) -> None:
+        """Send the queued requests, as far as flow control allows."""
+        while self._waiting and not self._wire.is_blocked:
+            self._wire.send(self.next_message())
+            self._batch_size = MAX_READ_BATCH
+
+    def receive(self, data: bytes) -> None:
+        self._has_heard = True
+        super().receive(data)
+
+    def discard(self, response: Any) -> None:
+        super().discard(response)
+        self._loop.call_soon(self.flush)  # Send the Release even if no other request follows.
+
+    def _check_liveness(self) -> None:
+        """Probe an unresponsive node, or close its stream if it was already probed."""
+        self._liveness_timer = None
+        if not self._pending:
+            return
+        if not self._has_heard:
+            self.on_unresponsive()
+            self.flush()
+        self._has_heard = False
+        if not self.closed:
+            self._liveness_timer = self._loop.call_later(PROBE_AFTER_S, self._check_liveness)
+
+    def end(self, reason: str) -> None:
+        """Start closing the stream, without waiting for the socket to close."""
+        if not self.closed:
+            super().end(reason)
+            self._wire.close()
+            if self._liveness_timer is not None:
+                self._liveness_timer.cancel()
+
+    async def close(self, reason: str = "the connection was closed") -> None:
+        """Close the stream, and complete all pending requests with `Lost`."""
+        self.end(reason)
+        await self._wire.wait_closed()
+
+
+class _Connection(asyncio.Protocol):
+    """A connection to a node that carries one stream."""
+
+    def __init__(self) -> None:
+        self.stream: AsyncStream | None = None
+        """The stream, or None during the handshake."""
+        self._is_writing_paused = False
+        self._transport: Any = None
+        self._closed = asyncio.get_running_loop().create_future()
+        self._for_handshake: asyncio.Queue[bytes | Exception | None] = asyncio.Queue()
+        """A queue of the bytes received during the handshake.
+
+        A lost connection is queued as its exception, or as None after a clean close.
+        """
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether writing is paused or closed. The stream is flushed when writing resumes."""
+        return self._is_writing_paused or self._transport.is_closing()
+
+    def connection_made(self, transport: Any) -> None:
+        self._transport = transport
+
+    def pause_writing(self) -> None:
+        self._is_writing_paused = True
+
+    def resume_writing(self) -> None:
+        self._is_writing_paused = False
+        if self.stream is not None:
+            self.stream.flush()
+
+    async def run_handshake(self, handshake: Handshake) -> None:
+        """Run the handshake until `Welcome` and all bytes received after it are processed."""
+        self._write_output(handshake)
+        while not handshake.frames or not self._for_handshake.empty():
+            data = await self._for_handshake.get()
+            if not isinstance(data, bytes):
+                raise handshake.lost(data)
+            if handshake.may_block:
+                await asyncio.to_thread(handshake.receive, data)
+            else:
+                handshake.receive(data)
+            self._write_output(handshake)
+
+    def _write_output(self, handshake: Handshake) -> None:
+        output = handshake.take_output()
+        if output and not self._transport.is_closing():
+            self._transport.write(output)
+
+    def data_received(self, data: bytes) -> None:
+        if self.stream is None:
+            self._for_handshake.put_nowait(data)
+        else:
+            self.stream.receive(data)
+
+    def send(self, message: bytes) -> None:
+        self._transport.write(message)
+
+    def connection_lost(self, error: Exception | None) -> None:
+        if self.stream is None:
+            self._for_handshake.put_nowait(error)
+        else:
+            self.stream.end(f"{self.stream.node}: {loss_reason(error)}")
+        self._closed.set_result(None)
+
+    def close(self) -> None:
+        self._transport.abort()  # A graceful close could wait forever for an unreachable node.
+
+    async def wait_closed(self) -> None:
+        await asyncio.shield(self._closed)
+
+
+async def open_stream(node: str, address: ConnInfo, seconds: float, token: str = "") -> AsyncStream:
+    """Connect to a node and log in. Raises Unavailable if the node can't be reached."""
+    host, _, port = node.rpartition(":")
+    handshake = Handshake(node, address, token)
+    with handshake.translating_errors(seconds), ExitStack() as on_error:
+        async with asyncio.timeout(seconds):
+            connection = await dial.connect_protocol(
+                _Connection, host.strip("[]"), int(port), handshake.context
+            )
+            on_error.callback(connection.close)
+            await connection.run_handshake(handshake)
+        on_error.pop_all()
+    connection.stream = AsyncStream(node, handshake.frames, connection, handshake.reader)
+    return connection.stream
+
+
+class AsyncCluster(BaseCluster):
+    """The streams to a cluster's nodes, shared by all connections of an event loop."""
+
+    def __init__(self, address: ConnInfo, loop: asyncio.AbstractEventLoop) -> None:
+        super().__init__(address)
+        self.loop = loop
+        self._new_ticket = loop.create_future
+        self.streams: dict[str, AsyncStream] = {}
+        self._leader_reported = asyncio.Event()
+        """Wakes the requests that are waiting to retry."""
+        self.awaited: dict[asyncio.Future[Any], tuple[float, AsyncStream, int]] = {}
+        """The deadline, stream and request ID of each response that a task is waiting for."""
+        self._deadline_timer: asyncio.TimerHandle | None = None
+        self._opening: dict[str, asyncio.Task[AsyncStream | Lost]] = {}
+        self._closer: asyncio.TimerHandle | None = None
+        self._polled_at = 0.0
+        self._closing: asyncio.Task[None] | None = None
+
+    def use(self) -> None:
+        super().use()
+        if self._closer is not None:
+            self._closer.cancel()
+            self._closer = None
+
+    def release(self) -> None:
+        """Unregister a connection.
+
+        If this was the last connection, the streams are closed after `LINGER_S` seconds.
+        """
+        super().release()
+        if not self._users and not self.loop.is_closed():
+            self._closer = self.loop.call_later(LINGER_S, self._close_soon)
+
+    def defer(self, call: Callable[[], None]) -> None:
+        self.loop.call_soon_threadsafe(call)
+
+    def _close_soon(self) -> None:
+        self._closing = self.loop.create_task(self.close())
+
+    async def close(self) -> None:
+        if self._closer is not None:
+            self._closer.cancel()
+        opening, self._opening = self._opening, {}  # Later requests open new streams.
+        for task in opening.values():
+            task.cancel()
+        for stream in list(self.streams.values()):
+            await stream.close()
+
+    async def poll(self) -> None:
+        """Yield to the event loop, to detect any streams that closed while the loop was blocked."""
+        if self.loop.time() - self._polled_at > POLLED_S:
+            for _ in range(3):  # The loop polls the sockets, reads, and ends the stream.
+                await asyncio.sleep(0)
+        self._polled_at = self.loop.time()
+
+    async def connect(self) -> None:
+        reasons = []
+        for node in list(self.state.routes.nodes):
+            stream = await self.open(node)
+            if not isinstance(stream, Lost):
+                self.state.routes.home = node
+                return
+            reasons.append(stream.reason)
+        raise unreachable_error(self.address, reasons)
+
+    async def open(self, node: str) -> AsyncStream | Lost:
+        """Return the stream to a node. Concurrent callers share one handshake."""
+        stream = self.streams.get(node)
+        if stream is not None:
+            return stream
+        task = self._opening.get(node)
+        if task is None:
+            task = self._opening[node] = self.loop.create_task(self._open(node))
+            task.add_done_callback(partial(self._forget_opening, node))
+        return await asyncio.shield(task)
+
+    def _forget_opening(self, node: str, task: asyncio.Task[AsyncStream | Lost]) -> None:
+        if self._opening.get(node) is task:
+            del self._opening[node]
+
+    async def _open(self, node: str) -> AsyncStream | Lost:
+        try:
+            stream = await self._handshake(node, self.handshake_seconds)
+        except Unavailable as error:
+            self.unreachable(node)
+            return Lost(str(error), sent=False)
+        lost = self.add_stream(stream)
+        if lost is not None:
+            await stream.close()
+        return lost or stream
+
+    async def _handshake(self, node: str, seconds: float) -> AsyncStream:
+        if token := self.valid_token():
+            try:
+                return await open_stream(node, self.address, seconds, token)
+            except AuthenticationFailed:
+                self.token = ""  # A password change revokes tokens, so try the password instead.
+        return await open_stream(node, self.address, seconds)
+
+    def wake_retries(self) -> None:
+        self._leader_reported.set()
+        self._leader_reported = asyncio.Event()
+
+    async def pause(self, step: Pause) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(step.seconds):
+                await self._leader_reported.wait()
+
+    def begin(self, step: Request) -> asyncio.Future[Any] | None:
+        """Send a request, and return a future for its response.
+
+        Returns None if the stream is not open. Otherwise the caller must later remove the future
+        from `awaited`, or call `cancel`.
+        """
+        stream = self.streams.get(step.node)
+        if stream is None or (step.serial and step.serial != stream.serial):
+            return None
+        step.serial = stream.serial
+        future: asyncio.Future[Any] = self.loop.create_future()
+        stream.submit(step.frame, future)
+        self.awaited[future] = step.deadline, stream, step.frame.id
+        if self._deadline_timer is None or step.deadline - time.monotonic() < COARSE_S:
+            self._set_timer(future, step.deadline)
+        return future
+
+    async def request(self, step: Request) -> Any:
+        if not step.serial and step.node not in self.streams:
+            try:
+                async with asyncio.timeout(step.deadline - time.monotonic()):
+                    opened = await self.open(step.node)
+            except TimeoutError:
+                return Lost(f"timed out connecting to {step.node}", sent=False)
+            if isinstance(opened, Lost):
+                return opened
+        future = self.begin(step)
+        if future is None:
+            return stream_lost(step.node)
+        for wait in step.pipelined:
+            wait.ticket = self.loop.create_future()
+            self.streams[step.node].submit(wait.frame, wait.ticket)
+        return await self._await_response(future)
+
+    def _set_timer(self, future: asyncio.Future[Any], deadline: float) -> None:
+        """Arrange for the future to expire at its deadline."""
+        remaining = deadline - time.monotonic()
+        if remaining < COARSE_S:
+            self.loop.call_later(remaining, self._expire, future)
+        elif self._deadline_timer is None:
+            self._deadline_timer = self.loop.call_later(CHECK_S, self._check_deadlines)
+
+    async def _await_response(self, future: asyncio.Future[Any]) -> Any:
+        try:
+            return await future
+        except asyncio.CancelledError:
+            self.cancel(future)
+            raise
+        finally:
+            self.awaited.pop(future, None)
+
+    def cancel(self, future: asyncio.Future[Any]) -> None:
+        """Cancel a request whose task has stopped waiting."""
+        _, stream, number = self.awaited.pop(future)
+        stream.submit(Cancel(number), None)
+        if future.done() and not future.cancelled():  # The response arrived at the same time.
+            stream.discard(future.result())
+
+    def _expire(self, future: asyncio.Future[Any]) -> None:
+        """Cancel a request whose deadline has passed."""
+        if future in self.awaited and not future.done():
+            _, stream, number = self.awaited[future]
+            stream.submit(Cancel(number), None)
+            future.set_result(Lost("timed out waiting for the response", sent=True, timed_out=True))
+
+    def _check_deadlines(self) -> None:
+        """Expire overdue requests, and schedule the next check if any requests remain."""
+        now = time.monotonic()
+        for future, (deadline, _, _) in self.awaited.items():
+            if deadline <= now:
+                self._expire(future)
+        self._deadline_timer = None
+        if self.awaited:
+            self._deadline_timer = self.loop.call_later(CHECK_S, self._check_deadlines)
+
+    async def wait(self, step: Wait) -> Any:
+        stream = self.streams.get(step.node)
+        if stream is not None and not step.ticket.done():
+            self.awaited[step.ticket] = step.deadline, stream, step.frame.id
+            self._set_timer(step.ticket, step.deadline)
+            return await self._await_response(step.ticket)
+        return await step.ticket
+
+
+_clusters: dict[asyncio.AbstractEventLoop, dict[Any, AsyncCluster]] = {}
+
+_sessions: dict[Any, tuple[str, Session]] = {}
+"""The cluster ID and the session of each closed event loop, by `ConnInfo.key`. The next event loop
+reuses the session. Without this reuse, an application that runs one loop per job could reach the
+cluster's limit on sessions."""
+
+
+def shared_cluster(address: ConnInfo, loop: asyncio.AbstractEventLoop) -> AsyncCluster:
+    """Return the `AsyncCluster` that an event loop's connections share for `address`."""
+    for other in list(_clusters):
+        if other.is_closed():  # An application may run thousands of loops in sequence.
+            for key, closed in _clusters.pop(other, {}).items():
+                _sessions[key] = closed.cluster_id, closed.state.session
+    shared = _clusters.setdefault(loop, {})
+    cluster = shared.get(address.key)
+    if cluster is None or cluster.is_replaced:
+        cluster = shared[address.key] = AsyncCluster(address, loop)
+        if inherited := _sessions.pop(address.key, None):
+            cluster.cluster_id, cluster.state.session = inherited
+    return cluster
+
+
+def _after_fork_in_child() -> None:
+    """Drop the parent's clusters and sessions, because two processes must not share a session."""
+    _clusters.clear()
+    _sessions.clear()
+
+
+platform.register_at_fork(after_in_child=_after_fork_in_child)

@@ -1,0 +1,1 @@
+"""SQL text and values: classifies statements, converts values and translates dumps."""

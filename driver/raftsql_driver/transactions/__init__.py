@@ -1,0 +1,1 @@
+"""The client side of transactions and pipelines, without any I/O."""

@@ -1,0 +1,193 @@
+"""Request handlers for administrative actions, backups and the archive's history.
+
+The actions call the same Admin service as the command line does, so the same permissions apply and
+the same audit records are written.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from datetime import UTC, datetime
+from time import monotonic
+from typing import Annotated, Any, Final
+
+import msgspec
+from starlette.responses import Response
+
+from raftsql.api.console.service import ConsoleRequest
+from raftsql.api.console.sessions import BrowserSession
+from raftsql.api.http.errors import HttpError
+from raftsql.api.http.messages import (
+    JsonResponse,
+    ResponseAborted,
+    StreamedResponse,
+    while_connected,
+)
+from raftsql.auth.authenticator import CallRejected
+from raftsql.backup.archive import ArchiveError, LoggedWrite, format_time, newest_writes
+from raftsql.backup.archiver import Archiver, run_in_daemon
+from raftsql.backup.encryption import IdentityRequired
+from raftsql.server.status import printable_line
+from raftsql.session.metrics import shortened
+from raftsql_proto import admin_pb2
+
+MAX_WRITES: Final = 50
+"""Maximum number of writes to list from the archive."""
+MAX_STATEMENT_LENGTH: Final = 200
+"""Maximum number of characters to show from each archived statement."""
+HISTORY_SECONDS: Final = 10.0
+"""Time limit for searching the archive. The search can be slow, because the last write to a table
+may be very old."""
+
+
+class MemberBody(msgspec.Struct):
+    node_id: Annotated[int, msgspec.Meta(ge=1, lt=1 << 31)]
+
+
+class UnlockBody(msgspec.Struct):
+    transaction: Annotated[int, msgspec.Meta(ge=1, lt=1 << 53)]
+
+
+async def _call(request: ConsoleRequest, name: str, message: Any) -> Any:
+    return await request.console.admin.call(name, message, request.session.caller, request.peer)
+
+
+async def transfer(request: ConsoleRequest) -> Response:
+    response = await _call(
+        request, "Transfer", admin_pb2.TransferRequest(node=request.body.node_id)
+    )
+    text = "leadership was transferred" + (f" to node {response.leader}" if response.leader else "")
+    request.console.monitor.record("transfer", text)
+    return JsonResponse({"text": text})
+
+
+async def promote(request: ConsoleRequest) -> Response:
+    node = request.body.node_id
+    await _call(request, "SetMemberRole", admin_pb2.SetMemberRoleRequest(node=node))
+    return JsonResponse({"text": f"node {node} is now a voter"})
+
+
+async def remove(request: ConsoleRequest) -> Response:
+    node = request.body.node_id
+    await _call(request, "RemoveMember", admin_pb2.RemoveMemberRequest(node=node))
+    return JsonResponse({"text": f"node {node} was removed; its ID cannot be reused"})
+
+
+async def unlock(request: ConsoleRequest) -> Response:
+    """Roll back the given transaction if it still holds the write lock."""
+    message = admin_pb2.UnlockRequest(transaction=request.body.transaction)
+    response = await _call(request, "Unlock", message)
+    outcome = "was rolled back" if response.HasField("rolled_back") else "has already ended"
+    return JsonResponse({"text": f"the transaction {outcome}"})
+
+
+async def snapshot(request: ConsoleRequest) -> Response:
+    response = await _call(request, "Compact", admin_pb2.CompactRequest())
+    text = (
+        f"snapshot created at index {response.durable_index}; "
+        f"log compacted through index {response.compacted_index}"
+    )
+    request.console.monitor.record("snapshot", f"{text} (requested from the console)")
+    return JsonResponse({"text": text})
+
+
+async def verify(request: ConsoleRequest) -> Response:
+    """Check that all nodes have the same data."""
+    report = await _call(request, "Verify", admin_pb2.VerifyRequest())
+    if not report.equal:
+        text = f"the nodes DIFFER at index {report.index}"
+    elif not report.complete:
+        text = "the nodes that responded are equal, but some nodes could not be checked"
+    else:
+        text = f"all nodes are equal at index {report.index}"
+    return JsonResponse({"text": text})
+
+
+async def backup(request: ConsoleRequest) -> Response:
+    """Stream a backup of the database as a file download."""
+    parts = request.console.admin.stream(
+        "Backup", admin_pb2.BackupRequest(), request.session.caller, request.peer
+    )
+    try:
+        first = await while_connected(request.http.receive, _first_bytes(parts))
+    except BaseException:
+        await parts.aclose()
+        raise
+    now = datetime.now(UTC).strftime("%Y-%m-%dT%H-%M-%SZ")
+    headers = {
+        "content-disposition": f'attachment; filename="raftsql-{now}.db"',
+        "content-length": str(first.size_bytes),
+    }
+    return StreamedResponse(
+        _file(first, parts, request.session),
+        "application/vnd.sqlite3",
+        headers,
+        until=request.session.ended,
+        done=parts.aclose,
+    )
+
+
+async def _first_bytes(parts: AsyncGenerator[Any, None]) -> Any:
+    """Wait for the first part of the backup that contains data.
+
+    The HTTP response starts only after that part arrives, so an earlier error can still set the
+    HTTP status.
+    """
+    async for part in parts:
+        if part.data:
+            return part
+    raise HttpError(500, "failed", "the backup stream ended without any data")
+
+
+async def _file(
+    first: Any, parts: AsyncGenerator[Any, None], session: BrowserSession
+) -> AsyncGenerator[bytes, None]:
+    yield first.data
+    try:
+        async for part in parts:
+            session.touched = monotonic()  # Keep the session alive during a long download.
+            yield part.data
+    except CallRejected as error:
+        raise ResponseAborted from error
+
+
+async def archive(request: ConsoleRequest) -> Response:
+    """Return the archive's time range and its latest writes, optionally for one table only."""
+    archiver, table = request.console.host.archiver, request.http.query_params.get("table", "")
+    if archiver is None:
+        raise HttpError(409, "conflict", "the cluster has no archive; set archive_to to enable it")
+    with request.console.admin.counted():
+        return JsonResponse(await while_connected(request.http.receive, _history(archiver, table)))
+
+
+async def _history(archiver: Archiver, table: str) -> dict[str, Any]:
+    """Search the archive one segment at a time. Reads run in threads, since storage may be slow."""
+    deadline, is_complete = monotonic() + HISTORY_SECONDS, True
+    since_ms, logged = 0, list[LoggedWrite]()
+    try:
+        listing = await archiver.list_archive()
+        extent = await run_in_daemon(listing.describe_range)
+        segments = newest_writes(listing, table, last=MAX_WRITES)
+        while is_complete and (read := await run_in_daemon(next, segments, None)):
+            since_ms, logged = read
+            is_complete = monotonic() < deadline
+    except IdentityRequired as error:
+        message = (
+            "the archive is encrypted, and nodes have no private key; list its writes with"
+            " `raftsql history --identity FILE`"
+        )
+        raise HttpError(409, "conflict", message) from error
+    except (ArchiveError, OSError) as error:
+        raise HttpError(503, "unavailable", f"cannot read the archive: {error}") from error
+    writes = [
+        {
+            "entry": write.entry,
+            "time": format_time(write.clock_ms),
+            "user": write.user,
+            "executions": write.executions,
+            "text": printable_line(shortened(write.text, MAX_STATEMENT_LENGTH)),
+        }
+        for write in logged
+    ]
+    since = None if is_complete else format_time(since_ms)
+    return {"range": extent, "since": since, "writes": writes}

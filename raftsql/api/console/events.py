@@ -1,0 +1,31 @@
+"""Request handlers for the event stream and the timeline."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from starlette.responses import Response
+
+from raftsql.api.console.service import ConsoleRequest
+from raftsql.api.http.errors import busy
+from raftsql.api.http.messages import JsonResponse, StreamedResponse
+
+MAX_LISTENERS: Final = 300
+"""Maximum number of event streams per node."""
+MAX_LISTENERS_PER_SESSION: Final = 32
+"""Maximum number of event streams per session."""
+
+
+async def events(request: ConsoleRequest) -> Response:
+    """Stream the cluster state, timeline events and, optionally, the rows of a watched table."""
+    monitor = request.console.monitor
+    if len(request.session.listeners) >= MAX_LISTENERS_PER_SESSION:
+        raise busy("too many console tabs are open in this session; close some of them")
+    if len(monitor.listeners) >= MAX_LISTENERS:
+        raise busy("too many console connections to this node")
+    stream = monitor.listen(request.session, request.http.query_params.get("table", ""))
+    return StreamedResponse(stream, "text/event-stream", until=request.session.ended)
+
+
+async def timeline(request: ConsoleRequest) -> Response:
+    return JsonResponse({"events": list(request.console.monitor.events)})

@@ -1,0 +1,107 @@
+"""Request handlers for logging in and out."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+from starlette.responses import Response
+
+from raftsql.api.console.service import ConsoleRequest
+from raftsql.api.console.sessions import MAX_SESSION_SECONDS, BrowserSession
+from raftsql.api.http.errors import HttpError, as_http_error
+from raftsql.api.http.messages import JsonResponse
+from raftsql.auth.authenticator import AuthError, Caller
+from raftsql.sql.allowlist import ALLOWED_FUNCTIONS, CLOCK_WORDS, INEXACT_FUNCTIONS
+from raftsql_common.tokens import KEYWORDS
+
+FUNCTIONS: Final = sorted(
+    {
+        name.lower()
+        for name in (ALLOWED_FUNCTIONS | INEXACT_FUNCTIONS) - CLOCK_WORDS
+        if name.isidentifier()
+    }
+    | {"json_each", "json_tree"}
+)
+"""The SQL functions that the editor suggests."""
+
+
+class Credentials(msgspec.Struct):
+    user: str
+    password: str
+
+    def __repr__(self) -> str:
+        return "<credentials>"
+
+
+async def login(request: ConsoleRequest) -> Response:
+    """Verify a password and start a session. Failed attempts are throttled as for any client."""
+    authenticator, credentials = request.console.host.authenticator, request.body
+    try:
+        if not authenticator.access().is_enabled:
+            # This raises if the node rejects all clients until the first user is created.
+            await authenticator.identify("", request.peer)
+            return await _begin_session(request, None)
+        user = await authenticator.login(credentials.user, credentials.password, request.peer)
+    except AuthError as error:
+        raise HttpError(as_http_error(error).status, "login", str(error)) from None
+    caller = Caller(user.name, user.number, user.since)
+    previous = request.console.sessions.find(request.cookie)
+    if previous is not None and previous.caller == caller:
+        return JsonResponse(_describe(request, previous))  # Another tab has already logged in.
+    if previous is not None:
+        # Other tabs of the previous user must not continue as the new user.
+        await request.console.sessions.end(previous)
+    return await _begin_session(request, caller)
+
+
+async def _begin_session(request: ConsoleRequest, caller: Caller | None) -> Response:
+    console = request.console
+    cookie, session = await console.sessions.begin(caller)
+    response = JsonResponse(_describe(request, session))
+    _set_cookie(request, response, cookie)
+    return response
+
+
+def _set_cookie(request: ConsoleRequest, response: Response, cookie: str) -> None:
+    response.set_cookie(
+        request.console.cookie_name,
+        cookie,
+        max_age=int(MAX_SESSION_SECONDS) if cookie else 0,
+        path="/console",
+        # Prefer the Origin header, because a proxy in front of the node may terminate TLS.
+        secure=request.http.headers.get("origin", request.http.url.scheme).startswith("https"),
+        httponly=True,
+        samesite="strict",
+    )
+
+
+async def logout(request: ConsoleRequest) -> Response:
+    session = request.session
+    request.console.host.audit.record("logout", user=session.user_name, peer=request.peer)
+    await request.console.sessions.end(session)
+    response = JsonResponse({})
+    _set_cookie(request, response, "")
+    return response
+
+
+async def me(request: ConsoleRequest) -> Response:
+    """Describe the current user. If authentication is disabled, start an anonymous session."""
+    if request.optional_session is None and not request.console.host.authenticator.is_required:
+        return await _begin_session(request, None)
+    return JsonResponse(_describe(request, request.session))
+
+
+def _describe(request: ConsoleRequest, session: BrowserSession) -> dict[str, object]:
+    host = request.console.host
+    user = host.authenticator.user_of(session.caller)
+    return {
+        "user": None if user is None else user.name,
+        "role": None if user is None else user.role.name.lower(),
+        "users": host.authenticator.access().is_enabled,
+        "node_id": host.bootstrap.me.node or None,
+        "address": host.settings.advertise,
+        "archive": host.archiver is not None,
+        "keywords": sorted(KEYWORDS),
+        "functions": FUNCTIONS,
+    }

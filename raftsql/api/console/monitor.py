@@ -1,0 +1,458 @@
+"""Collects the cluster's state and events, and streams them to browsers.
+
+One poller per node serves all browser tabs. The poller requests the status of each member once per
+second. The requests are independent, so an unresponsive member doesn't delay the others. Rates are
+computed from the difference between a node's last two responses.
+
+While no tab is open, the monitor polls less often, only to record alerts, and keeps no connections
+open. A tab that reads slowly receives only the latest state.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+import time
+from collections import deque
+from collections.abc import AsyncGenerator, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from time import monotonic
+from typing import Any, Final
+
+import grpc
+import grpc.aio
+import msgspec
+
+from raftsql.api.console.preview import live_table
+from raftsql.api.console.sessions import BrowserSession, BrowserSessions
+from raftsql.api.grpc.admin_service import redact_status
+from raftsql.api.http.errors import as_http_error
+from raftsql.auth.authenticator import Caller
+from raftsql.net.dialer import Dialer
+from raftsql.net.throttle import Throttle
+from raftsql.raft.messages import NO_NODE
+from raftsql.raft.ready import RoleChange, RoleName
+from raftsql.replica.metrics import BUCKETS
+from raftsql.server.node import NodeServer
+from raftsql.server.status import MemberStatus, NodeStatus, describe
+from raftsql.sql.access import Role
+from raftsql_proto import admin_pb2
+from raftsql_proto.admin_pb2_grpc import AdminStub
+from raftsql_shell.messages import to_dict
+
+log = logging.getLogger("raftsql.console")
+
+STATUS_TIMEOUT_SECONDS: Final = 1.0
+"""Timeout of a status request. After a timeout, the member's previous status is shown."""
+UNREACHABLE_AFTER_SECONDS: Final = 2.6
+"""Time without a response after which a member is shown as unreachable."""
+
+
+@dataclass(slots=True)
+class PolledMember:
+    address: str
+    status: NodeStatus | None = None
+    before: NodeStatus | None = None
+    """The previous status, which is needed to compute rates."""
+    at: float = -1e9
+    before_at: float = -1e9
+    latency_ms: float | None = None
+    request: asyncio.Task[None] | None = None
+
+    def update(self, status: NodeStatus, seconds: float | None) -> None:
+        self.before, self.before_at = self.status, self.at
+        self.status, self.at = status, monotonic()
+        self.latency_ms = None if seconds is None else round(seconds * 1000, 2)
+
+    @property
+    def fresh(self) -> bool:
+        return monotonic() - self.at < UNREACHABLE_AFTER_SECONDS
+
+    def close(self) -> None:
+        if self.request is not None:
+            self.request.cancel()
+
+
+class StatusPoller:
+    def __init__(self, host: NodeServer) -> None:
+        self._host = host
+        self.members: dict[int, PolledMember] = {}
+
+    def poll(self) -> None:
+        """Start a status request to each member, unless a request to that member is already in
+        flight.
+
+        Don't wait for the responses.
+        """
+        replica_loop = self._host.replica_loop
+        if replica_loop is None:
+            return
+        members = replica_loop.node.membership.members
+        for node, polled in list(self.members.items()):
+            if node not in members or members[node].address != polled.address:
+                self.members.pop(node).close()
+        for node, member in members.items():
+            polled = self.members.setdefault(node, PolledMember(member.address))
+            if node == replica_loop.node.id:
+                polled.update(describe(self._host), None)
+            elif polled.request is None or polled.request.done():
+                polled.request = asyncio.create_task(
+                    _request_status(polled, self._host.bootstrap.me.dialer)
+                )
+
+    async def wait(self, seconds: float) -> None:
+        running = [m.request for m in self.members.values() if m.request and not m.request.done()]
+        if running:
+            await asyncio.wait(running, timeout=seconds)
+
+    def disconnect(self) -> None:
+        while self.members:
+            self.members.popitem()[1].close()
+
+
+async def _request_status(polled: PolledMember, dialer: Dialer) -> None:
+    """Request a member's status. The measured latency excludes the time to connect."""
+    loop = asyncio.get_running_loop()
+    try:
+        async with (
+            asyncio.timeout(STATUS_TIMEOUT_SECONDS),
+            dialer.channel(polled.address) as channel,
+        ):
+            await channel.channel_ready()
+            started = loop.time()
+            request = admin_pb2.StatusRequest()
+            response = await AdminStub(channel).Status(request, metadata=dialer.metadata)
+            seconds = loop.time() - started
+        status = msgspec.convert(to_dict(response), NodeStatus)
+    except (TimeoutError, grpc.aio.AioRpcError, msgspec.DecodeError):
+        return
+    polled.update(status, seconds)
+
+
+def rates(members: Iterable[PolledMember]) -> dict[str, float | None]:
+    """Return cluster-wide rates and write latencies from each member's last two responses."""
+    writes = reads = 0.0
+    buckets = [0] * BUCKETS
+    is_known = False
+    for member in members:
+        new, old, seconds = member.status, member.before, member.at - member.before_at
+        if not (member.fresh and new and old and 0 < seconds < 60):
+            continue
+        # Check the uptime too, because a process in a container may keep its PID after a restart.
+        has_restarted = new.pid != old.pid or new.uptime_seconds < old.uptime_seconds
+        now, before = new.statements, old.statements
+        if has_restarted or not (now and before):
+            continue
+        is_known = True
+        writes += (now["writes"] - before["writes"]) / seconds
+        reads += (now["reads"] - before["reads"]) / seconds
+        pairs = zip(now["write_buckets"], before["write_buckets"], strict=False)
+        for bits, (count, previous_count) in enumerate(pairs):
+            buckets[bits] += count - previous_count
+    return {
+        "writes": round(writes, 1) if is_known else None,
+        "reads": round(reads, 1) if is_known else None,
+        "write_p50_ms": quantile_ms(buckets, 0.5),
+        "write_p99_ms": quantile_ms(buckets, 0.99),
+    }
+
+
+def quantile_ms(counts: list[int], fraction: float) -> float | None:
+    """Return a quantile in milliseconds. Bucket i counts durations below 2**i microseconds."""
+    total = sum(counts)
+    if total <= 0:
+        return None
+    rank, cumulative = fraction * total, 0
+    for bits, count in enumerate(counts):
+        if count and cumulative + count >= rank:
+            low = float(1 << bits) / 2 if bits else 0.0
+            within = (rank - cumulative) / count
+            return round((low + (float(1 << bits) - low) * within) / 1000, 3)
+        cumulative += count
+    return None
+
+
+def cluster_state(local: NodeStatus, polled: Mapping[int, PolledMember]) -> dict[str, Any]:
+    fresh = {
+        node: member.status for node, member in polled.items() if member.fresh and member.status
+    }
+    fresh[local.node_id or NO_NODE] = local  # This is more recent than the last poll.
+    # Take the leader from the highest term that any member reports.
+    term, leader = max((status.term, status.leader or NO_NODE) for status in fresh.values())
+    committed = max(status.commit_index for status in fresh.values())
+    members = [
+        _member(m, polled.get(m.node_id), fresh.get(m.node_id), leader, committed)
+        for m in local.members
+    ]
+    holder = fresh[leader].write_lock_holder if leader in fresh else None
+    return {
+        "leader": leader or None,
+        "term": term,
+        "members": members,
+        "write_lock_holder": msgspec.to_builtins(holder),
+        "rates": rates(polled.values()),
+        "alerts": alerts(leader, members, fresh),
+    }
+
+
+def _member(
+    member: MemberStatus,
+    polled: PolledMember | None,
+    fresh: NodeStatus | None,
+    leader: int,
+    committed: int,
+) -> dict[str, Any]:
+    """Describe a member for the browser.
+
+    `fresh` is the member's current status. If `fresh` is None, the member is unreachable and its
+    last known status is shown.
+    """
+    last = fresh or (polled.status if polled else None)
+    if fresh and member.node_id == leader:
+        role = str(RoleName.LEADER)
+    elif fresh and not (fresh.role == RoleName.LEADER and leader):
+        role = fresh.role
+    else:
+        role = str(RoleName.FOLLOWER if member.voter else RoleName.LEARNER)
+    return {
+        "node_id": member.node_id,
+        "address": member.address,
+        "role": role,
+        "term": last and last.term,
+        "applied": last and last.applied_index,
+        "lag": fresh and max(0, committed - fresh.applied_index),
+        "latency_ms": polled.latency_ms if polled and fresh else None,
+        "disk_bytes": last and last.database_bytes + last.wal_bytes + last.journal_bytes,
+        "memory_bytes": last and last.memory_bytes,
+        "version": last and last.version,
+        "reachable": fresh is not None,
+        "console": last and last.console,
+    }
+
+
+def alerts(
+    leader: int, members: list[dict[str, Any]], fresh: Mapping[int, NodeStatus]
+) -> list[str]:
+    messages = [] if leader else ["no leader is known"]
+    messages += [f"node {m['node_id']} is unreachable" for m in members if not m["reachable"]]
+    for node, status in sorted(fresh.items()):
+        if status.failure:
+            messages.append(f"node {node} has stopped: {status.failure}")
+        elif not status.ready and leader:
+            messages.append(f"node {node} is not ready: {status.unready_reason}")
+        if (status.last_verify or {}).get("equal") is False:
+            messages.append("the replicas have diverged; run `raftsql verify` for details")
+        if failure := (status.archive or {}).get("failure"):
+            messages.append(f"archiving failed: {failure}")
+    versions = sorted({str(m["version"]) for m in members if m["version"]})
+    if len(versions) > 1:
+        messages.append(f"the nodes run different versions: {', '.join(versions)}")
+    return messages
+
+
+POLL_INTERVAL_SECONDS: Final = 1.0
+SETTLE_SECONDS: Final = 0.15
+"""Time to wait for status responses before publishing the cluster state. Most responses arrive
+within a few milliseconds."""
+UNWATCHED_SECONDS: Final = 10.0
+"""Polling interval while no browser is connected."""
+HEARTBEAT_SECONDS: Final = 15.0
+MAX_EVENTS: Final = 200
+MAX_EVENT_LENGTH: Final = 500
+
+
+class Listener:
+    """The pending updates for one event stream: the latest cluster state and any unsent timeline
+    events."""
+
+    def __init__(self, caller: Caller | None) -> None:
+        self.caller = caller
+        self.cluster = b""
+        self.table = b""
+        """The latest rows of the table that the browser is watching."""
+        self.pending_events: deque[bytes] = deque(maxlen=MAX_EVENTS)
+        self.changed = asyncio.Event()
+
+
+class Monitor:
+    """Polls the cluster, keeps a timeline of recent events, and publishes both to listeners."""
+
+    def __init__(self, host: NodeServer, sessions: BrowserSessions, throttle: Throttle) -> None:
+        self._host = host
+        self._sessions = sessions
+        self._throttle = throttle
+        self._poller = StatusPoller(host)
+        self.events: deque[dict[str, Any]] = deque(maxlen=MAX_EVENTS)
+        self.listeners: set[Listener] = set()
+        self._has_listener = asyncio.Event()
+        self._tasks: list[asyncio.Task[None]] = []
+        self._leader = (NO_NODE, 0)
+        """The last known leader, and its term."""
+        self._alerts: dict[str, str] = {}
+        """The active alerts, keyed by `_alert_key`, which ignores changing numbers in an alert's
+        text."""
+        self._knows_members = False
+
+    def start(self) -> None:
+        self._host.peers.observers.append(self)
+        self._tasks = [asyncio.create_task(task()) for task in (self._poll, self._watch_counters)]
+
+    async def close(self) -> None:
+        if self in self._host.peers.observers:
+            self._host.peers.observers.remove(self)
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        self._poller.disconnect()
+
+    def role_changed(self, change: RoleChange) -> None:
+        me = self._host.bootstrap.me.node
+        if change.role is RoleName.CANDIDATE:
+            self.record("election", f"node {me} started an election for term {change.term}")
+        elif change.leader != NO_NODE and (change.leader, change.term) != self._leader:
+            self._leader = (change.leader, change.term)
+            self.record("election", f"node {change.leader} is the leader in term {change.term}")
+        elif change.leader == NO_NODE and self._leader[0] != NO_NODE:
+            self.record("election", f"node {self._leader[0]} is no longer the leader")
+            self._leader = (NO_NODE, change.term)
+        self._publish()
+
+    def membership_changed(self, texts: list[str]) -> None:
+        """Record membership changes. The first call reports the initial members and is ignored."""
+        if self._knows_members:
+            for text in texts:
+                self.record("membership", text)
+        self._knows_members = True
+
+    def record(self, kind: str, text: str) -> None:
+        """Add an event to the timeline and send it to all listeners."""
+        event = {"at_ms": int(time.time() * 1000), "kind": kind, "text": text[:MAX_EVENT_LENGTH]}
+        self.events.append(event)
+        for listener in self.listeners:
+            listener.pending_events.append(_event("timeline", event))
+            listener.changed.set()
+
+    async def _watch_counters(self) -> None:
+        """Record an event whenever a snapshot or compaction counter increases."""
+        before: dict[str, int] = {}
+        while True:
+            await asyncio.sleep(POLL_INTERVAL_SECONDS)
+            replica_loop = self._host.replica_loop
+            if replica_loop is None:
+                continue
+            node_metrics = replica_loop.node_metrics
+            now = {
+                "installed a snapshot from the leader": node_metrics.snapshots_installed,
+                "sent a snapshot": node_metrics.snapshots_sent,
+                "failed to send a snapshot": node_metrics.snapshots_failed,
+                "compacted its log": replica_loop.log_compaction.compactions,
+            }
+            for text, count in now.items():
+                if before and count > before[text]:
+                    self.record("snapshot", f"node {replica_loop.node.id} {text}")
+            before = now
+
+    async def _poll(self) -> None:
+        loop = asyncio.get_running_loop()
+        while True:
+            if not self.listeners:
+                self._has_listener.clear()
+                self._poller.disconnect()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(UNWATCHED_SECONDS):
+                        await self._has_listener.wait()
+            started = loop.time()
+            try:
+                self._poller.poll()
+                # If no browser is waiting, allow the full timeout to avoid false alerts.
+                await self._poller.wait(
+                    SETTLE_SECONDS if self.listeners else STATUS_TIMEOUT_SECONDS
+                )
+                self._publish()
+            except Exception:
+                log.exception("failed to poll the cluster members")
+            if self.listeners:
+                await asyncio.sleep(
+                    max(POLL_INTERVAL_SECONDS / 10, POLL_INTERVAL_SECONDS - (loop.time() - started))
+                )
+
+    def _publish(self) -> None:
+        """Send the cluster state to all listeners, unless the poller is disconnected."""
+        if not self._poller.members or self._host.replica_loop is None:
+            return
+        state = cluster_state(describe(self._host), self._poller.members)
+        self._record_alerts(state["alerts"])
+        for_admins = _event("cluster", state)
+        for_users = _event("cluster", redact_status(state))
+        for listener in self.listeners:
+            is_admin = self._host.authenticator.has_role(listener.caller, Role.ADMIN)
+            listener.cluster = for_admins if is_admin else for_users
+            listener.changed.set()
+
+    def _record_alerts(self, alerts: list[str]) -> None:
+        active = {_alert_key(text): text for text in alerts}
+        for key, text in active.items():
+            if key not in self._alerts:
+                self.record("alert", text)
+        for key, text in self._alerts.items():
+            if key not in active:
+                self.record("alert", f"resolved: {text}")
+        self._alerts = active
+
+    async def _follow_table(self, listener: Listener, session: BrowserSession, table: str) -> None:
+        """Send a table's first rows to a listener whenever the table changes."""
+
+        def send(content: dict[str, Any]) -> None:
+            listener.table = _event("table", content)
+            listener.changed.set()
+
+        try:
+            async for rows in live_table(self._throttle, session, table):
+                send(rows)
+        except Exception as error:
+            send({"error": as_http_error(error).as_json()})
+
+    async def listen(self, session: BrowserSession, table: str = "") -> AsyncGenerator[bytes, None]:
+        """Yield server-sent events until the session closes, including rows of `table` if given."""
+        listener = Listener(session.caller)
+        self.listeners.add(listener)
+        self._has_listener.set()
+        session.listeners.add(listener.changed)
+        table_task = None
+        if table:
+            table_task = asyncio.create_task(self._follow_table(listener, session, table))
+        try:
+            yield b": connected\nretry: 1000\n\n"
+            while not session.ended.is_set():
+                try:
+                    async with asyncio.timeout(HEARTBEAT_SECONDS):
+                        await listener.changed.wait()
+                except TimeoutError:
+                    yield b": keepalive\n\n"
+                    continue
+                listener.changed.clear()
+                if session.ended.is_set() or not self._sessions.has_user(session):
+                    break
+                payload = b"".join(listener.pending_events) + listener.cluster + listener.table
+                listener.pending_events.clear()
+                listener.cluster = listener.table = b""
+                yield payload
+            yield _event("expired", {})
+        finally:
+            if table_task is not None:
+                table_task.cancel()
+            self.listeners.discard(listener)
+            session.listeners.discard(listener.changed)
+
+
+def _alert_key(alert: str) -> str:
+    """Return a key that identifies an alert even when the numbers in its text change."""
+    subject, _, reason = alert.partition(": ")
+    return subject + re.sub(r"\d+", "", reason)
+
+
+def _event(name: str, content: Any) -> bytes:
+    """Encode a server-sent event. Compact JSON has no line breaks, so it fits one data line."""
+    return b"event: " + name.encode() + b"\ndata: " + msgspec.json.encode(content) + b"\n\n"

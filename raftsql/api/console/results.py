@@ -1,0 +1,149 @@
+"""Encodes query results as JSON for the browser, or as a file for export.
+
+A number that JavaScript cannot represent exactly is sent as a tagged string, such as
+`{"int": "9007199254740993"}`. Long strings and blobs are truncated and sent with their full length.
+Exports are never truncated.
+"""
+
+from __future__ import annotations
+
+import base64
+import math
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from types import NoneType
+from typing import Any, Final
+
+from raftsql.api.http.messages import json_line
+from raftsql_driver.connection.aio import AsyncCursor
+from raftsql_shell.formats import DisplayOptions, Row, formatted
+
+MAX_EXACT_INTEGER: Final = 1 << 53
+"""The magnitude above which JavaScript numbers cannot represent every integer exactly."""
+MAX_TEXT_LENGTH: Final = 4096
+"""Maximum number of characters to send from a string."""
+MAX_BLOB_BYTES: Final = 256
+"""Maximum number of bytes to send from a blob."""
+MAX_NAME_LENGTH: Final = 1024
+"""Maximum length of a column name. Names can be long, because a column without an alias is named
+after its expression."""
+MAX_DEFINITION_LENGTH: Final = 20_000
+"""Maximum number of characters to send from a CREATE statement."""
+CHUNK_BYTES: Final = 128 << 10
+"""Target size of a chunk of rows. A chunk of this size takes about a millisecond to encode."""
+CHUNK_CELLS: Final = 4096
+CHUNK_ROWS: Final = 256
+MAX_ROW_BYTES: Final = 256 << 10
+"""Approximate maximum size of a wide row. Each column gets an equal share of this size."""
+WIDE_ROW_COLUMNS: Final = 64
+"""Number of columns above which a row counts as wide."""
+
+
+def truncate(text: str | None, limit: int = MAX_DEFINITION_LENGTH) -> str | None:
+    """Truncate a definition or name to `limit` characters, adding an ellipsis."""
+    return text if text is None or len(text) <= limit else f"{text[:limit]}…"
+
+
+def column_names(cursor: AsyncCursor) -> list[str | None]:
+    return [truncate(column[0], MAX_NAME_LENGTH) for column in cursor.description or ()]
+
+
+def cell(value: Any, max_length: int = MAX_TEXT_LENGTH) -> Any:
+    """Convert a SQLite value to its JSON representation."""
+    kind = type(value)
+    if kind is str:
+        return (
+            value
+            if len(value) <= max_length
+            else {"text": value[:max_length], "length": len(value)}
+        )
+    if kind is int:
+        return value if -MAX_EXACT_INTEGER <= value <= MAX_EXACT_INTEGER else {"int": str(value)}
+    if kind is float:
+        exact = math.isfinite(value) and not value.is_integer()
+        # JavaScript doesn't distinguish 8.0 from 8, and JSON has neither infinity nor NaN.
+        return value if exact else {"real": repr(value)}
+    if kind is bytes:
+        return {"blob": base64.b64encode(value[:MAX_BLOB_BYTES]).decode(), "length": len(value)}
+    return value
+
+
+def row(values: Sequence[Any]) -> tuple[list[Any], int]:
+    """Convert a row to its JSON representation, and estimate its encoded size."""
+    max_length = (
+        MAX_TEXT_LENGTH
+        if len(values) <= WIDE_ROW_COLUMNS
+        else max(64, MAX_ROW_BYTES // len(values))
+    )
+    cells = [cell(value, max_length) for value in values]
+    size = 8 * len(cells)
+    for item in cells:
+        if type(item) is str:
+            size += len(item)
+        elif type(item) is dict:
+            size += len(item.get("text") or item.get("blob") or "")
+    return cells, size
+
+
+def _simple_rows(rows: Sequence[Sequence[Any]]) -> list[Any] | None:
+    """Convert rows to their JSON representation. Return None if the rows don't fit in one chunk or
+    need truncation.
+
+    This fast path checks whole columns, which is two to three times faster than checking cells.
+    """
+    width = len(rows[0]) if rows else 0
+    if not 0 < width <= WIDE_ROW_COLUMNS or len(rows) > min(CHUNK_ROWS, CHUNK_CELLS // width):
+        return None
+    columns: list[Iterable[Any]] = []
+    for column in zip(*rows, strict=True):
+        kinds = set(map(type, column)) - {NoneType}
+        if kinds == {int} and max(map(abs, filter(None, column)), default=0) <= MAX_EXACT_INTEGER:
+            columns.append(column)
+        elif kinds <= {int, float}:
+            columns.append(map(cell, column))
+        elif kinds == {str} and _is_short(list(map(len, filter(None, column))), width):
+            columns.append(column)
+        else:
+            return None
+    return list(zip(*columns, strict=True))
+
+
+def _is_short(lengths: list[int], width: int) -> bool:
+    return max(lengths, default=0) <= MAX_TEXT_LENGTH and sum(lengths) <= CHUNK_BYTES // width
+
+
+def chunks(rows: Sequence[Sequence[Any]]) -> Iterator[bytes]:
+    """Yield the rows as newline-delimited JSON, in chunks of limited size."""
+    if converted := _simple_rows(rows):
+        yield json_line({"rows": converted})
+        return
+    pending: list[list[Any]] = []
+    size = cells = 0
+    for values in rows:
+        encoded, length = row(values)
+        pending.append(encoded)
+        size += length
+        cells += len(encoded)
+        if size >= CHUNK_BYTES or cells >= CHUNK_CELLS or len(pending) >= CHUNK_ROWS:
+            yield json_line({"rows": pending})
+            pending, size, cells = [], 0, 0
+    if pending:
+        yield json_line({"rows": pending})
+
+
+class ResultFile:
+    """An incremental encoder for a CSV or JSON export, using the shell's output formats."""
+
+    def __init__(self, names: Sequence[str], kind: str) -> None:
+        self._batches: deque[list[Row] | None] = deque()
+        batches: Any = iter(self._batches.popleft, None)
+        self._output = formatted(names, batches, DisplayOptions(mode=kind))
+        self.head = next(self._output).encode() if kind == "csv" else b""
+
+    def write(self, rows: list[Row]) -> bytes:
+        self._batches.append(rows)
+        return next(self._output).encode()
+
+    def end(self) -> bytes:
+        self._batches.append(None)
+        return "".join(self._output).encode()

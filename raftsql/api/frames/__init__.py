@@ -1,0 +1,1 @@
+"""The driver's protocol, which exchanges frames over a TCP connection."""

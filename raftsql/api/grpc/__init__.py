@@ -1,0 +1,1 @@
+"""The gRPC server, and its services for clients: Database, Admin and Users."""

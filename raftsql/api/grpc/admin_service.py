@@ -1,0 +1,347 @@
+"""The `raftsql.v1.Admin` gRPC service: status, metrics, membership, backup and restore.
+
+Any node accepts every call. A follower forwards the calls that only the leader can serve.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import aclosing
+from functools import partial, wraps
+from typing import Any, Final, TypeVar
+
+import msgspec
+
+from raftsql.auth.authenticator import NODE, Authenticator, CallRejected
+from raftsql.backup import backups as backup_service
+from raftsql.backup.backups import Backups
+from raftsql.backup.restore import RelayingAdminStub, RestoreClient, RestoreRejected, Restores
+from raftsql.cluster import repair as repair_service
+from raftsql.cluster.file_transfer import FileTransfer
+from raftsql.cluster.leader_proxy import (
+    LeaderService,
+    ProposalFailed,
+    RetryLater,
+    propose,
+    transfer_leadership,
+)
+from raftsql.net.calls import CALL, Context
+from raftsql.net.messages import to_message
+from raftsql.raft.membership import Change, DemoteMember, PromoteMember, RemoveMember
+from raftsql.raft.messages import NO_NODE
+from raftsql.raft.ready import ProposalDropped
+from raftsql.replica.loop import ReplicaLoop
+from raftsql.replica.requests import RequestError
+from raftsql.sql.access import Role
+from raftsql.sql.classify import Mode
+from raftsql.sql.commands import CommandKind, ErrorCode, encode
+from raftsql_proto import admin_pb2
+
+MAX_CHANGE_SECONDS = 10.0
+
+MAX_TRANSFER_SECONDS = 5.0
+
+MAX_REPAIR_SECONDS = 25.0
+"""Maximum time to elect a leader and to commit an operator's choice."""
+
+Request = TypeVar("Request")
+Response = TypeVar("Response")
+Handler = Callable[["AdminService", Request], Awaitable[Response]]
+
+
+def on_leader(
+    seconds: float = MAX_CHANGE_SECONDS, *, repeatable: bool = True
+) -> Callable[[Handler[Request, Response]], Callable[..., Awaitable[Response]]]:
+    """Return a decorator that runs a gRPC method on the leader, whichever node receives the call.
+
+    `seconds` is the timeout for requests without a `timeout_ms`. If `repeatable` is true, the call
+    is retried after the connection to the leader is lost.
+    """
+
+    def decorate(serve: Handler[Request, Response]) -> Callable[..., Awaitable[Response]]:
+        @wraps(serve)
+        async def wrapper(service: AdminService, request: Request, context: Context) -> Response:
+
+            limit = getattr(request, "timeout_ms", 0) / 1000 or seconds
+            local = partial(serve, service, request)
+            return await service.lead(
+                context, serve.__name__, request, local, limit, repeatable=repeatable
+            )
+
+        return wrapper
+
+    return decorate
+
+
+class AdminService(LeaderService):
+    """The Admin service.
+
+    The Status and Metrics methods are always available. The other methods are available only after
+    `attach` has been called.
+    """
+
+    _stub = RelayingAdminStub
+
+    def __init__(self, describe: Callable[[], Any], authenticator: Authenticator) -> None:
+        """Create the service. `describe` is a callback that returns the node's status."""
+        self._describe = describe
+        self._authenticator = authenticator
+        self._file_transfer: FileTransfer | None = None
+        self.backups: Backups | None = None
+        """The component that creates backups, or None until the node has joined a cluster."""
+        self._restores: Restores | None = None
+        self._verified: dict[str, Any] | None = None
+        self.metrics: Callable[[], str] | None = None
+
+    def attach(self, replica_loop: ReplicaLoop, file_transfer: FileTransfer, mode: Mode) -> None:
+        """Enable all methods. Call this once the node has joined a cluster."""
+        self._replica_loop = replica_loop
+        self._file_transfer = file_transfer
+        self._dialer = file_transfer.dialer
+        self.backups = Backups(replica_loop)
+        self._restores = Restores(replica_loop, file_transfer, mode)
+
+    @property
+    def waiting_for(self) -> str:
+        return str(self._describe().waiting_for or "")
+
+    @property
+    def verified(self) -> dict[str, Any] | None:
+        """The summary of the cluster's most recent verification, or None if this node did not
+        coordinate that verification."""
+        if self._replica_loop is None or self._verified is None:
+            return None
+        is_last = self._replica_loop.installer.checksums.newest <= self._verified["index"]
+        return self._verified if is_last else None
+
+    async def verify(self, seconds: float, *, throttled: bool = False) -> dict[str, Any]:
+        """Compare the checksums of all members, and keep a summary for the status.
+
+        Raises ProposalFailed if this node is not the leader.
+        """
+        file_transfer = self.attached(self._file_transfer)
+        report = await backup_service.verify(
+            self.running, file_transfer, seconds, throttled=throttled
+        )
+        names = ("index", "equal", "complete", "differences", "corrupted")
+        self._verified = {name: report[name] for name in names}
+        return report
+
+    async def Status(
+        self, _: admin_pb2.StatusRequest, context: Context
+    ) -> admin_pb2.StatusResponse:
+        """Return this node's status, which requires neither a leader nor a quorum."""
+        state = msgspec.to_builtins(self._describe())
+        caller = CALL.get().caller
+        if caller is not NODE and not self._authenticator.has_role(caller, Role.ADMIN):
+            state = redact_status(state)
+        return to_message(admin_pb2.StatusResponse, state)
+
+    async def Metrics(self, _: object, context: Context) -> admin_pb2.MetricsResponse:
+        if self.metrics is None:
+            raise CallRejected("metrics are not available on this node")
+        return admin_pb2.MetricsResponse(text=self.metrics())
+
+    @on_leader()
+    async def SetMemberRole(
+        self, request: admin_pb2.SetMemberRoleRequest
+    ) -> admin_pb2.MembersResponse:
+        node = request.node
+        member = self.running.node.committed_membership.members.get(node)
+        if member is None:
+            raise CallRejected(
+                f"node {node} is not a member of the cluster; to add a node, start it with "
+                "`raftsql serve --join ADDRESS`"
+            )
+        # Treat a learner that awaits promotion as a voter, so that demoting cancels the promotion.
+        has_vote = member.voter or (request.learner and member.promote)
+        if has_vote == request.learner:
+            await self._change(DemoteMember(node) if request.learner else PromoteMember(node))
+        return self._members()
+
+    @on_leader()
+    async def RemoveMember(
+        self, request: admin_pb2.RemoveMemberRequest
+    ) -> admin_pb2.MembersResponse:
+        if request.node not in self.running.node.committed_membership.removed:
+            await self._change(RemoveMember(request.node))
+        return self._members()
+
+    @on_leader(repeatable=False)  # A repeated call would transfer leadership twice.
+    async def Transfer(self, request: admin_pb2.TransferRequest) -> admin_pb2.TransferResponse:
+        replica_loop = self.running
+        target = request.node or best_successor(replica_loop)
+        if target == NO_NODE:
+            raise CallRejected("cannot transfer leadership: no other voter is available")
+        if target == replica_loop.node.id:
+            return admin_pb2.TransferResponse(leader=target)
+        try:
+            done = await transfer_leadership(replica_loop, target, seconds=MAX_TRANSFER_SECONDS)
+        except ProposalDropped as dropped:
+            raise CallRejected(
+                f"cannot transfer leadership to node {target}: {dropped}"
+            ) from dropped
+        if not done:
+            raise CallRejected(f"leadership transfer to node {target} timed out")
+        return admin_pb2.TransferResponse(leader=replica_loop.replica.known_leader)
+
+    @on_leader(repeatable=False)  # A repeated call could roll back another transaction.
+    async def Unlock(self, request: admin_pb2.UnlockRequest) -> admin_pb2.UnlockResponse:
+        replica_loop, holder = self.running, self._describe().write_lock_holder
+        was_aborted = replica_loop.replica.scheduler.abort_open_transaction(
+            "an administrator rolled it back to release the write lock", request.transaction
+        )
+        replica_loop.wake()
+        return to_message(
+            admin_pb2.UnlockResponse, {"rolled_back": holder if was_aborted else None}
+        )
+
+    @on_leader()
+    async def Clock(self, request: admin_pb2.ClockRequest) -> admin_pb2.ClockResponse:
+        """Compare the log's clock with the nodes' clocks, and reset it if `request.set` is true."""
+        replica_loop = self.running
+        now = replica_loop.clock.now_ms()
+        if request.set:
+            replica_loop.replica.reset_clock()
+            await propose(replica_loop, CommandKind.SET_CLOCK, encode(now), MAX_CHANGE_SECONDS)
+        return admin_pb2.ClockResponse(log_ms=replica_loop.machine.clock_ms, now_ms=now)
+
+    async def Compact(self, _: object, context: Context) -> admin_pb2.CompactResponse:
+        replica_loop = self.running
+        future = replica_loop.log_compaction.compact()
+        if future is None:
+            raise CallRejected("log compaction is already in progress")
+        compacted = await future
+        if compacted is None:
+            raise CallRejected(
+                "cannot compact the log while the database is being replaced or memory is short;"
+                " try again later"
+            )
+        return admin_pb2.CompactResponse(
+            compacted_index=replica_loop.node.log.base.index, durable_index=compacted.index
+        )
+
+    @on_leader(backup_service.VERIFY_SECONDS)
+    async def Verify(self, request: admin_pb2.VerifyRequest) -> admin_pb2.VerifyResponse:
+        try:
+            report = await self.verify(request.timeout_ms / 1000 or backup_service.VERIFY_SECONDS)
+        except ProposalFailed as error:
+            if error.error_code is ErrorCode.NOT_LEADER:  # For example, right after a repair.
+                raise RetryLater(str(error)) from error
+            raise
+        return to_message(admin_pb2.VerifyResponse, report)
+
+    async def Inspect(self, _: object, context: Context) -> admin_pb2.InspectResponse:
+        files = self.attached(self._file_transfer)
+        report = await repair_service.describe_members(self.running, files)
+        return to_message(admin_pb2.InspectResponse, report)
+
+    async def Repair(
+        self, request: admin_pb2.RepairRequest, context: Context
+    ) -> admin_pb2.RepairResponse:
+        """Log an operator's choice. If there is no leader, let the stuck nodes elect one."""
+        replica_loop, files = self.running, self.attached(self._file_transfer)
+        if not CALL.get().is_forwarded:
+            statuses = await repair_service.member_statuses(replica_loop, files, elect=True)
+            repair_service.check_can_keep(request.keep, statuses)
+
+        async def local() -> admin_pb2.RepairResponse:
+            index = await repair_service.keep_data(replica_loop, files, request.keep)
+            return admin_pb2.RepairResponse(index=index)
+
+        return await self.lead(
+            context, "Repair", request, local, MAX_REPAIR_SECONDS, repeatable=True
+        )
+
+    def Backup(
+        self, request: admin_pb2.BackupRequest, context: Context
+    ) -> AsyncIterator[admin_pb2.BackupPart]:
+        return self.attached(self.backups).stream(stale=request.stale)
+
+    async def Restore(
+        self, parts: AsyncIterator[admin_pb2.RestorePart], context: Context
+    ) -> AsyncIterator[admin_pb2.RestoreProgress]:
+        """Replace the database on all nodes with an uploaded file.
+
+        A follower relays the upload to the leader.
+        """
+
+        async def local() -> Restores | None:
+            return self._restores
+
+        client = RestoreClient(parts, context.write)
+        restores = await self.lead(
+            context, "relay_restore", client, local, MAX_CHANGE_SECONDS, repeatable=True
+        )
+        if restores is None:  # Another node is the leader, and the restore was relayed to it.
+            return
+        try:
+            async with aclosing(restores.run(parts)) as stages:
+                async for progress in stages:
+                    yield progress
+        except RestoreRejected as error:
+            # Send the error as a message too, because a follower that relays the restore may not
+            # receive the gRPC status. See `relay_restore`.
+            yield admin_pb2.RestoreProgress(problems=[str(error)])
+            raise
+
+    async def _change(self, change: Change) -> None:
+        error = await change_membership(self.running, change)
+        if error is not None:
+            raise RetryLater(str(error)) if error.is_transient else CallRejected(str(error))
+
+    def _members(self) -> admin_pb2.MembersResponse:
+        return to_message(admin_pb2.MembersResponse, {"members": self._describe().members})
+
+
+_ADMIN_ONLY_FIELDS: Final = frozenset({"user", "client", "statement"})
+
+
+def redact_status(state: dict[str, Any]) -> dict[str, Any]:
+    """Return the status without the details of the write lock's holder, which only admins may
+    see."""
+    holder = state.get("write_lock_holder")
+    if not holder:
+        return state
+    kept = {name: value for name, value in holder.items() if name not in _ADMIN_ONLY_FIELDS}
+    return state | {"write_lock_holder": kept}
+
+
+def best_successor(replica_loop: ReplicaLoop) -> int:
+    """Return the responsive voter that is best suited to become the leader, or NO_NODE.
+
+    Voters are ranked by whether they have caught up, then by priority, then by log length.
+    """
+    status = replica_loop.node.status()
+    peers = [
+        (status.peers[node], node) for node in status.membership.voters if node in status.peers
+    ]
+    voters = [
+        (not peer.is_behind, status.membership.members[node].priority, peer.match, node)
+        for peer, node in peers
+        if peer.last_contact_ms < replica_loop.config.election_timeout_ms and not peer.is_stuck
+    ]
+    return max(voters, default=(False, 0, 0, NO_NODE))[3]
+
+
+async def change_membership(replica_loop: ReplicaLoop, change: Change) -> RequestError | None:
+    """Propose a membership change on the leader and wait until it commits. Return None on success,
+    or the error."""
+    done: asyncio.Future[RequestError | None] = replica_loop.loop.create_future()
+
+    def finish(error: RequestError | None) -> None:
+        if not done.done():
+            done.set_result(error)
+
+    replica_loop.replica.change(change, finish)
+    replica_loop.wake()
+    try:
+        async with asyncio.timeout(MAX_CHANGE_SECONDS):
+            return await done
+    except TimeoutError:
+        return RequestError(
+            ErrorCode.OUTCOME_UNKNOWN,
+            "timed out waiting for a majority to commit the membership change; it may still be "
+            "applied",
+        )

@@ -1,0 +1,399 @@
+"""A grpcio server behind the node's listener, and the interceptor that guards its methods.
+
+grpcio can't adopt a socket that was accepted outside grpcio. So the server listens on a Unix socket
+in a private directory, and `_Splice` copies the bytes of each connection to and from that socket.
+The splice stops reading from a client that has sent `MAX_UNAUTHENTICATED_BYTES` without
+authenticating, and delays the frames of a client that exceeds its `Quota`.
+
+Each splice binds its end of the Unix connection to a unique name. grpcio reports that name as the
+peer of a call, which lets the interceptor find the client's real connection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import socket
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing, suppress
+from functools import partial
+from itertools import count
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, Final, cast
+from weakref import WeakValueDictionary
+
+import grpc
+from google.protobuf.message import DecodeError
+
+from raftsql.api.grpc.database_messages import MAX_REQUEST_BYTES
+from raftsql.api.grpc.quota import FrameMeter, Quota
+from raftsql.auth.authenticator import Authenticator, CallRejected
+from raftsql.cluster.leader_proxy import until
+from raftsql.net.calls import Call, Context, credentials_in
+from raftsql.net.dialer import MAX_MESSAGE_BYTES, NODE_FLOW_CONTROL, Options
+from raftsql.net.listener import Connection
+
+log = logging.getLogger("raftsql.net")
+
+MAX_UNAUTHENTICATED_BYTES: Final = 16 << 10
+"""Maximum number of bytes that are read from a connection before one of its calls authenticates."""
+
+MAX_CONCURRENT_CALLS: Final = 100
+"""Maximum number of concurrent calls on one connection. gRPC clients queue further calls."""
+
+CLIENT_WINDOW_BYTES: Final = 64 << 10
+"""Maximum number of bytes that are buffered for a client's call before the method reads the
+request."""
+
+FLUSH_SECONDS: Final = 0.2
+"""Maximum time that a stopping server waits for clients to receive their last responses."""
+
+_COMMON_OPTIONS: Final[Options] = (
+    ("grpc.max_concurrent_streams", MAX_CONCURRENT_CALLS),
+    # Allow the keepalive pings of nodes and of the shell.
+    ("grpc.http2.min_ping_interval_without_data_ms", 500),
+    ("grpc.keepalive_permit_without_calls", 1),
+)
+
+CLIENT_OPTIONS: Final[Options] = (
+    *_COMMON_OPTIONS,
+    ("grpc.max_receive_message_length", MAX_REQUEST_BYTES),
+    # By default, grpcio buffers 4 MiB or more for every call until its request is read.
+    ("grpc.http2.bdp_probe", 0),
+    ("grpc.http2.lookahead_bytes", CLIENT_WINDOW_BYTES),
+    # A `Quota` charges for each frame, which would slow an upload in the default 16 KiB frames.
+    ("grpc.http2.max_frame_size", 256 << 10),
+)
+"""The grpcio options for the server that handles clients."""
+
+NODE_OPTIONS: Final[Options] = (
+    *_COMMON_OPTIONS,
+    *NODE_FLOW_CONTROL,
+    ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
+)
+"""The grpcio options for the server that handles other nodes."""
+
+
+class GrpcServer:
+    """A grpcio server that serves the connections passed to `accept`."""
+
+    def __init__(self, authenticator: Authenticator, options: Options) -> None:
+        self._splices: dict[str, _Splice] = {}
+        """The open connections, by the peer name that grpcio reports."""
+        self._numbers = count(1)
+        self._host_quotas: WeakValueDictionary[str, Quota] = WeakValueDictionary()
+        self.server = grpc.aio.server(
+            interceptors=[_Guard(authenticator, self._splices.get)], options=options
+        )
+        """The grpcio server. Add services to it before calling `start`."""
+
+    async def start(self) -> None:
+        """Start the server. Raises OSError if its socket can't be created."""
+        self._directory = TemporaryDirectory(prefix="raftsql-")
+        self._path = Path(self._directory.name, "grpc")
+        try:
+            self.server.add_insecure_port(f"unix:{self._path}")
+        except RuntimeError as error:
+            self._directory.cleanup()
+            raise OSError(
+                f"cannot create the Unix socket {self._path}; set TMPDIR to a shorter path"
+            ) from error
+        await self.server.start()
+
+    async def stop(self, grace_seconds: float | None) -> None:
+        """Reject new calls, wait for running calls, and cancel those that outlast the grace
+        period."""
+        await self.server.stop(grace_seconds)
+        # grpcio has closed its ends. Each splice closes when its client has the last response.
+        await until(lambda: not self._splices, FLUSH_SECONDS)
+        for splice in list(self._splices.values()):
+            splice.client.abort()
+        await until(lambda: not self._splices, FLUSH_SECONDS)
+        self._directory.cleanup()
+
+    def accept(self, connection: Connection) -> asyncio.Protocol:
+        """Return the protocol that connects a client to this server."""
+        own_path = self._path.with_name(str(next(self._numbers)))
+        peer = f"unix:{own_path}"
+        closed = partial(self._splices.pop, peer)
+        quota = Quota()
+        if not connection.is_node:
+            quota = self._host_quotas.setdefault(connection.host, Quota.of_unauthenticated_host())
+        splice = _Splice(connection, own_path, self._path, quota, closed)
+        self._splices[peer] = splice
+        return splice
+
+
+class _Splice(asyncio.Protocol):
+    """Copies bytes between a client and the gRPC server, with backpressure in both directions."""
+
+    def __init__(
+        self,
+        connection: Connection,
+        own_path: Path,
+        server_path: Path,
+        quota: Quota,
+        closed: Callable[[], Any],
+    ) -> None:
+        self.connection = connection
+        self.quota = quota
+        """The quota that limits this connection. The connection uses its host's quota until a user
+        authenticates, and the user's quota afterward."""
+        self._own_path = own_path
+        self._server_path = server_path
+        self._closed = closed
+        self._server: asyncio.Transport | None = None
+        self._held = bytearray()
+        """Bytes from the client that have not been forwarded to the gRPC server yet."""
+        self._allowance: int | None = MAX_UNAUTHENTICATED_BYTES
+        """The number of bytes that the client may still send before authenticating, or None once
+        the client has authenticated."""
+        self._server_is_full = False
+        self._meter = FrameMeter()
+        self._delayed: asyncio.TimerHandle | None = None
+        """The timer that sends the bytes that the quota has delayed."""
+
+    def mark_authenticated(self, quota: Quota) -> None:
+        """Lift the limits for unauthenticated connections. Raises CallRejected."""
+        if self._allowance is not None and not self.client.is_closing():
+            quota.add_connection(self)
+            self.quota, self._allowance = quota, None
+            self.connection.mark_authenticated()
+            self._pass_on()
+
+    def close(self) -> None:
+        self.client.close()
+
+    # The client's side.
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.client = cast(asyncio.Transport, transport)
+        self._connecting = asyncio.create_task(self._connect())
+
+    def data_received(self, data: bytes) -> None:
+        self._held += data
+        self._pass_on()
+
+    def pause_writing(self) -> None:
+        if self._server is not None:
+            self._server.pause_reading()
+
+    def resume_writing(self) -> None:
+        if self._server is not None:
+            self._server.resume_reading()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._connecting.cancel()
+        if self._server is not None:
+            self._server.close()
+        if self._delayed is not None:
+            self._delayed.cancel()
+        self._held.clear()
+        self.quota.remove_connection(self)
+        self.connection.mark_closed()
+        self._closed()
+
+    def _pass_on(self) -> None:
+        """Forward buffered bytes within the client's limits, and pause reading at a limit."""
+        while self._held and self._can_send():
+            size, seconds = self._meter.measure(self._held)
+            if not size:
+                break
+            step = self._held[:size]
+            del self._held[:size]
+            if self._allowance is not None:
+                self._allowance -= size
+            if delay := self.quota.charge(seconds):
+                self._delayed = asyncio.get_running_loop().call_later(delay, self._resume, step)
+            else:
+                self._send(step)
+        if self.client.is_closing():
+            return
+        if self._can_send():
+            self.client.resume_reading()
+        else:
+            self.client.pause_reading()
+
+    def _can_send(self) -> bool:
+        is_allowed = self._delayed is None and (self._allowance is None or self._allowance > 0)
+        return is_allowed and self._server is not None and not self._server_is_full
+
+    def _resume(self, step: bytearray) -> None:
+        self._send(step)
+        self._delayed = None
+        self._pass_on()
+
+    def _send(self, step: bytearray) -> None:
+        if self._server is not None and not self._server.is_closing():
+            self._server.write(step)
+
+    # The server's side.
+
+    async def _connect(self) -> None:
+        loop = asyncio.get_running_loop()
+        try:
+            with socket.socket(socket.AF_UNIX) as unix:
+                unix.setblocking(False)
+                unix.bind(str(self._own_path))
+                self._own_path.unlink()  # The socket keeps its name.
+                unix.connect(str(self._server_path))
+                connected = socket.socket(fileno=unix.detach())
+            await loop.create_unix_connection(lambda: _ServerSide(self), sock=connected)
+        except OSError as error:
+            log.warning("cannot pass a connection to the gRPC server: %s", error)
+            self.client.abort()
+
+    def server_connected(self, transport: asyncio.Transport) -> None:
+        self._server = transport
+        self._pass_on()
+
+    def set_server_is_full(self, is_full: bool) -> None:
+        self._server_is_full = is_full
+        if not is_full:
+            # If a write fails inside `resume_writing`, asyncio closes the transport twice.
+            asyncio.get_running_loop().call_soon(self._pass_on)
+
+
+class _ServerSide(asyncio.Protocol):
+    """The protocol for the Unix socket that connects a `_Splice` to the gRPC server."""
+
+    def __init__(self, splice: _Splice) -> None:
+        self._splice = splice
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._splice.server_connected(cast(asyncio.Transport, transport))
+
+    def data_received(self, data: bytes) -> None:
+        if not self._splice.client.is_closing():
+            self._splice.client.write(data)
+
+    def pause_writing(self) -> None:
+        self._splice.set_server_is_full(True)
+
+    def resume_writing(self) -> None:
+        self._splice.set_server_is_full(False)
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._splice.close()
+
+
+class _Guard(grpc.aio.ServerInterceptor):
+    """Authenticates every call before its request is read, and authorizes every message.
+
+    grpcio reads the request of a unary method before it runs the handler. To authenticate first,
+    the guard registers every method as a bidirectional stream, which looks the same on the wire.
+    """
+
+    def __init__(
+        self, authenticator: Authenticator, find_splice: Callable[[str], _Splice | None]
+    ) -> None:
+        self._authenticator = authenticator
+        self._find_splice = find_splice
+        self._user_quotas: WeakValueDictionary[str, Quota] = WeakValueDictionary()
+
+    async def intercept_service(
+        self, continuation: Callable[[Any], Awaitable[Any]], details: Any
+    ) -> Any:
+        handler = await continuation(details)
+        if handler is None:
+            return None
+
+        async def serve(_requests: object, context: Context) -> None:
+            try:
+                await self._serve(details.method, handler, context)
+            except CallRejected as rejection:
+                await _abort(context, rejection.status, str(rejection))
+            except asyncio.CancelledError:
+                # If the node canceled the call, the client is still waiting for a status.
+                with suppress(grpc.aio.BaseError):
+                    await context.abort(grpc.StatusCode.UNAVAILABLE, "the node canceled the call")
+                raise
+            except grpc.aio.InternalError:  # grpcio could not send a message.
+                await _abort(context, grpc.StatusCode.UNAVAILABLE, "the call was interrupted")
+            except grpc.aio.BaseError:  # The method has aborted the call.
+                raise
+            except Exception as error:
+                log.exception("internal error in gRPC method %s", details.method)
+                message = f"internal error: {type(error).__name__}. See the node's log"
+                await _abort(context, grpc.StatusCode.INTERNAL, message)
+
+        return grpc.stream_stream_rpc_method_handler(
+            serve, response_serializer=handler.response_serializer
+        )
+
+    async def _serve(self, method: str, handler: Any, context: Context) -> None:
+        splice = self._find_splice(context.peer())
+        if splice is None:
+            raise CallRejected("the connection is closed", grpc.StatusCode.UNAVAILABLE)
+        with Call(self._authenticator, method, splice.connection) as call:
+            if await call.authenticate(credentials_in(context)):
+                splice.mark_authenticated(self._quota_of(call))
+            call.authorize()
+            with splice.quota.call():
+                await _run(handler, call, context, splice.quota)
+
+    def _quota_of(self, call: Call) -> Quota:
+        """Return the caller's quota.
+
+        The quota is unlimited for other nodes. The quota is also unlimited if the cluster has no
+        users, because every client then has every permission.
+        """
+        if call.caller is None or call.connection.is_node:
+            return Quota()
+        return self._user_quotas.setdefault(call.caller.name, Quota.of_user())
+
+
+async def _abort(context: Context, status: grpc.StatusCode, message: str) -> None:
+    """End a call with an error status.
+
+    If the client has disconnected, suppress grpcio's exception, because any client could otherwise
+    fill the log with tracebacks.
+    """
+    with suppress(grpc.aio.InternalError, grpc.aio.UsageError):
+        await context.abort(status, message)
+
+
+async def _run(handler: Any, call: Call, context: Context, quota: Quota) -> None:
+    """Run a unary or streaming method, and check the caller's permission again for each streamed
+    message."""
+    method = (
+        handler.unary_unary or handler.unary_stream or handler.stream_unary or handler.stream_stream
+    )
+    reads = quota.stream_reads if handler.request_streaming else quota.reads
+    async with aclosing(_requests(handler.request_deserializer, call, context, reads)) as requests:
+        if handler.request_streaming:
+            result = method(requests, context)
+        else:
+            request = await anext(requests, None)
+            if request is None:
+                raise CallRejected("the request is missing", grpc.StatusCode.INVALID_ARGUMENT)
+            result = method(request, context)
+        if inspect.isasyncgen(result):
+            async with aclosing(result):
+                async for response in result:
+                    call.authorize()
+                    await context.write(response)
+        elif handler.response_streaming:
+            await result  # The method writes its responses itself.
+        else:
+            await context.write(await result)
+
+
+async def _requests(
+    deserialize: Callable[[bytes], Any], call: Call, context: Context, reads: asyncio.Semaphore
+) -> AsyncGenerator[Any, None]:
+    while True:
+        async with reads:
+            data = await context.read()
+        if data is grpc.aio.EOF:
+            return
+        try:
+            request = deserialize(data)
+        except DecodeError as error:
+            raise CallRejected(
+                f"invalid request for {call.method}: {error}", grpc.StatusCode.INVALID_ARGUMENT
+            ) from error
+        call.received(request)
+        yield request

@@ -1,0 +1,277 @@
+"""The `raftsql.v1.Users` gRPC service: login, and management of users and their permissions.
+
+Each change is proposed as a command in the Raft log. The leader hashes passwords first, so the log
+contains only encrypted verifiers. Permissions are stored by table name, so the leader checks that
+the table exists.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import difflib
+import logging
+from contextlib import suppress
+from typing import Final
+
+import grpc
+import msgspec
+
+from raftsql.auth import authenticator as auth
+from raftsql.auth.authenticator import TOKEN_SECONDS, Authenticator, AuthError, CallRejected
+from raftsql.auth.secret import DecryptionError
+from raftsql.cluster.leader_proxy import (
+    LeaderService,
+    ProposalFailed,
+    abort_transaction,
+    catch_up,
+    leader_address,
+    propose,
+)
+from raftsql.net.calls import CALL, Call, Context
+from raftsql.net.dialer import Dialer
+from raftsql.replica.loop import ReplicaLoop
+from raftsql.sql.access import (
+    AddUser,
+    Grant,
+    Reencrypt,
+    RemoveUser,
+    Revoke,
+    Role,
+    SetSecret,
+    fold_name,
+)
+from raftsql.sql.access import Change as AnyChange
+from raftsql.sql.commands import CommandKind, Failed, Settings, decode_result, encode, of_user
+from raftsql_common.frames import decode_rows
+from raftsql_proto import users_pb2
+from raftsql_proto.users_pb2_grpc import UsersStub
+
+log = logging.getLogger("raftsql.net")
+
+CHANGE_SECONDS: Final = 10.0
+
+ABORT_AFTER_SECONDS: Final = 2.0
+"""Maximum time that an open transaction may block a change to the users. The transaction is then
+rolled back, because it may belong to the user who is being removed."""
+
+REENCRYPT_POLL_SECONDS: Final = 1.0
+"""Interval at which the leader looks for passwords to encrypt with a new cluster secret."""
+
+MAX_SUGGESTION_TABLES: Final = 1000
+"""Maximum number of table names that are searched for a spelling suggestion."""
+
+_NAMES_SQL: Final = (
+    "SELECT name FROM sqlite_schema WHERE type IN ('table', 'view')"
+    " AND name NOT LIKE 'sqlite\\_raftsql\\_%' ESCAPE '\\'"
+    f" ORDER BY name <> ?1 COLLATE NOCASE, name LIMIT {MAX_SUGGESTION_TABLES}"
+)
+"""A query that lists tables and views. A name that matches the parameter sorts first, so the LIMIT
+clause never omits that name."""
+
+_ROLES: Final = {
+    users_pb2.ROLE_NONE: Role.NONE,
+    users_pb2.ROLE_READ: Role.READ,
+    users_pb2.ROLE_WRITE: Role.WRITE,
+    users_pb2.ROLE_ADMIN: Role.ADMIN,
+}
+_ROLE_MESSAGES: Final = {role: number for number, role in _ROLES.items()}
+
+
+class UsersService(LeaderService):
+    """The Users service. Users can be changed only after `attach` has been called."""
+
+    _stub = UsersStub
+
+    def __init__(self, authenticator: Authenticator) -> None:
+        self._authenticator = authenticator
+
+    def attach(self, replica_loop: ReplicaLoop, dialer: Dialer) -> None:
+        """Enable changes. Call this once the node has joined a cluster."""
+        self._replica_loop = replica_loop
+        self._dialer = dialer
+
+    async def reencrypt_passwords(self) -> None:
+        """While this node leads, encrypt all password verifiers with the current secret.
+
+        The older secrets can then be removed without a password change. Runs until it is canceled.
+        """
+        replica_loop, secret = self.running, self._authenticator.secret
+        reported: set[bytes] = set()
+        while True:
+            await asyncio.sleep(REENCRYPT_POLL_SECONDS)
+            if not replica_loop.replica.leads:
+                continue
+            for user in self._authenticator.users_to_reencrypt():
+                try:
+                    verifier = secret.decrypt(user.secret, user.name)
+                except DecryptionError:
+                    if user.secret not in reported:
+                        reported.add(user.secret)
+                        log.error(
+                            "cannot decrypt the password of user %r with any cluster secret; add"
+                            " the old secret to the secret file, or set a new password", user.name,
+                        )  # fmt: skip
+                    continue
+                change = Reencrypt(user.name, user.secret, secret.encrypt(verifier, user.name))
+                # After a failure, the user is still counted in the status, and is tried again.
+                with suppress(ProposalFailed):
+                    await propose(replica_loop, CommandKind.ACCESS, encode(change), CHANGE_SECONDS)
+
+    # The gRPC methods.
+
+    async def Challenge(
+        self, request: users_pb2.ChallengeRequest, context: Context
+    ) -> users_pb2.ChallengeResponse:
+        peer = CALL.get().connection.peer
+        challenge = await self._authenticator.challenge(request.user, peer)
+        if not self._authenticator.access().is_enabled:
+            raise CallRejected("this cluster has no users")
+        return users_pb2.ChallengeResponse(**msgspec.structs.asdict(challenge))
+
+    async def Login(
+        self, request: users_pb2.LoginRequest, context: Context
+    ) -> users_pb2.LoginResponse:
+        peer = CALL.get().connection.peer
+        user, signature = self._authenticator.prove(
+            request.user, request.nonce, request.client_nonce, request.proof, peer
+        )
+        token = self._authenticator.token_of(user)
+        return users_pb2.LoginResponse(token=token, seconds=TOKEN_SECONDS, signature=signature)
+
+    async def Change(
+        self, request: users_pb2.ChangeRequest, context: Context
+    ) -> users_pb2.ChangeResponse:
+        call = CALL.get()
+        self._check_may_change(request, call)
+
+        async def change() -> users_pb2.ChangeResponse:
+            self._check_may_change(request, call)  # Check again with the leader's current users.
+            return await self._change(request, 0 if call.caller is None else call.caller.number)
+
+        return await self.lead(context, "Change", request, change, CHANGE_SECONDS)
+
+    async def List(self, _: users_pb2.ListRequest, context: Context) -> users_pb2.ListResponse:
+        users = [
+            users_pb2.UserPermissions(
+                user=user.name,
+                role=_ROLE_MESSAGES[user.role],
+                tables={table: _ROLE_MESSAGES[role] for table, role in user.tables.items()},
+            )
+            for _, user in sorted(self._authenticator.access().users.items())
+        ]
+        return users_pb2.ListResponse(users=users)
+
+    def _check_may_change(self, request: users_pb2.ChangeRequest, call: Call) -> None:
+        """Raise CallRejected unless the caller is an admin, is changing their own password, or may
+        create the first user."""
+        if call.caller is None:
+            self._check_may_create_first_user(call)
+        elif not (request.WhichOneof("action") == "password" and request.user == call.caller.name):
+            self._authenticator.check_role(call.caller, Role.ADMIN)
+
+    async def _change(
+        self, request: users_pb2.ChangeRequest, actor: int
+    ) -> users_pb2.ChangeResponse:
+        """Propose a change to the users.
+
+        If a transaction blocks the change for `ABORT_AFTER_SECONDS`, roll the transaction back.
+        """
+        replica_loop, change = self.running, await self._change_of(request)
+        await self._check_table(change)
+        aborting = asyncio.get_running_loop().call_later(
+            ABORT_AFTER_SECONDS, abort_transaction, replica_loop, "permissions are being changed"
+        )
+        settings = of_user(Settings.FOREIGN_KEYS, actor)
+        try:
+            index, encoded = await propose(
+                replica_loop, CommandKind.ACCESS, encode(change), CHANGE_SECONDS, settings
+            )
+        finally:
+            aborting.cancel()
+        result = decode_result(encoded)
+        if isinstance(result, Failed):
+            raise CallRejected(result.message)
+        return users_pb2.ChangeResponse(index=index)
+
+    async def _change_of(self, request: users_pb2.ChangeRequest) -> AnyChange:
+        name = request.user
+        match request.WhichOneof("action"):
+            case "add":
+                role = _role(request.add.role)
+                return AddUser(name, await self._secret(name, request.add.password), role)
+            case "password":
+                return SetSecret(name, await self._secret(name, request.password))
+            case "remove":
+                return RemoveUser(name)
+            case "grant":
+                return Grant(
+                    name, _role(request.grant.role, at_least=Role.READ), request.grant.table
+                )
+            case "revoke":
+                return Revoke(name, request.revoke.table)
+            case _:
+                raise CallRejected(
+                    "the request has no action; set add, password, remove, grant or revoke"
+                )
+
+    async def _check_table(self, change: AnyChange) -> None:
+        """Raise CallRejected if a grant or revocation names an unknown table.
+
+        An existing grant on a dropped table can still be revoked. The check runs before the change
+        is proposed. If the check ran in `apply`, nodes with different releases would all have to
+        reach the same result.
+        """
+        if not isinstance(change, Grant | Revoke) or not change.table:
+            return
+        user = self._authenticator.access().users.get(change.name)
+        if isinstance(change, Revoke) and user and fold_name(change.table) in user.tables:
+            return
+        problem = await unknown_table_error(self.running, change.table, CHANGE_SECONDS)
+        if problem is not None:
+            raise CallRejected(problem)
+
+    async def _secret(self, name: str, password: str) -> bytes:
+        problem = auth.password_error(password)
+        if problem is not None:
+            raise CallRejected(problem)
+        return await self._authenticator.hashed(name, password)
+
+    def _check_may_create_first_user(self, call: Call) -> None:
+        """Raise CallRejected unless the client runs on a node's machine.
+
+        If a follower has forwarded the call, the follower has already checked its client. However,
+        a leader that requires authentication rejects anonymous forwarded calls. The client must
+        then run on the leader's machine.
+        """
+        if not (call.connection.is_local or call.is_forwarded):
+            raise AuthError(
+                "the first user cannot be created from a remote address; run `raftsql user add`"
+                " on the machine of a node",
+                grpc.StatusCode.PERMISSION_DENIED,
+            )
+        if self._authenticator.always_required and not self.running.replica.leads:
+            address = leader_address(self.running) or "currently unknown"
+            raise CallRejected(
+                f"the first user must be created on the leader's machine ({address})"
+            )
+
+
+def _role(number: users_pb2.Role, *, at_least: Role = Role.NONE) -> Role:
+    role = _ROLES.get(number)
+    if role is None or role < at_least:
+        raise CallRejected(
+            f"invalid role {number}: expected ROLE_READ, ROLE_WRITE or ROLE_ADMIN",
+            grpc.StatusCode.INVALID_ARGUMENT,
+        )
+    return role
+
+
+async def unknown_table_error(replica_loop: ReplicaLoop, table: str, seconds: float) -> str | None:
+    """Return an error message if no table or view has this name, and otherwise None."""
+    rows = await catch_up(replica_loop, seconds, _NAMES_SQL, table)
+    names = {fold_name(name): str(name) for (name,) in decode_rows(rows)}
+    if fold_name(table) in names:
+        return None
+    matches = difflib.get_close_matches(fold_name(table), names, n=1)
+    hint = f"; did you mean {names[matches[0]]}?" if matches else ""
+    return f"no such table: {table}{hint}"

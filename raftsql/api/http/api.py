@@ -1,0 +1,265 @@
+"""SQL over HTTP: routing, authentication and the OpenAPI description.
+
+Like the console, this API is a driver client that runs inside the node. The API's statements
+therefore go through the same validation, permission checks and limits as those of any other client.
+Logins use the same authenticator and the same audit log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import logging
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+import msgspec
+from starlette.requests import Request
+from starlette.responses import PlainTextResponse, Response
+from starlette.routing import Route
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+import raftsql
+from raftsql.api.http import pipeline, query
+from raftsql.api.http.errors import ErrorResponse, HttpError, as_http_error, error_body
+from raftsql.api.http.exchange import Exchange
+from raftsql.api.http.messages import (
+    JsonResponse,
+    check_host,
+    client_address,
+    is_cross_site,
+)
+from raftsql.net.throttle import Throttle
+from raftsql.server.node import NodeServer
+from raftsql.session.loopback import LoopbackClusters
+from raftsql_driver.errors import Error
+
+log = logging.getLogger("raftsql.http")
+
+ENCODING_SHARE: Final = 0.5
+"""Maximum fraction of the event loop's time that is spent encoding large results."""
+SWEEP_SECONDS: Final = 1.0
+
+
+class Endpoint(NamedTuple):
+    """An endpoint: its handler, the types of its request and responses, and its description."""
+
+    serve: Callable[[Exchange, Any], Awaitable[ASGIApp]]
+    body: Any
+    responses: tuple[Any, ...]
+    summary: str
+    method: str = "POST"
+    parameters: tuple[str, ...] = ()
+    """The names of the query parameters, for an endpoint without a request body."""
+
+
+PIPELINE: Final = Endpoint(
+    pipeline.pipeline,
+    pipeline.PipelineBody,
+    (pipeline.PipelineResponse,),
+    "Run statements with the Hrana protocol of libSQL and Turso",
+)
+ENDPOINTS: Final = {
+    "/query": Endpoint(
+        query.query,
+        query.Query | list[query.Query],
+        (query.QueryResult, query.QueryResults),
+        "Run one statement, or a list of statements as one transaction",
+    ),
+    "/watch": Endpoint(
+        query.watch,
+        None,
+        (dict[str, Any],),
+        "Stream the changes to ?table=NAME as server-sent events",
+        method="GET",
+        parameters=query.PARAMETERS,
+    ),
+    "/v2/pipeline": PIPELINE,
+    "/v3/pipeline": PIPELINE,
+    "/v3/cursor": Endpoint(
+        pipeline.cursor,
+        pipeline.CursorBody,
+        (dict[str, Any],),
+        "Stream large results with the Hrana protocol",
+    ),
+}
+
+
+class Api:
+    """SQL over HTTP on one node, from `start` to `close`."""
+
+    def __init__(self, server: NodeServer) -> None:
+        self.held_bytes = 0
+        """The total size in bytes of the request bodies and results that are currently in
+        memory."""
+        self.held_results = 0
+        """The number of large results that are being streamed."""
+        self.throttle = Throttle(ENCODING_SHARE)
+        self.running: set[Exchange] = set()
+        self.ended = asyncio.Event()
+        self.streams = pipeline.Streams(self)
+        self.keys = server.idempotency_keys
+        self._server = server
+        self.clusters = LoopbackClusters(server.clients, "http")
+        self._tasks: list[asyncio.Task[None]] = []
+        self.endpoints = {
+            path: partial(self._serve, endpoint) for path, endpoint in ENDPOINTS.items()
+        }
+        """The ASGI application for each endpoint path."""
+
+    @property
+    def node_id(self) -> int:
+        return self._server.bootstrap.me.node
+
+    def routes(self) -> list[Route]:
+        index = [Route(path, self._index) for path in ("/", "/v2", "/v3")]
+        return [Route("/openapi.json", self._openapi), *index]
+
+    async def _index(self, _: Request) -> Response:
+        """List the endpoints. libSQL clients request /v2 or /v3 to detect the protocol version."""
+        lines = [
+            f"{endpoint.method:4} {path:13} {endpoint.summary}"
+            for path, endpoint in ENDPOINTS.items()
+        ]
+        pages = ["GET  /openapi.json, /metrics, /livez, /readyz"]
+        if self._server.settings.console:
+            pages.append("GET  /console/")
+        text = "\n".join([f"raftsql {raftsql.__version__}", *lines, *pages])
+        return PlainTextResponse(text + "\n")
+
+    async def _openapi(self, _: Request) -> Response:
+        return JsonResponse(description())
+
+    async def _serve(self, endpoint: Endpoint, scope: Scope, receive: Receive, send: Send) -> None:
+        exchange = Exchange(self, scope, receive)
+        self.running.add(exchange)
+        try:
+            try:
+                response = await self._respond(exchange, endpoint)
+            except asyncio.CancelledError:
+                response = _error_response(exchange.abort_reason(), scope["path"])
+            except Exception as error:
+                response = _error_response(error, scope["path"])
+            finally:
+                self.running.discard(exchange)
+                exchange.finish()
+            await response(scope, receive, send)
+        finally:
+            exchange.release()
+
+    async def _respond(self, exchange: Exchange, endpoint: Endpoint) -> ASGIApp:
+        """Authenticate the caller before the body is read, and run the request."""
+        scope, headers = exchange.scope, exchange.headers
+        if scope["method"] != endpoint.method:
+            return PlainTextResponse("Method Not Allowed", 405, {"allow": endpoint.method})
+        if is_cross_site(scope, headers):  # Without users, any web page could otherwise run SQL.
+            raise HttpError(403, "forbidden", "cross-site requests are not allowed")
+        check_host(self._server, headers)
+        credentials = _credentials(headers.get(b"authorization", b"").decode("latin-1"))
+        exchange.caller = await self._server.authenticator.identify(
+            credentials, client_address(scope)
+        )
+        self._server.authenticator.user_of(exchange.caller)
+        return await endpoint.serve(exchange, await exchange.body(endpoint.body))
+
+    def start(self) -> None:
+        self._tasks = [asyncio.create_task(self._sweep()), asyncio.create_task(self._supervise())]
+        settings = self._server.settings
+        log.info("serving SQL on http%s://%s", "s" if settings.tls_cert else "", settings.http)
+
+    async def _supervise(self) -> None:
+        """Periodically abort requests whose clients have disconnected or are too slow."""
+        while True:
+            await asyncio.sleep(SWEEP_SECONDS)
+            for exchange in self.running:
+                exchange.supervise()
+
+    async def _sweep(self) -> None:
+        while True:
+            await asyncio.sleep(SWEEP_SECONDS)
+            try:
+                await self.streams.sweep()
+                await self.clusters.keep(self.clusters.valid_callers)
+            except Exception:
+                log.exception("cannot close idle streams")
+
+    async def close(self) -> None:
+        """Stop streaming responses, and roll back open transactions."""
+        self.ended.set()
+        for task in self._tasks:
+            task.cancel()
+        await self.streams.close()
+        await self.clusters.keep(frozenset)
+
+
+def _error_response(error: Exception, path: str) -> ASGIApp:
+    """Return the error response for a failure of the whole request, as opposed to a single
+    statement."""
+    problem = as_http_error(error)
+    body = error_body(error if isinstance(error, Error) else problem)
+    if path != "/query":
+        body.error = body.message
+    headers = []
+    if problem.status == 401:
+        body.code = "UNAUTHORIZED"
+        # Do not offer Basic, because a browser would then cache the password.
+        headers.append((b"www-authenticate", b"Bearer"))
+    return JsonResponse(body, problem.status, headers)
+
+
+def _credentials(header: str) -> str:
+    scheme, _, credentials = header.strip().partition(" ")
+    credentials = credentials.strip()
+    if scheme.lower() == "bearer" or not header:
+        return credentials
+    if scheme.lower() == "basic":
+        try:
+            return base64.b64decode(credentials, validate=True).decode()
+        except ValueError:
+            pass
+    raise HttpError(401, "login", "invalid Authorization header: expected Bearer or Basic")
+
+
+# The OpenAPI description, generated from the request and response types of the endpoints.
+
+
+def description() -> dict[str, Any]:
+    types = [
+        kind for endpoint in ENDPOINTS.values() for kind in (endpoint.body, *endpoint.responses)
+    ]
+    types.append(ErrorResponse)
+    reference = "#/components/schemas/{name}"
+    schemas, components = msgspec.json.schema_components(types, ref_template=reference)
+    schema_of = dict(zip(types, schemas, strict=True))
+    schemes = {name: {"type": "http", "scheme": name} for name in ("basic", "bearer")}
+    return {
+        "openapi": "3.1.0",
+        "info": {"title": "raftsql", "version": raftsql.__version__},
+        "paths": {
+            path: {endpoint.method.lower(): _operation(endpoint, schema_of)}
+            for path, endpoint in ENDPOINTS.items()
+        },
+        "components": {"schemas": components, "securitySchemes": schemes},
+        "security": [{"basic": []}, {"bearer": []}, {}],
+    }
+
+
+def _operation(endpoint: Endpoint, schema_of: Mapping[Any, Any]) -> dict[str, Any]:
+    def content(schema: Any) -> dict[str, Any]:
+        return {"content": {"application/json": {"schema": schema}}}
+
+    def response(summary: str, *kinds: Any) -> dict[str, Any]:
+        return {"description": summary, **content({"anyOf": [schema_of[kind] for kind in kinds]})}
+
+    operation: dict[str, Any] = {"summary": endpoint.summary}
+    if endpoint.body is not None:
+        operation["requestBody"] = {"required": True, **content(schema_of[endpoint.body])}
+    else:
+        text = {"in": "query", "schema": {"type": "string"}}
+        operation["parameters"] = [{"name": name, **text} for name in endpoint.parameters]
+    operation["responses"] = {
+        "200": response("Success", *endpoint.responses),
+        "default": response("The request failed as a whole", ErrorResponse),
+    }
+    return operation

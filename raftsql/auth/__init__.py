@@ -1,0 +1,1 @@
+"""Authentication: passwords, tokens, the cluster secret and TLS certificates."""

@@ -1,0 +1,1 @@
+"""Backups, restores, and the continuous archive for point-in-time recovery."""

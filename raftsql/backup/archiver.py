@@ -1,0 +1,411 @@
+"""Continuous archiving: upload the committed log, and periodically a base backup.
+
+The leader archives in the background. The file names at the destination are the only state, so a
+new leader lists them and resumes after the last segment that matches its own log. Log compaction
+keeps unarchived entries for as long as it can. If they are compacted anyway, a new base backup
+starts a new chain of segments.
+
+A file gets its final name only when it is complete. If a leader crashes during an upload, the worst
+outcome is that its successor uploads the same entries again.
+
+A node has no private key, so it cannot read an encrypted archive. The archiver therefore decides
+everything from file names, and it ignores names that the archive key did not sign.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import shutil
+import threading
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from concurrent.futures import Future
+from contextlib import closing
+from pathlib import Path
+from tempfile import NamedTemporaryFile
+from typing import IO, Any, Final, TypeVar
+
+import apsw
+
+from raftsql.backup.archive import (
+    ENCRYPTED_EXTENSION,
+    Archive,
+    Segment,
+    SegmentContent,
+    archive_files,
+    describe_base,
+    describe_segment,
+    encode_archive_segment,
+    find_restore,
+)
+from raftsql.backup.backups import BackupError, Backups
+from raftsql.backup.encryption import encrypt
+from raftsql.backup.files import Destination, find_file_corruption
+from raftsql.backup.signing import ArchiveKey
+from raftsql.engine.files.snapshot import open_immutable
+from raftsql.engine.sqlite import system_tables
+from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
+from raftsql.engine.sqlite.fingerprint import build_id, fingerprint
+from raftsql.engine.writes.chunks import is_chunk
+from raftsql.raft.messages import Entry, EntryKind, Position
+from raftsql.replica.files.background_jobs import JobCancelled
+from raftsql.replica.loop import ReplicaLoop
+from raftsql.sql.commands import build_of, changes_data
+from raftsql.storage.errors import EntriesCompacted, StorageError
+
+log = logging.getLogger("raftsql.server")
+
+T = TypeVar("T")
+
+SEGMENT_BYTES: Final = 8 << 20
+"""Maximum uncompressed payload size of a segment. A larger entry is stored alone in a segment."""
+
+IDLE_ENTRIES: Final = 10_000
+"""Number of entries that triggers an upload even if none of the entries changes data."""
+
+RETRY_SECONDS: Final = 10.0
+"""Minimum delay before retrying after a failure."""
+
+BACKOFF_FACTOR: Final = 9.0
+"""The delay after a failed base backup, as a multiple of the failed attempt's duration.
+
+The delay is long because each attempt copies the whole database, and a full destination is likely
+to stay full.
+"""
+
+MAX_BACKOFF_SECONDS: Final = 3_600.0
+
+BASE_SECONDS: Final = 86_400.0
+"""Maximum time between base backups, if there were any writes."""
+
+BASE_BYTES: Final = 64 << 20
+"""Number of bytes of segments since the last base backup that triggers an early base backup.
+
+Replaying this much compressed log takes a minute or two. The segments must also exceed a quarter of
+the last base backup's size.
+"""
+
+
+class Archiver:
+    """The background task that uploads the log and base backups while this node is the leader."""
+
+    def __init__(
+        self,
+        replica_loop: ReplicaLoop,
+        backups: Backups,
+        to: Destination,
+        *,
+        key: ArchiveKey,
+        recipients: Sequence[str],
+        every_seconds: float,
+        keep_seconds: float,
+    ) -> None:
+        self._replica_loop = replica_loop
+        self._backups = backups
+        self._destination = to
+        self.key = key
+        self._recipients = recipients
+        self._profile = key.profile(fingerprint(), recipients)
+        self._every_seconds = every_seconds
+        self._keep_seconds = keep_seconds
+        self._cluster = f"{replica_loop.config.cluster:016x}"
+        self._term = 0
+        """The term in which this node last listed the destination's files (initially 0)."""
+        self._end = Position(0, 0)
+        """The position of the last entry in the archive."""
+        self._start = 0
+        """The index after which the current unbroken chain of segments starts.
+
+        The chain can be restored only after a base backup includes the entry at this index.
+        """
+        self._base = 0
+        """The index of the last entry in the newest base backup, or 0 if there is none."""
+        self._base_at = 0.0
+        self._base_bytes = 0
+        self._since_bytes = 0
+        """The total size of the segments after the newest base backup."""
+        self._complete_index = 0
+        """The index of the last archived entry when the archive was last up to date."""
+        self._complete_at = time.time()
+        """The time when the archive was last up to date, or when this node became the leader."""
+        self._failures: dict[str, str] = {}
+
+    async def run(self) -> None:
+        """Archive whenever this node is the leader, until the task is canceled."""
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(self._repeat("log", self._send_log, factor=0))
+                tasks.create_task(
+                    self._repeat("base backup", self._send_base, factor=BACKOFF_FACTOR)
+                )
+        finally:
+            self._replica_loop.log_compaction.archived = None
+
+    async def _repeat(
+        self, kind: str, step: Callable[[], Awaitable[None]], *, factor: float
+    ) -> None:
+        while True:
+            delay, started = self._every_seconds, time.monotonic()
+            try:
+                if self._replica_loop.replica.leads:
+                    await step()
+                else:
+                    self._term, self._complete_index, self._complete_at = 0, 0, time.time()
+                    self._replica_loop.log_compaction.archived = None
+                self._failures.pop(kind, None)
+            except (BackupError, JobCancelled, StorageError, apsw.Error, OSError) as error:
+                if self._failures.get(kind) != str(error):
+                    log.warning("cannot archive the %s: %s", kind, error)
+                self._failures[kind] = str(error)
+                backoff = min(factor * (time.monotonic() - started), MAX_BACKOFF_SECONDS)
+                delay = max(delay, RETRY_SECONDS, backoff)
+            await asyncio.sleep(delay)
+
+    # Log segments.
+
+    async def _send_log(self) -> None:
+        if self._term != self._replica_loop.replica.leads_term:
+            await self._resume()
+        started, is_full = time.time(), True
+        while is_full:
+            try:
+                is_full = await run_in_daemon(self._send_segment)
+            except EntriesCompacted:
+                log.warning(
+                    "entries after %d were compacted before they were archived; starting over with"
+                    " a new base backup",
+                    self._end.index,
+                )
+                self._start_chain()
+            self._replica_loop.log_compaction.archived = self._end.index
+        if self._base >= self._start:
+            self._complete_index, self._complete_at = self._end.index, started
+
+    async def _resume(self) -> None:
+        """Find the end of the archive and its newest base backup by listing the destination."""
+        term, node = self._replica_loop.replica.leads_term, self._replica_loop.node
+        # Hold back compaction first, so that no entries are lost if the destination is slow.
+        self._replica_loop.log_compaction.archived = node.log.base.index
+        archive = await self.list_archive()
+        newest = archive.segments[-1:] or archive.bases[-1:]
+        if newest and newest[0].name.endswith(ENCRYPTED_EXTENSION) and not self._recipients:
+            log.warning(
+                "the archive was encrypted until now, but this node will upload unencrypted files;"
+                " set archive_recipients on every node"
+            )
+        known = [segment for segment in archive.segments if node.log.contains(segment.end)]
+        bases = [base for base in archive.bases if node.log.contains(base.end)]
+        chain: list[Segment] = []
+        if known:
+            chain = archive.chain(known[-1])
+            self._end = known[-1].end
+            self._start = self._end.index if known[-1].is_restored else chain[0].first - 1
+        elif bases:
+            self._end, self._start = bases[-1].end, bases[-1].last
+        else:
+            self._start_chain()
+        log_terms = {base: node.log.term(base.last) or base.term for base in archive.bases}
+        usable = [
+            base
+            for base in archive.bases
+            if self._start <= base.last <= node.log.last.index
+            and log_terms[base] == base.term
+            and base.profile == self._profile
+        ]
+        self._base = usable[-1].last if usable else 0
+        self._base_at = usable[-1].clock_ms / 1000 if usable else 0.0
+        self._base_bytes = usable[-1].size_bytes if usable else 0
+        self._since_bytes = sum(p.size_bytes for p in archive.segments if p.first > self._base)
+        if any(s.profile != self._profile for s in chain if s.last > self._base):
+            # A restore of new entries must not need another release or other keys.
+            self._start = self._end.index
+        self._term = term
+
+    async def list_archive(self) -> Archive:
+        """List this cluster's authentic files. Raises OSError."""
+        return await run_in_daemon(self._list_archive)
+
+    def _list_archive(self) -> Archive:
+        files = archive_files(self._destination.list_files())
+        ours = [file for file in files if file.cluster == self._cluster]
+        authentic = [file for file in ours if self.key.has_signed(file.name)]
+        if len(authentic) < len(ours):
+            log.warning(
+                "ignoring %d archive files that the archive key did not sign; check that"
+                " archive_key_file has the same contents on all nodes",
+                len(ours) - len(authentic),
+            )
+        return Archive(self._destination, authentic)
+
+    def _upload(self, path: Path, description: str, extension: str) -> None:
+        """Encrypt a file if there are recipients, and upload it under a signed name.
+
+        This method blocks and runs in a thread.
+        """
+        with self._temporary_file() as encrypted:
+            if self._recipients:
+                with path.open("rb") as source:
+                    encrypt(source, encrypted, self._recipients)
+                encrypted.flush()
+                path, extension = Path(encrypted.name), extension + ENCRYPTED_EXTENSION
+            name = self.key.signed_name(description, self._profile, path, extension)
+            self._destination.put(path, name)
+
+    def _temporary_file(self) -> IO[bytes]:
+        # This name pattern makes the node delete the file on restart, like an unfinished backup.
+        directory = self._replica_loop.stores.datadir.directory
+        return NamedTemporaryFile(dir=directory, prefix="backup-", suffix=".copy")
+
+    def _start_chain(self) -> None:
+        """Start a new chain of segments at the next entry.
+
+        A base backup will cover earlier entries.
+        """
+        log = self._replica_loop.node.log
+        self._end = log.position(log.applied)
+        self._start = self._end.index
+
+    def _send_segment(self) -> bool:
+        """Upload the next segment, and return whether more entries are ready to upload.
+
+        This method blocks and runs in a thread.
+        """
+        replica_loop, end = self._replica_loop, self._end
+        with (
+            replica_loop.installer.jobs.run(),
+            closing(
+                open_connection(replica_loop.stores.database, ConnectionKind.SERVICE)
+            ) as reader,
+        ):
+            applied, clock_ms = system_tables.position(reader)
+            users = system_tables.access(reader).users.values()
+        if applied.index <= end.index:
+            return False
+        entries = replica_loop.stores.journal.read(end.index + 1, applied.index, SEGMENT_BYTES)
+        is_full = entries[-1].index < applied.index
+        restore = find_restore(entries)
+        entries = entries if restore is None else entries[: restore + 1]
+        has_writes = any(map(_changes_data, entries))
+        # If a base backup is ahead of the segments, upload anyway. Otherwise there would be a gap.
+        if len(entries) < IDLE_ENTRIES and not has_writes and self._base <= end.index:
+            return False
+        content = SegmentContent(
+            cluster=self._cluster,
+            before=end,
+            terms=[entry.term for entry in entries],
+            kinds=bytes([entry.kind for entry in entries]),
+            payloads=[entry.payload for entry in entries],
+            users={user.number: user.name for user in users},
+        )
+        with self._temporary_file() as file:
+            size = file.write(encode_archive_segment(content))
+            file.flush()
+            self._upload(Path(file.name), describe_segment(content, clock_ms), ".log")
+        self._end = content.last
+        if has_writes:
+            self._since_bytes += size
+        if restore is not None or any(map(_is_of_other_build, entries)):
+            self._start = self._end.index  # Later points need a base backup after these entries.
+        return is_full or self._end.index < applied.index
+
+    # Base backups.
+
+    async def _send_base(self) -> None:
+        """Upload a base backup if one is due, and then delete expired files."""
+        if not self._is_base_due():
+            return
+        started_bytes, started_ms = self._since_bytes, int(time.time() * 1000)
+        async with self._backups.temporary_copy() as (path, last):
+            if corruption := await run_in_daemon(find_file_corruption, path):
+                raise BackupError(f"this node's database is corrupted: {corruption}")
+            with closing(open_immutable(path)) as connection:
+                end, clock_ms = system_tables.position(connection)
+            size = path.stat().st_size
+            if self._recipients:
+                self._check_space_to_encrypt(path)
+            # A database has no timestamp until its first write.
+            description = describe_base(self._cluster, end, clock_ms or started_ms)
+            await run_in_daemon(self._upload, path, description, ".base")
+        self._base, self._base_at, self._base_bytes = last, time.time(), size
+        self._since_bytes -= started_bytes
+        log.info("archived a base backup at entry %d", last)
+        await self._delete_expired()
+
+    def _check_space_to_encrypt(self, path: Path) -> None:
+        """Raise BackupError if an encrypted copy of `path` would use the disk reserve."""
+        needed = path.stat().st_size
+        available = shutil.disk_usage(path).free - self._replica_loop.disk_space.reserve_bytes
+        if needed > available:
+            raise BackupError(
+                f"not enough disk space to encrypt it: {needed >> 20} MiB are needed in addition to"
+                f" min_free_bytes; free some space in {path.parent}"
+            )
+
+    def _is_base_due(self) -> bool:
+        if not self._term:
+            return False  # The destination has not been listed yet.
+        replica_loop = self._replica_loop
+        repaired_at = max(replica_loop.repair.differed_at, replica_loop.machine.kept_index)
+        if self._base < max(self._start, repaired_at) or not self._base:
+            return True
+        if self._since_bytes > max(BASE_BYTES, self._base_bytes // 4):
+            return True
+        return self._since_bytes > 0 and time.time() - self._base_at > BASE_SECONDS
+
+    async def _delete_expired(self) -> None:
+        """Delete the files that are not needed to restore any time within the retention period.
+
+        Base backups are deleted first. If deletion is interrupted, leftover segments are harmless,
+        but a base backup without its segments would look like a gap.
+        """
+        # Use the cluster's time, so that a wrong clock on this machine cannot delete anything.
+        horizon_ms = self._replica_loop.clock.now_ms() - self._keep_seconds * 1000
+        archive = await self.list_archive()
+        old = [base for base in archive.bases if base.clock_ms <= horizon_ms]
+        if not old:
+            return
+        # After a key change on an idle cluster, several base backups have the same position.
+        old.sort(key=lambda base: (base.term, base.last, base.profile == self._profile))
+        for base in old[:-1]:
+            await run_in_daemon(self._destination.delete, base.name)
+        for segment in archive.segments:
+            if segment.last <= old[-1].last and segment.clock_ms <= horizon_ms:
+                await run_in_daemon(self._destination.delete, segment.name)
+
+    def status(self) -> dict[str, Any]:
+        return {
+            "destination": str(self._destination),
+            "index": self._complete_index or None,
+            "base_index": self._base or None,
+            "age_seconds": round(time.time() - self._complete_at),
+            "failure": "; ".join(self._failures.values()) or None,
+        }
+
+
+async def run_in_daemon(job: Callable[..., T], *arguments: object) -> T:
+    """Run a blocking job in a daemon thread.
+
+    A stopping node does not wait for the thread, because an upload may be large and an object store
+    may be unresponsive.
+    """
+    done: Future[T] = Future()
+    done.set_running_or_notify_cancel()  # The job continues even if its caller is canceled.
+
+    def run() -> None:
+        try:
+            done.set_result(job(*arguments))
+        except Exception as error:
+            done.set_exception(error)
+
+    threading.Thread(target=run, name="archive", daemon=True).start()
+    return await asyncio.wrap_future(done)
+
+
+def _is_of_other_build(entry: Entry) -> bool:
+    """Return whether another build executed `entry`. A replay may store other values."""
+    return entry.kind is EntryKind.COMMAND and build_of(entry.payload) not in (None, build_id())
+
+
+def _changes_data(entry: Entry) -> bool:
+    return is_chunk(entry) or (entry.kind is EntryKind.COMMAND and changes_data(entry.payload))

@@ -1,0 +1,306 @@
+"""Online backups, and the comparison of all replicas (`raftsql verify`).
+
+A backup copies this node's database in steps while writes continue, and then streams the copy to
+the client. The copy is unlinked before streaming starts, so a crash leaves no file behind. The
+client is responsible for compression and for conversion to SQL.
+
+To verify the cluster, the leader proposes an entry at which every node computes a checksum of its
+database. The report lists the nodes that differ from the majority and those that did not respond.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import IO, Any, Final, NamedTuple
+
+import apsw
+from blake3 import blake3
+
+from raftsql.auth.authenticator import CallRejected
+from raftsql.cluster.file_transfer import MAX_CHUNK_BYTES, FileTransfer, PeerCorrupted, checksum_at
+from raftsql.cluster.leader_proxy import ProposalFailed, catch_up, propose
+from raftsql.engine.errors import DatabaseCorrupted
+from raftsql.engine.files.backup import remove_internals
+from raftsql.engine.files.checksum import Checksum, compare
+from raftsql.net.dialer import Unreachable
+from raftsql.raft.messages import NodeId
+from raftsql.replica.executor import JobThread
+from raftsql.replica.files.background_jobs import JobCancelled, NoChecksum
+from raftsql.replica.files.file_store import shrink
+from raftsql.replica.loop import ReplicaLoop
+from raftsql.replica.repair.rules import Report
+from raftsql.sql.commands import THROTTLED, CommandKind
+from raftsql_proto import admin_pb2
+
+MAX_BACKUPS: Final = 2
+"""Maximum number of concurrent backups on a node. Each backup needs disk space for a copy of the
+database."""
+
+CATCH_UP_SECONDS: Final = 10.0
+"""Maximum time for this node to catch up with the leader before a backup."""
+
+PROGRESS_SECONDS: Final = 0.5
+"""Interval between progress reports while the database is being copied."""
+
+VERIFY_SECONDS: Final = 600.0
+
+STOP_SECONDS: Final = 0.5
+"""Delay before a leader acts on corruption or divergence in its own database. The delay gives the
+leader time to send the verification report."""
+
+log = logging.getLogger("raftsql.net")
+
+
+class BackupError(CallRejected):
+    """The backup could not be created."""
+
+
+class Backups:
+    """Creates the backups of one node, and limits how many run concurrently."""
+
+    def __init__(self, replica_loop: ReplicaLoop) -> None:
+        self._replica_loop = replica_loop
+        self._running = 0
+        self._number = 0
+        for leftover in replica_loop.stores.datadir.directory.glob("backup-*.copy"):
+            leftover.unlink(missing_ok=True)
+
+    async def stream(self, *, stale: bool) -> AsyncIterator[admin_pb2.BackupPart]:
+        """Copy the database and yield the copy in parts.
+
+        Closing the iterator cancels the backup. Raises BackupError.
+        """
+        async with self._job(stale=stale) as job:
+            copying = asyncio.create_task(job.thread.run(job.open_copy))
+            try:
+                while not (await asyncio.wait([copying], timeout=PROGRESS_SECONDS))[0]:
+                    yield admin_pb2.BackupPart(copied_percent=job.percent)
+            finally:
+                copying.cancel()
+            file, size = copying.result()
+            digest = blake3()
+
+            def read() -> bytes:
+                data = file.read(MAX_CHUNK_BYTES)
+                digest.update(data)
+                return data
+
+            while data := await job.thread.run(read):
+                yield admin_pb2.BackupPart(data=data, size_bytes=size)
+            yield admin_pb2.BackupPart(
+                index=job.last_index,
+                size_bytes=size,
+                digest=digest.digest(),
+                node_id=self._replica_loop.node.id,
+            )
+
+    @asynccontextmanager
+    async def temporary_copy(self) -> AsyncIterator[tuple[Path, int]]:
+        """Copy the database, including raftsql's internal tables, and yield the copy's path and
+        last log index. The file is deleted afterwards. Raises BackupError."""
+        async with self._job(stale=False) as job:
+            await job.thread.run(job.copy)
+            yield job.target, job.last_index
+
+    @asynccontextmanager
+    async def _job(self, *, stale: bool) -> AsyncIterator[_Job]:
+        if self._running >= MAX_BACKUPS:
+            raise BackupError(
+                f"too many backups in progress on this node (maximum {MAX_BACKUPS}); try again "
+                "later"
+            )
+        self._running += 1
+        self._number += 1
+        job = _Job(self._replica_loop, self._number)
+        try:
+            if not stale:
+                await catch_up(self._replica_loop, CATCH_UP_SECONDS)
+            yield job
+        except DatabaseCorrupted as error:
+            self._replica_loop.read_failed(error)
+            raise BackupError(str(error)) from error
+        except (JobCancelled, ProposalFailed, apsw.Error, OSError) as error:
+            raise BackupError(str(error)) from error
+        finally:
+            self._running -= 1
+            job.close()
+
+
+class _Job:
+    """A backup in progress. A dedicated thread performs the backup's disk I/O in order."""
+
+    def __init__(self, replica_loop: ReplicaLoop, number: int) -> None:
+        self._replica_loop = replica_loop
+        self.target = replica_loop.stores.datadir.directory / f"backup-{number}.copy"
+        self.last_index = 0
+        self.thread = JobThread("backup")
+        self.percent = 0
+        self._is_closed = False
+        self._file: IO[bytes] | None = None
+
+    def copy(self) -> None:
+        self.last_index = self._replica_loop.installer.copy_database(
+            self.target, self._on_progress
+        ).last.index
+
+    def _on_progress(self, percent: int) -> None:
+        self.percent = percent
+        if self._is_closed:
+            raise JobCancelled("the client canceled the backup")
+
+    def open_copy(self) -> tuple[IO[bytes], int]:
+        """Copy the database without internal tables. Return the open, unlinked file and its
+        size."""
+        self.copy()
+        remove_internals(self.target)
+        self._file = self.target.open("r+b")
+        size = self.target.stat().st_size
+        self.target.unlink()
+        return self._file, size
+
+    def _clean_up(self) -> None:
+        if self._file is not None:
+            with self._file:
+                shrink(self._file)
+        self.target.unlink(missing_ok=True)
+
+    def close(self) -> None:
+        """Close and delete the copy once the thread has finished its current job."""
+        self._is_closed = True
+        self.thread.submit(self._clean_up)
+        self.thread.shutdown(wait=False)
+
+
+# Verification.
+
+
+class NodeChecksum(NamedTuple):
+    """The checksum of one node's database, or the reason why the checksum is unavailable."""
+
+    node: NodeId
+    address: str
+    checksum: Checksum | None
+    problem: str = ""
+    corrupted: bool = False
+    """Whether the node found corruption in its database."""
+
+
+async def verify(
+    replica_loop: ReplicaLoop, file_transfer: FileTransfer, seconds: float, *, throttled: bool
+) -> dict[str, Any]:
+    """Compare the checksums of all members at one log index, and return the report. Raises
+    ProposalFailed if this node is not the leader."""
+    body = THROTTLED if throttled else b""
+    index, _ = await propose(replica_loop, CommandKind.VERIFY, body, seconds)
+    membership = replica_loop.node.membership
+
+    async def checksum_from(node: NodeId, address: str) -> NodeChecksum:
+        is_local = node == replica_loop.node.id
+        try:
+            async with asyncio.timeout(seconds):
+                if is_local:
+                    return NodeChecksum(node, address, await checksum_at(replica_loop, index))
+                checksum = await file_transfer.checksum(node, address, index, seconds)
+                return NodeChecksum(node, address, checksum)
+        except (NoChecksum, Unreachable) as error:
+            is_local_corruption = (
+                is_local and replica_loop.installer.checksums.corruption is not None
+            )
+            corrupted = is_local_corruption or isinstance(error, PeerCorrupted)
+            return NodeChecksum(node, address, None, str(error) or "no response", corrupted)
+        except TimeoutError:
+            return NodeChecksum(node, address, None, f"no response within {seconds:.0f} s")
+
+    checksums = await asyncio.gather(
+        *(checksum_from(n, m.address) for n, m in sorted(membership.members.items()))
+    )
+    report = comparison_report(checksums, voters=membership.voters, leader=replica_loop.node.id)
+    if report["differences"]:
+        log.error("replicas have diverged at log index %d: %s", index, report["differences"])
+    result = repair_report(index, checksums, report)
+    report["repaired"] = [] if result is None else result.differing
+    if result is not None:
+        _send_report(replica_loop, file_transfer, membership.members, result)
+    for member in checksums:
+        if member.corrupted:
+            log.error("node %d is corrupted: %s", member.node, member.problem)
+    if replica_loop.installer.checksums.corruption is not None:
+        replica_loop.loop.call_later(
+            STOP_SECONDS, replica_loop.read_failed, replica_loop.installer.checksums.corruption
+        )
+    return {"index": index, **report}
+
+
+def repair_report(
+    index: int, checksums: Sequence[NodeChecksum], comparison: Mapping[str, Any]
+) -> Report | None:
+    """Return what the members must learn from a comparison, or None if there is no majority."""
+    if not comparison["majority"]:
+        return None
+    differing = sorted({node for table in comparison["differences"] for node in table["nodes"]})
+    compared = [member.node for member in checksums if member.checksum is not None]
+    return Report(index, [node for node in compared if node not in differing], differing)
+
+
+def _send_report(
+    replica_loop: ReplicaLoop,
+    file_transfer: FileTransfer,
+    members: Collection[NodeId],
+    report: Report,
+) -> None:
+    """Send `report` to all members, which starts a repair on those that differ.
+
+    The other members need the report too. One of them may be the next leader, which verifies
+    again after a repair. The leader's own repair is delayed, so that it can respond first.
+    """
+    for node in members:
+        if node == replica_loop.node.id:
+            handle = replica_loop.repair_runner.handle_report
+            replica_loop.loop.call_later(STOP_SECONDS, handle, report)
+        else:
+            file_transfer.report_later(node, report)
+
+
+def comparison_report(
+    checksums: list[NodeChecksum], *, voters: Collection[NodeId], leader: NodeId
+) -> dict[str, Any]:
+    """Return the report for `raftsql verify`. Learners are compared, but don't count toward the
+    majority."""
+    known = {member.node: member.checksum for member in checksums if member.checksum is not None}
+    counts = Counter(checksum.total for node, checksum in known.items() if node in voters)
+    # The reference is the checksum with the most votes. The leader breaks a tie.
+    order = sorted(known, key=lambda node: (-counts[known[node].total], node != leader))
+    reference = known[order[0]] if order else None
+    corrupted = [member.node for member in checksums if member.corrupted]
+    differences: dict[str | None, dict[str, Any]] = {}
+    for node in order:
+        mismatch = compare(known[order[0]], known[node])
+        for table in [*([None] if mismatch.schema else []), *mismatch.tables]:
+            difference = differences.setdefault(table, {"table": table, "nodes": []})
+            difference["nodes"].append(node)
+    return {
+        "equal": not differences and not corrupted,
+        "complete": len(known) == len(checksums),
+        "majority": reference is not None and counts[reference.total] * 2 > len(voters),
+        "differences": list(differences.values()),
+        "corrupted": corrupted,
+        "nodes": [
+            {
+                "node_id": member.node,
+                "address": member.address,
+                "checksum": member.checksum.total.hex() if member.checksum else None,
+                "problem": member.problem or None,
+            }
+            for member in checksums
+        ],
+        "schema": reference.schema.hex() if reference else None,
+        "tables": {
+            name: {"rows": table.rows, "digest": table.digest.hex()}
+            for name, table in sorted(reference.tables.items() if reference else ())
+        },
+    }

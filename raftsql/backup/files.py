@@ -1,0 +1,316 @@
+"""Storage for backup files: destinations, temporary files and compression.
+
+A destination is one of:
+
+    backups/ or file:///var/backups      a local directory
+    s3://bucket/path, gs://..., az://... an object store, which needs `raftsql[objectstore]`
+
+Credentials for an object store come from the usual sources of its own tools. A file gets its final
+name only when it is complete. New files and directories are readable only by their owner.
+Compression uses gzip, or zstd on Python 3.14 or with `raftsql[zstd]`.
+"""
+
+from __future__ import annotations
+
+import gzip
+import importlib
+import os
+import shutil
+import sys
+import tempfile
+import time
+import zlib
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
+from pathlib import Path
+from typing import IO, Any, Final, NamedTuple, cast
+from urllib.parse import unquote, urlsplit
+
+import apsw
+
+from raftsql.engine.files.restore import describe_corruption, run_check
+from raftsql.engine.files.snapshot import open_immutable
+from raftsql.engine.functions.registry import add_functions
+from raftsql.engine.sqlite.bytecode import MAX_INSTRUCTIONS
+from raftsql.engine.sqlite.schema import tables_with_prefix
+from raftsql.storage.files import Files
+from raftsql_common import platform
+from raftsql_common.tokens import quoted
+
+GET_BYTES: Final = 8 << 20
+
+PART_BYTES: Final = 512 << 10
+
+TEMPORARY_PREFIX: Final = ".raftsql-backup-"
+
+ABANDONED_SECONDS: Final = 86_400.0
+"""Age in seconds after which a temporary file is assumed to be left by a killed process."""
+
+
+COMPRESSION_METHODS: Final = ("gzip", "zstd")
+GZIP: Final = b"\x1f\x8b"
+ZSTD: Final = b"\x28\xb5\x2f\xfd"
+_ZSTD_MODULE: Final = "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd"
+
+File = AbstractContextManager[Any]
+
+
+class BackupFileError(Exception):
+    """A backup destination or compression method cannot be used."""
+
+
+class StoredFile(NamedTuple):
+    name: str
+    size_bytes: int
+
+
+class Directory:
+    """A destination in the local file system."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+
+    def __str__(self) -> str:
+        return str(self.path.absolute())
+
+    def put(self, file: Path, name: str) -> None:
+        Files().make_directory(self.path)
+        for leftover in self.path.glob(f"{TEMPORARY_PREFIX}*"):
+            with suppress(OSError):  # For example, another upload has just renamed its file.
+                if time.time() - leftover.stat().st_mtime > ABANDONED_SECONDS:
+                    leftover.unlink()
+        # Never reopen the copy by name. Other users may be able to replace it with a symlink.
+        descriptor, copy = tempfile.mkstemp(prefix=TEMPORARY_PREFIX, dir=self.path)
+        try:
+            with os.fdopen(descriptor, "wb") as target, file.open("rb") as source:
+                shutil.copyfileobj(source, target, PART_BYTES)
+                target.flush()
+                platform.sync(descriptor)
+            Path(copy).replace(self.path / name)
+        finally:
+            Path(copy).unlink(missing_ok=True)
+        Files().sync_directory(self.path)
+
+    def get(self, name: str, file: Path) -> None:
+        shutil.copyfile(self.path / name, file)
+
+    def list_files(self) -> list[StoredFile]:
+        if not self.path.exists():
+            return []
+        paths = sorted(self.path.iterdir())
+        return [StoredFile(path.name, path.stat().st_size) for path in paths if path.is_file()]
+
+    def delete(self, name: str) -> None:
+        (self.path / name).unlink(missing_ok=True)
+
+
+class ObjectStore:
+    """A destination in an object store."""
+
+    def __init__(self, url: str) -> None:
+        """Open the store. Raises BackupFileError if the URL is invalid or the extra is missing."""
+        try:
+            from obstore.store import from_url
+        except ImportError as error:
+            raise BackupFileError(
+                f"cannot use {url}: obstore is not installed: pip install 'raftsql[objectstore]'"
+            ) from error
+        try:
+            self._store: Any = from_url(url)
+        except Exception as error:
+            raise BackupFileError(f"cannot use {url}: {_first_line(error)}") from error
+        self._url = url
+
+    def __str__(self) -> str:
+        return self._url
+
+    def put(self, file: Path, name: str) -> None:
+        """Upload a file, using a multipart upload if it is large."""
+        with _store_errors():
+            self._store.put(name, file)
+
+    def get(self, name: str, file: Path) -> None:
+        with _store_errors(), file.open("wb") as target:
+            for chunk in self._store.get(name).stream(min_chunk_size=GET_BYTES):
+                target.write(chunk)
+
+    def list_files(self) -> list[StoredFile]:
+        """List the files directly under this path, without those in subdirectories."""
+        with _store_errors():
+            objects = self._store.list_with_delimiter()["objects"]
+        return [StoredFile(Path(item["path"]).name, item["size"]) for item in objects]
+
+    def delete(self, name: str) -> None:
+        with _store_errors():
+            self._store.delete(name)
+
+
+Destination = Directory | ObjectStore
+"""A location for backups. `str()` returns the URL or path. All methods block and raise OSError."""
+
+
+@contextmanager
+def _store_errors() -> Iterator[None]:
+    """Convert obstore's exceptions, which have no common base class, to OSError."""
+    try:
+        yield
+    except OSError:
+        raise
+    except Exception as error:
+        raise OSError(f"object store error: {_first_line(error)}") from error
+
+
+def _first_line(error: Exception) -> str:
+    """Return the first line of an error. The remaining lines are debugging details."""
+    return str(error).partition("\n")[0]
+
+
+def destination(url: str) -> Destination:
+    """Return the destination that a URL or path names. Raises BackupFileError."""
+    if "://" not in url:
+        return Directory(Path(url))
+    parts = urlsplit(url)
+    if parts.scheme == "file":
+        if parts.netloc not in ("", "localhost"):
+            raise BackupFileError(
+                f"invalid file URL: file://{parts.hostname}{parts.path} names a host,"
+                f" {parts.hostname}; use file:///path or a plain path"
+            )
+        return Directory(Path(unquote(parts.path) or "/"))
+    return ObjectStore(url)
+
+
+def split_url(url: str) -> tuple[Destination, str]:
+    """Split the URL of a file into its destination and its file name."""
+    parent, _, name = url.rpartition("/")
+    if not name or parent.endswith(":/"):
+        raise BackupFileError(f"the URL has no file name: {url}")
+    return destination(parent), name
+
+
+@contextmanager
+def temporary_file(directory: Path) -> Iterator[Path]:
+    """Yield a temporary file with mode 0600, and delete it afterward unless it was renamed."""
+    descriptor, name = tempfile.mkstemp(prefix=TEMPORARY_PREFIX, dir=directory)
+    os.close(descriptor)
+    path = Path(name)
+    try:
+        yield path
+    finally:
+        path.unlink(missing_ok=True)
+
+
+@contextmanager
+def open_decompressed(path: Path) -> Iterator[tuple[Any, int | None]]:
+    """Open a file, decompressing it if necessary, and yield (reader, size in bytes).
+
+    The size is None if the file is compressed.
+    """
+    with path.open("rb") as file:
+        reader = decompressed(file)
+        with reader or nullcontext(file) as content:
+            yield content, None if reader else path.stat().st_size
+
+
+@contextmanager
+def decompressed_path(path: Path) -> Iterator[Path]:
+    """Yield `path` if the file is not compressed, or else a temporary decompressed copy."""
+    with open_decompressed(path) as (source, size):
+        if size is not None:
+            yield path
+            return
+        with temporary_file(Path(tempfile.gettempdir())) as target_path:
+            with target_path.open("wb") as target:
+                shutil.copyfileobj(source, target, PART_BYTES)
+            yield target_path
+
+
+_STRUCTURAL_ERRORS: Final = ("*** in database", "wrong # of entries in index")
+
+
+def find_file_corruption(path: Path) -> str:
+    """Describe the first corruption in a closed database file. Return "" if the file is intact.
+
+    A backup copies corrupted pages unchanged, so this check finds them before the backup is needed.
+    Only the file's structure counts. SQL can cause the other problems that SQLite reports, and must
+    not be able to prevent backups.
+    """
+    with closing(open_immutable(path)) as connection:
+        connection.config(apsw.SQLITE_DBCONFIG_ENABLE_VIEW, 0)  # FTS4 would read its content.
+        connection.limit(apsw.SQLITE_LIMIT_VDBE_OP, MAX_INSTRUCTIONS)
+        try:
+            messages = _quick_check(connection)
+        except apsw.Error as error:
+            return describe_corruption(error)
+    return next((message for message in messages if message.startswith(_STRUCTURAL_ERRORS)), "")
+
+
+def _quick_check(connection: apsw.Connection) -> list[str]:
+    """Check the whole file or, if that program is too large, each table whose program is not."""
+    with suppress(apsw.NoMemError):
+        return run_check(connection, "PRAGMA quick_check")[0]
+    messages = []
+    for table in "sqlite_schema", *tables_with_prefix(connection, ""):
+        with suppress(apsw.NoMemError):
+            messages += run_check(connection, f"PRAGMA quick_check({quoted(table)})")[0]
+    return messages
+
+
+@contextmanager
+def without_checksums(path: Path) -> Iterator[Path]:
+    """Yield a temporary copy of a backup with the page checksums removed.
+
+    The checksums are invalid if another tool has modified the backup.
+    """
+    directory = Path(tempfile.gettempdir())
+    with decompressed_path(path) as source, temporary_file(directory) as target:
+        uri = f"{source.absolute().as_uri()}?immutable=1&vfs=unix"
+        flags = apsw.SQLITE_OPEN_READONLY | apsw.SQLITE_OPEN_URI
+        with closing(add_functions(apsw.Connection(uri, flags=flags))) as connection:
+            into = f"{target.absolute().as_uri()}?reserve=0&vfs=unix"
+            connection.execute("VACUUM INTO ?", (into,))
+        yield target
+
+
+def publish(file: Path, target: Path) -> None:
+    """Sync a finished file, and durably rename it to `target`."""
+    with file.open("rb+") as written:
+        platform.sync(written.fileno())
+    file.replace(target)
+    Files().sync_directory(target.absolute().parent)
+
+
+def compressed(method: str, out: IO[bytes]) -> File:
+    """Return a writer that compresses into `out`.
+
+    The writer uses the fastest level, because higher levels take much longer and save few bytes.
+    """
+    if method == "gzip":
+        return gzip.GzipFile(fileobj=out, mode="wb", compresslevel=1, filename="", mtime=0)
+    return cast(File, _zstd().ZstdFile(out, "wb", level=1))
+
+
+def decompressed(file: IO[bytes]) -> File | None:
+    """Return a reader that decompresses `file`, or None if the file is not compressed."""
+    start = file.read(len(ZSTD))
+    file.seek(0)
+    if start.startswith(GZIP):
+        return gzip.GzipFile(fileobj=file)
+    if start.startswith(ZSTD):
+        return cast(File, _zstd().ZstdFile(file))
+    return None
+
+
+def decompression_errors() -> tuple[type[Exception], ...]:
+    """Return the exception types that a truncated or corrupted compressed file raises."""
+    module = sys.modules.get(_ZSTD_MODULE)
+    return (EOFError, zlib.error) if module is None else (EOFError, zlib.error, module.ZstdError)
+
+
+def _zstd() -> Any:
+    try:
+        return importlib.import_module(_ZSTD_MODULE)
+    except ImportError as error:
+        raise BackupFileError(
+            "zstd support is not installed: pip install 'raftsql[zstd]', or use --gzip"
+        ) from error

@@ -1,0 +1,390 @@
+"""Restores a database from an uploaded file.
+
+The leader receives the file, validates it, distributes it to the other nodes and then proposes a
+restore entry. The database does not change before that proposal. A failure before the proposal
+leaves only unused files, which are removed later. The leader proposes the entry only when every
+reachable member and a majority of the voters have the file, so the file survives the loss of one
+disk.
+
+A client may be unable to reach the leader, so a follower relays a restore without storing the file.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine
+from concurrent.futures import Future
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final, NamedTuple, TypeVar
+
+import grpc
+
+from raftsql.auth.authenticator import CallRejected
+from raftsql.cluster.file_transfer import FileTransfer, wait_until_applied
+from raftsql.cluster.leader_proxy import ProposalFailed, abort_transaction, propose
+from raftsql.engine.files import restore
+from raftsql.engine.files.restore import InspectionTimeout
+from raftsql.engine.files.snapshot import has_snapshot_format
+from raftsql.net.dialer import Unreachable
+from raftsql.raft.messages import NodeId
+from raftsql.replica.executor import JobThread
+from raftsql.replica.files.file_store import FileStore, IncrementalSync, PartialFile, free
+from raftsql.replica.loop import ReplicaLoop
+from raftsql.sql.classify import Mode
+from raftsql.sql.commands import CommandKind, ErrorCode, Restore, encode
+from raftsql_proto import admin_pb2
+from raftsql_proto.admin_pb2_grpc import AdminStub
+
+T = TypeVar("T")
+
+MAX_PART_BYTES: Final = 1 << 20
+
+PART_SECONDS: Final = 60.0
+"""Timeout for receiving the next part of the file from the client."""
+
+INSPECT_SECONDS: Final = 3600.0
+
+PREFETCH_SECONDS: Final = 3600.0
+"""Timeout for a member to fetch the file. Keepalives detect a dead member much sooner."""
+
+LEADER_CHECK_SECONDS: Final = 0.2
+"""Interval between checks that this node is still the leader."""
+
+PROGRESS_BYTES: Final = 16 << 20
+
+
+class RestoreRejected(CallRejected):
+    """The restore failed, and the database is unchanged."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(f"nothing was restored: {reason}")
+
+
+class Restores:
+    """Coordinates restores on the leader, one at a time."""
+
+    def __init__(self, replica_loop: ReplicaLoop, file_transfer: FileTransfer, mode: Mode) -> None:
+        self._replica_loop = replica_loop
+        self._file_transfer = file_transfer
+        self._mode = mode
+        self._is_busy = False
+        self._proposal: asyncio.Future[Any] | None = None
+        """The proposal of the latest restore, which continues even if its client disconnects.
+
+        No other restore may start while the proposal is pending. If both restores had the same
+        file, applying the first restore would consume the file that the second restore needs.
+        """
+        self._thread = JobThread("restore")
+        """The thread for all disk I/O. The thread runs jobs in order, so the files of one restore
+        are deleted before the next restore begins."""
+
+    async def run(self, parts: AsyncIterator[Any]) -> AsyncGenerator[admin_pb2.RestoreProgress]:
+        """Restore the uploaded file, and yield progress reports. Raises CallRejected."""
+        if self._is_busy or (self._proposal is not None and not self._proposal.done()):
+            raise RestoreRejected("another restore is in progress")
+        loop, received_bytes = self._replica_loop.loop, 0
+        self._is_busy, is_finished, deadline = True, False, math.inf
+        is_proposed = False  # Once a log entry may refer to the file, it must not be deleted.
+
+        def is_expired() -> bool:
+            return is_finished or loop.time() > deadline
+
+        upload = RestoreUpload(self._replica_loop.installer.file_store, self._mode, is_expired)
+        try:
+            yield _progress("receiving the file", 0)  # A relaying follower waits for this.
+            async for received_bytes in self._receive(parts, upload):
+                yield _progress("receiving the file", received_bytes)
+            yield _progress("checking the file", received_bytes)
+            last = self._replica_loop.node.log.last.index
+            await self._while_leading(wait_until_applied(self._replica_loop, last))
+            deadline = loop.time() + INSPECT_SECONDS
+            try:
+                restore = await self._thread.run(upload.inspect)
+            except UploadRejected as rejected:
+                problems = rejected.problems
+                yield admin_pb2.RestoreProgress(problems=problems, received_bytes=received_bytes)
+                return
+            yield _progress("sending the file to the other nodes", received_bytes)
+            absent = await self._while_leading(self._distribute(restore))
+            yield _progress("replacing the database", received_bytes)
+            is_proposed = True
+            index = await self._propose(restore)
+            yield admin_pb2.RestoreProgress(
+                stage="done", received_bytes=received_bytes, index=index, unreachable=absent
+            )
+        except RestoreRejected:
+            is_proposed = False
+            raise
+        except (InspectionTimeout, OSError) as error:
+            raise RestoreRejected(str(error)) from error
+        finally:
+            self._is_busy, is_finished = False, True
+            if not is_proposed:  # The cleanup runs after the thread's current job.
+                self._thread.submit(upload.abandon)
+
+    async def _while_leading(self, work: Coroutine[Any, Any, T]) -> T:
+        """Wait for work that depends on other nodes, and abort if this node loses leadership.
+        Without a majority, the work might never finish."""
+        task = asyncio.create_task(work)
+        try:
+            while not (await asyncio.wait([task], timeout=LEADER_CHECK_SECONDS))[0]:
+                if not self._replica_loop.replica.leads:
+                    raise RestoreRejected(
+                        "this node is no longer the leader; check `raftsql status`"
+                    )
+            return task.result()
+        finally:
+            task.cancel()
+
+    async def _receive(
+        self, parts: AsyncIterator[Any], upload: RestoreUpload
+    ) -> AsyncIterator[int]:
+        """Write each part while the next part arrives, and yield the number of bytes received."""
+        received = reported = 0
+        writing: Future[None] = Future()
+        writing.set_result(None)
+        while True:
+            part = await self._next(parts)
+            data = part.data  # Protobuf copies the bytes on every access.
+            if len(data) > MAX_PART_BYTES:
+                raise RestoreRejected(
+                    f"upload part too large: {len(data)} bytes (maximum {MAX_PART_BYTES})"
+                )
+            await asyncio.wrap_future(writing)
+            if data:
+                writing = self._thread.submit(upload.write, data)
+                received += len(data)
+            if part.last:
+                await asyncio.wrap_future(writing)
+                digest = await self._thread.run(upload.end)
+                if part.digest and part.digest != digest:
+                    raise RestoreRejected(
+                        "the file was corrupted in transit (digest mismatch); upload it again"
+                    )
+                yield received
+                return
+            if received - reported >= PROGRESS_BYTES:
+                reported = received
+                yield reported
+
+    async def _next(self, parts: AsyncIterator[Any]) -> Any:
+        try:
+            async with asyncio.timeout(PART_SECONDS):
+                return await anext(parts)
+        except StopAsyncIteration:
+            raise RestoreRejected("the upload ended before the last part of the file") from None
+        except TimeoutError:
+            raise RestoreRejected(
+                f"the upload timed out: no data for {PART_SECONDS:.0f} s"
+            ) from None
+
+    async def _distribute(self, restore: Restore) -> list[NodeId]:
+        """Ask every member to fetch the file, and return the members that are unreachable."""
+        results: dict[NodeId, str | None] = {}
+        # Distribution can take minutes, so repeat it for members that join meanwhile.
+        while new := {n: a for n, a in self._file_transfer.addresses().items() if n not in results}:
+            batch = await asyncio.gather(*(self._prefetch(n, a, restore) for n, a in new.items()))
+            results.update(zip(new, batch, strict=True))
+        rejected = [f"node {n}: {a}" for n, a in results.items() if a]
+        if rejected:
+            raise RestoreRejected("cannot copy the file to every member: " + "; ".join(rejected))
+        absent = [n for n, a in results.items() if a is None]
+        voters = self._replica_loop.node.membership.voters
+        holding = [node for node in voters if node not in absent]
+        if len(holding) * 2 <= len(voters):
+            raise RestoreRejected(
+                f"only {len(holding)} of {len(voters)} voters are reachable, but a majority must "
+                "store the file"
+            )
+        return absent
+
+    async def _prefetch(self, node: NodeId, address: str, restore: Restore) -> str | None:
+        """Ask a member to fetch the file. Return an empty string on success, the member's error
+        message, or None if the member is unreachable."""
+        try:
+            return await self._file_transfer.prefetch(node, address, restore, PREFETCH_SECONDS)
+        except Unreachable:
+            return None
+
+    async def _propose(self, restore: Restore) -> int:
+        # A restore aborts every transaction anyway, so don't wait for the one that holds the lock.
+        asyncio.get_running_loop().call_soon(
+            abort_transaction, self._replica_loop, "the database is being replaced"
+        )
+        try:
+            self._proposal = proposal = asyncio.ensure_future(
+                propose(self._replica_loop, CommandKind.RESTORE, encode(restore), 0)
+            )
+            index, _ = await asyncio.shield(proposal)
+        except ProposalFailed as error:
+            if error.error_code is ErrorCode.OUTCOME_UNKNOWN:
+                problem = f"the restore may or may not have been applied: {error}"
+                raise CallRejected(problem, grpc.StatusCode.UNKNOWN) from error
+            raise RestoreRejected(str(error)) from error
+        return index
+
+
+def _progress(stage: str, received_bytes: int) -> admin_pb2.RestoreProgress:
+    return admin_pb2.RestoreProgress(stage=stage, received_bytes=received_bytes)
+
+
+class RestoreClient(NamedTuple):
+    """The client's side of a Restore call.
+
+    `parts` yields the uploaded file, and `report` sends progress to the client.
+    """
+
+    parts: AsyncIterator[admin_pb2.RestorePart]
+    report: Callable[[admin_pb2.RestoreProgress], Awaitable[None]]
+
+
+class RelayingAdminStub(AdminStub):
+    """The stub with which a follower forwards admin calls, including the Restore stream."""
+
+    async def relay_restore(self, client: RestoreClient, *, metadata: Any, **_: Any) -> None:
+        """Pass the client's file to the leader, and the leader's progress back to the client.
+
+        Nothing is read from the client until the leader has accepted the restore. A failure before
+        the leader accepts raises AioRpcError, and the restore can be relayed to the next leader. A
+        later failure raises CallRejected. There is no timeout, because the leader limits each
+        stage.
+        """
+        call = self.Restore(metadata=metadata)
+        try:
+            progress = await call.read()
+            sending, problems = asyncio.create_task(_send_parts(client.parts, call)), ""
+            try:
+                while progress is not grpc.aio.EOF:
+                    problems = "; ".join(progress.problems)
+                    await client.report(progress)
+                    progress = await call.read()
+            except grpc.aio.AioRpcError as error:
+                # If a write races with the end of the call, grpcio replaces the status with
+                # INTERNAL. That is why the leader also sends a rejection as a message.
+                if error.code() not in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.INTERNAL):
+                    raise CallRejected(error.details() or "", error.code()) from error
+                if problems:
+                    raise CallRejected(problems) from error
+                lost = "the node lost its connection to the leader"
+                raise CallRejected(lost, grpc.StatusCode.UNAVAILABLE) from error
+            finally:
+                sending.cancel()
+                await asyncio.wait([sending])  # The caller can't close `parts` during a read.
+        finally:
+            call.cancel()
+
+
+async def _send_parts(parts: AsyncIterator[admin_pb2.RestorePart], call: Any) -> None:
+    """Send the parts of the client's file to the leader.
+
+    Errors are ignored here, because the task that reads the leader's responses reports them.
+    """
+    with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
+        with suppress(CallRejected):  # The leader rejects a file without its last part.
+            async for part in parts:
+                await call.write(part)
+        await call.done_writing()
+
+
+class UploadRejected(Exception):
+    """The uploaded file failed validation. `problems` lists the reasons."""
+
+    def __init__(self, problems: list[str]) -> None:
+        super().__init__("; ".join(problems))
+        self.problems = problems
+
+
+class RestoreUpload:
+    """A file that a client is uploading.
+
+    All methods of this class block, and must be called from the same thread.
+    """
+
+    def __init__(self, file_store: FileStore, mode: Mode, expired: Callable[[], bool]) -> None:
+        """Prepare to receive a file into `file_store`.
+
+        `expired` is a callback that returns whether the client has disconnected or the timeout has
+        passed.
+        """
+        self._file_store = file_store
+        self._mode = mode
+        self._expired = expired
+        self._upload: PartialFile | None = None
+        self._has_format = False
+        self._stored: Restore | None = None
+        self._is_rejected = False
+        """Whether the file failed validation. Setting this flag stops the conversion to the
+        cluster's page format."""
+
+    def write(self, data: bytes) -> None:
+        if self._upload is None:
+            self._has_format = has_snapshot_format(data)
+            self._upload = self._file_store.begin("incoming", durable=self._has_format)
+        self._upload.write(data)
+
+    def end(self) -> bytes:
+        """Finish writing the uploaded file, and return the file's digest."""
+        if self._upload is None:
+            self.write(b"")
+        assert self._upload is not None, "write() creates the file"
+        return self._upload.end().digest
+
+    def inspect(self) -> Restore:
+        """Validate and store the file, and return its digest and size. Raises UploadRejected."""
+        assert self._upload is not None, "end() must be called first"
+        if self._has_format:
+            self._inspect(self._upload.path)
+            self._stored = self._upload.finish()
+        else:
+            self._stored = self._rewrite(self._upload.path)
+        return self._stored
+
+    def _rewrite(self, path: Path) -> Restore:
+        """Convert the file to the cluster's page format, concurrently with its integrity check."""
+        conversion: list[Future[Restore]] = []
+        with JobThread("lay-out") as thread:
+            try:
+                self._inspect(
+                    path, lambda: conversion.append(thread.submit(self._copy_with_checksums, path))
+                )
+            except BaseException:
+                self._is_rejected = True
+                raise
+        free(path)
+        return conversion[0].result()
+
+    def _copy_with_checksums(self, source: Path) -> Restore:
+        target = self._file_store.place("laid-out")
+        syncer = IncrementalSync(self._file_store.disk, target)
+
+        def between_steps() -> bool:
+            """Sync the growing output file, and return whether the conversion should stop."""
+            syncer.sync_if_due()
+            return self._is_rejected or self._expired()
+
+        try:
+            with syncer:
+                restore.copy_with_checksums(source, target, expired=between_steps)
+            return self._file_store.adopt(target)
+        except BaseException:
+            target.unlink(missing_ok=True)
+            raise
+
+    def _inspect(self, path: Path, harmless: Callable[[], None] | None = None) -> None:
+        problems = restore.inspect(
+            path, mode=self._mode, expired=self._expired, on_schema_valid=harmless
+        )
+        if problems:
+            raise UploadRejected([f"{problem.location}: {problem.reason}" for problem in problems])
+
+    def abandon(self) -> None:
+        """Delete the uploaded file and its copies.
+
+        Call this method only if no log entry refers to the files.
+        """
+        if self._upload is not None:
+            self._upload.abandon()
+        if self._stored is not None:
+            self._file_store.drop(self._stored)

@@ -1,0 +1,613 @@
+"""Transfers snapshots, restore files and checksums between nodes.
+
+A node needs a snapshot of another node's database when the leader has compacted the log entries
+that the node is missing, or when its own database has diverged. Before a restore, every node needs
+the file to restore.
+
+The receiver always pulls the file, and identifies it by its digest. An interrupted transfer resumes
+at the last offset. Each transfer uses a separate connection, to avoid delaying heartbeats.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import AsyncIterator
+from itertools import product
+from typing import Any, Final
+
+import apsw
+
+from raftsql.cluster.handshake import HandshakeRejected, NodeInfo
+from raftsql.cluster.leader_proxy import until
+from raftsql.cluster.peer_codec import (
+    decode_checksum,
+    decode_membership,
+    encode_checksum,
+    encode_membership,
+)
+from raftsql.engine.apply import StateMachine
+from raftsql.engine.errors import DatabaseCorrupted, StateMachineStopped
+from raftsql.engine.files.checksum import Checksum
+from raftsql.engine.files.restore import sibling_path
+from raftsql.net.calls import Context
+from raftsql.net.dialer import Dialer, Unreachable
+from raftsql.raft.messages import InstallSnapshot, NodeId, Position, SnapshotMeta
+from raftsql.replica.executor import JobThread
+from raftsql.replica.files.background_jobs import JobCancelled, NoChecksum
+from raftsql.replica.files.file_store import FileStore, PartialFile, free
+from raftsql.replica.files.install import FetchedSnapshot, FileMissing
+from raftsql.replica.loop import ReplicaLoop
+from raftsql.replica.repair.rules import RepairStatus, Report
+from raftsql.replica.replica import Health
+from raftsql.sql.commands import Restore
+from raftsql_proto import peers_pb2 as wire
+from raftsql_proto.peers_pb2_grpc import PeersStub
+
+PART_SECONDS: Final = 30.0
+"""Timeout for receiving one chunk of a file."""
+
+COPY_SECONDS: Final = 3600.0
+"""Timeout for another node to create a snapshot. Keepalives detect a dead node much sooner."""
+
+INSTALL_SECONDS: Final = 24 * 3600.0
+"""Timeout for a follower to fetch a snapshot, which can be slow if bandwidth is limited. Keepalives
+detect a dead follower much sooner."""
+
+MAX_CHUNK_BYTES: Final = 960 << 10
+"""Maximum size in bytes of one chunk of a transferred file.
+
+Protobuf encodes a message into a buffer whose size is a power of two. A chunk of exactly 1 MiB
+would leave no room for its length prefix, so protobuf would copy the chunk to a larger buffer.
+"""
+
+MIN_CHUNK_BYTES: Final = 16 << 10
+
+STATUS_SECONDS: Final = 2.0
+"""Timeout for one RepairStatus call. The caller retries."""
+
+MAX_REPORT_ATTEMPTS: Final = 30
+"""Maximum number of attempts to notify a node of a divergence."""
+
+REPORT_PAUSE_SECONDS: Final = 1.0
+
+MAX_FETCH_FAILURES: Final = 3
+"""Maximum number of consecutive Fetch calls that fail without delivering any data."""
+
+CHECKSUM_SECONDS: Final = 600.0
+"""Timeout for a Checksum call that has no deadline."""
+
+RETRY_SECONDS: Final = 1.0
+"""Initial delay before retrying a failed snapshot transfer. The delay doubles after each failure,
+because causes such as a full disk persist. Without a delay, the Raft core would retry at every
+message."""
+
+MAX_RETRY_SECONDS: Final = 15.0
+
+COPY_ERRORS: Final = (JobCancelled, apsw.Error, OSError)
+"""Errors after which copying the database may succeed on a later attempt."""
+
+PROBLEMS: Final = (FileMissing, HandshakeRejected, *COPY_ERRORS)
+"""Errors that are reported to the calling node in the `problem` field of the response."""
+
+log = logging.getLogger("raftsql.net")
+
+
+class Bandwidth:
+    """A bandwidth limit that is shared by a node's file transfers."""
+
+    def __init__(self, bytes_per_second: int) -> None:
+        """Create a limit of `bytes_per_second`. A value of 0 means unlimited."""
+        self.bytes_per_second = bytes_per_second
+        self._free_at = 0.0
+        """The earliest time at which the next chunk may be sent without exceeding the rate."""
+
+    def wait(self, size_bytes: int, now: float) -> float:
+        """Reserve bandwidth for a chunk, and return the number of seconds to wait before sending
+        it."""
+        if not self.bytes_per_second:
+            return 0.0
+        begin = max(now, self._free_at)
+        self._free_at = begin + size_bytes / self.bytes_per_second
+        return begin - now
+
+    @property
+    def chunk_bytes(self) -> int:
+        """The chunk size in bytes.
+
+        Chunks are smaller under a low bandwidth limit, so that even a slow transfer reports
+        progress regularly.
+        """
+        if not self.bytes_per_second:
+            return MAX_CHUNK_BYTES
+        return max(MIN_CHUNK_BYTES, min(MAX_CHUNK_BYTES, self.bytes_per_second // 4))
+
+
+class PeerCorrupted(NoChecksum):
+    """The other node found corruption in its database."""
+
+
+class FileTransfer:
+    """Serves files and checksums to other nodes, and fetches files and checksums from them."""
+
+    def __init__(
+        self, me: NodeInfo, replica_loop: ReplicaLoop, *, bytes_per_second: int = 0
+    ) -> None:
+        """Set up file transfers that send at most `bytes_per_second` in total (0 is unlimited)."""
+        self._me = me
+        self._replica_loop = replica_loop
+        self._bandwidth = Bandwidth(bytes_per_second)
+        self._fetching = asyncio.Lock()
+        self._disk = JobThread("fetch")
+        self._reports: set[asyncio.Task[None]] = set()
+        """The divergence notifications that are in flight."""
+        self._copier = JobThread("copy")
+        """The thread that copies the database. Using a single thread ensures that only one copy
+        runs at a time, even if a caller disconnects."""
+        self._copied: tuple[StateMachine, wire.SnapshotMetadata] | None = None
+        """The latest snapshot, and the state machine that it was copied from. A repair replaces the
+        state machine, which invalidates the snapshot."""
+        self._installing: tuple[int, asyncio.Task[Any]] | None = None
+        """The term of the leader whose snapshot is being fetched, and the task that fetches it."""
+        self._sending: dict[NodeId, asyncio.Task[None]] = {}
+        """The task for each follower that is fetching a snapshot from this node."""
+        self._backoffs: dict[NodeId, float] = {}
+        """The next retry delay for each follower that failed to install a snapshot."""
+
+    @property
+    def dialer(self) -> Dialer:
+        return self._me.dialer
+
+    def addresses(self) -> dict[NodeId, str]:
+        members = self._replica_loop.node.membership.members
+        return {n: m.address for n, m in members.items() if n != self._me.node}
+
+    def _address_of(self, node: NodeId) -> str:
+        address = self.addresses().get(node)
+        if address is None:
+            raise Unreachable(f"node {node} is not a member of the cluster")
+        return address
+
+    # Calls to other nodes.
+
+    async def checksum(self, node: NodeId, address: str, index: int, seconds: float) -> Checksum:
+        """Return a node's checksum at a VERIFY entry. Raises NoChecksum or Unreachable."""
+        request = wire.EntryRequest(hello=self._me.hello(node), index=index)
+        response = await self.dialer.call(address, "Checksum", request, seconds)
+        if response.corrupted:
+            raise PeerCorrupted(response.problem)
+        if response.problem:
+            raise NoChecksum(response.problem)
+        return decode_checksum(response.checksum)
+
+    async def repair_status(self, node: NodeId, *, elect: bool = False) -> RepairStatus | None:
+        """Return the state of a node's database, or None if the node doesn't respond.
+
+        If `elect` is true, the node may campaign even if it is stuck.
+        """
+        request = wire.RepairStatusRequest(hello=self._me.hello(node), elect=elect)
+        try:
+            address = self._address_of(node)
+            response = await self.dialer.call(address, "RepairStatus", request, STATUS_SECONDS)
+        except Unreachable:
+            return None
+        if response.problem:
+            return None
+        return RepairStatus(
+            node, response.applied, Health(response.health), response.unchecked, response.kept,
+            response.committed, response.reason, response.statement, list(response.discarded),
+        )  # fmt: skip
+
+    def report_later(self, node: NodeId, report: Report) -> None:
+        """Send `report` to `node` in the background."""
+        task = asyncio.ensure_future(self._report(node, report))
+        self._reports.add(task)
+        task.add_done_callback(self._reports.discard)
+
+    async def _report(self, node: NodeId, report: Report) -> None:
+        request = wire.ComparisonReport(
+            hello=self._me.hello(node),
+            index=report.position,
+            healthy=report.majority,
+            differing=report.differing,
+        )
+        for _ in range(MAX_REPORT_ATTEMPTS):
+            try:
+                await self.dialer.call(self._address_of(node), "Repair", request, PART_SECONDS)
+                return
+            except Unreachable:
+                await asyncio.sleep(REPORT_PAUSE_SECONDS)
+        if node in report.differing:
+            log.error(
+                "cannot notify node %d of the divergence; run `raftsql verify` when it is"
+                " reachable again",
+                node,
+            )
+
+    async def prefetch(self, node: NodeId, address: str, restore: Restore, seconds: float) -> str:
+        """Ask a node to fetch a restore file from this node. Return an empty string on success, or
+        the node's error message. Raises Unreachable."""
+        request = wire.PrefetchRequest(
+            hello=self._me.hello(node),
+            digest=restore.digest,
+            size_bytes=restore.size_bytes,
+            after_index=self._replica_loop.node.log.last.index,
+        )
+        response = await self.dialer.call(address, "Prefetch", request, seconds)
+        return "" if response.accepted else response.problem or "unknown error"
+
+    async def install(
+        self, node: NodeId, address: str, snapshot: wire.SnapshotMetadata, *, term: int
+    ) -> str:
+        """Ask a follower to fetch a snapshot from this node and to install the snapshot.
+
+        Return an empty string on success, or the follower's error message. Raises Unreachable.
+        """
+        request = wire.InstallSnapshotRequest(
+            hello=self._me.hello(node), term=term, snapshot=snapshot
+        )
+        response = await self.dialer.call(address, "InstallSnapshot", request, INSTALL_SECONDS)
+        return "" if response.accepted else response.problem or "unknown error"
+
+    async def fetch(self, restore: Restore, index: int) -> FetchedSnapshot | None:
+        """Fetch the file for the restore entry at `index` from any other node.
+
+        Return None if the file was fetched. If no node has the file, fetch and return a snapshot
+        that includes the entry. Raises FileMissing if neither the file nor a snapshot can be
+        fetched.
+        """
+        problems = []
+        for wants_file, (node, address) in product((True, False), sorted(self.addresses().items())):
+            try:
+                if not wants_file:
+                    return await self.snapshot(node, index, address)
+                await self.fetch_from(node, address, restore)
+                return None
+            except FileMissing as missing:
+                problems.append(str(missing))
+        raise FileMissing("; ".join(problems) or "the cluster has no other nodes")
+
+    async def fetch_from(
+        self, node: NodeId, address: str, restore: Restore, file_store: FileStore | None = None
+    ) -> None:
+        """Fetch a restore file from `node`, verify the file's digest and sync the file to disk.
+
+        Raises FileMissing.
+        """
+        file_store = file_store or self._replica_loop.installer.file_store
+        async with self._fetching:
+            try:
+                if await self._disk.run(file_store.verified, restore) is not None:
+                    return
+                upload = await self._disk.run(file_store.resume, restore)
+                try:
+                    await self._receive(node, address, restore, upload)
+                    await self._disk.run(upload.finish, restore)
+                finally:
+                    # The thread does this after its current job, even if this task is canceled.
+                    self._disk.submit(upload.pause)
+            except OSError as error:
+                raise FileMissing(f"cannot fetch the file from node {node}: {error}") from error
+
+    async def _receive(
+        self, node: NodeId, address: str, restore: Restore, upload: PartialFile
+    ) -> None:
+        failures = 0
+        while upload.received_bytes < restore.size_bytes:
+            before = upload.received_bytes
+            try:
+                with self.dialer.translating_errors(address):
+                    await self._stream(node, address, restore, upload)
+            except Unreachable as error:
+                failures = 0 if upload.received_bytes > before else failures + 1
+                if failures >= MAX_FETCH_FAILURES:
+                    raise FileMissing(f"node {node} is unreachable: {error}") from error
+
+    async def _stream(
+        self, node: NodeId, address: str, restore: Restore, upload: PartialFile
+    ) -> None:
+        request = wire.FetchRequest(
+            hello=self._me.hello(node),
+            digest=restore.digest,
+            size_bytes=restore.size_bytes,
+            offset=upload.received_bytes,
+        )
+        async with self._me.dialer.channel(address) as channel:
+            call = PeersStub(channel).Fetch(request, metadata=self.dialer.metadata)
+            while upload.received_bytes < restore.size_bytes:
+                async with asyncio.timeout(PART_SECONDS):
+                    part = await call.read()
+                if not isinstance(part, wire.FetchPart):
+                    raise FileMissing(f"node {node} closed the stream before the end of the file")
+                if part.problem:
+                    raise FileMissing(f"node {node}: {part.problem}")
+                await self._disk.run(upload.write, part.data)
+
+    async def snapshot(self, node: NodeId, index: int, address: str = "") -> FetchedSnapshot:
+        """Fetch a snapshot from `node`.
+
+        The snapshot includes the log entry at `index`. `address` defaults to the node's address in
+        the membership. Raises FileMissing.
+        """
+        request = wire.EntryRequest(hello=self._me.hello(node), index=index)
+        try:
+            address = address or self._address_of(node)
+            response = await self.dialer.call(address, "Snapshot", request, COPY_SECONDS)
+        except Unreachable as error:
+            raise FileMissing(f"node {node} is unreachable: {error}") from error
+        if response.problem:
+            raise FileMissing(f"node {node}: {response.problem}")
+        return await self.fetch_snapshot(node, address, response.snapshot, "-substitute")
+
+    async def fetch_snapshot(
+        self, node: NodeId, address: str, snapshot: wire.SnapshotMetadata, suffix: str
+    ) -> FetchedSnapshot:
+        """Fetch a snapshot to a file next to the database. Raises FileMissing."""
+        snapshots = self._replica_loop.installer.snapshots
+        file = Restore(snapshot.digest, snapshot.size_bytes)
+        await self.fetch_from(node, address, file, snapshots)
+        target = sibling_path(self._replica_loop.stores.database, suffix)
+        try:
+            await self._disk.run(snapshots.take, file, target)
+        except OSError as error:
+            raise FileMissing(
+                f"cannot move the snapshot from node {node} into place: {error}"
+            ) from error
+        return FetchedSnapshot(target, Position(snapshot.last_index, snapshot.last_term))
+
+    def close(self) -> None:
+        """Stop fetching. Partly received files are kept, so that their transfers can resume."""
+        for report in self._reports:
+            report.cancel()
+        self._disk.shutdown(wait=True)
+
+    # Handlers for calls from other nodes. `PeerService` checks the handshake and reports
+    # `PROBLEMS`.
+
+    async def Checksum(self, request: wire.EntryRequest, context: Context) -> wire.ChecksumResponse:
+        try:
+            async with asyncio.timeout(context.time_remaining() or CHECKSUM_SECONDS):
+                checksum = await checksum_at(self._replica_loop, request.index)
+        except NoChecksum as error:
+            corruption = self._replica_loop.installer.checksums.corruption
+            if corruption is not None:
+                self._replica_loop.read_failed(corruption)
+            return wire.ChecksumResponse(problem=str(error), corrupted=corruption is not None)
+        return wire.ChecksumResponse(checksum=encode_checksum(checksum))
+
+    async def RepairStatus(
+        self, request: wire.RepairStatusRequest, context: Context
+    ) -> wire.RepairStatusResponse:
+        if request.elect:
+            self._replica_loop.node.is_needed = True
+        status = self._replica_loop.repair.status()
+        fields: dict[str, Any] = status._asdict() | {"health": status.health.value}
+        del fields["node"]
+        return wire.RepairStatusResponse(**fields)
+
+    async def Repair(self, request: wire.ComparisonReport, context: Context) -> wire.TaskResponse:
+        """Handle the result of a comparison of the replicas, which may start a repair."""
+        report = Report(request.index, list(request.healthy), list(request.differing))
+        return wire.TaskResponse(accepted=self._replica_loop.repair_runner.handle_report(report))
+
+    async def Prefetch(self, request: wire.PrefetchRequest, context: Context) -> wire.TaskResponse:
+        """Fetch a restore file from the calling node, which is about to propose the restore
+        entry."""
+        restore = Restore(request.digest, request.size_bytes)
+        await wait_until_applied(self._replica_loop, request.after_index)
+        await self.fetch_from(request.hello.node, request.hello.address, restore)
+        return wire.TaskResponse(accepted=True)
+
+    async def Snapshot(self, request: wire.EntryRequest, context: Context) -> wire.SnapshotResponse:
+        if self._replica_loop.machine.applied.index < request.index:
+            raise FileMissing(f"entry {request.index} has not been applied on this node")
+        try:
+            return wire.SnapshotResponse(snapshot=await self.copy(request.index))
+        except DatabaseCorrupted as error:
+            self._replica_loop.read_failed(error)
+            raise FileMissing(str(error)) from error
+
+    async def copy(self, index: int = 0) -> wire.SnapshotMetadata:
+        """Create or reuse a snapshot, and return its metadata.
+
+        The snapshot includes the entry at `index`, and this node's log contains every entry after
+        the snapshot. The file is kept for as long as other nodes are fetching the snapshot.
+        """
+        index = max(index, self._replica_loop.node.log.base.index)
+        return await self._copier.run(self._copy, index)
+
+    def _copy(self, index: int) -> wire.SnapshotMetadata:
+        replica_loop = self._replica_loop
+        machine, snapshots = replica_loop.machine, replica_loop.installer.snapshots
+        if self._copied is not None:
+            source, snapshot = self._copied
+            is_held = snapshots.verified(Restore(snapshot.digest, snapshot.size_bytes)) is not None
+            if source is machine and snapshot.last_index >= index and is_held:
+                return snapshot
+        path = snapshots.place("copy")
+        meta = replica_loop.installer.copy_database(path)
+        file = snapshots.adopt(path)
+        snapshot = wire.SnapshotMetadata(
+            last_index=meta.last.index,
+            last_term=meta.last.term,
+            membership=encode_membership(meta.membership),
+            size_bytes=file.size_bytes,
+            digest=file.digest,
+        )
+        self._copied = machine, snapshot
+        replica_loop.node_metrics.snapshots_taken += 1
+        return snapshot
+
+    async def InstallSnapshot(
+        self, request: wire.InstallSnapshotRequest, context: Context
+    ) -> wire.TaskResponse:
+        """Fetch a snapshot from the leader that made the call.
+
+        The Raft core then decides whether to install the snapshot.
+        """
+        snapshot, replica_loop = request.snapshot, self._replica_loop
+        last = Position(snapshot.last_index, snapshot.last_term)
+        meta = SnapshotMeta(last, decode_membership(snapshot.membership))
+        self._check_needs_snapshot(meta, request.term)
+        if self._installing is not None:
+            term, earlier = self._installing
+            if request.term < term:
+                raise FileMissing("this node is already fetching a snapshot from a newer leader")
+            earlier.cancel()  # Its caller has given up. The chunks received so far are kept.
+        task = asyncio.current_task()
+        assert task is not None, "gRPC handlers run in a task"
+        installing = self._installing = request.term, task
+        try:
+            received = await self.fetch_snapshot(
+                request.hello.node, request.hello.address, snapshot, "-received"
+            )
+        finally:
+            if self._installing is installing:
+                self._installing = None
+        node = replica_loop.node
+        replica_loop.installer.received = received
+        message = InstallSnapshot(request.term, meta)
+        replica_loop.receive(request.hello.node, [message])
+        if node.installing != meta:  # For example, another leader has sent the entries meanwhile.
+            await asyncio.to_thread(free, received.path)
+        return wire.TaskResponse(accepted=True)
+
+    def _check_needs_snapshot(self, meta: SnapshotMeta, term: int) -> None:
+        """Raise FileMissing if this node doesn't need the snapshot, or can't install it now."""
+        node = self._replica_loop.node
+        if term < node.term:
+            raise FileMissing(f"stale term {term}: this node is in term {node.term}")
+        if meta.last.index <= node.log.committed:
+            raise FileMissing(
+                f"this node has already committed the log up to index {node.log.committed}"
+            )
+        if self._replica_loop.repair.rejects_snapshots:
+            raise FileMissing(
+                "this node is stuck, and keeps its data until a majority or an operator decides"
+            )
+        if node.installing is not None:
+            last = node.installing.last.index
+            raise FileMissing(f"this node is already installing a snapshot at index {last}")
+
+    async def Fetch(self, request: wire.FetchRequest) -> AsyncIterator[wire.FetchPart]:
+        file, replica_loop = Restore(request.digest, request.size_bytes), self._replica_loop
+        installer, bandwidth = replica_loop.installer, self._bandwidth
+        is_snapshot = installer.snapshots.held(file) is not None
+        file_store = installer.snapshots if is_snapshot else installer.file_store
+        offset = request.offset
+        while offset < file.size_bytes:
+            data = await asyncio.to_thread(
+                self._read_part, file_store, file, offset, bandwidth.chunk_bytes
+            )
+            await asyncio.sleep(bandwidth.wait(len(data), replica_loop.loop.time()))
+            if is_snapshot:
+                replica_loop.node.report_snapshot_progress(
+                    request.hello.node, replica_loop.now_ms()
+                )
+            yield wire.FetchPart(data=data)
+            offset += len(data)
+
+    def _read_part(self, file_store: FileStore, file: Restore, offset: int, size: int) -> bytes:
+        """Read a chunk of a file that may be installed as the database at any time.
+
+        Closing any descriptor of a file releases all of this process's POSIX locks on that file,
+        including SQLite's locks. The file is therefore opened and closed for each chunk, inside a
+        background job. The node waits for background jobs to finish before it installs a database.
+        """
+        with self._replica_loop.installer.jobs.run():
+            path = file_store.held(file)
+            if path is None:
+                raise FileMissing("this node does not have the file")
+            file_store.used(file.digest.hex())
+            with path.open("rb") as reader:
+                reader.seek(offset)
+                data = reader.read(size)
+        if not data:
+            raise FileMissing(f"unexpected end of file at offset {offset}")
+        return data
+
+    # Sending snapshots to followers that need compacted log entries.
+
+    @property
+    def snapshots_sending(self) -> int:
+        return len(self._sending)
+
+    def send_snapshot(self, peer: NodeId) -> None:
+        """Offer a snapshot to `peer`, unless the peer is already fetching a snapshot."""
+        sending = self._sending.get(peer)
+        if sending is None or sending.done():
+            self._sending[peer] = asyncio.create_task(self._send(peer))
+
+    async def _send(self, peer: NodeId) -> None:
+        replica_loop = self._replica_loop
+        node, needed = replica_loop.node, replica_loop.log_compaction.sent_snapshots
+        try:
+            needed[peer] = node.log.base.index  # Pin the log until the snapshot's index is known.
+            snapshot = await self.copy()
+            needed[peer] = snapshot.last_index
+            member = node.membership.members.get(peer)
+            if member is None or node.leader != node.id:
+                raise FileMissing("the follower was removed, or this node is no longer the leader")
+            log.info(
+                "sending a snapshot at index %d (%d bytes) to node %d",
+                snapshot.last_index, snapshot.size_bytes, peer,
+            )  # fmt: skip
+            problem = await self.install(peer, member.address, snapshot, term=node.term)
+            if problem:
+                raise FileMissing(problem)
+            node.report_snapshot(peer)
+            self._backoffs.pop(peer, None)
+            replica_loop.node_metrics.snapshots_sent += 1
+            log.info("node %d received the snapshot at index %d", peer, snapshot.last_index)
+        except (FileMissing, Unreachable, *COPY_ERRORS) as error:
+            log.warning("cannot send a snapshot to node %d: %s", peer, error)
+            needed.pop(peer, None)
+            replica_loop.node_metrics.snapshots_failed += 1
+            await asyncio.sleep(self._next_backoff(peer))
+            node.report_snapshot(peer)
+        except StateMachineStopped as error:
+            replica_loop.read_failed(error)
+            node.report_snapshot(peer)
+        finally:
+            self._sending.pop(peer, None)
+            replica_loop.wake()
+
+    def _next_backoff(self, peer: NodeId) -> float:
+        seconds = self._backoffs.get(peer, RETRY_SECONDS)
+        self._backoffs[peer] = min(2 * seconds, MAX_RETRY_SECONDS)
+        return seconds
+
+    async def stop_sending(self) -> None:
+        tasks = list(self._sending.values())
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        self._sending.clear()  # A task that is canceled before it starts doesn't remove itself.
+
+
+async def wait_until_applied(replica_loop: ReplicaLoop, index: int) -> None:
+    """Wait until this node has applied the entry at `index`.
+
+    Call this function before fetching a restore file. Applying a RESTORE entry consumes the entry's
+    file. Without the wait, an earlier restore of the same file could consume the newly fetched
+    copy. Raises FileMissing if this node is stuck.
+    """
+    node = replica_loop.node
+    await until(lambda: node.log.applied >= index or node.is_stuck, math.inf)
+    if node.log.applied < index:
+        raise FileMissing("this node is waiting for a repair")
+
+
+async def checksum_at(replica_loop: ReplicaLoop, index: int) -> Checksum:
+    """Wait until the entry at `index` is applied, and return this node's checksum at that index.
+    Raises NoChecksum."""
+    checksums = replica_loop.installer.checksums
+
+    def is_reached() -> bool:
+        return checksums.known(index) or replica_loop.node.log.applied >= index
+
+    await until(lambda: is_reached() or replica_loop.node.is_stuck, math.inf)
+    if not is_reached():
+        raise NoChecksum("this node is waiting for a repair; run `raftsql repair`")
+    return await checksums.of(index)

@@ -1,0 +1,361 @@
+"""A node's connections to the other members: links, addresses and join requests.
+
+`Peers` is the transport of the replica loop, and handles events from the peer service and the
+links. A link normally connects to the member's address in the log. If the member has reported a
+different address, the link uses the reported address. Without this rule, a cluster whose nodes all
+moved at the same time could not elect a leader to update the addresses in the log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Protocol, TypeVar
+
+import msgspec
+
+from raftsql.api.grpc.admin_service import best_successor, change_membership
+from raftsql.cluster.bootstrap import Bootstrap
+from raftsql.cluster.file_transfer import FileTransfer
+from raftsql.cluster.handshake import introduce, join
+from raftsql.cluster.leader_proxy import transfer_leadership, wait_until_no_quorum
+from raftsql.cluster.peer_links import PeerLinks
+from raftsql.net.dialer import UntrustedPeer
+from raftsql.raft.membership import AddMember, Member, Membership, UpdateMember
+from raftsql.raft.messages import Envelope, NodeId, Removed
+from raftsql.raft.ready import ProposalDropped, RoleChange, RoleName
+from raftsql.replica.loop import ReplicaLoop, wall_ms
+from raftsql.replica.transport import Release
+from raftsql.server.settings import ServeSettings
+from raftsql.session.client_service import ClientService
+from raftsql_proto import peers_pb2 as wire
+
+log = logging.getLogger("raftsql.server")
+
+T = TypeVar("T")
+
+TRANSFER_SECONDS = 2.0
+
+REPORT_SECONDS = 1.0
+"""The delay before a node retries reporting its new address or priority."""
+
+CLOCKS_SECONDS = 10.0
+"""The interval at which a node compares its clock with the other voters' clocks."""
+
+
+class ServerObserver(Protocol):
+    """A listener for changes in a node's state. Its methods must not block."""
+
+    def role_changed(self, change: RoleChange) -> None:
+        """Handle a change of the node's role, term or leader."""
+
+    def membership_changed(self, texts: list[str]) -> None:
+        """Handle a membership change. `texts` describes each added, removed or changed member."""
+
+
+class Peers:
+    """This node's connections to the other members of the cluster.
+
+    Before `start`, requests may use only `membership`, `cluster_version`, `introduce` and `join`.
+    """
+
+    def __init__(
+        self,
+        settings: ServeSettings,
+        bootstrap: Bootstrap,
+        clients: ClientService,
+        spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]],
+    ) -> None:
+        """Create the transport. `spawn` starts a task that is canceled when the node stops."""
+        self._settings = settings
+        self._bootstrap = bootstrap
+        self._clients = clients
+        self._spawn = spawn
+        self._is_started = False
+        self.observers: list[ServerObserver] = []
+        self.releases: dict[NodeId, Release] = {}
+        """The release of this node, and of each other node as of its last handshake."""
+        self._unlisted: dict[NodeId, Member] = {}
+        """Peers that have connected but are not yet members according to this node's log."""
+        self._moved: dict[NodeId, tuple[str, Member]] = {}
+        """The peers whose address has changed. Each value is a pair of the old address from the log
+        and the member with its new address.
+
+        The new address is verified when this node and the peer connect and exchange their
+        identities.
+        """
+        self._logged = Membership()
+        self._reporting: asyncio.Task[None] | None = None
+        """The task that reports this node's new address or priority to the cluster."""
+
+    def start(self, replica_loop: ReplicaLoop, files: FileTransfer) -> None:
+        self.files = files
+        self._is_started = True
+        me = self._me = self._bootstrap.me
+        self.releases[me.node] = Release(me.version, me.fingerprint, me.max_cluster_version)
+        self._replica_loop = replica_loop
+        self._node = replica_loop.node
+        self.links = PeerLinks(self._me, self)
+        self.deliver = replica_loop.receive
+        self.membership_changed()
+        self._spawn(self._compare_clocks())
+
+    async def close(self) -> None:
+        if self._is_started:
+            await self.links.close()
+
+    def other_addresses(self) -> list[str]:
+        """Return the addresses of the other members in the log."""
+        members = self._node.membership.members if self._is_started else {}
+        return [member.address for node, member in members.items() if node != self._me.node]
+
+    async def _compare_clocks(self) -> None:
+        """Periodically request the current time from the other voters."""
+        while True:
+            await asyncio.sleep(CLOCKS_SECONDS)
+            membership = self._node.membership
+            others = [node for node in membership.voters if node != self._me.node]
+            requests = (introduce(membership.members[node].address, self._me) for node in others)
+            responses = await asyncio.gather(*map(_unless_rejected, requests))
+            for node, peer in zip(others, responses, strict=True):
+                if peer is not None and peer.node == node:
+                    self._replica_loop.clock.observe(node, peer.clock_ms)
+                else:
+                    self._replica_loop.clock.forget(node)
+
+    # Called by the replica loop.
+
+    def send(self, messages: Sequence[Envelope]) -> None:
+        self.links.send(messages)
+
+    def role_changed(self, change: RoleChange) -> None:
+        self._clients.role_changed()
+        for observer in self.observers:
+            observer.role_changed(change)
+        if change.role is RoleName.REMOVED:
+            log.warning(
+                "node %d was removed from the cluster and no longer serves requests. Its ID cannot"
+                " be reused", self._me.node,
+            )  # fmt: skip
+
+    def membership_changed(self) -> None:
+        """Write membership changes to the node's log output.
+
+        If the membership has an outdated address for this node, report the current address.
+        """
+        newest = self._node.membership
+        if self._logged is not newest:
+            changes = membership_changes(self._logged, newest)
+            for change in changes:
+                log.info("%s", change)
+            for observer in self.observers:
+                observer.membership_changed(changes)
+            self._logged = newest
+            if self._reporting is None or self._reporting.done():
+                self._reporting = self._spawn(self._report_address())
+        self._update_links()
+
+    async def hand_over(self) -> None:
+        """Transfer leadership to another voter, if a suitable one exists."""
+        if target := best_successor(self._replica_loop):
+            # The other nodes may be stopping too. Give up once no quorum is left.
+            quorum_lost = self._spawn(wait_until_no_quorum(self._replica_loop, self._me.dialer))
+            with suppress(ProposalDropped):
+                await transfer_leadership(
+                    self._replica_loop, target, seconds=TRANSFER_SECONDS, give_up=quorum_lost.done
+                )
+            quorum_lost.cancel()
+
+    # Addresses.
+
+    def _update_links(self) -> None:
+        """Update the connections to use the peers' current addresses.
+
+        The connection to a removed node stays open until the removal is committed, so that the
+        leader can notify the removed node.
+        """
+        newest, committed = self._node.membership, self._node.committed_membership.members
+        for node in [*newest.members, *newest.removed]:
+            self._unlisted.pop(node, None)
+        moved = {
+            node: member
+            for node, (address, member) in self._moved.items()
+            if node in newest.members and newest.members[node].address == address
+        }
+        leaving = {node: committed[node] for node in newest.removed if node in committed}
+        if leaving or self._unlisted or moved:
+            newest = Membership(leaving | self._unlisted | newest.members | moved, newest.removed)
+        self.links.membership_changed(newest)
+
+    def _record_address(self, node: NodeId, peer: Member) -> None:
+        """Record the address that `peer` reports, unless the membership already lists that
+        address."""
+        known = self._node.membership.members.get(node)
+        if known is None:
+            self._unlisted[node] = peer
+        elif known.identity != peer.identity:
+            return
+        elif known.address != peer.address:
+            self._moved[node] = known.address, msgspec.structs.replace(known, address=peer.address)
+        elif self._moved.pop(node, None) is None:
+            return
+        self._update_links()
+
+    def _is_listed(self) -> bool:
+        """Return whether the membership lists this node's current address and priority.
+
+        Also return True if this node was removed, because it then has nothing to report. Return
+        False if this node is otherwise missing from the membership, because the other members may
+        have an outdated address.
+        """
+        me, newest = self._me, self._node.membership
+        known = newest.members.get(me.node)
+        if known is None:
+            return me.node in newest.removed
+        return (known.address, known.priority) == (me.address, self._settings.priority)
+
+    async def _report_address(self) -> None:
+        """Report this node's new address or priority, and retry until the membership is updated."""
+        me, settings = self._me, self._settings
+        request_join = partial(
+            join, me=me, seconds=REPORT_SECONDS,
+            learner=settings.learner, priority=settings.priority,
+        )  # fmt: skip
+        while not self._is_listed():
+            await self._find_others()
+            for address in [*self.other_addresses(), *settings.join]:
+                response = await _unless_rejected(request_join(address))
+                if response is not None and response.leader and not response.accepted:
+                    response = await _unless_rejected(request_join(response.leader))
+                if response is not None and response.accepted:
+                    return
+            if self._replica_loop.replica.leads:
+                change = UpdateMember(me.node, me.address, settings.priority)
+                await change_membership(self._replica_loop, change)
+            await asyncio.sleep(REPORT_SECONDS)
+
+    async def _find_others(self) -> None:
+        """Discover the members' addresses through --join, in case every address has changed."""
+        requests = (introduce(address, self._me) for address in self._settings.other_join_addresses)
+        for peer in await asyncio.gather(*map(_unless_rejected, requests)):
+            if peer is not None and peer.cluster == self._me.cluster:
+                self._record_address(peer.node, Member(peer.address, peer.identity))
+
+    # Called by the links.
+
+    def unreachable(self, node: NodeId) -> None:
+        self._node.report_unreachable(node)
+        self._replica_loop.wake()
+
+    def process_ended(self, node: NodeId) -> None:
+        self._node.report_process_exit(node, self._replica_loop.now_ms())
+        self._replica_loop.wake()
+
+    def rejected(self, node: NodeId, reason: str, *, removed: bool) -> None:
+        log.warning("cannot connect to node %d: %s", node, reason)
+        if removed:
+            self.deliver(node, [Removed(self._node.term)])
+
+    # Called by the peer service.
+
+    def membership(self) -> Membership:
+        return self._node.committed_membership if self._is_started else Membership()
+
+    def cluster_version(self) -> int:
+        return self._replica_loop.machine.cluster.version if self._is_started else 0
+
+    def peer_connected(self, hello: wire.PeerHello) -> None:
+        """Record that a peer is alive, and connect to the peer even if it is not a member yet."""
+        self._node.report_max_lease(hello.node, hello.max_lease_ms)
+        self.releases[hello.node] = Release(
+            hello.version, hello.fingerprint, hello.max_cluster_version
+        )
+        self._replica_loop.clock.observe(hello.node, hello.clock_ms)
+        self._record_address(hello.node, Member(hello.address, hello.identity))
+        self.links.reconnect(hello.node)
+
+    def introduce(self) -> wire.Introduction:
+        me = self._bootstrap.me
+        return wire.Introduction(
+            cluster=me.cluster,
+            node=me.node,
+            identity=me.identity,
+            address=me.address,
+            fingerprint=me.fingerprint,
+            expects=self._bootstrap.expects,
+            leader=self._leader_address(),
+            clock_ms=wall_ms(),
+        )
+
+    def _leader_address(self) -> str:
+        return self._clients.leader_address() if self._is_started else ""
+
+    async def join(self, request: wire.JoinRequest) -> wire.JoinResponse:
+        """Add a node to the cluster or update its address. A follower redirects to the leader."""
+        if not (self._is_started and self._replica_loop.replica.leads):
+            leader = self._leader_address()
+            return wire.JoinResponse(leader=leader, retry=True, reason="no leader is known")
+        hello, cluster = request.hello, self._me.cluster
+        if hello.cluster not in (0, cluster):
+            reason = f"the node belongs to cluster {hello.cluster:x}, not to cluster {cluster:x}"
+            return wire.JoinResponse(reason=reason)
+        # Use the committed membership. If an uncommitted entry were truncated after the node was
+        # accepted, the node would wait for it forever.
+        membership = self._node.committed_membership
+        for node, member in membership.members.items():
+            if member.identity != hello.identity:
+                continue
+            if (member.address, member.priority) == (hello.address, request.priority):
+                return wire.JoinResponse(accepted=True, cluster=cluster, node=node)
+            return await self._change(UpdateMember(node, hello.address, request.priority))
+        for node, member in membership.members.items():
+            # Otherwise the lost node would remain a member and count toward the quorum size.
+            if member.address == hello.address and node != hello.node:
+                return wire.JoinResponse(
+                    reason=f"node {node} is a member at this address with a different data"
+                    f" directory. If that directory is lost, run `raftsql remove {node}` and then"
+                    " restart this node"
+                )
+        node = hello.node or max([*membership.members, *membership.removed], default=0) + 1
+        change = AddMember(
+            node, hello.address, hello.identity,
+            promote=not request.learner, priority=request.priority,
+        )  # fmt: skip
+        return await self._change(change)
+
+    async def _change(self, change: AddMember | UpdateMember) -> wire.JoinResponse:
+        problem = await change_membership(self._replica_loop, change)
+        if problem is not None:
+            return wire.JoinResponse(reason=str(problem), retry=problem.is_transient)
+        return wire.JoinResponse(accepted=True, cluster=self._me.cluster, node=change.node)
+
+
+async def _unless_rejected(call: Awaitable[T | None]) -> T | None:
+    """Return a node's response, or None if the node is unreachable or untrusted."""
+    try:
+        return await call
+    except UntrustedPeer as error:
+        log.warning("%s", error)
+        return None
+
+
+def membership_changes(before: Membership, after: Membership) -> list[str]:
+    """Return a log message for each member that was added, removed or changed."""
+    old, new = (
+        {node: _describe_member(member) for node, member in sorted(membership.members.items())}
+        for membership in (before, after)
+    )
+    return [
+        *(f"node {n} joined as {text}" for n, text in new.items() if n not in old),
+        *(f"node {n} is now {text}" for n, text in new.items() if old.get(n, text) != text),
+        *(f"node {n} was removed" for n in old if n not in new),
+    ]
+
+
+def _describe_member(member: Member) -> str:
+    role = "a voter" if member.voter else "a learner"
+    priority = f", priority {member.priority}" if member.priority else ""
+    return f"{role} at {member.address}{priority}"

@@ -1,0 +1,68 @@
+"""Raises the cluster version at the end of a rolling upgrade.
+
+Nodes learn each other's releases from the handshake. The leader raises the cluster version when all
+members support a higher one. Learners count like voters, because they apply the same log. A node
+that is too old for the cluster version stops before the entry that raises the version.
+
+See docs/decisions/0030-rolling-upgrades.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Collection
+from typing import Final
+
+from raftsql.cluster.leader_proxy import ProposalFailed, propose
+from raftsql.replica.loop import ReplicaLoop
+from raftsql.replica.transport import Release
+from raftsql.sql.commands import ClusterState, CommandKind, encode
+
+log = logging.getLogger("raftsql.server")
+
+VERSION_POLL_SECONDS: Final = 0.25
+"""Interval at which the leader compares the members' releases with the cluster version."""
+
+PROPOSE_SECONDS: Final = 10.0
+
+
+def next_version(current: int, releases: Collection[Release], members: int) -> int:
+    """Return the version for a cluster of `members` nodes whose responsive nodes run `releases`.
+
+    A member that is down may return with any release, so the version then stays the same.
+    """
+    if len(releases) < members:
+        return current
+    return max(current, min(release.max_cluster_version for release in releases))
+
+
+async def track_cluster_version(replica_loop: ReplicaLoop) -> None:
+    """Raise the cluster version whenever this node leads. Runs until it is canceled."""
+    while True:
+        await asyncio.sleep(VERSION_POLL_SECONDS)
+        if not replica_loop.replica.is_confirmed_leader:
+            continue
+        current = replica_loop.machine.cluster.version
+        members = replica_loop.node.membership.members
+        version = next_version(current, _responsive_releases(replica_loop), len(members))
+        if version == current:
+            continue
+        body = encode(ClusterState(version))
+        try:
+            await propose(replica_loop, CommandKind.CLUSTER_STATE, body, PROPOSE_SECONDS)
+        except ProposalFailed as error:
+            log.info("cannot update the cluster version, and will try again: %s", error)
+            continue
+        log.info("the cluster version is %d", version)
+
+
+def _responsive_releases(replica_loop: ReplicaLoop) -> list[Release]:
+    """Return the releases of the leader and of the members that it has heard from recently."""
+    status, timeout_ms = replica_loop.node.status(), replica_loop.config.election_timeout_ms
+    responsive = {node for node, peer in status.peers.items() if peer.last_contact_ms < timeout_ms}
+    return [
+        release
+        for node, release in replica_loop.transport.releases.items()
+        if node in status.membership.members and (node == status.node or node in responsive)
+    ]

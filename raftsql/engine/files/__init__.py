@@ -1,0 +1,1 @@
+"""Operations on the whole database: snapshots, backups, restores, checksums and VACUUM."""

@@ -1,0 +1,204 @@
+"""Computes a checksum of the schema and all rows, to compare the contents of two databases.
+
+The checksum is logical. The computation ignores page layout, free pages, index contents and the
+system tables, so a vacuumed copy, a backup and a rebuilt node all have the same checksum. The
+checksum covers the type of each value, and the raw bytes of invalid UTF-8. The segments of
+full-text indexes are omitted, because they contain counters that differ between nodes. With
+`cluster=True`, the checksum also covers sessions and the other replicated state.
+
+The work is done in small steps within one read transaction. The caller can stop the computation
+between steps.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import apsw
+import msgspec
+
+from raftsql.engine.errors import DatabaseCorrupted, is_checksum_failure
+from raftsql.engine.sqlite import system_tables
+from raftsql.engine.sqlite.authorizer import INTERNAL_PREFIX
+from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
+from raftsql.engine.sqlite.schema import (
+    GENERATED_STORED,
+    OBJECTS_SQL,
+    PLAIN,
+    Schema,
+    stored_columns,
+)
+from raftsql.engine.writes.sessions import Sessions
+from raftsql.raft.messages import Position
+from raftsql.sql.access import fold_name
+from raftsql_common.exact_rows import exact_rows
+from raftsql_common.tokens import quoted
+
+STEP_BYTES: Final = 1 << 18
+"""The number of encoded bytes to hash in one step, which takes about a millisecond."""
+
+_DIGEST_BYTES: Final = 16
+
+_INVALID_TEXT: Final = 1
+"""The msgpack extension type for text that is not valid UTF-8."""
+
+_encoder: Final = msgspec.msgpack.Encoder()
+
+
+class TableChecksum(msgspec.Struct, array_like=True, frozen=True):
+    rows: int
+    digest: bytes
+
+
+class Checksum(msgspec.Struct, array_like=True, frozen=True):
+    """The checksums of a database's schema and of each of its tables."""
+
+    schema: bytes
+    tables: dict[str, TableChecksum]
+
+    @property
+    def total(self) -> bytes:
+        """A single digest of the schema and all tables."""
+        digest = hashlib.blake2b(self.schema, digest_size=_DIGEST_BYTES)
+        for name in sorted(self.tables):
+            digest.update(_encoder.encode((name, self.tables[name])))
+        return digest.digest()
+
+
+class Difference(msgspec.Struct, array_like=True, frozen=True):
+    """The parts in which two checksums differ: the schema, individual tables, or both."""
+
+    schema: bool
+    tables: list[str]
+
+    def __bool__(self) -> bool:
+        return self.schema or bool(self.tables)
+
+
+def compare(left: Checksum, right: Checksum) -> Difference:
+    """Return the difference between two checksums. The result is falsy if they are equal."""
+    names = sorted(left.tables.keys() | right.tables.keys())
+    return Difference(
+        schema=left.schema != right.schema,
+        tables=[name for name in names if left.tables.get(name) != right.tables.get(name)],
+    )
+
+
+def checksum_file(
+    path: Path,
+    on_start: Callable[[Position], None] = lambda position: None,
+    on_step: Callable[[], None] = lambda: None,
+    *,
+    cluster: bool = False,
+    vfs: str = "",
+) -> Checksum:
+    """Return the current checksum of a database file.
+
+    `on_start` is called with the log position of the read snapshot. See `compute` for `on_step`.
+
+    Raises:
+        DatabaseCorrupted: A page has failed its checksum.
+        apsw.Error: The file could not be read for another reason.
+    """
+    connection = open_connection(path, ConnectionKind.SERVICE, vfs=vfs)
+    try:
+        connection.execute("BEGIN")
+        on_start(system_tables.position(connection)[0])
+        return compute(connection, on_step, cluster=cluster)
+    except apsw.Error as error:
+        if is_checksum_failure(error):
+            raise DatabaseCorrupted(path, error) from error
+        raise
+    finally:
+        connection.close(True)
+
+
+def compute(
+    connection: apsw.Connection,
+    on_step: Callable[[], None] = lambda: None,
+    *,
+    cluster: bool = False,
+) -> Checksum:
+    """Return the checksum of the connection's read snapshot.
+
+    `on_step` is called after every `STEP_BYTES`, and may raise an exception to stop the work.
+    """
+    assert connection.in_transaction, "a checksum needs a read transaction"
+    tables = _cluster_checksums(connection) if cluster else {}
+    schema = Schema(connection.execute(OBJECTS_SQL).fetchall())
+    for name, kind in sorted(schema.kinds.items()):
+        is_omitted = fold_name(name) in schema.segments or name.startswith(INTERNAL_PREFIX)
+        if kind in ("table", "shadow") and not is_omitted:
+            tables[name] = _table_checksum(connection, name, on_step)
+    return Checksum(_schema_digest(connection), tables)
+
+
+def _cluster_checksums(connection: apsw.Connection) -> dict[str, TableChecksum]:
+    position, clock_ms = system_tables.position(connection)
+    facts = connection.execute("SELECT * FROM sqlite_raftsql_facts ORDER BY name").fetchall()
+    contents: dict[str, list[Any]] = {
+        "position": [(position.index, position.term, clock_ms)],
+        "facts": facts,
+        "sessions": list(Sessions(connection).contents()),
+        "history": connection.execute("SELECT * FROM sqlite_raftsql_history").fetchall(),
+    }
+    return {
+        INTERNAL_PREFIX + name: TableChecksum(
+            len(rows),
+            hashlib.blake2b(_encoder.encode(rows), digest_size=_DIGEST_BYTES).digest(),
+        )
+        for name, rows in contents.items()
+    }
+
+
+def _schema_digest(connection: apsw.Connection) -> bytes:
+    digest = hashlib.blake2b(digest_size=_DIGEST_BYTES)
+    for setting in ("encoding", "user_version", "application_id"):
+        digest.update(_encoder.encode(connection.pragma(setting)))
+    for row in connection.execute(
+        "SELECT type, name, tbl_name, sql FROM sqlite_schema"
+        " WHERE substr(tbl_name, 1, ?1) != ?2 AND substr(name, 1, ?1) != ?2"
+        " ORDER BY type, name",
+        (len(INTERNAL_PREFIX), INTERNAL_PREFIX),
+    ):
+        digest.update(_encoder.encode(row))
+    return digest.digest()
+
+
+def _table_checksum(
+    connection: apsw.Connection, name: str, on_step: Callable[[], None]
+) -> TableChecksum:
+    """Return the checksum of a table's rows, in primary key order."""
+    # Skip VIRTUAL generated columns: they follow from the others, and computing them may fail.
+    columns = stored_columns(connection, name, (PLAIN, GENERATED_STORED))
+    digest = hashlib.blake2b(digest_size=_DIGEST_BYTES)
+    encode_into, buffer, rows = _encoder.encode_into, bytearray(), 0
+    for row in exact_rows(connection.execute, f"main.{quoted(name)}", columns):
+        rows += 1
+        start = len(buffer)
+        try:
+            encode_into(row, buffer, start)
+        except UnicodeEncodeError:
+            del buffer[start:]
+            buffer += _encode_invalid_text(row)
+        if len(buffer) >= STEP_BYTES:
+            digest.update(buffer)
+            buffer.clear()
+            on_step()
+    digest.update(buffer)
+    return TableChecksum(rows, digest.digest())
+
+
+def _encode_invalid_text(row: Sequence[Any]) -> bytes:
+    """Encode a row that contains invalid UTF-8, which a msgpack string cannot hold."""
+    return _encoder.encode(
+        [
+            msgspec.msgpack.Ext(_INVALID_TEXT, value.encode("utf-8", "surrogateescape"))
+            if isinstance(value, str)
+            else value
+            for value in row
+        ]
+    )

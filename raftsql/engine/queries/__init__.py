@@ -1,0 +1,1 @@
+"""Runs queries on read-only connections, in the node or in a worker process."""

@@ -1,0 +1,193 @@
+"""The connection on which the event loop runs provably cheap queries.
+
+`raftsql.sql.cost` explains what makes a query cheap, and checks its text. This connection enforces
+the remaining rules, which are an allowlist of functions and tables, a small limit on the size of
+values, and a budget of steps, pages and time. A query that breaks one of these rules is abandoned.
+Queries have no side effects, so the caller can run an abandoned query again in a worker process.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+from pathlib import Path
+from typing import Final
+
+import apsw
+
+from raftsql.engine.errors import with_code
+from raftsql.engine.queries.reader import (
+    ConnectionCounters,
+    Limits,
+    Page,
+    ReadCancelled,
+    Reader,
+)
+from raftsql.engine.sqlite.connection import STATEMENT_CACHE_SIZE
+from raftsql.engine.sqlite.schema import OBJECTS_SQL, Schema
+from raftsql.sql.access import CATALOG_TABLES, Permissions, fold_name
+from raftsql.sql.admission import MAX_LENGTH
+from raftsql.sql.commands import Failed, Parameters
+from raftsql.sql.cost import CHEAP_FUNCTIONS, MAX_CHEAP_CHARACTERS, has_cheap_text
+from raftsql_common.tokens import ascii_upper
+
+MAX_VALUE_BYTES: Final = 32 << 10
+"""Maximum size of a parameter, a column or an intermediate value."""
+
+MAX_STEPS: Final = 20_000
+"""Maximum number of SQLite virtual machine steps per query. This many steps usually take less than
+1 ms."""
+
+MAX_PAGES: Final = 256
+"""Maximum number of pages that a query may read from files. A step limit is not enough, because a
+single step can read many pages. Examples are counting a table's rows, and reading a column that is
+stored after a large value."""
+
+MAX_SECONDS: Final = 0.01
+"""Maximum running time of a query in seconds. A query can reach this limit if the disk is slow."""
+
+MAX_SCHEMA_CHARACTERS: Final = 512 << 10
+"""Maximum total length of the schema's definitions. Analyzing a larger schema could block the event
+loop for seconds, so all queries then run in workers."""
+
+CHECK_STEPS: Final = 100
+"""Number of steps between two calls of the progress handler."""
+
+_TOO_LARGE: Final = apsw.SQLITE_TOOBIG, apsw.SQLITE_NOMEM
+"""The errors for a value above `MAX_VALUE_BYTES`. SQLite reports NOMEM for a column's default."""
+
+
+class _Budget:
+    """The work that the running query may still do."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._steps = self._pages = self._deadline = inf
+
+    def start(self) -> None:
+        self._steps, self._pages = MAX_STEPS, MAX_PAGES
+        self._deadline = self._clock() + MAX_SECONDS
+
+    def lift(self) -> None:
+        """Remove the limits, so that raftsql's internal statements can run without a budget."""
+        self._steps = self._pages = self._deadline = inf
+
+    def spend_steps(self) -> bool:
+        """Count `CHECK_STEPS` steps, and return whether the budget is exceeded."""
+        self._steps -= CHECK_STEPS
+        return self._steps < 0 or self._clock() > self._deadline
+
+    def spend_page(self) -> bool:
+        """Count a page, and return whether the budget is exceeded."""
+        self._pages -= 1
+        return self._pages < 0 or self._clock() > self._deadline
+
+
+class _BudgetVFS(apsw.VFS):
+    """A VFS whose reads fail once the budget is exceeded, even in the middle of a step."""
+
+    def __init__(self, base: str, budget: _Budget) -> None:
+        self.name = f"raftsql-inline-{id(self):x}"
+        self._base = base
+        self._budget = budget
+        super().__init__(self.name, base)
+
+    def xOpen(self, name: str | apsw.URIFilename | None, flags: list[int]) -> apsw.VFSFile:
+        file = _BudgetFile(self._base, name, flags)
+        file.budget = self._budget
+        return file
+
+
+class _BudgetFile(apsw.VFSFile):
+    budget: _Budget
+
+    def xRead(self, amount: int, offset: int) -> bytes:
+        if self.budget.spend_page():
+            raise with_code(apsw.InterruptError("interrupted"), apsw.SQLITE_INTERRUPT)
+        return super().xRead(amount, offset)
+
+
+class InlineReader(Reader):
+    """A reader that abandons any query that is not provably cheap."""
+
+    def __init__(self, path: Path, clock: Callable[[], float], *, vfs: str = "") -> None:
+        """Open the connection. `clock` returns monotonic time in seconds."""
+        self._budget = _Budget(clock)
+        self._vfs = _BudgetVFS(vfs, self._budget)
+        super().__init__(path, vfs=self._vfs.name)
+        self._checked_texts: dict[str, bool] = {}
+        """A cache of whether each recent query is cheap, keyed by SQL. The results are valid only
+        for the current schema."""
+        self._computed_tables: set[str] = set()
+        self._has_large_schema = False
+        self._is_expensive = False
+        """Whether the authorizer has found that the running query is not cheap."""
+        self.connection.set_progress_handler(self._budget.spend_steps, CHECK_STEPS)
+
+    def begin(self) -> None:
+        """Take a read snapshot, which all queries use until `end_transaction` is called."""
+        self.end_transaction()  # The last ROLLBACK may have failed for lack of memory.
+        self._pin_schema()
+
+    def try_read(
+        self,
+        sql: str,
+        parameters: Parameters,
+        counters: ConnectionCounters,
+        permissions: Permissions | None,
+        max_rows: int,
+    ) -> Page | Failed | None:
+        """Return the complete result of a query, or None if it is not cheap or exceeds one page."""
+        if self._has_large_schema or not self._has_cheap_text(sql):
+            return None
+        self._is_expensive = False
+        self._budget.start()
+        try:
+            result = self.first(sql, parameters, counters, Limits(max_rows), permissions)
+        except ReadCancelled:
+            return None
+        finally:
+            self._budget.lift()
+        if isinstance(result, Failed):
+            return None if self._is_expensive or result.code in _TOO_LARGE else result
+        if result.more is not None:
+            result.more.close()
+            return None
+        return result
+
+    def _has_cheap_text(self, sql: str) -> bool:
+        is_cheap = self._checked_texts.get(sql)
+        if is_cheap is None:
+            is_cheap = has_cheap_text(sql, self._computed_tables)
+            if len(self._checked_texts) >= STATEMENT_CACHE_SIZE:
+                self._checked_texts.clear()
+            if len(sql) <= MAX_CHEAP_CHARACTERS:
+                self._checked_texts[sql] = is_cheap
+        return is_cheap
+
+    def _load_schema(self) -> None:
+        # Lift the limit on the size of values, because CREATE statements may exceed it.
+        self.connection.limit(apsw.SQLITE_LIMIT_LENGTH, MAX_LENGTH)
+        rows = self.control(OBJECTS_SQL, can_cache=False)
+        self._has_large_schema = sum(len(sql) for _, _, _, sql, _ in rows) > MAX_SCHEMA_CHARACTERS
+        self._schema = Schema(() if self._has_large_schema else rows)
+        self.connection.limit(apsw.SQLITE_LIMIT_LENGTH, MAX_VALUE_BYTES)
+        self._computed_tables = set(map(ascii_upper, self._schema.computed))
+        self._checked_texts.clear()
+
+    def _authorize(
+        self, action: int, first: str | None, second: str | None, schema: str | None, by: str | None
+    ) -> int:
+        if self._internal or self._is_cheap_action(action, first or "", second or ""):
+            return super()._authorize(action, first, second, schema, by)
+        self._is_expensive = True
+        return apsw.SQLITE_DENY
+
+    def _is_cheap_action(self, action: int, table: str, function: str) -> bool:
+        if action == apsw.SQLITE_FUNCTION:
+            return ascii_upper(function) in CHEAP_FUNCTIONS
+        if action == apsw.SQLITE_READ:  # Built-in virtual tables are not in the schema.
+            return (
+                fold_name(table) in self._schema.grant_tables or fold_name(table) in CATALOG_TABLES
+            )
+        return action == apsw.SQLITE_SELECT

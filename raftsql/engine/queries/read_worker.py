@@ -1,0 +1,290 @@
+"""A worker process, which runs the queries that are not provably cheap, and its protocol.
+
+A worker uses one read-only connection, and serves one query, cursor or transaction at a time.
+Killing a worker therefore affects only one client. A worker exchanges length-prefixed msgpack
+messages with its node over a socket pair. `Query` and `Fetch` get a `Response`. The other requests
+have no response.
+
+`WorkerSession` handles the requests without depending on a separate process, so the simulator can
+use the class directly.
+"""
+
+from __future__ import annotations
+
+import socket
+import struct
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+from typing import Final, assert_never
+
+import apsw
+import msgspec
+
+from raftsql.engine.errors import DatabaseCorrupted
+from raftsql.engine.queries.reader import (
+    MAX_PAGE_BYTES,
+    ConnectionCounters,
+    Expired,
+    FatalReadError,
+    Limits,
+    LocalCursor,
+    Page,
+    ReadBusy,
+    ReadCancelled,
+    Reader,
+)
+from raftsql.engine.queries.temporary_files import ReserveVFS, use_directory
+from raftsql.engine.statements.like import LIKE_IS_STORED, is_stored_like_error
+from raftsql.raft.messages import ORIGIN, Position
+from raftsql.sql.access import Permissions
+from raftsql.sql.admission import MAX_LENGTH
+from raftsql.sql.commands import Column, ErrorCode, Failed, Parameters
+from raftsql_common import platform
+
+
+class _Message(msgspec.Struct, array_like=True):
+    pass
+
+
+class Query(_Message, tag=10):
+    """A request to run a query. The response contains the first page of the result."""
+
+    sql: str
+    parameters: Parameters
+    counters: ConnectionCounters
+    permissions: Permissions | None
+    max_rows: int
+    in_transaction: bool
+    """Whether to keep the read snapshot for further queries, until `Reset`."""
+    case_sensitive_like: bool = False
+
+
+class Fetch(_Message, tag=11):
+    """A request for the next page of a result."""
+
+    cursor: int
+    max_rows: int
+
+
+class CloseCursor(_Message, tag=12):
+    cursor: int
+
+
+class Reset(_Message, tag=13):
+    """A request to close all cursors and release the read snapshot."""
+
+
+class Interrupt(_Message, tag=14):
+    """A request to stop the running query.
+
+    This is the only request that the node may send while waiting for a response.
+    """
+
+
+Request = Query | Fetch | CloseCursor | Reset | Interrupt
+
+
+class Rows(_Message, tag=20):
+    """A page of a result."""
+
+    columns: list[Column]
+    rows: bytes
+    length: int
+    cursor: int | None
+    """The cursor for the next page, if there is one."""
+
+
+class Unavailable(_Message, tag=21):
+    """The query was interrupted or could not start. The node may retry the query."""
+
+    message: str
+
+
+class Corrupted(_Message, tag=22):
+    """A page of the database file has failed its checksum, so the node must be repaired."""
+
+    path: str
+
+    def error(self) -> DatabaseCorrupted:
+        return DatabaseCorrupted(Path(self.path), apsw.exception_for(apsw.SQLITE_IOERR_DATA))
+
+
+class Response(_Message):
+    outcome: Rows | Failed | Unavailable | Corrupted
+    position: Position
+    """The log position of a transaction's read snapshot."""
+    is_usable: bool
+    """False if the worker has lost its read snapshot or run out of memory."""
+    memory_bytes: int
+    """The number of bytes of memory that SQLite holds in the worker until the next request."""
+
+
+HEADER: Final = struct.Struct(">I")
+"""The header of a message, which contains the message's length in bytes."""
+
+decode_request: Final = msgspec.msgpack.Decoder(Request).decode
+
+decode_response: Final = msgspec.msgpack.Decoder(Response).decode
+
+
+def pack(message: Request | Response) -> bytearray:
+    """Return a message with its header."""
+    packed = bytearray(HEADER.size)
+    _encoder.encode_into(message, packed, HEADER.size)
+    HEADER.pack_into(packed, 0, len(packed) - HEADER.size)
+    return packed
+
+
+_encoder: Final = msgspec.msgpack.Encoder()
+
+_ROW_TOO_LARGE: Final = Failed(
+    ErrorCode.SQL, apsw.SQLITE_TOOBIG, f"row too large: the maximum is {MAX_LENGTH >> 20} MiB"
+)
+
+
+class WorkerSession:
+    """A worker's connection, with its read snapshot and its cursors."""
+
+    def __init__(self, path: Path, interrupted: Expired, *, vfs: str = "") -> None:
+        """Create a session. `interrupted` returns whether the node wants the query stopped."""
+        self._path = path
+        self._interrupted = interrupted
+        self._vfs = vfs
+        self._readers: dict[bool, Reader] = {}
+        """The open connections, keyed by their case_sensitive_like setting. See
+        `raftsql.engine.statements.like`."""
+        self._reader: Reader | None = None
+        """The connection of the latest query."""
+        self._position: Position | None = None
+        """The position of the read snapshot, while a transaction keeps it."""
+        self._cursors: dict[int, LocalCursor] = {}
+        self._numbers = count(1)
+
+    def handle(self, request: Request) -> Response | None:
+        match request:
+            case Query() | Fetch():
+                return self._respond(request)
+            case CloseCursor(number):
+                if (cursor := self._cursors.pop(number, None)) is not None:
+                    cursor.close()
+            case Reset():
+                while self._cursors:
+                    self._cursors.popitem()[1].close()
+                self._position = None
+            case Interrupt():
+                pass  # The query, if it was still running, stopped when this message arrived.
+            case _:
+                assert_never(request)
+        self._release_unused_snapshot()
+        return None
+
+    def close(self) -> None:
+        for reader in self._readers.values():
+            reader.close()
+
+    def _respond(self, request: Query | Fetch) -> Response:
+        outcome: Rows | Failed | Unavailable | Corrupted
+        try:
+            outcome = self._execute(self._reader_for(request), request)
+        except (ReadCancelled, ReadBusy) as error:
+            is_stored_like = is_stored_like_error(error.__cause__)
+            outcome = LIKE_IS_STORED if is_stored_like else Unavailable(str(error))
+        except FatalReadError:
+            outcome = Corrupted(str(self._path))
+        except MemoryError:
+            outcome = Failed(ErrorCode.SQL, apsw.SQLITE_NOMEM, "out of memory")
+        self._release_unused_snapshot()
+        # SQLite rolls a transaction back after some errors. Its next query would see newer rows.
+        has_snapshot = self._reader is not None and self._reader.connection.in_transaction
+        has_lost_snapshot = self._position is not None and not has_snapshot
+        is_usable = not (has_lost_snapshot or is_out_of_memory(outcome))
+        return Response(outcome, self._position or ORIGIN, is_usable, apsw.memory_used())
+
+    def _reader_for(self, request: Query | Fetch) -> Reader:
+        """Return the connection on which to run `request`.
+
+        The connection is never switched while a transaction or a cursor is open.
+        """
+        if isinstance(request, Query) and self._position is None and not self._cursors:
+            mode = request.case_sensitive_like
+            self._reader = None
+            if mode not in self._readers:
+                self._readers[mode] = Reader(self._path, vfs=self._vfs, case_sensitive_like=mode)
+            self._reader = self._readers[mode]
+        assert self._reader is not None, "the first request is a query"
+        return self._reader
+
+    def _execute(self, reader: Reader, request: Query | Fetch) -> Rows | Failed:
+        limits = Limits(request.max_rows, MAX_PAGE_BYTES, self._interrupted)
+        if isinstance(request, Query):
+            if request.in_transaction and self._position is None:
+                reader.control("BEGIN")
+                self._position = reader.position()
+            sql, parameters, counters = request.sql, request.parameters, request.counters
+            page = reader.first(sql, parameters, counters, limits, request.permissions)
+            return self._outcome(page, next(self._numbers))
+        cursor = self._cursors.pop(request.cursor)
+        try:
+            return self._outcome(reader.next(cursor, limits), request.cursor)
+        finally:
+            if request.cursor not in self._cursors:
+                cursor.close()
+
+    def _outcome(self, page: Page | Failed, number: int) -> Rows | Failed:
+        """Convert `page` to a response.
+
+        If more rows remain, store the cursor under the ID `number`.
+        """
+        if isinstance(page, Failed):
+            return page
+        if len(page.rows) > MAX_LENGTH:
+            if page.more is not None:
+                page.more.close()
+            return _ROW_TOO_LARGE
+        if not isinstance(page.more, LocalCursor):
+            return Rows(page.columns, page.rows, page.length, None)
+        self._cursors[number] = page.more
+        return Rows(page.columns, page.rows, page.length, number)
+
+    def _release_unused_snapshot(self) -> None:
+        if self._reader is not None and self._position is None and not self._cursors:
+            self._reader.end_transaction()
+
+
+def is_out_of_memory(outcome: object) -> bool:
+    return isinstance(outcome, Failed) and outcome.code == apsw.SQLITE_NOMEM
+
+
+def serve(node: socket.socket, path: Path, max_memory_bytes: int, reserve_bytes: int) -> None:
+    """Handle the node's requests until the node closes the socket."""
+    _limit_memory(max_memory_bytes)
+    incoming = platform.poll()
+    incoming.register(node.fileno(), platform.POLLIN)
+    use_directory(path.parent)
+    vfs = ReserveVFS(path.parent, reserve_bytes)
+    session = WorkerSession(path, lambda: bool(incoming.poll(0)), vfs=vfs.name)
+    with suppress(EOFError, ConnectionError):
+        while True:
+            (length,) = HEADER.unpack(receive(node, HEADER.size))
+            if response := session.handle(decode_request(receive(node, length))):
+                node.sendall(pack(response))
+                del response  # An idle worker should not keep a large page.
+
+
+def receive(source: socket.socket, size: int) -> bytearray:
+    """Read exactly `size` bytes. Reading ahead would hide an `Interrupt` from `poll`."""
+    data = bytearray(size)
+    unfilled = memoryview(data)
+    while unfilled:
+        received = source.recv_into(unfilled)
+        if not received:
+            raise EOFError
+        unfilled = unfilled[received:]
+    return data
+
+
+def _limit_memory(max_bytes: int) -> None:
+    # SQLite's heap limit works on every system. Leave half of the memory for encoding the result.
+    apsw.hard_heap_limit(max_bytes // 2)
+    platform.limit_memory(max_bytes)

@@ -1,0 +1,1 @@
+"""SQLite connections: their configuration, authorizer, schema and system tables."""

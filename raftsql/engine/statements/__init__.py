@@ -1,0 +1,1 @@
+"""Compiles, checks and runs one statement on the writer connection."""

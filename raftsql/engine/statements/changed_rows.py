@@ -1,0 +1,108 @@
+"""Observes the rows that a write changes, with SQLite's preupdate hook.
+
+The hook has two jobs:
+
+* It computes a digest of the changed rows. The leader logs the digest, and every replay compares it
+  with its own. The digest detects accidents, but not tampering.
+* It detects the largest rowid, 2^63 - 1. Once a table contains that rowid, SQLite chooses further
+  rowids with a random number generator that a log entry cannot seed.
+
+The digest doesn't cover everything, and `raftsql verify` compares the rest:
+
+* SQLite doesn't report the rows of CREATE TABLE AS, or its own changes to `sqlite_sequence`.
+* APSW can't report the values of a row with a VIRTUAL column or with invalid UTF-8.
+* After `MAX_DIGESTED_ROWS` or `MAX_DIGESTED_BYTES`, a request's rows are only counted.
+* The rows of a DELETE without WHERE are only counted. The hook would make SQLite visit every row.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+from zlib import crc32
+
+import apsw
+
+from raftsql.engine.errors import StatementFailure
+from raftsql.engine.sqlite.schema import Schema
+from raftsql.sql.commands import ErrorCode, Failed, encode
+
+MAX_ROWID: Final = (1 << 63) - 2
+"""The largest rowid that a write may use."""
+
+MAX_SEQUENCE_ROWID: Final = 1 << 62
+"""The largest rowid that a write may use in `sqlite_sequence`. SQLite adds rows to that table
+without calling the hook, so the limit leaves room for them."""
+
+MAX_DIGESTED_ROWS: Final = 10_000
+"""Maximum number of rows of one request whose values are part of its digest."""
+
+MAX_DIGESTED_BYTES: Final = 4 << 20
+"""The size of the digested values after which a request's rows are only counted."""
+
+ROWID_TOO_HIGH: Final = Failed(
+    ErrorCode.NONDETERMINISTIC,
+    apsw.SQLITE_FULL,
+    f"a rowid above {MAX_ROWID} ({MAX_SEQUENCE_ROWID} in sqlite_sequence) is not allowed, because"
+    " SQLite would assign later rowids at random",
+)
+
+
+def max_rowid(table: str) -> int:
+    """Return the largest rowid that a table may contain."""
+    return MAX_SEQUENCE_ROWID if table == "sqlite_sequence" else MAX_ROWID
+
+
+class ChangedRows:
+    """The rows that the current request has changed on one connection."""
+
+    def __init__(self, connection: apsw.Connection) -> None:
+        self._connection = connection
+        self._is_observing = False
+        self._tables: frozenset[str] = frozenset()
+        self.reset()
+        self.observe(True)
+
+    def use_schema(self, schema: Schema) -> None:
+        self._tables = schema.data_tables
+
+    def reset(self) -> None:
+        """Start a new request."""
+        self.count = 0
+        """The number of changed rows. The caller adds the rows that the hook didn't observe."""
+        self._sum = 0
+        """The sum of the rows' checksums, which doesn't depend on the order of the changes."""
+        self._spare_bytes = MAX_DIGESTED_BYTES
+        self.exceeds_max_rowid = False
+
+    @property
+    def digest(self) -> int:
+        return (self._sum + self.count) & 0xFFFFFFFF
+
+    def observe(self, is_observing: bool) -> None:
+        """Install or remove the hook. The hook also affects how SQLite compiles a statement."""
+        if is_observing != self._is_observing:
+            self._is_observing = is_observing
+            self._connection.preupdate_hook(self._on_change if is_observing else None, id=self)
+
+    def check_rowids(self) -> None:
+        """Raise StatementFailure if the request has written a rowid that is too high."""
+        if self.exceeds_max_rowid:
+            raise StatementFailure(ROWID_TOO_HIGH, ran=True)
+
+    def _on_change(self, change: apsw.PreUpdate) -> None:
+        table, rowid = change.table_name, change.rowid_new
+        if rowid > MAX_SEQUENCE_ROWID and rowid > max_rowid(table) and change.op != "DELETE":
+            self.exceeds_max_rowid = True
+        if table not in self._tables:
+            return
+        self.count += 1
+        if self.count > MAX_DIGESTED_ROWS or self._spare_bytes < 0:
+            return
+        try:
+            # In a table without rowids, only the old values identify the row.
+            values = change.new if rowid else (change.old, change.new)
+        except (apsw.RangeError, UnicodeDecodeError):
+            values = None
+        row = encode((table, change.rowid, rowid, values))
+        self._sum += crc32(row)
+        self._spare_bytes -= len(row)

@@ -1,0 +1,366 @@
+"""Compiles and checks clients' statements on the writer connection, and caches their properties.
+
+SQLite calls the authorizer only while it compiles a statement. The first use of a statement
+therefore bypasses SQLite's statement cache, and the authorizer's observations are cached as a
+`CompiledStatement`. Later uses rely on the cached `CompiledStatement`. This cache is cleared after
+a change of the schema, the permissions or the connection's settings.
+
+Only the leader uses this module. A replay doesn't check or cache anything.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Final
+
+import apsw
+from msgspec.structs import replace
+
+from raftsql.engine.errors import SQL_ERRORS, StatementFailure, rejected
+from raftsql.engine.sqlite.authorizer import Authorizer
+from raftsql.engine.sqlite.connection import InternalQuery, hide_local_details
+from raftsql.engine.sqlite.schema import added_column_query, defines_indexable_expression
+from raftsql.engine.statements.automerge import AUTOMERGE, may_set_automerge
+from raftsql.engine.statements.cost import is_cheap
+from raftsql.engine.statements.cursor_ids import check_cursor_ids
+from raftsql.sql.access import NO_USERS, WRITES, Access, Use
+from raftsql.sql.allowlist import INEXACT
+from raftsql.sql.classify import (
+    find_inexact_function,
+    is_blank,
+    leading_word,
+    without_leading_blank,
+)
+from raftsql.sql.commands import Column, Effects, ErrorCode, Failed, Parameters
+from raftsql_common.tokens import tokenize
+
+MAX_CACHED_STATEMENTS: Final = 4_096
+
+MAX_CACHED_CHARACTERS: Final = 16 << 20
+"""Maximum total length of the cached statements."""
+
+MAX_CACHED_PROGRAM_BYTES: Final = 2 << 20
+"""Maximum memory that compiling a statement may need if nodes are to cache the statement.
+
+A short statement can expand to hundreds of megabytes. It must not fill the statement cache, which
+limits only the number of statements, or be compiled again in the event loop. The measurement
+includes the bound parameters, so it is repeated at each use of a large statement."""
+
+_ROW_CHANGING_WORDS: Final = frozenset({"INSERT", "REPLACE", "UPDATE", "DELETE", "WITH"})
+
+_QUERY: Final = Effects(is_query=True)
+
+_SEVERAL_STATEMENTS: Final = Failed(
+    ErrorCode.SQL,
+    apsw.SQLITE_MISUSE,
+    "a request can contain only one statement; send several statements as a script",
+)
+
+_EXPLAINS_INDEX: Final = (
+    "EXPLAIN CREATE INDEX is not allowed in a script or a write transaction, because it changes"
+    " query plans on one node; run it as a separate query"
+)
+
+
+@dataclass(frozen=True)
+class Tables:
+    """The tables that a statement accesses, directly or through triggers and foreign keys."""
+
+    used: frozenset[str]
+    written: frozenset[str]
+    inserts: bool
+
+
+@dataclass(slots=True)
+class CompiledStatement:
+    """The properties of a statement, as observed while it was compiled."""
+
+    columns: list[Column] | None = None
+    effects: Effects = field(default_factory=Effects)
+    inserts: bool = False
+    explains: bool = False
+    """Whether the statement is an EXPLAIN."""
+    is_cacheable: bool = True
+    """Whether a later use may rely on this object. That is unsafe for an EXPLAIN, because SQLite
+    reads freed memory if it runs a prepared EXPLAIN after a schema change. A PRAGMA takes effect
+    when it is compiled."""
+    reads_local_state: bool = False
+    """Whether the statement is a query whose result can differ between nodes."""
+    calls_counters: bool = False
+    """Whether the statement calls a counter function directly, or through a view or a trigger."""
+    target: str | None = None
+    """The table that the statement inserts into."""
+    uses: frozenset[Use] = frozenset()
+    """The permissions that the statement needs."""
+    tables: Tables | None = None
+    """The tables that the statement accesses. None if the statement may have other dependencies, as
+    a PRAGMA or a call to a counter function does."""
+    allowed_users: set[int] = field(default_factory=set)
+    """The IDs of the users who have already passed the permission check for this statement."""
+    is_examined: bool = False
+    """Whether `Compiler.examine` has run. Until then, `is_cheap` is not known."""
+    is_cheap: bool = False
+    """Whether the statement may run in the event loop. See `raftsql.engine.statements.cost`."""
+
+
+class Compiler:
+    """Compiles statements for the current user of one connection."""
+
+    def __init__(
+        self, connection: apsw.Connection, authorizer: Authorizer, query: InternalQuery
+    ) -> None:
+        self._connection = connection
+        self._authorizer = authorizer
+        self._query = query
+        self.cache: dict[str, CompiledStatement] = {}
+        self._cached_characters = 0
+        self._access = NO_USERS
+        self.user = 0
+        """The ID of the user whose permissions apply."""
+
+    # Permissions.
+
+    def set_access(self, access: Access) -> None:
+        """Replace the users and their grants."""
+        self._access = access
+        self.clear_cache()
+
+    def check_permissions(self, statement: CompiledStatement) -> None:
+        """Raise StatementFailure if the current user may not run a statement."""
+        if problem := self._permission_problem(statement):
+            raise StatementFailure(Failed(ErrorCode.PERMISSION_DENIED, 0, problem), ran=False)
+
+    def may_write(self, table: str) -> bool:
+        """Return whether the current user may change the rows of a table."""
+        permissions = self._access.permissions(self.user)
+        grant_tables = self._authorizer.schema.grant_tables
+        return not (permissions and permissions.denial_reason({(WRITES, table)}, grant_tables))
+
+    def _permission_problem(self, statement: CompiledStatement) -> str | None:
+        permissions = self._access.permissions(self.user)
+        if permissions and (
+            problem := permissions.denial_reason(
+                statement.uses, self._authorizer.schema.grant_tables
+            )
+        ):
+            return problem
+        statement.allowed_users.add(self.user)
+        return None
+
+    # The cache.
+
+    def lookup(self, sql: str) -> CompiledStatement | None:
+        """Return the cached statement for `sql`, or None if it is not cached or not permitted."""
+        statement = self.cache.get(sql)
+        if statement is None or self.user in statement.allowed_users:
+            return statement
+        return None if self._permission_problem(statement) else statement
+
+    def remember(self, sql: str, statement: CompiledStatement) -> None:
+        """Cache a statement that has left the schema unchanged."""
+        if not statement.is_cacheable or statement.effects.is_large:
+            return
+        if (
+            len(self.cache) >= MAX_CACHED_STATEMENTS
+            or self._cached_characters > MAX_CACHED_CHARACTERS
+        ):
+            self.clear_cache()
+        self._cached_characters += len(sql)
+        self.cache[sql] = statement
+
+    def clear_cache(self) -> None:
+        self.cache.clear()
+        self._cached_characters = 0
+
+    # Compiling.
+
+    def compile(
+        self,
+        sql: str,
+        parameters: Parameters,
+        before_first_step: Callable[[CompiledStatement], None],
+    ) -> tuple[apsw.Cursor, CompiledStatement]:
+        """Compile and check a statement, call `before_first_step`, and start the statement.
+
+        APSW compiles and starts a statement in one call, so the checks run in its exec tracer.
+        """
+        compiled: list[CompiledStatement] = []
+        apsw.memory_high_water(reset=True)
+        memory_before = apsw.memory_used()
+
+        def trace(cursor: apsw.Cursor, text: str, _: object) -> bool:
+            if not compiled:  # APSW calls again for trailing comments.
+                is_large = apsw.memory_high_water() - memory_before > MAX_CACHED_PROGRAM_BYTES
+                compiled.append(self._inspect(cursor, sql, text))
+                if is_large:
+                    compiled[0].effects = replace(compiled[0].effects, is_large=True)
+                before_first_step(compiled[0])
+            return True
+
+        cursor = self._connection.cursor()
+        cursor.exec_trace = trace
+        self._authorizer.start(sql)
+        try:
+            self._restrict_quoted_strings(without_leading_blank(sql))
+            cursor.execute(sql, parameters, can_cache=False)
+        finally:
+            self._authorizer.compiling = False
+            self._connection.config(apsw.SQLITE_DBCONFIG_DQS_DDL, 1)
+        return cursor, compiled[0]
+
+    def describe(self, sql: str) -> CompiledStatement:
+        """Compile and check a statement without running it."""
+        if sql in self.cache:
+            return self.cache[sql]
+        compiled: list[CompiledStatement] = []
+
+        def stop(statement: CompiledStatement) -> None:
+            compiled.append(statement)
+            raise apsw.ExecTraceAbort
+
+        with suppress(apsw.ExecTraceAbort):
+            self.compile(sql, apsw._null_bindings, stop)  # type: ignore[attr-defined] # As apsw.ext.
+        if compiled[0].effects.is_query:
+            self.remember(sql, compiled[0])
+        return compiled[0]
+
+    def _restrict_quoted_strings(self, sql: str) -> None:
+        """Disallow double-quoted string literals if `sql` defines an index or a generated column.
+
+        If a column with the same name as the string were added later, SQLite would interpret the
+        string as a reference to the new column. The changed expression would corrupt the index.
+        """
+        if leading_word(sql) not in ("CREATE", "ALTER") or not defines_indexable_expression(sql):
+            return
+        self._connection.config(apsw.SQLITE_DBCONFIG_DQS_DDL, 0)
+        # ALTER TABLE ignores DQS_DDL, so check the new column's expression with a separate query.
+        query = added_column_query(sql)
+        if query is None:
+            return
+        self._connection.config(apsw.SQLITE_DBCONFIG_DQS_DML, 0)
+        try:
+            self._connection.execute(f"EXPLAIN {query}", can_cache=False).close(force=True)
+        except apsw.Error as error:
+            error.error_offset = -1  # type: ignore[attr-defined] # The user did not write it.
+            raise
+        finally:
+            self._connection.config(apsw.SQLITE_DBCONFIG_DQS_DML, 1)
+        self._authorizer.start()
+
+    def _inspect(self, cursor: apsw.Cursor, sql: str, text: str) -> CompiledStatement:
+        """Check the statement that SQLite has just compiled.
+
+        `text` is the first statement in `sql`.
+        """
+        if not is_blank(sql, len(text)):
+            raise StatementFailure(_SEVERAL_STATEMENTS, ran=False)
+        statement = CompiledStatement() if is_blank(text) else self._observe(cursor, text)
+        authorizer, is_query = self._authorizer, statement.effects.is_query
+        # SQLite ignores some denials, and the statement would then do something else in a replay.
+        reason = authorizer.rejection or authorizer.write_rejection or _stored_inexact_call(text)
+        if reason is not None and not is_query:
+            raise StatementFailure(rejected(reason), ran=False)
+        if is_query and authorizer.indexes_table:
+            raise StatementFailure(rejected(_EXPLAINS_INDEX), ran=False)
+        self.check_permissions(statement)
+        if not is_query and not cursor.is_readonly:
+            self._check_full_text(text, statement.effects)
+        return statement
+
+    def _check_full_text(self, sql: str, effects: Effects) -> None:
+        schema = self._authorizer.schema
+        if effects.writes_virtual and may_set_automerge(sql, schema.fts3):
+            raise StatementFailure(Failed(ErrorCode.NONDETERMINISTIC, 0, AUTOMERGE), ran=False)
+        if schema.fts5:
+            with self._authorizer.disabled():
+                check_cursor_ids(self._connection, sql, schema.fts5)
+
+    def _observe(self, cursor: apsw.Cursor, text: str) -> CompiledStatement:
+        word, authorizer = leading_word(text), self._authorizer
+        hide_local_details(cursor, text)
+        columns = [Column(c[0], c[1]) for c in cursor.description_full]
+        changes_rows = word in _ROW_CHANGING_WORDS and not cursor.is_readonly
+        # SQLite marks PRAGMA journal_mode as a write, even when it only reads the value.
+        reads = bool(columns) and (cursor.is_readonly or word == "PRAGMA")
+        is_query = reads or bool(cursor.is_explain)
+        # The authorizer does not report the calls in checks and defaults.
+        uses_counters = authorizer.uses_counters or authorizer.schema.uses_counters
+        inserts = changes_rows and word not in ("UPDATE", "DELETE")
+        # PRAGMA foreign_key_check does not report parent tables.
+        tables = None if uses_counters or word == "PRAGMA" else self._tables(inserts=inserts)
+        changed = authorizer.row_changes
+        writes_virtual = any(table in authorizer.schema.virtual for _, table in changed)
+        effects = (
+            _QUERY
+            if is_query
+            else Effects(
+                changes_rows=changes_rows,
+                uses_counters=uses_counters,
+                has_nested_counters=authorizer.schema.uses_counters and authorizer.fires_triggers,
+                writes_virtual=writes_virtual,
+                changes_schema=authorizer.changes_schema,
+                moves_savepoints=authorizer.moves_savepoints,
+                clears_table=may_clear_table(text) and len(changed) == 1 and not writes_virtual,
+            )
+        )
+        return CompiledStatement(
+            columns=columns or None,
+            effects=effects,
+            inserts=inserts,
+            explains=bool(cursor.is_explain),
+            is_cacheable=not cursor.is_explain and word != "PRAGMA",
+            reads_local_state=authorizer.write_rejection is not None,
+            calls_counters=authorizer.uses_counters,
+            target=authorizer.target,
+            uses=frozenset(authorizer.uses),
+            tables=tables,
+        )
+
+    def _tables(self, *, inserts: bool) -> Tables | None:
+        uses = self._authorizer.uses
+        used = frozenset(table for _, table in uses)
+        if any(map(self._authorizer.schema.may_expose_other_tables, used)):
+            return None
+        return Tables(used, frozenset(table for access, table in uses if access == WRITES), inserts)
+
+    def examine(self, sql: str, parameters: Parameters, statement: CompiledStatement) -> None:
+        """Inspect a statement's bytecode to set `is_cheap`.
+
+        Getting the bytecode requires compiling the statement again, which pays off only for a
+        statement that is used more than once.
+        """
+        statement.is_examined = True
+        if statement.effects.has_nested_counters:  # Loading the counters can be slow.
+            return
+        if statement.effects.is_large:
+            return
+        if not statement.effects.changes_rows and leading_word(sql) != "SELECT":
+            return
+        try:
+            program = self._query(
+                f"EXPLAIN {without_leading_blank(sql)}", parameters, can_cache=False
+            )
+        except SQL_ERRORS:  # This is only an optimization, so it must never fail the statement.
+            return
+        statement.is_cheap = is_cheap(program)
+
+
+def may_clear_table(sql: str) -> bool:
+    """Return whether a statement is a DELETE without WHERE."""
+    return leading_word(sql) == "DELETE" and "WHERE" not in sql.upper()
+
+
+def _stored_inexact_call(sql: str) -> str | None:
+    """Return the reason to reject a CREATE or ALTER statement that calls an inexact function.
+
+    The tokens are searched because SQLite doesn't call the authorizer for most parts of a
+    definition.
+    """
+    tokens = tokenize(sql) if leading_word(sql) in ("CREATE", "ALTER") else []
+    index = find_inexact_function(tokens)
+    if index is None:
+        return None
+    name = tokens[index].key.lower()
+    return f"{name}() is not allowed: {INEXACT.reason}. Instead, {INEXACT.alternative}."

@@ -1,0 +1,463 @@
+"""Runs clients' statements on the leader's writer connection.
+
+`Statements` runs a request, builds its result, and describes it for the log (`logged`). All clients
+share the writer connection, and a replay must change the same rows on every node. The class
+coordinates five components:
+
+- `Compiler` checks a new statement and its user's permissions, and caches it.
+- `ClientCounters` gives each client its own changes() and last_insert_rowid().
+- `SchemaState` keeps the schema and the virtual tables in memory the same on every node.
+- `ForeignKeys` applies the client's foreign key settings.
+- `ChangedRows` computes the digest of the changed rows, and prevents random rowids.
+
+A replay (`replay.py`) uses the last four, between `start_statement` and `finish_statement`.
+
+A statement that fails raises one of `COMMAND_ERRORS`, and `failure` converts the exception to the
+statement's result. The caller owns the SQLite transaction and rolls back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from operator import length_hint
+from typing import Any, Final
+
+import apsw
+from msgspec import Raw
+from msgspec.structs import replace
+
+from raftsql.engine.errors import (
+    SQL_ERRORS,
+    StatementFailure,
+    code_of,
+    invalid_text,
+    is_unexpected,
+    rejected,
+    result_for_error,
+)
+from raftsql.engine.sqlite.authorizer import Authorizer
+from raftsql.engine.sqlite.connection import PinnedEnvironment
+from raftsql.engine.sqlite.schema import FAIL, Schema
+from raftsql.engine.statements.changed_rows import ROWID_TOO_HIGH, ChangedRows
+from raftsql.engine.statements.compiler import CompiledStatement, Compiler, may_clear_table
+from raftsql.engine.statements.counters import ClientCounters
+from raftsql.engine.statements.foreign_keys import ForeignKeys
+from raftsql.engine.statements.headers import decode_large, decode_pair
+from raftsql.engine.statements.interrupt import Interrupter
+from raftsql.engine.statements.like import WriterLike
+from raftsql.engine.statements.schema_state import SchemaState
+from raftsql.sql.commands import (
+    ZERO_COUNTERS,
+    Batch,
+    Counters,
+    Done,
+    Effects,
+    ErrorCode,
+    Failed,
+    LoggedStatement,
+    Parameters,
+    Statement,
+    Value,
+    Work,
+    decode_many,
+    decode_script,
+)
+
+COMMAND_ERRORS: Final = (*SQL_ERRORS, StatementFailure)
+
+MAX_ROWS_BYTES: Final = 8 * 1024 * 1024
+"""Maximum size of the rows in one result, which is sent in one message."""
+
+NO_COUNT: Final = -1
+"""The `rowcount` of a statement that is not an INSERT, UPDATE or DELETE, as in Python's sqlite3."""
+
+WRITE_RESULT_TOO_LARGE: Final = Failed(
+    ErrorCode.SQL,
+    apsw.SQLITE_TOOBIG,
+    f"result too large: the statement returns more than {MAX_ROWS_BYTES} bytes of rows, so it was"
+    " rolled back",
+)
+
+READ_RESULT_TOO_LARGE: Final = Failed(
+    ErrorCode.SQL,
+    apsw.SQLITE_TOOBIG,
+    f"result too large: a query in a write transaction can return at most {MAX_ROWS_BYTES} bytes of"
+    " rows; use LIMIT to read them in batches, or read them before the first write",
+)
+
+
+class _Result:
+    """Accumulates the row count and the returned rows of one or more runs of a statement."""
+
+    __slots__ = ("_size", "changes", "rows")
+
+    def __init__(self) -> None:
+        self.changes = 0
+        self.rows: list[list[Value]] = []
+        self._size = 0
+
+    def fetch(self, cursor: apsw.Cursor, *, is_query: bool) -> None:
+        try:
+            for row in cursor:
+                self._size += 8 * len(row)
+                for value in row:
+                    if isinstance(value, str | bytes):
+                        self._size += len(value)
+                if self._size > MAX_ROWS_BYTES:
+                    too_large = READ_RESULT_TOO_LARGE if is_query else WRITE_RESULT_TOO_LARGE
+                    raise StatementFailure(too_large, ran=not is_query)
+                self.rows.append(list(row))
+        except UnicodeDecodeError as error:
+            raise StatementFailure(invalid_text(error), ran=not is_query) from error
+        finally:
+            # Reset an unfinished statement, which would block others. If a comment follows the
+            # statement's semicolon, APSW raises an error after the reset.
+            with suppress(apsw.IncompleteExecutionError):
+                cursor.execute("")
+
+    def discard_rows(self) -> None:
+        self.rows, self._size = [], 0
+
+
+class Statements:
+    """Runs the statements of autocommit writes and of interactive transactions."""
+
+    def __init__(
+        self,
+        connection: apsw.Connection,
+        authorizer: Authorizer,
+        interrupter: Interrupter,
+        pinned: PinnedEnvironment,
+    ) -> None:
+        self.connection = connection
+        self._authorizer = authorizer
+        self._interrupter = interrupter
+        self._pinned = pinned
+        self.cursor = connection.cursor()
+        self.rows = ChangedRows(connection)
+        self.compiler = Compiler(connection, authorizer, self.execute_internal)
+        self.counters = ClientCounters(connection, authorizer)
+        self.foreign_keys = ForeignKeys(connection, self.execute_internal)
+        self.state = SchemaState(connection, authorizer, self.execute_internal)
+        self.like = WriterLike(self.execute_internal, self.state.flush)
+        self.state.listeners += self.compiler.clear_cache, lambda: self.rows.use_schema(self.schema)
+        self.rows.use_schema(self.schema)
+        self._running: Effects | None = None
+        """The effects of the statement between `start_statement` and `finish_statement`."""
+        self._effects: list[Effects] = []
+        """The effects of each statement of the current request that has started to run."""
+        self.has_effect = False
+        """Whether the current request must be logged, because a write has started to run."""
+        self._uses_counters = False
+        self._first_counters = ZERO_COUNTERS
+        self._first_seed = 0
+        self._is_denied = False
+        """Whether raftsql, and not SQLite, has failed the request after a write began to run. A
+        replay would not reproduce that failure."""
+        self.had_unexpected_error = False
+        """Whether `is_unexpected` applied to an error in the open SQLite transaction."""
+        self._failed_row = -1
+        """The zero-based index of the parameter row that failed in a transaction, or -1."""
+
+    @property
+    def schema(self) -> Schema:
+        return self._authorizer.schema
+
+    def execute_internal(
+        self, sql: str, bindings: Parameters = None, *, can_cache: bool = True
+    ) -> list[Any]:
+        """Run an internal statement, bypassing the authorizer and the interrupter."""
+        internal, self._authorizer.internal = self._authorizer.internal, True
+        was_paused = self._interrupter.pause()
+        try:
+            return self.connection.execute(sql, bindings, can_cache=can_cache).fetchall()
+        finally:
+            self._authorizer.internal, self._interrupter.is_paused = internal, was_paused
+
+    # Requests. Each starts from its client's counters.
+
+    def run(self, work: Work, body: bytes, counters: Counters) -> Done:
+        """Run an autocommit write.
+
+        Raises:
+            msgspec.MsgspecError: The body is malformed.
+        """
+        if work is Work.SCRIPT:
+            return self.script(decode_large(decode_script, body), counters)
+        self._start_request(counters)
+        result = _Result()
+        if work is Work.EXECUTE:
+            statement = self._run(*decode_large(decode_pair, body), result)
+        elif (many := decode_large(decode_many, body)).rows:
+            statement = self._run_many(many.sql, iter(many.rows), result, keep_rows=True)
+        else:
+            return Done(0, 0)
+        rowid = self.connection.last_insert_rowid() if statement.inserts else 0
+        return self._done(statement, result, rowid)
+
+    def script(self, statements: Iterable[Statement], counters: Counters) -> Done:
+        """Run several statements as one autocommit write, and return the sum of their changes."""
+        self._start_request(counters)
+        changes, rowid = NO_COUNT, 0
+        for item in statements:
+            result = _Result()
+            statement = self._run(item.sql, item.parameters, result)
+            if statement.effects.changes_rows:
+                changes = max(changes, 0) + result.changes
+            if statement.inserts:
+                rowid = self.connection.last_insert_rowid()
+            self._pinned.next_seed()
+        counted = self.counters.counted_since(counters.total_changes, changes)
+        return Done(changes, rowid, counted=counted)
+
+    def run_in_transaction(self, request: Statement | Batch, counters: Counters) -> Done:
+        """Run a request of an interactive transaction.
+
+        If a row of an `executemany` fails, the changes made for earlier rows are kept.
+        """
+        self._start_request(counters)
+        result = _Result()
+        if isinstance(request, Statement):
+            statement = self._run(request.sql, request.parameters, result)
+            return self._done(statement, result, self.connection.last_insert_rowid())
+        rows, remaining = request.many.rows, iter(request.many.rows)
+        if not rows:
+            return Done(0, counters.last_insert_rowid)
+        try:
+            statement = self._run_many(request.sql, remaining, result, keep_rows=False)
+        except COMMAND_ERRORS:
+            self._failed_row = len(rows) - length_hint(remaining) - 1
+            raise
+        done = self._done(statement, result, self.connection.last_insert_rowid())
+        return replace(done, columns=None, rows=None)
+
+    def query(self, sql: str, parameters: Parameters, statement: CompiledStatement) -> apsw.Cursor:
+        """Start a query that `Compiler.describe` has checked."""
+        self._authorizer.run(is_query=True)
+        return self.connection.execute(sql, parameters, can_cache=not statement.effects.is_large)
+
+    def logged(self, work: Work, body: bytes, *, failed: bool) -> LoggedStatement:
+        """Describe the last request for a replay."""
+        effects = self._effects
+        if work is Work.MANY:  # The first row stands for all of them.
+            changes_schema = any(each.changes_schema for each in effects)
+            effects = [replace(effects[0], changes_schema=changes_schema)]
+        counters = self._first_counters if self._uses_counters else None
+        clock_ms, digest = self._pinned.vfs.clock_ms, self.rows.digest
+        return LoggedStatement(
+            work, Raw(body), clock_ms, self._first_seed, digest, effects, counters, failed
+        )
+
+    def _start_request(self, counters: Counters) -> None:
+        self.counters.load(counters)
+        self.rows.reset()
+        self._effects = []
+        self.has_effect = self._uses_counters = self._is_denied = False
+        self._first_counters, self._first_seed = counters, self._pinned.seed
+
+    def _done(self, statement: CompiledStatement, result: _Result, rowid: int) -> Done:
+        changes = result.changes if statement.effects.changes_rows else NO_COUNT
+        return Done(
+            changes,
+            rowid,
+            statement.columns,
+            result.rows if statement.columns else None,
+            self.counters.counted_since(self._first_counters.total_changes, changes),
+        )
+
+    # Running a client's statement.
+
+    def _run(self, sql: str, parameters: Parameters, result: _Result) -> CompiledStatement:
+        """Check and run a statement once, and add its changes and rows to `result`."""
+        self.like.prepare(sql, self.schema)
+        cached = self.compiler.lookup(sql)
+        if cached is None:
+            # The hook affects the bytecode, so it must be the same as in a replay.
+            clears_table = may_clear_table(sql) and self.compiler.describe(sql).effects.clears_table
+            self.rows.observe(not clears_table)
+            with self.foreign_keys.settings_for(sql):
+                cursor, statement = self.compiler.compile(sql, parameters, self._start_new)
+        else:
+            if not cached.is_examined:
+                self.compiler.examine(sql, parameters, cached)
+            self._start(cached)
+            cursor, statement = self.cursor.execute(sql, parameters), cached
+        if statement.columns is not None:
+            result.fetch(cursor, is_query=statement.effects.is_query)
+        effects = self._finish()
+        if effects.changes_schema:
+            self.state.check_schema()
+        elif cached is None and not effects.moves_savepoints:
+            self.compiler.remember(sql, statement)
+        if effects.changes_rows:
+            result.changes += self.counters.changes
+        return statement
+
+    def _start_new(self, statement: CompiledStatement) -> None:
+        if self._authorizer.dropped is not None and not statement.explains:
+            self.foreign_keys.check_drop(self._authorizer.dropped)
+        self._start(statement)
+
+    def _start(self, statement: CompiledStatement) -> None:
+        effects = statement.effects
+        if self.state.needs_flush:
+            # A query could flush the buffered rows without a replay knowing about it, and a flush
+            # inside a statement changes last_insert_rowid().
+            if effects.changes_rows and not effects.uses_counters:
+                effects = replace(effects, continues_buffer=True)
+            elif failed := self.flush_error():
+                raise StatementFailure(failed, ran=True)
+        self._authorizer.run(is_query=effects.is_query)
+        self._effects.append(effects)
+        self.has_effect |= not effects.is_query
+        self._uses_counters |= effects.uses_counters
+        self.start_statement(effects)
+
+    def _finish(self) -> Effects:
+        """Finish a client's statement that has succeeded in SQLite, and return its effects."""
+        if self._authorizer.changes_schema:  # An FTS3 table has created a shadow table.
+            self._effects[-1] = replace(self._effects[-1], changes_schema=True)
+        effects = self._effects[-1]
+        self.finish_statement(effects)
+        # A virtual table may have ignored a denial, which a replay would not reproduce.
+        if self._authorizer.rejection is not None and not effects.is_query:
+            raise StatementFailure(rejected(self._authorizer.rejection), ran=True)
+        self.rows.check_rowids()
+        return effects
+
+    def _run_many(
+        self, sql: str, rows: Iterator[Any], result: _Result, *, keep_rows: bool
+    ) -> CompiledStatement:
+        """Run a statement for each row of parameters in `rows`, which must not be empty."""
+        for parameters in rows:
+            statement = self._run(sql, parameters, result)
+            if not keep_rows:
+                result.discard_rows()
+            is_plain = statement.effects.is_repeatable and statement.columns is None
+            if is_plain and sql in self.compiler.cache and length_hint(rows):
+                self._run_remaining(sql, rows, statement, result)  # This exhausts `rows`.
+        return statement
+
+    def _run_remaining(
+        self, sql: str, rows: Iterator[Any], statement: CompiledStatement, result: _Result
+    ) -> None:
+        """Run a statement for the remaining rows of parameters with `executemany`."""
+        changes = self.connection.changes
+
+        def counted() -> Iterator[Any]:
+            for row in rows:
+                yield row
+                result.changes += changes()
+
+        self._start(statement)
+        self.cursor.executemany(sql, counted())
+        self._finish()
+
+    # The steps around each statement, on the leader and in a replay.
+
+    def start_statement(self, effects: Effects) -> None:
+        """Prepare for the first step of a statement."""
+        self._running = effects
+        self.rows.observe(not effects.clears_table)
+        self.state.start_statement(effects)
+        self.counters.start_statement(effects)
+
+    def finish_statement(self, effects: Effects) -> None:
+        """Update the state after the last step of a statement that has succeeded."""
+        self._running = None
+        self.counters.finish_statement()
+        if effects.clears_table:
+            self.rows.count += self.counters.changes
+        if effects.changes_schema or effects.moves_savepoints:
+            self.state.follow_statement(effects)
+
+    # Checks at the end of a write.
+
+    def deferred_key_error(self) -> Failed | None:
+        """Return the error that COMMIT would raise now because of deferred foreign keys."""
+        may_defer = self.schema.defers or self.state.needs_reload
+        return self.foreign_keys.deferred_error(schema_may_defer=may_defer)
+
+    def flush_error(self) -> Failed | None:
+        """Flush the virtual tables, and return an error if one cannot write its buffered rows.
+
+        Such a write must not enter the log, because no follower could replay it.
+        """
+        try:
+            self.state.flush()
+        except COMMAND_ERRORS as error:
+            return self.failure(error, "")
+        return None
+
+    # Errors.
+
+    def failure(self, error: Exception, sql: str) -> Failed:
+        """Return the result for an error, or raise StateMachineStopped if this node has failed."""
+        self._interrupter.limit_memory()  # The request may have used up its allowance.
+        running, self._running = self._running, None
+        self.counters.finish_statement(ran=_failed_while_running(error))
+        self.state.after_undo()
+        if self._authorizer.indexes_table:
+            self._authorizer.indexes_table = False
+            self.state.needs_reload = self.state.has_local_estimates = True
+        self.had_unexpected_error |= is_unexpected(error)
+        rejection, self._authorizer.rejection = self._authorizer.rejection, None
+        row, self._failed_row = self._failed_row, -1
+        if self._interrupter.error is not None:
+            return self._interrupter.error
+        if isinstance(error, StatementFailure):
+            failed = error.result
+        elif self.rows.exceeds_max_rowid:
+            failed = ROWID_TOO_HIGH
+        else:
+            failed = result_for_error(error, sql, rejection=rejection)
+        is_own = rejection is not None or isinstance(error, StatementFailure)
+        self._is_denied = is_own and self.has_effect
+        if running and running.changes_schema and self.connection.in_transaction:
+            # After a failed ALTER TABLE, SQLite still has the altered schema.
+            with suppress(apsw.InterruptError):  # The caller rolls back after an interrupt.
+                self.state.load()
+        return failed if row < 0 else replace(failed, row=row)
+
+    def must_undo(self, error: Exception) -> bool:
+        """Return whether the caller must roll back changes that a failed request has left.
+
+        Call `failure` first.
+        """
+        if is_unexpected(error) or self._is_denied or self.rows.exceeds_max_rowid:
+            return True
+        return isinstance(error, StatementFailure) and error.ran
+
+    def may_keep_rows(self, error: Exception, sql: str) -> bool:
+        """Return whether SQLite may have deliberately kept a failed statement's changes.
+
+        OR FAIL, ON CONFLICT FAIL and RAISE(FAIL) keep the changes that precede the error.
+        """
+        if not self._has_conflict_resolution(error):
+            return False
+        return self.schema.uses_fail or FAIL.search(sql) is not None
+
+    def was_undone(self, error: Exception) -> bool:
+        """Return whether SQLite has rolled back exactly the failed statement, assuming no OR FAIL.
+
+        SQLite guarantees such a rollback only for constraint violations. After other errors, some
+        of the statement's changes may remain.
+        """
+        return (
+            self._has_conflict_resolution(error)
+            and self.connection.in_transaction
+            and self.deferred_key_error() is None
+        )
+
+    def _has_conflict_resolution(self, error: Exception) -> bool:
+        if not isinstance(error, apsw.ConstraintError) or self.must_undo(error):
+            return False
+        return code_of(error) != apsw.SQLITE_CONSTRAINT_DATATYPE
+
+
+def _failed_while_running(error: Exception) -> bool:
+    """Return whether an error came from running a statement, and not from binding parameters."""
+    if isinstance(error, apsw.BindingsError):
+        return False
+    return isinstance(error, apsw.Error | UnicodeDecodeError)

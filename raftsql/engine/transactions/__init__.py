@@ -1,0 +1,1 @@
+"""Interactive transactions on the leader's database, both ordinary and concurrent."""

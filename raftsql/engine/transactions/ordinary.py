@@ -1,0 +1,317 @@
+"""An interactive transaction on the leader's database.
+
+A transaction takes the same path as an autocommit write (see `pipeline`), but over several
+requests. Each statement executes when it arrives, and the client sees its result immediately.
+COMMIT turns the statements that had an effect into one command.
+
+A concurrent transaction uses *evictable* instances of `OpenTransaction`. Another writer may roll
+back an evictable transaction between two statements (see `concurrent`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import apsw
+from msgspec import Raw
+from msgspec.structs import replace
+
+from raftsql.engine.statements.cost import MAX_CHEAP_BYTES, MAX_CHEAP_STATEMENTS
+from raftsql.engine.statements.interrupt import ABANDONED, Check
+from raftsql.engine.statements.runner import COMMAND_ERRORS
+from raftsql.engine.transactions.read_set import (
+    ReadSet,
+    RecordedRead,
+    find_changed_read,
+    tables_written,
+)
+from raftsql.engine.writes.chunks import StatementLog
+from raftsql.engine.writes.pipeline import Executed, Pipeline, WriteRequest
+from raftsql.engine.writes.replay import replay_statements
+from raftsql.engine.writes.writer import setting_pragmas
+from raftsql.raft.messages import Entry
+from raftsql.sql.commands import (
+    Batch,
+    Counters,
+    Done,
+    ErrorCode,
+    Failed,
+    LoggedStatement,
+    Settings,
+    Statement,
+    Work,
+    WriteBody,
+    encode,
+)
+
+ABORTED: Final = Failed(
+    ErrorCode.SQL,
+    apsw.SQLITE_ABORT_ROLLBACK,
+    "the transaction was aborted by an earlier error, and none of it was applied; run ROLLBACK and"
+    " start again",
+    ended=True,
+)
+
+DONE: Final = encode(Done(-1, 0))
+"""The encoded result of COMMIT, and of any other command without a row count. The row count is -1,
+as in Python's sqlite3."""
+
+MAX_QUOTED_CHARACTERS: Final = 200
+"""Maximum number of characters of a statement to quote in an error message."""
+
+
+def conflict(sql: str) -> Failed:
+    """Return the error for a transaction in which the result of `sql` is out of date."""
+    if len(sql) > MAX_QUOTED_CHARACTERS:
+        sql = f"{sql[:MAX_QUOTED_CHARACTERS]}..."
+    message = (
+        f"another client may have changed the result of this statement: {sql}\n"
+        "The transaction was rolled back. Retry it from the beginning, for example with"
+        " run_transaction() from Connection, raftsql.sqlalchemy or raftsql.django"
+    )
+    return Failed(ErrorCode.SERIALIZATION, 0, message, ended=True)
+
+
+class OpenTransaction:
+    """A transaction from the moment it gets the write lock until its COMMIT or ROLLBACK."""
+
+    def __init__(
+        self,
+        pipeline: Pipeline,
+        settings: Settings,
+        counters: Counters,
+        *,
+        is_evictable: bool = False,
+    ) -> None:
+        pipeline.evict()
+        assert pipeline.transaction is None, "another transaction holds the write lock"
+        self._pipeline = pipeline
+        self._writer = writer = pipeline.writer
+        self.settings = settings
+        """The settings at the start of the transaction, which go into the command's header."""
+        self._current_settings = settings
+        self.counters = counters
+        """The client's counters after its last statement."""
+        self.logged = StatementLog(writer.path.parent)
+        """The statements that followers have to replay."""
+        self._all_cheap = True
+        self._clock_ms = writer.clock_ms
+        self.aborted = False
+        """Whether an error has rolled back the transaction. If so, `roll_back` is the only valid
+        operation."""
+        self._command: Executed | None = None
+        """The transaction's command, once `commit` has succeeded."""
+        self.is_evictable = is_evictable
+        """Whether the transaction is rolled back as soon as other work needs the database."""
+        self._has_savepoint = False
+        """Whether the transaction began with a savepoint. If so, eviction rolls back to the
+        savepoint, and the earlier commands don't have to be replayed."""
+        with writer.guard:
+            if is_evictable:
+                pipeline.open()
+            if pipeline.is_open:
+                self.restore()
+            if is_evictable and pipeline.executed:
+                writer.statements.execute_internal("SAVEPOINT raftsql")
+                self._has_savepoint = True
+        pipeline.transaction = self
+
+    @property
+    def is_cheap(self) -> bool:
+        """Whether the transaction's statements may be replayed in the event loop."""
+        logged = self.logged
+        is_small = len(logged) <= MAX_CHEAP_STATEMENTS and logged.size <= MAX_CHEAP_BYTES
+        return self._all_cheap and is_small and not logged.chunk_count
+
+    def restore(self) -> None:
+        """Apply the transaction's settings to the connection, and replay its statements."""
+        self._has_savepoint = False
+        self._writer.start_write(self.settings, allows_savepoints=True)
+        replay_statements(self._writer, self.logged)
+
+    def abort(self) -> None:
+        self.aborted = True
+
+    def execute(
+        self, statement: Statement | Batch, *, clock_ms: int, seed: int, check: Check
+    ) -> Done | Failed:
+        """Execute one statement.
+
+        After an error, the transaction stays open if it would stay open in SQLite. If a row of an
+        `executemany` fails, the changes of the earlier rows are kept. An error from `check`, such
+        as a timeout, always aborts the transaction.
+        """
+        assert self._command is None, "the transaction is committed"
+        if self.aborted:
+            return ABORTED
+        writer = self._writer
+        with writer.guard:
+            self._pipeline.open()
+            if self.aborted:  # Replaying the earlier statements has failed.
+                return ABORTED
+            writer.interrupter.start(check, interrupts=False)
+            if self.is_evictable:
+                self._clock_ms = clock_ms  # A replayed statement keeps its original time.
+            else:
+                self._clock_ms = max(self._clock_ms, writer.clock_ms, clock_ms)
+                statement = self._pipeline.reservations.avoid(statement)
+            # Only cheap statements are certain to leave the schema and the savepoint alone.
+            if self._has_savepoint and not self._pipeline.is_cheap_statement(
+                statement.sql, self.settings
+            ):
+                self._release_savepoint()
+            writer.pinned.set(self._clock_ms, seed)
+            writer.interrupter.start(check)
+            result, must_abort = self._run(statement)
+            if interrupted := writer.interrupter.finish():
+                result, must_abort = interrupted, True
+            if not must_abort and (failed := self._log(statement, result)):
+                result, must_abort = failed, True
+            if isinstance(result, Failed) and must_abort:
+                self._pipeline.unwind()  # The statement may have changed rows.
+                self.roll_back()
+                return result if result is ABANDONED else replace(result, ended=True)
+            if writer.must_roll_back:
+                self._pipeline.unwind()  # The next statement replays the transaction.
+            return result
+
+    def change_settings(self, settings: Settings) -> Failed | None:
+        """Apply new `STATEMENT_SETTINGS` to the remaining statements.
+
+        An error aborts the transaction.
+        """
+        if self.aborted:
+            return ABORTED
+        if settings == self._current_settings:
+            return None
+        assert not self.is_evictable, "only the holder of the write lock may change its settings"
+        pragmas = setting_pragmas(settings ^ self._current_settings, settings)
+        body = encode(Statement("; ".join(pragmas)))
+        with self._writer.guard:
+            self._pipeline.open()
+            if self.aborted:
+                return ABORTED
+            self._release_savepoint()
+            change = LoggedStatement(Work.EXECUTE, Raw(body), settings=settings)
+            if failed := self.logged.append(change):
+                self.roll_back()
+                return replace(failed, ended=True)
+            self._writer.use_settings(settings)
+        self._current_settings, self._all_cheap = settings, False
+        return None
+
+    def _release_savepoint(self) -> None:
+        if self._has_savepoint:
+            self._has_savepoint = False
+            self._writer.statements.execute_internal("RELEASE raftsql")
+
+    def _run(self, statement: Statement | Batch) -> tuple[Done | Failed, bool]:
+        """Return the result of a statement, and whether its error aborts the transaction."""
+        statements, sql = self._writer.statements, statement.sql
+        result: Done | Failed
+        try:
+            result, must_abort = statements.run_in_transaction(statement, self.counters), False
+        except COMMAND_ERRORS as error:
+            result = statements.failure(error, sql)
+            must_abort = statements.must_undo(error) or not self._writer.connection.in_transaction
+        self.counters = statements.counters.current
+        return result, must_abort
+
+    def _log(self, statement: Statement | Batch, result: Done | Failed) -> Failed | None:
+        """Record a statement for the followers to replay, unless it is a query or never started.
+
+        Return an error if the transaction has become too large.
+        """
+        statements = self._writer.statements
+        if not statements.has_effect:
+            return None
+        if isinstance(statement, Batch):
+            work, body, is_cheap = Work.MANY, statement.body, False
+        else:
+            work, body = Work.EXECUTE, encode(statement)
+            is_cheap = self._pipeline.is_cheap_statement(statement.sql, self.settings)
+        self._all_cheap &= is_cheap
+        return self.logged.append(statements.logged(work, body, failed=isinstance(result, Failed)))
+
+    def find_changed_read(
+        self,
+        read_set: ReadSet,
+        entries: Sequence[Entry] | None,
+        *,
+        clock_ms: int,
+        seed: int,
+        check: Check,
+    ) -> RecordedRead | None:
+        """Return a read whose result may have changed since the snapshot, or None.
+
+        `entries` holds the log entries after the snapshot, or is None if there are too many to
+        examine. A read counts as changed if `check` interrupts its query.
+        """
+        writer = self._writer
+        with writer.guard:
+            self._pipeline.open()
+            writer.pinned.set(max(self._clock_ms, writer.clock_ms, clock_ms), seed)
+            cache = writer.statements.compiler.cache
+            written = None if entries is None else tables_written(entries, cache, self.settings)
+            writer.interrupter.start(check)
+            changed = find_changed_read(writer.statements, read_set, written)
+            writer.interrupter.finish()
+            if writer.must_roll_back:
+                self._pipeline.unwind()
+            return changed
+
+    def commit(self, request: WriteRequest, *, clock_ms: int) -> Executed | Failed:
+        """Return the command that commits the transaction, or an error if the COMMIT fails.
+
+        The caller must propose the command.
+
+        As in SQLite, the transaction stays open after a violation of a deferred foreign key.
+        """
+        assert self._command is None, "the transaction is committed"
+        if self.aborted:
+            return ABORTED
+        pipeline, writer = self._pipeline, self._writer
+        with writer.guard:
+            pipeline.open()
+            if self.aborted:
+                return ABORTED
+            statements = writer.statements
+            if failed := statements.deferred_key_error():
+                return failed
+            if failed := statements.flush_error():
+                self.roll_back()
+                return replace(failed, ended=True)
+            clock_ms = max(self._clock_ms, writer.clock_ms, clock_ms)
+            if known := pipeline.known_result(request):
+                self.roll_back()
+                body, result, count, chunks = WriteBody([], result=known), known, None, None
+            else:
+                self._release_savepoint()
+                pipeline.transaction = None
+                body = WriteBody(self.logged.inline, DONE, True, writer.build)
+                result = DONE
+                count = len(self.logged) if self.is_cheap else None
+                chunks = self.logged if self.logged.chunk_count else None
+            self._command = pipeline.append(request, body, result, clock_ms, count, chunks)
+            return self._command
+
+    def roll_back(self) -> None:
+        """Roll back the transaction locally.
+
+        If the transaction's command was already proposed, Raft may still commit the command.
+        """
+        pipeline = self._pipeline
+        self.logged.close()
+        if pipeline.transaction is self:
+            self.aborted, pipeline.transaction = True, None
+            if self._writer.statements.like.is_replaced:
+                pipeline.unwind()
+            elif self._has_savepoint and pipeline.is_open:
+                with self._writer.guard:
+                    self._writer.statements.execute_internal("ROLLBACK TO raftsql")
+                    self._release_savepoint()
+            elif self.logged or not pipeline.executed:
+                pipeline.unwind()
+        elif self._command in pipeline.executed:
+            pipeline.discard(pipeline.executed.index(self._command))

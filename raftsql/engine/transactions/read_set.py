@@ -1,0 +1,263 @@
+"""Records the reads of a transaction, and checks whether their results have changed.
+
+A transaction reads from a snapshot until its first write. Other clients may have written since the
+snapshot was taken. The transaction is still serializable if none of its results has changed.
+
+For each query, the read set stores the SQL, the parameters and a digest of the result. When the
+transaction takes the write lock, the writer connection runs the queries again and compares the
+digests. A query is skipped if none of its tables has been written to (see `tables_written`).
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping
+from hashlib import blake2b
+from itertools import islice
+from typing import Any, Final
+
+import apsw
+import msgspec
+
+from raftsql.engine.queries.reader import MAX_PAGE_ROWS, Page, ServerCursor
+from raftsql.engine.statements.compiler import CompiledStatement
+from raftsql.engine.statements.headers import COMMAND, HEADER_BYTES, header_of
+from raftsql.engine.statements.runner import COMMAND_ERRORS, Statements
+from raftsql.raft.messages import Entry
+from raftsql.sql.access import READS, WRITES
+from raftsql.sql.classify import leading_word
+from raftsql.sql.commands import (
+    SETTINGS_MASK,
+    Column,
+    CommandKind,
+    Failed,
+    Parameters,
+    changes_data,
+    encode,
+    texts_of,
+)
+from raftsql.sql.references import tables_read
+
+MAX_RECORDED_READS: Final = 4_096
+"""Maximum number of reads per transaction whose results are recorded. Any further read counts as
+changed if another client has written to one of its tables."""
+
+MAX_RECORDED_BYTES: Final = 4 << 20
+"""Maximum total size of the SQL and parameters of the recorded reads."""
+
+MAX_COMPARED_ROWS: Final = 100_000
+
+MAX_COMPARED_BYTES: Final = 16 << 20
+"""Maximum total size in bytes of the rows that are read again to validate a read set.
+`MAX_COMPARED_ROWS` limits the number of rows."""
+
+
+class RecordedRead:
+    """One query, with the digest of its result or its error."""
+
+    def __init__(self, sql: str, parameters: Parameters, page: Page | Failed | None) -> None:
+        """Record a query. `page` is its first page, or None to record only the SQL."""
+        self.sql = sql
+        self.parameters = parameters
+        self.is_comparable = page is not None
+        """Whether the digest can be used to compare results. If not, any write to one of the
+        query's tables is a conflict."""
+        self.failed = page if isinstance(page, Failed) else None
+        self.length = self.size = 0
+        """The number of rows fetched so far, and their size in bytes."""
+        self.cursor: ServerCursor | None = None
+        """The cursor for the remaining rows, if there are any."""
+        self._hash = blake2b(digest_size=16)
+        if isinstance(page, Page):
+            self._hash.update(encode(page.columns))
+            self.add_page(page)
+
+    def add_page(self, page: Page | Failed) -> None:
+        """Add the next page of the result."""
+        if isinstance(page, Failed):
+            self.is_comparable = False  # An error after the first page is not reproduced.
+            return
+        self._hash.update(_rows_in(page.rows))
+        self.length += page.length
+        self.size += len(page.rows)
+        self.cursor = page.more
+
+    def matches(self, columns: list[Column] | None, rows: Iterator[Any]) -> bool:
+        """Return whether a new result, `columns` and `rows`, matches what the client has
+        fetched."""
+        digest = blake2b(encode(columns), digest_size=16)
+        for _ in range(self.length):
+            row = next(rows, None)
+            if row is None:
+                return False
+            digest.update(encode(row))
+        has_same_end = (next(rows, None) is None) is (self.cursor is None)
+        return has_same_end and digest.digest() == self._hash.digest()
+
+
+def _rows_in(packed: bytes) -> memoryview:
+    """Strip the msgpack array header from a page of packed rows."""
+    marker = packed[0]
+    return memoryview(packed)[5 if marker == 0xDD else 3 if marker == 0xDC else 1 :]
+
+
+class ReadSet:
+    """All reads from a transaction's read snapshot."""
+
+    def __init__(self, open_cursors: set[ServerCursor]) -> None:
+        """Create an empty read set. `open_cursors` is the snapshot's set of open cursors."""
+        self.open_cursors = open_cursors
+        self._comparable: list[RecordedRead] = []
+        self._overflow: dict[str, RecordedRead] = {}
+        """Reads beyond the limits, keyed by SQL. Only their tables are checked."""
+        self.is_full = False
+        """Whether the transaction ran too much SQL to record. If so, validation always reports a
+        conflict."""
+        self._size = self._overflow_size = 0
+
+    def __iter__(self) -> Iterator[RecordedRead]:
+        yield from self._comparable
+        yield from self._overflow.values()
+
+    def __len__(self) -> int:
+        return len(self._comparable) + len(self._overflow)
+
+    def add(self, sql: str, parameters: Parameters, page: Page | Failed) -> RecordedRead | None:
+        """Record a query and the first page of its result.
+
+        Return the `RecordedRead`, to which the caller must add any further pages. Return None if
+        the result is not recorded.
+        """
+        if isinstance(page, Failed) and page.code in _BINDING_CODES:
+            return None
+        self._size += size_of(sql, parameters)
+        if len(self._comparable) < MAX_RECORDED_READS and self._size <= MAX_RECORDED_BYTES:
+            read = RecordedRead(sql, parameters, page)
+            self._comparable.append(read)
+            return read
+        if sql not in self._overflow and not self.is_full:
+            self._overflow[sql] = RecordedRead(sql, None, None)
+            self._overflow_size += len(sql)
+            self.is_full = self._overflow_size > MAX_RECORDED_BYTES
+        return None
+
+
+_BINDING_CODES: Final = frozenset({apsw.SQLITE_RANGE, apsw.SQLITE_MISUSE})
+
+
+def size_of(sql: str, parameters: Parameters) -> int:
+    """Return the length of a statement's SQL and parameters. Numbers count as 0."""
+    values = parameters.values() if isinstance(parameters, dict) else parameters or ()
+    return len(sql) + sum(len(value) for value in values if isinstance(value, str | bytes))
+
+
+# Tables written since the snapshot.
+
+
+def tables_written(
+    entries: Iterable[Entry], cache: Mapping[str, CompiledStatement], settings: int
+) -> frozenset[str] | None:
+    """Return the tables that these entries may have changed, directly or indirectly.
+
+    Return None if the tables are unknown, or if the schema may have changed.
+
+    `cache` must belong to the current schema and `settings`. It describes what a statement would do
+    now, which is also what the statement did only if the schema hasn't changed since. A result is
+    therefore returned only if every statement is a cached INSERT, UPDATE or DELETE. Any other
+    statement may have changed the schema, even if it does nothing now, like DROP TRIGGER IF EXISTS.
+    """
+    texts: set[str] = set()
+    for entry in entries:
+        payload = entry.payload
+        if entry.kind != COMMAND or not changes_data(payload):
+            continue
+        kind, body = payload[1], memoryview(payload)[HEADER_BYTES:]
+        if kind in (CommandKind.RESTORE, CommandKind.CHUNKED_WRITE):
+            return None
+        if (header_of(payload).settings ^ settings) & SETTINGS_MASK:
+            return None
+        try:
+            texts.update(text for text, _ in texts_of(kind, body))
+        except msgspec.MsgspecError:
+            return None
+    tables: set[str] = set()
+    for sql in texts:
+        cached = cache.get(sql)
+        if cached is None and leading_word(sql) in _SAVEPOINTS:
+            continue
+        if cached is None or not cached.effects.changes_rows or cached.effects.writes_virtual:
+            return None
+        tables.update(table for operation, table in cached.uses if operation == WRITES)
+    return frozenset(tables)
+
+
+_SAVEPOINTS: Final = frozenset({"SAVEPOINT", "RELEASE", "ROLLBACK"})
+
+
+# Validating a read set.
+
+
+def find_changed_read(
+    statements: Statements, read_set: ReadSet, written: frozenset[str] | None
+) -> RecordedRead | None:
+    """Return a read whose result may have changed, or None if all results are unchanged.
+
+    `written` lists the tables modified since the snapshot, or is None if they are unknown. Reads
+    are checked in order. If the read set is full, its last read is returned without any checks.
+    """
+    if read_set.is_full:
+        *_, last = read_set
+        return last
+    rows = size = 0
+    for read in read_set:
+        if leading_word(read.sql) == "EXPLAIN":
+            continue  # A query plan contains no table data.
+        try:
+            statements.like.prepare(read.sql, statements.schema)
+            cached = statements.compiler.describe(read.sql)
+            if read.is_comparable and not cached.is_examined:
+                statements.compiler.examine(read.sql, read.parameters, cached)
+            if not _may_read(cached, read.sql, written, statements):
+                continue
+            rows, size = rows + read.length, size + read.size
+            if (
+                not read.is_comparable
+                or read.cursor in read_set.open_cursors
+                or cached.calls_counters  # The counters here are not the client's.
+                or rows > MAX_COMPARED_ROWS
+                or size > MAX_COMPARED_BYTES
+            ):
+                return read
+            cursor = statements.query(read.sql, read.parameters, cached)
+            try:
+                if read.failed is not None:
+                    deque(islice(cursor, MAX_PAGE_ROWS), maxlen=0)  # It failed in its first page.
+                    return read
+                if not read.matches(cached.columns, cursor):
+                    return read
+            finally:
+                cursor.close(force=True)
+        except COMMAND_ERRORS as error:
+            if not _is_same_failure(read, statements.failure(error, read.sql)):
+                return read
+    return None
+
+
+def _is_same_failure(read: RecordedRead, current: Failed) -> bool:
+    before = read.failed
+    return before is not None and (before.code, before.message) == (current.code, current.message)
+
+
+def _may_read(
+    cached: CompiledStatement, sql: str, written: frozenset[str] | None, statements: Statements
+) -> bool:
+    """Return whether a query may read any of the `written` tables."""
+    if cached.reads_local_state and not tables_read(sql):
+        return False  # The query describes the node or the connection.
+    if leading_word(sql) == "PRAGMA":
+        return True  # For example, foreign_key_check doesn't report the parent tables.
+    reads = {table for operation, table in cached.uses if operation == READS}
+    if written is None:
+        return bool(reads)
+    schema = statements.schema
+    return any(table in written or schema.may_expose_other_tables(table) for table in reads)

@@ -1,0 +1,156 @@
+"""Runs logged statements, and compares their effects with the leader's.
+
+The leader has already checked and executed every statement in the log, and has logged the client's
+result. A replay therefore makes no decisions. It runs no validator, permission check or cost
+analysis, has no limits, and never undoes anything. It restores a request's settings, clock, seed
+and counters, and runs the SQL. `Effects` tell it what else the leader did around each statement.
+
+A replay compares only whether a request succeeded and which rows it changed (`changed_rows.py`).
+Error messages, column names and returned rows can depend on a connection's state, even if the data
+is equal.
+
+A replay doesn't use `Compiler` or fill its cache. A client's statement is therefore authorized even
+if a replay has already prepared the same SQL.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Iterable, Sequence
+from typing import Any, Final
+
+from raftsql.engine.errors import Diverged, stop_if_local
+from raftsql.engine.statements.headers import Header, decode_large, decode_pair
+from raftsql.engine.statements.interrupt import no_limit
+from raftsql.engine.statements.runner import COMMAND_ERRORS, Statements
+from raftsql.engine.writes.writer import Writer
+from raftsql.sql.commands import (
+    Effects,
+    LoggedStatement,
+    Work,
+    WriteBody,
+    decode_many,
+    decode_script,
+    texts_in,
+)
+
+log = logging.getLogger("raftsql.engine")
+
+SHOWN_CHARACTERS: Final = 200
+"""Maximum length of the SQL in a log message."""
+
+
+def replay(
+    writer: Writer,
+    index: int,
+    header: Header,
+    body: WriteBody,
+    *,
+    staged: Iterable[LoggedStatement] | None = None,
+    compare_rows: bool = True,
+) -> bytes:
+    """Replay a WRITE command in the open SQLite transaction, and return its packed result.
+
+    Args:
+        staged: The statements of a chunked write, which are not in `body`.
+        compare_rows: If false, only the success or failure of each request is compared.
+
+    Raises:
+        Diverged: The command has a different outcome than on the leader.
+    """
+    sessions, session, sequence = writer.sessions, header.session, header.sequence
+    logged = body.statements if staged is None else staged
+    writer.advance_clock(header.clock_ms)
+    if session and (known := sessions.lookup(session, sequence, header.acknowledged)):
+        if logged:
+            raise Diverged(
+                f"the leader executed the write in entry {index}, but on this node the client's"
+                " session rejects the write or already has a result for it"
+            )
+        return known
+    if logged:
+        writer.start_write(header.settings, index=index)
+        replay_statements(writer, logged, compare_rows=compare_rows)
+        if writer.statements.deferred_key_error() is not None:
+            raise Diverged(
+                f"the write in entry {index} succeeded on the leader, but violates a deferred"
+                " foreign key on this node"
+            )
+        if writer.statements.flush_error() is not None:
+            raise Diverged(f"a virtual table cannot store the rows of entry {index}")
+    if session:
+        sessions.record(index, session, sequence, header.acknowledged, body.result)
+    return body.result
+
+
+def replay_statements(
+    writer: Writer, logged: Iterable[LoggedStatement], *, compare_rows: bool = True
+) -> None:
+    """Replay requests, and raise Diverged if one has a different effect than on the leader."""
+    statements = writer.statements
+    for request in logged:
+        if request.settings is not None:
+            writer.use_settings(request.settings)
+            continue
+        writer.pinned.set(request.clock_ms, request.seed)
+        if request.counters is not None:
+            statements.counters.load(request.counters)
+        statements.rows.reset()
+        writer.authorizer.run(is_query=False)
+        writer.authorizer.replaying = True
+        writer.interrupter.start(no_limit)
+        problem = None
+        try:
+            _run_request(writer, request)
+        except COMMAND_ERRORS as error:
+            stop_if_local(error)
+            problem = statements.failure(error, "").message
+        finally:
+            writer.authorizer.replaying = False
+        writer.interrupter.finish()
+        if problem is not None and not (request.failed and writer.connection.in_transaction):
+            raise _diverged(request, "fails on this node, unlike on the leader", problem)
+        if problem is None and request.failed:
+            raise _diverged(request, "succeeds on this node, but failed on the leader")
+        if compare_rows and statements.rows.digest != request.digest:
+            raise _diverged(request, "changes different rows on this node than on the leader")
+
+
+def _run_request(writer: Writer, request: LoggedStatement) -> None:
+    statements = writer.statements
+    if request.work is Work.EXECUTE:
+        sql, parameters = decode_large(decode_pair, request.body)
+        _run(statements, sql, [parameters or ()], request.effects[0])
+    elif request.work is Work.MANY:
+        many = decode_large(decode_many, request.body)
+        _run(statements, many.sql, many.rows, request.effects[0])
+    else:
+        script = decode_large(decode_script, request.body)
+        for statement, effects in zip(script, request.effects, strict=True):
+            if not effects.is_query:
+                _run(statements, statement.sql, [statement.parameters or ()], effects)
+            writer.pinned.next_seed()
+
+
+def _run(statements: Statements, sql: str, rows: Sequence[Any], effects: Effects) -> None:
+    """Run a statement for each row of parameters."""
+    statements.like.prepare(sql, statements.schema)
+    can_cache = not effects.is_large
+    for group in [rows] if effects.is_repeatable else [[row] for row in rows]:
+        if not effects.continues_buffer:
+            statements.state.flush()
+        statements.start_statement(effects)
+        if effects.changes_schema:
+            with statements.foreign_keys.settings_for(sql):
+                deque(statements.cursor.executemany(sql, group, can_cache=False), maxlen=0)
+        else:
+            deque(statements.cursor.executemany(sql, group, can_cache=can_cache), maxlen=0)
+        statements.finish_statement(effects)
+
+
+def _diverged(request: LoggedStatement, difference: str, detail: str = "") -> Diverged:
+    """Return the error for a difference. Any client may see it, so the SQL is only logged."""
+    sql = "; ".join(text for text, _ in texts_in(request.work, request.body))[:SHOWN_CHARACTERS]
+    log.error("a statement %s: %s%s", difference, sql, detail and f" ({detail})")
+    return Diverged(f"a statement {difference}")

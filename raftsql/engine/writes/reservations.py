@@ -1,0 +1,343 @@
+"""Reserves rowids on the leader, so that concurrent transactions can insert into one table.
+
+The rows of an open concurrent transaction are usually not in the database, so SQLite would give
+their rowids to the next INSERT. The leader therefore keeps the highest reserved rowid of each
+table, and passes higher rowids explicitly to later INSERTs (`raftsql.sql.inserts`). The log
+contains the rewritten statements, so followers need no reservations.
+
+If any trigger inserts into a table, the table gets no reservations. A trigger therefore never takes
+a reserved rowid. An INSERT that cannot be rewritten, such as INSERT ... SELECT, may take a reserved
+rowid. The transaction that made the reservation then fails with a conflict. With AUTOINCREMENT, it
+must fail even if the other row has been deleted again, so such an INSERT marks the table's
+reservations as *contested*.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import dataclass, field
+from itertools import pairwise
+from typing import Final, NamedTuple
+
+from raftsql.engine.sqlite.schema import HAS_ROWID_SQL
+from raftsql.engine.statements.changed_rows import MAX_ROWID
+from raftsql.engine.statements.compiler import CompiledStatement
+from raftsql.engine.statements.runner import COMMAND_ERRORS, Statements
+from raftsql.engine.writes.chunks import CHUNK_BYTES, needs_chunks
+from raftsql.engine.writes.writer import Writer
+from raftsql.sql.access import fold_name
+from raftsql.sql.classify import leading_word
+from raftsql.sql.commands import (
+    Batch,
+    Counters,
+    Done,
+    Many,
+    Statement,
+    Work,
+    decode_many,
+    decode_script,
+    decode_statement,
+    encode,
+)
+from raftsql.sql.inserts import (
+    ROWID_NAMES,
+    InsertTemplate,
+    RowidSource,
+    RowidTable,
+    insert_template,
+)
+from raftsql_common.tokens import ascii_upper, iter_tokens, quoted
+
+MAX_REWRITTEN_CHARACTERS: Final = 48 << 10
+"""Maximum length of an INSERT that gets explicit rowids."""
+
+MAX_REWRITTEN_ROWS: Final = 100_000
+"""Maximum number of rows that get explicit rowids in one statement or `executemany`."""
+
+MAX_REWRITTEN_REQUEST_BYTES: Final = 8 << 20
+"""Maximum size of an autocommit write that gets explicit rowids, before and after the rewrite."""
+
+MAX_CACHED_CHARACTERS: Final = 4 << 20
+"""Maximum total length of the INSERTs whose templates are cached."""
+
+
+@dataclass(frozen=True)
+class Insert:
+    """An INSERT into a table with rowids."""
+
+    table: str
+    rowid: str
+    """A name of the table's rowid, in quotes."""
+    template: InsertTemplate | None
+    """The rewritten statement, or None if the statement cannot be rewritten."""
+
+
+@dataclass(eq=False)
+class Reservation:
+    """The consecutive rowids that one request inserts."""
+
+    insert: Insert
+    first: int
+    last: int
+    is_contested: bool = False
+    """Whether another client has run an INSERT that may have used one of the rowids."""
+
+
+@dataclass
+class _ReservedTable:
+    highest_rowid: int = 0
+    reservations: set[Reservation] = field(default_factory=set)
+
+
+@dataclass
+class AutocommitWrite:
+    """The request of an autocommit write.
+
+    If `RowidReservations.run` rewrites the SQL, the rewritten request replaces `body`.
+    """
+
+    work: Work
+    body: bytes
+
+
+class Rewritten(NamedTuple):
+    """The statement to execute, and its reserved rowids, if any."""
+
+    statement: Statement | Batch
+    reservation: Reservation | None = None
+    explicit_table: str | None = None
+    """The table into which the statement inserts rowids of the client's choice, if any."""
+
+
+class RowidReservations:
+    """The rowids that open concurrent transactions have used."""
+
+    def __init__(self, writer: Writer) -> None:
+        self._writer = writer
+        self._tables: dict[str, _ReservedTable] = {}
+        self._inserts: dict[str, Insert | None] = {}
+        """A cache of analyzed INSERT statements, keyed by their original SQL."""
+        self._cached_characters = 0
+        self._schema = writer.statements.schema
+        """The schema against which the cached INSERT statements were analyzed."""
+
+    def reserve(self, statement: Statement | Batch) -> Rewritten | None:
+        """Reserve rowids for a statement of a concurrent transaction.
+
+        Return None if the statement may generate rowids but cannot be rewritten.
+        """
+        insert = self._analyze(statement.sql)
+        # The analysis may be cached for another user. A denied INSERT must not use up rowids.
+        if insert is None or not self._writer.statements.compiler.may_write(insert.table):
+            return Rewritten(statement)
+        if insert.template is None:
+            return None
+        rewritten = self._rewrite(statement, insert, self._highest_used(insert))
+        if rewritten is not None and rewritten.reservation is not None:
+            table = self._tables.setdefault(insert.table, _ReservedTable())
+            table.highest_rowid = rewritten.reservation.last
+            table.reservations.add(rewritten.reservation)
+        return rewritten
+
+    def release(self, reservation: Reservation) -> None:
+        """End a reservation, because its transaction has committed or rolled back."""
+        table = self._tables[reservation.insert.table]
+        table.reservations.remove(reservation)
+        if not table.reservations:
+            del self._tables[reservation.insert.table]
+
+    def is_free(self, reservation: Reservation) -> bool:
+        """Return whether all rowids in `reservation` are still unused in the table."""
+        insert = reservation.insert
+        if reservation.is_contested and max(self._counters(insert), default=0) >= reservation.first:
+            return False
+        sql = f"SELECT 1 FROM {quoted(insert.table)} WHERE {insert.rowid} BETWEEN ? AND ? LIMIT 1"
+        bounds = [reservation.first, reservation.last]
+        return not self._writer.statements.execute_internal(sql, bounds)
+
+    def avoid(self, statement: Statement | Batch) -> Statement | Batch:
+        """Rewrite a statement of an ordinary write, so that its rows skip the reserved rowids.
+
+        Return `statement` itself if a rewrite is unnecessary or impossible.
+        """
+        insert = self._analyze(statement.sql) if self._tables else None
+        if insert is None or insert.table not in self._tables:
+            return statement
+        highest_used = self._highest_used(insert)
+        rewritten = self._rewrite(statement, insert, highest_used)
+        if rewritten is None or rewritten.reservation is None:
+            self.contest([insert.table])
+            return statement
+        is_needed = highest_used < self._tables[insert.table].highest_rowid
+        return rewritten.statement if is_needed else statement
+
+    def contest(self, tables: Iterable[str], own: Collection[Reservation] = ()) -> None:
+        """Record an INSERT into `tables` that doesn't skip the reserved rowids.
+
+        `own` holds the reservations of the transaction that runs the INSERT.
+        """
+        for name in self._tables.keys() & tables:
+            for reservation in self._tables[name].reservations.difference(own):
+                reservation.is_contested = True
+
+    def _contest_target(self, sql: str) -> None:
+        if insert := self._analyze(sql):
+            self.contest([insert.table])
+
+    def run(self, write: AutocommitWrite, counters: Counters) -> Done:
+        """Run an autocommit write with `avoid` applied to its statements, and update its body.
+
+        Raises:
+            msgspec.MsgspecError: The body is malformed.
+            COMMAND_ERRORS: The write failed.
+        """
+        statements, body = self._writer.statements, write.body
+        if self._tables and len(body) > MAX_REWRITTEN_REQUEST_BYTES:
+            # Decoding the request twice would be slow, so assume that it inserts into every table.
+            self.contest(self._tables)
+        elif self._tables:
+            # The rewrite must not make a request too large for one log entry. The request may be
+            # in a batch with other writes, and a write that needs chunks must be alone.
+            max_bytes = MAX_REWRITTEN_REQUEST_BYTES if needs_chunks(body) else CHUNK_BYTES
+            if write.work is Work.SCRIPT:
+                script = decode_script(body)
+                done = statements.script(self._avoid_in(script, max_bytes - len(body)), counters)
+                write.body = encode(script)
+                return done
+            is_batch = write.work is Work.MANY
+            original = Batch(decode_many(body), body) if is_batch else decode_statement(body)
+            statement = self.avoid(original)
+            if statement is not original and len(packed := packed_form(statement)) <= max_bytes:
+                write.body = packed
+            elif statement is not original:
+                self._contest_target(original.sql)
+        return statements.run(write.work, write.body, counters)
+
+    def _avoid_in(self, script: list[Statement], spare_bytes: int) -> Iterator[Statement]:
+        """Rewrite a script in place. Each statement is rewritten just before it runs, because the
+        earlier ones may have changed the schema or used rowids."""
+        for index, original in enumerate(script):
+            statement = self.avoid(original)
+            if statement is not original and isinstance(statement, Statement):
+                spare_bytes -= len(encode(statement)) - len(encode(original))
+                if spare_bytes >= 0:
+                    script[index] = statement
+                else:
+                    self._contest_target(original.sql)
+            yield script[index]
+
+    def can_reserve(self, statement: Statement | Batch) -> bool:
+        """Return whether `reserve` is known to succeed for an INSERT. This runs no SQL."""
+        inserts = self._inserts  # The writer thread may replace the attribute.
+        if self._writer.statements.schema is not self._schema or statement.sql not in inserts:
+            return False
+        insert = inserts[statement.sql]
+        if insert is None:
+            return True
+        return (
+            insert.template is not None
+            and isinstance(statement, Statement)
+            and insert.template.source(statement.parameters) is not RowidSource.UNKNOWN
+        )
+
+    def rewritten_sql(self, sql: str) -> str | None:
+        """Return the cached rewrite of the INSERT `sql`, or None if there is none."""
+        is_current = self._writer.statements.schema is self._schema
+        insert = self._inserts.get(sql) if is_current else None
+        return None if insert is None or insert.template is None else insert.template.sql
+
+    def _rewrite(
+        self, statement: Statement | Batch, insert: Insert, highest_used: int
+    ) -> Rewritten | None:
+        template = insert.template
+        if template is None:
+            return None
+        rows = statement.many.rows if isinstance(statement, Batch) else [statement.parameters]
+        count = len(rows) * template.row_count
+        if count > MAX_REWRITTEN_ROWS:
+            return None
+        sources = {template.source(row) for row in rows}
+        if sources <= {RowidSource.EXPLICIT}:
+            return Rewritten(statement, explicit_table=insert.table)
+        reserved = self._tables.get(insert.table, _ReservedTable())
+        first = max(highest_used, reserved.highest_rowid) + 1
+        if sources != {RowidSource.GENERATED} or first + count > MAX_ROWID:
+            return None
+        bound = [template.bind(row, first + n * template.row_count) for n, row in enumerate(rows)]
+        reservation = Reservation(insert, first, first + count - 1)
+        if isinstance(statement, Batch):
+            many = Many(template.sql, bound)
+            return Rewritten(Batch(many, encode(many)), reservation)
+        return Rewritten(Statement(template.sql, bound[0]), reservation)
+
+    def _highest_used(self, insert: Insert) -> int:
+        """Return the target table's highest rowid, or its AUTOINCREMENT counter if that is
+        higher."""
+        sql = f"SELECT max({insert.rowid}) FROM {quoted(insert.table)}"
+        ((highest,),) = self._writer.statements.execute_internal(sql)
+        return max(self._counters(insert) + ([] if highest is None else [highest]), default=0)
+
+    def _counters(self, insert: Insert) -> list[int]:
+        """Return the target table's AUTOINCREMENT counters. Normally there is at most one."""
+        statements = self._writer.statements
+        if "sqlite_sequence" not in statements.schema.kinds:
+            return []
+        sql = "SELECT CAST(seq AS INTEGER) FROM sqlite_sequence WHERE name = ? COLLATE NOCASE"
+        rows = statements.execute_internal(sql, [insert.table])
+        return [value for (value,) in rows if value is not None]
+
+    def _analyze(self, sql: str) -> Insert | None:
+        """Describe an INSERT into a table with rowids. Return None for any other statement."""
+        statements = self._writer.statements
+        if statements.schema is not self._schema or self._cached_characters > MAX_CACHED_CHARACTERS:
+            self._inserts, self._cached_characters, self._schema = {}, 0, statements.schema
+        if sql not in self._inserts:
+            if leading_word(sql) not in ("INSERT", "REPLACE", "WITH"):
+                return None
+            try:
+                compiled = statements.compiler.describe(sql)
+            except COMMAND_ERRORS:
+                return None  # Executing the original statement reports the error.
+            self._inserts[sql] = _analyze_insert(statements, sql, compiled)
+            self._cached_characters += len(sql)
+        return self._inserts[sql]
+
+
+def packed_form(statement: Statement | Batch) -> bytes:
+    """Return the body of the request that runs a statement."""
+    return statement.body if isinstance(statement, Batch) else encode(statement)
+
+
+def _analyze_insert(statements: Statements, sql: str, compiled: CompiledStatement) -> Insert | None:
+    name = compiled.target
+    if name is None or statements.execute_internal(HAS_ROWID_SQL, [name]) != [(1,)]:
+        return None
+    table = _rowid_table(statements, name)
+    is_supported = (
+        len(sql) <= MAX_REWRITTEN_CHARACTERS
+        and not name.startswith("sqlite_")
+        and not any(_inserts_into(trigger, name) for trigger in statements.schema.triggers.values())
+    )
+    template = insert_template(sql, table) if is_supported else None
+    return Insert(name, quoted(table.rowid_names[0]) if table.rowid_names else "NULL", template)
+
+
+def _rowid_table(statements: Statements, name: str) -> RowidTable:
+    query = statements.execute_internal
+    columns = query("SELECT name, hidden, pk FROM pragma_table_xinfo(?)", [name])
+    # A primary key without an index of its own is the rowid.
+    has_key_index = query("SELECT 1 FROM pragma_index_list(?) WHERE origin = 'pk'", [name])
+    aliases = [] if has_key_index else [column for column, _, is_key in columns if is_key]
+    taken = {ascii_upper(column) for column, _, _ in columns}
+    return RowidTable(
+        columns=[column for column, hidden, _ in columns if not hidden],
+        rowid_names=aliases + [each for each in ROWID_NAMES if each not in taken],
+    )
+
+
+def _inserts_into(trigger_sql: str, table: str) -> bool:
+    """Return whether the SQL of a trigger contains an INSERT into `table`."""
+    return any(
+        first.key == "INTO" and fold_name(second.key) == table
+        for first, second in pairwise(iter_tokens(trigger_sql))
+    )

@@ -1,0 +1,510 @@
+"""Client sessions, which make writes idempotent (Raft thesis, section 6.3).
+
+Each write carries a session ID and a sequence number. The session stores the result, so a retry
+gets the original result instead of being applied again. Each write also carries `acknowledged`, the
+sequence number up to which the client has received all results. Those results are discarded, and a
+write at or below that number is rejected. All of this state is derived from the log.
+
+The results of one batch are stored in a single row, so a batch costs one insert and one delete. A
+session's `acknowledged` value and last activity are recovered from its newest record.
+
+All users share the limits on sessions and on result memory. A user's quota equals the amount that
+remains free, so a single user can use at most half of each limit.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+from operator import itemgetter
+from typing import Any, Final
+
+import apsw
+import msgspec
+
+from raftsql.engine.sqlite import system_tables
+from raftsql.sql.commands import ErrorCode, Failed, OpenSession, SessionOpened, encode
+
+MAX_SESSIONS: Final = 10_000
+"""Maximum number of open sessions. The limit also bounds storage, because each session can prevent
+the deletion of a row of stored results."""
+
+MAX_RETAINED_BYTES: Final = 64 << 20
+"""Maximum total size of the results stored for retries. Every node holds them in memory."""
+
+QUOTA_THRESHOLD_BYTES: Final = MAX_RETAINED_BYTES // 2
+"""The total size of stored results at which per-user quota checks start. Below this size, no user
+can have reached its quota."""
+
+MAX_SESSION_BYTES: Final = 4 << 20
+"""Maximum size of one session's stored results. Beyond this limit, a write is still applied exactly
+once, but a retry gets `DISCARDED_RESULT`."""
+
+RECORD_BYTES: Final = 256
+"""The memory overhead of one stored result, in bytes."""
+
+MAX_KEEP_MS: Final = 24 * 3_600_000
+"""Maximum idle timeout that a client may request for its session."""
+
+MAX_UNACKNOWLEDGED: Final = 4_096
+"""Maximum number of unacknowledged writes per session. The driver has fewer in flight."""
+
+MAX_STORED_RESULT_BYTES: Final = 64 * 1024
+"""Maximum size of a stored result. A retry of a write with a larger result gets
+`DISCARDED_RESULT`."""
+
+MAX_UNSAVED_BYTES: Final = 16 << 20
+"""Maximum total size of the results of one batch. All results of a batch are stored in a single
+SQLite value."""
+
+MIN_GARBAGE_BYTES: Final = 4 << 20
+"""Minimum size in bytes of the obsolete stored results that triggers a compaction. A result becomes
+obsolete when its client acknowledges it."""
+
+ALL_ACKNOWLEDGED: Final = 1 << 64
+"""A value above every sequence number."""
+
+Record = tuple[int, int, int, int, int, bytes]
+"""A stored result: (log index, session, sequence, acknowledged, time in ms, packed result)."""
+
+_SESSION: Final = itemgetter(1)
+
+_SEQUENCE: Final = itemgetter(2)
+
+UNKNOWN: Final = encode(
+    Failed(ErrorCode.SESSION_UNKNOWN, 0, "unknown or expired session; the write was not applied")
+)
+
+ALREADY_ACKNOWLEDGED: Final = encode(
+    Failed(
+        ErrorCode.SEQUENCE_ACKNOWLEDGED,
+        0,
+        "the client has already acknowledged this write, so its result is no longer stored",
+    )
+)
+
+DISCARDED_RESULT: Final = encode(
+    Failed(
+        ErrorCode.RESULT_DISCARDED,
+        0,
+        "the write was applied, but its result was too large to store",
+    )
+)
+
+TOO_MANY_UNACKNOWLEDGED: Final = encode(
+    Failed(
+        ErrorCode.TOO_MANY_SESSIONS,
+        0,
+        "this session or its user has too many unacknowledged writes",
+    )
+)
+
+_PERMISSION_DENIED: Final = encode(Failed(ErrorCode.PERMISSION_DENIED, 0, ""))[:3]
+"""The prefix of every packed PERMISSION_DENIED result."""
+
+TOO_MANY_SESSIONS: Final = encode(
+    Failed(
+        ErrorCode.TOO_MANY_SESSIONS,
+        0,
+        "too many sessions for this user; close some client processes",
+    )
+)
+
+_decode_records = msgspec.msgpack.Decoder(list[Record]).decode
+
+_USER_PREFIX: Final = b"\x00user"
+
+
+def user_nonce(nonce: bytes, user: int) -> bytes:
+    """Prefix `nonce` with the ID `user`, so that a client can't reopen another user's session."""
+    return _USER_PREFIX + user.to_bytes(2) + nonce if user else nonce
+
+
+def owner_of(nonce: bytes) -> int:
+    """Return the user ID in a nonce, or 0 if it has none."""
+    start = len(_USER_PREFIX)
+    return int.from_bytes(nonce[start : start + 2]) if nonce.startswith(_USER_PREFIX) else 0
+
+
+class Usage(msgspec.Struct, eq=False):
+    """One user's resource usage: open sessions, and memory for stored results."""
+
+    sessions: int = 0
+    kept_bytes: int = 0
+    unused: set[int] = set()
+    """The user's sessions that have never written. A session that has written always has at least
+    one stored result, because a write cannot acknowledge itself."""
+
+
+class Session(msgspec.Struct, eq=False):
+    """The state of one client session."""
+
+    number: int
+    nonce: bytes
+    keep_ms: int
+    active_ms: int
+    usage: Usage
+    owner: int
+    """The ID of the session's user, or 0 if the cluster had no users."""
+    acknowledged: int = 0
+    dropped_upto: int = 0
+    """The sequence number up to which results have been discarded. Updated on each save."""
+    results: dict[int, Record] = {}
+    """The stored results, keyed by sequence number. Acknowledged results remain until the next
+    save."""
+    kept_bytes: int = 0
+    """The memory used by the unacknowledged results, in bytes."""
+    pins: deque[tuple[int, int]] = msgspec.field(default_factory=deque)
+    """The database rows that hold this session's stored results and so cannot be deleted yet. Each
+    item is (highest sequence number, row key)."""
+
+
+class Sessions:
+    """All sessions of a database, in memory. `save` writes the current batch to the database."""
+
+    def __init__(self, connection: apsw.Connection) -> None:
+        self._connection = connection
+        self._cursor = connection.cursor()
+        self.clients: dict[int, Session] = {}
+        self._by_nonce: dict[bytes, Session] = {}
+        self._usage_by_user: dict[int, Usage] = {}
+        """The resource usage of each user, keyed by user ID."""
+        self.kept_bytes = 0
+        """The memory used by all unacknowledged results, in bytes."""
+        self.unsaved: list[Record] = []
+        """The records added since the last `save`."""
+        self.unsaved_bytes = 0
+        """The total size of the results in `unsaved`."""
+        self._pinned_by: dict[int, int] = {}
+        """The number of sessions that still need each row, keyed by the row's key."""
+        self._sizes: dict[int, int] = {}
+        self._stored_bytes = 0
+        self._max_stored_bytes = MIN_GARBAGE_BYTES
+        self._unused_rows: list[int] = []
+        self._newest = -1
+        self.age_ms = 0
+        """The clock for session expiry, in milliseconds. Leaders advance this clock through log
+        entries, by the time that has elapsed on their monotonic clocks. A jump of the wall clock
+        therefore doesn't expire any session."""
+        self._load()
+
+    def move(self, connection: apsw.Connection) -> None:
+        """Switch to `connection`, which must be a new connection to the same database file."""
+        assert not self.unsaved, "the old connection has unsaved records"
+        self._connection = connection
+        self._cursor = connection.cursor()
+
+    def _load(self) -> None:
+        self.age_ms = int(system_tables.get_fact(self._connection, system_tables.AGE) or 0)
+        rows: Any = self._connection.execute(system_tables.SESSIONS)
+        for number, nonce, keep_ms, active_ms in rows:
+            self._add(number, nonce, keep_ms, active_ms)
+        rows = self._connection.execute(system_tables.RESULTS)
+        for key, packed in rows:
+            records = _decode_records(packed) if packed else []
+            for record in records:
+                self._remember(record)
+            self._pin(key, records, sum(len(record[5]) for record in records))
+            self._newest = key
+        for client in self.clients.values():
+            self._drop_acknowledged(client)
+            self._recount(client)
+            if client.results:
+                client.usage.unused.discard(client.number)
+
+    def _add(self, number: int, nonce: bytes, keep_ms: int, active_ms: int) -> Session:
+        owner = owner_of(nonce)
+        usage = self._usage_by_user.setdefault(owner, Usage())
+        usage.sessions += 1
+        usage.unused.add(number)
+        client = Session(number, nonce, keep_ms, active_ms, usage, owner)
+        self.clients[number] = self._by_nonce[nonce] = client
+        return client
+
+    def _count(self, client: Session, extra: int) -> None:
+        client.kept_bytes += extra
+        client.usage.kept_bytes += extra
+        self.kept_bytes += extra
+
+    def _recount(self, client: Session) -> None:
+        self._count(client, _memory_of(client.results.values()) - client.kept_bytes)
+
+    def _remember(self, record: Record) -> None:
+        client = self.clients.get(record[1])
+        if client is not None:
+            client.results[record[2]] = record
+            client.acknowledged = max(client.acknowledged, record[3])
+            client.active_ms = max(client.active_ms, record[4])
+
+    def lookup(self, session: int, sequence: int, acknowledged: int = 0) -> bytes | None:
+        """Return the result of a write that must not be applied, or None for a new write.
+
+        The write's own `acknowledged` value is taken into account. Otherwise, a client that has
+        reached the limit on unacknowledged writes could never continue.
+        """
+        client = self.clients.get(session)
+        if client is None:
+            return UNKNOWN
+        if sequence <= client.acknowledged:
+            return ALREADY_ACKNOWLEDGED
+        record = client.results.get(sequence)
+        if record is not None:
+            return record[5]
+        return (
+            TOO_MANY_UNACKNOWLEDGED
+            if self._exceeds_limits(client, max(client.acknowledged, acknowledged))
+            else None
+        )
+
+    def has_result(self, session: int, sequence: int) -> bool:
+        """Return whether the result of a write is committed. Any thread may call this."""
+        client = self.clients.get(session)
+        record = None if client is None else client.results.get(sequence)
+        return record is not None and record[0] <= self._newest
+
+    def has_nonce(self, nonce: bytes) -> bool:
+        """Return whether an open session has this nonce. Any thread may call this."""
+        return nonce in self._by_nonce
+
+    def _exceeds_limits(self, client: Session, acknowledged: int) -> bool:
+        if len(client.results) >= MAX_UNACKNOWLEDGED and (
+            sum(sequence > acknowledged for sequence in client.results) >= MAX_UNACKNOWLEDGED
+        ):
+            return True
+        if self.kept_bytes < QUOTA_THRESHOLD_BYTES:
+            return False
+        return not self._fits_quota(
+            client, RECORD_BYTES - _acknowledged_bytes(client, acknowledged)
+        )
+
+    def _fits_quota(self, client: Session, extra: int) -> bool:
+        """Return whether the user stays within its quota after using `extra` more bytes."""
+        return client.usage.kept_bytes + extra <= MAX_RETAINED_BYTES - self.kept_bytes - extra
+
+    def record(
+        self, index: int, session: int, sequence: int, acknowledged: int, result: bytes
+    ) -> None:
+        """Store the result of a write that was just applied.
+
+        Permission errors are not stored. A retry of a denied write is checked again, and is applied
+        if the user has since been granted permission.
+        """
+        if result.startswith(_PERMISSION_DENIED):
+            return
+        client = self.clients[session]
+        if acknowledged >= sequence:
+            acknowledged = sequence - 1
+        released = 0
+        if acknowledged > client.acknowledged:
+            released = _acknowledged_bytes(client, acknowledged)
+            client.acknowledged = acknowledged
+        if len(result) > len(DISCARDED_RESULT) and not self._can_store(
+            client, len(result), released
+        ):
+            result = DISCARDED_RESULT
+        self._count(client, RECORD_BYTES + len(result) - released)
+        if not client.results:
+            client.usage.unused.discard(session)
+        record = (index, session, sequence, acknowledged, self.age_ms, result)
+        client.results[sequence] = record
+        self.unsaved.append(record)
+        self.unsaved_bytes += len(result)
+
+    def _can_store(self, client: Session, size: int, released: int) -> bool:
+        return (
+            size <= MAX_STORED_RESULT_BYTES
+            and client.kept_bytes + size - released <= MAX_SESSION_BYTES
+            and self._fits_quota(client, RECORD_BYTES + size - released)
+        )
+
+    def undo(self) -> None:
+        """Discard the records added since the last `save`, after a rollback."""
+        for record in self.unsaved:
+            client = self.clients[record[1]]
+            del client.results[record[2]]
+            client.acknowledged = client.dropped_upto
+        for session in {record[1] for record in self.unsaved}:
+            client = self.clients[session]
+            self._recount(client)
+            if not client.results:
+                client.usage.unused.add(session)
+        self.unsaved.clear()
+        self.unsaved_bytes = 0
+
+    def save(self, index: int, term: int, clock_ms: int) -> None:
+        """Store the new records and the log position in the open transaction."""
+        unsaved = self.unsaved
+        packed = encode(unsaved) if unsaved else b""
+        if self._newest not in self._pinned_by:
+            self._unused_rows.append(self._newest)
+        self._newest = index
+        for client in self._pin(index, unsaved, self.unsaved_bytes):
+            self._drop_acknowledged(client)
+        self.unsaved, self.unsaved_bytes = [], 0
+        # Delete rows first, so that the new row reuses their pages instead of allocating others.
+        if self._unused_rows:
+            for key in self._unused_rows:
+                self._cursor.execute(system_tables.DELETE_BATCH, (key,))
+            self._unused_rows.clear()
+        self._cursor.execute(system_tables.INSERT_BATCH, (index, term, clock_ms, packed))
+        if self._stored_bytes > self._max_stored_bytes:
+            self._rewrite(index, term, clock_ms)
+
+    def _pin(self, key: int, records: list[Record], results_bytes: int) -> list[Session]:
+        """Record which sessions have results in the row `key`, and return those sessions."""
+        # The clock is monotonic, so a session's last record has its latest time.
+        if len(set(map(_SESSION, records))) == 1:
+            active = {records[-1][1]: records[-1][4]}
+            highest = {records[-1][1]: max(map(_SEQUENCE, records))}
+        else:
+            active = {record[1]: record[4] for record in records}
+            highest = dict(sorted([record[1:3] for record in records]))
+        clients = []
+        for session, sequence in highest.items():
+            client = self.clients.get(session)
+            if client is not None:
+                client.pins.append((sequence, key))
+                client.active_ms = max(client.active_ms, active[session])
+                clients.append(client)
+        if clients:
+            self._pinned_by[key] = len(clients)
+            self._sizes[key] = size = len(records) * RECORD_BYTES + results_bytes
+            self._stored_bytes += size
+        return clients
+
+    def _drop_acknowledged(self, client: Session) -> None:
+        """Discard a session's acknowledged results, and release the rows that it no longer
+        needs."""
+        acknowledged, results = client.acknowledged, client.results
+        if acknowledged == client.dropped_upto:
+            return
+        if acknowledged - client.dropped_upto <= len(results):
+            forget = results.pop
+            for sequence in range(client.dropped_upto + 1, acknowledged + 1):
+                forget(sequence, None)
+        else:
+            client.results = {s: record for s, record in results.items() if s > acknowledged}
+        client.dropped_upto = acknowledged
+        self._release(client, acknowledged)
+
+    def _release(self, client: Session, acknowledged: int) -> None:
+        pins = client.pins
+        # Release rows in order, and stop at the first one that is needed. This avoids a search.
+        while pins and pins[0][0] <= acknowledged:
+            _, key = pins.popleft()
+            self._pinned_by[key] -= 1
+            if self._pinned_by[key] == 0:
+                del self._pinned_by[key]
+                self._stored_bytes -= self._sizes.pop(key)
+                if key != self._newest:
+                    self._unused_rows.append(key)
+
+    def _rewrite(self, index: int, term: int, clock_ms: int) -> None:
+        """Move all unacknowledged records into one row, so that the other rows can be deleted."""
+        kept = sorted(r for client in self.clients.values() for r in client.results.values())
+        results_bytes = sum(len(record[5]) for record in kept)
+        self._max_stored_bytes = 4 * (len(kept) * RECORD_BYTES + results_bytes) + MIN_GARBAGE_BYTES
+        if self._stored_bytes <= self._max_stored_bytes:
+            return
+        if results_bytes > MAX_UNSAVED_BYTES:
+            # The results do not fit in one row, so leave them where they are.
+            self._max_stored_bytes = 2 * self._stored_bytes
+            return
+        for key in {*self._pinned_by, index}:
+            self._cursor.execute(system_tables.DELETE_BATCH, (key,))
+        self._pinned_by.clear()
+        self._sizes.clear()
+        self._stored_bytes = 0
+        for client in self.clients.values():
+            client.pins.clear()
+        self._cursor.execute(system_tables.INSERT_BATCH, (index, term, clock_ms, encode(kept)))
+        self._pin(index, kept, results_bytes)
+
+    def open(self, request: OpenSession, index: int) -> bytes:
+        """Open a session, or return the existing session with the same nonce."""
+        client = self._by_nonce.get(request.nonce)
+        if client is None:
+            owner = owner_of(request.nonce)
+            if not self._may_open(owner):
+                self._evict(owner)
+            if not self._may_open(owner):
+                return TOO_MANY_SESSIONS
+            client = self._add(index, request.nonce, request.keep_ms, self.age_ms)
+        client.active_ms = self.age_ms
+        row = (client.number, client.nonce, client.keep_ms, client.active_ms)
+        self._connection.execute(system_tables.UPSERT_SESSION, row)
+        return encode(SessionOpened(client.number))
+
+    def _may_open(self, owner: int) -> bool:
+        """Return whether a user stays within its quota after opening another session."""
+        usage = self._usage_by_user.get(owner)
+        return usage is None or usage.sessions < MAX_SESSIONS - len(self.clients)
+
+    def _evict(self, owner: int) -> None:
+        """Close the oldest unused session of the user `owner`, or else close all expired sessions.
+
+        An unused session has never written. Closing such a session is harmless, because the client
+        can open a new session.
+        """
+        usage = self._usage_by_user.get(owner)
+        if usage is not None and usage.unused:
+            self.close(min(usage.unused))
+        else:
+            self._close_expired()
+
+    def close(self, number: int) -> None:
+        client = self.clients.pop(number, None)
+        if client is not None:
+            del self._by_nonce[client.nonce]
+            self._count(client, -client.kept_bytes)
+            client.usage.sessions -= 1
+            client.usage.unused.discard(number)
+            if not client.usage.sessions:
+                del self._usage_by_user[client.owner]
+            self._connection.execute(system_tables.DELETE_SESSION, (number,))
+            self._release(client, ALL_ACKNOWLEDGED)
+
+    def close_of(self, owner: int) -> None:
+        for client in list(self.clients.values()):
+            if client.owner == owner:
+                self.close(client.number)
+
+    def expire(self, passed_ms: int) -> None:
+        """Advance the session clock, and close the sessions that have been idle for too long."""
+        self.age_ms += max(0, passed_ms)
+        system_tables.set_fact(self._connection, system_tables.AGE, b"%d" % self.age_ms)
+        self._close_expired()
+
+    def _close_expired(self) -> None:
+        for client in list(self.clients.values()):
+            if client.active_ms + client.keep_ms < self.age_ms:
+                self.close(client.number)
+
+    def contents(self) -> list[tuple[int, bytes, int, int, int, list[Record]]]:
+        """Return all sessions in order. Nodes that have applied the same log return equal lists."""
+        return [
+            (c.number, c.nonce, c.keep_ms, c.active_ms, c.acknowledged, sorted(c.results.values()))
+            for c in sorted(self.clients.values(), key=lambda c: c.number)
+        ]
+
+
+def _memory_of(records: Iterable[Record]) -> int:
+    return sum(RECORD_BYTES + len(record[5]) for record in records)
+
+
+def _acknowledged_bytes(client: Session, acknowledged: int) -> int:
+    """Return the memory that is freed when a session acknowledges results up to `acknowledged`."""
+    results, first = client.results, client.acknowledged + 1
+    if acknowledged == first:  # Most clients send one write at a time.
+        record = results.get(first)
+        return 0 if record is None else RECORD_BYTES + len(record[5])
+    if acknowledged - first < len(results):
+        records = (results[n] for n in range(first, acknowledged + 1) if n in results)
+    else:
+        records = (record for n, record in results.items() if first <= n <= acknowledged)
+    return _memory_of(records)
+
+
+def storable(result: bytes) -> bytes:
+    """Return a packed result as it is logged and stored for a retry."""
+    return result if len(result) <= MAX_STORED_RESULT_BYTES else DISCARDED_RESULT

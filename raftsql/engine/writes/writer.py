@@ -1,0 +1,312 @@
+"""The writer connection and the replicated state that is kept in memory.
+
+Rows, the log position, the membership and the results in sessions are committed in one SQLite
+transaction. A rollback also restores the state in memory.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+import apsw
+from msgspec.structs import replace
+
+from raftsql.engine.changes import JOIN, Recorder, begin_history, watched
+from raftsql.engine.errors import DatabaseLocked, Interrupted, StateMachineStopped, fatal_error_for
+from raftsql.engine.sqlite import system_tables
+from raftsql.engine.sqlite.connection import open_writer
+from raftsql.engine.sqlite.fingerprint import build_id
+from raftsql.engine.statements.interrupt import PROGRESS_STEPS, Interrupter, no_limit
+from raftsql.engine.statements.runner import Statements
+from raftsql.engine.writes.sessions import MAX_UNSAVED_BYTES, Sessions
+from raftsql.raft.messages import Entry, Position
+from raftsql.sql.access import Change, RemoveUser, apply_change
+from raftsql.sql.commands import (
+    PRAGMA_SETTINGS,
+    STATEMENT_SETTINGS,
+    USER_SHIFT,
+    ClusterState,
+    Settings,
+    encode,
+)
+
+UNSET: Final = -1
+"""A placeholder for `Writer.settings` that means no command has set the settings yet."""
+
+DEFER: Final = int(Settings.DEFER_FOREIGN_KEYS)
+
+WAL_HEADER_BYTES: Final = 24
+"""The size of the header before each page in the WAL."""
+
+
+def setting_pragmas(changed: int, settings: int) -> list[str]:
+    """Return the PRAGMA statements that set each flag in `changed` to its value in `settings`."""
+    return [
+        f"PRAGMA {str(setting.name).lower()} = {'ON' if settings & setting else 'OFF'}"
+        for setting in STATEMENT_SETTINGS
+        if changed & setting
+    ]
+
+
+class Guard:
+    """A context manager for all work on a `Writer`. An unexpected exception closes the writer."""
+
+    __slots__ = ("_writer",)
+
+    def __init__(self, writer: Writer) -> None:
+        self._writer = writer
+
+    def __enter__(self) -> None:
+        if self._writer.is_stopped:
+            raise StateMachineStopped("the state machine has stopped")
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, _: object
+    ) -> None:
+        if error is None or isinstance(error, DatabaseLocked):
+            return
+        self._writer.close()
+        cause = error.__cause__ if isinstance(error, StateMachineStopped) else error
+        if isinstance(cause, apsw.Error):
+            raise fatal_error_for(self._writer.path, cause) from error
+
+
+class Writer:
+    """The connection that applies commands, with the replicated state that is kept in memory."""
+
+    def __init__(self, path: Path, vfs: str) -> None:
+        self.path = path
+        self.vfs = vfs
+        self.build = build_id()
+        self.guard = Guard(self)
+        self.is_stopped = False
+        """Whether the connection is closed, by `close` or after an error."""
+        self.interrupter = Interrupter()
+        self.wal_bytes = 0
+        """The size of the WAL in bytes, as of the last commit."""
+        self.wait_for_lock: Callable[[int], bool] = lambda tries: False
+        """The busy handler. SQLite calls the handler while another process has locked the database.
+        The handler receives the number of failed attempts, and returns whether to try again."""
+        self._connect()
+        self.applied, self.clock_ms = system_tables.position(self.connection)
+        self.membership = system_tables.get_fact(self.connection, system_tables.MEMBERSHIP) or b""
+        self.kept_index = system_tables.kept_index(self.connection)
+        """The index of the last KEEP_DATA entry that the database includes, or 0."""
+        self.sessions = Sessions(self.connection)
+        self._committed = (self.clock_ms, self.membership, self.access, self.watched)
+        """The in-memory replicated state as of the last commit."""
+
+    def _connect(self) -> None:
+        self.connection, self.pinned, self.authorizer = open_writer(self.path, base=self.vfs)
+        self.connection.set_busy_handler(self._on_busy)
+        system_tables.create(self.connection)
+        self.statements = Statements(
+            self.connection, self.authorizer, self.interrupter, self.pinned
+        )
+        self.pinned.report_to(self.connection, self.interrupter, PROGRESS_STEPS)
+        self.access = system_tables.access(self.connection)
+        self.statements.compiler.set_access(self.access)
+        self._control = self.connection.cursor()
+        # A restored file keeps its original page size.
+        self._wal_page_bytes = self.connection.pragma("page_size") + WAL_HEADER_BYTES
+        self.connection.set_wal_hook(self._count_wal)
+        self.settings = UNSET
+        """The current settings, including the user ID."""
+        self.watched = watched(self.connection)
+        self.recorder: Recorder | None = None
+        """The change recorder, or None if no client is watching."""
+        if self.watched.until_ms:
+            self.recorder = Recorder(self.statements, self.pinned)
+        self.cluster = system_tables.cluster_state(self.connection)
+
+    def _on_busy(self, tries: int) -> bool:
+        if self.interrupter.is_shutting_down:
+            raise Interrupted
+        return self.wait_for_lock(tries)
+
+    def _count_wal(self, _connection: apsw.Connection, _name: str, pages: int) -> int:
+        self.wal_bytes = pages * self._wal_page_bytes
+        return apsw.SQLITE_OK
+
+    def reconnect(self) -> None:
+        """Close and reopen the writer connection, which rolls back an open transaction.
+
+        The new connection is opened before the old connection is closed. If the database had no
+        connection in between, the next reader would have to recover the WAL, and could find the
+        database locked.
+        """
+        old = self.connection
+        self._connect()
+        old.close()
+        self.sessions.move(self.connection)
+
+    def close(self) -> None:
+        """Close the connection, which rolls back the open transaction."""
+        self.is_stopped = self.authorizer.internal = True
+        self.interrupter.start(no_limit)  # An error may have skipped `finish`.
+        self.connection.close(force=True)
+
+    def begin(self) -> None:
+        """Begin SQLite's transaction."""
+        self.authorizer.internal = True
+        self.statements.had_unexpected_error = False
+        self._control.execute("BEGIN IMMEDIATE")
+        if self.recorder is not None:
+            self._control.execute(JOIN)
+        if self.settings != UNSET and self.settings & DEFER:
+            self._control.execute("PRAGMA defer_foreign_keys = ON")  # Every COMMIT resets it.
+
+    def start_write(
+        self, settings: int, *, allows_savepoints: bool = False, index: int = 0
+    ) -> None:
+        """Prepare the open transaction for one client's statements, and enable the authorizer.
+
+        `index` is the log index of the command, or 0 if it has none yet.
+        """
+        if settings != self.settings:
+            self.use_settings(settings)
+        self.pinned.index = index
+        self.authorizer.internal, self.authorizer.savepoints = False, allows_savepoints
+
+    def use_settings(self, settings: int) -> None:
+        """Switch to the settings and the user of a command.
+
+        Unlike PRAGMA foreign_keys, this method can turn foreign keys on or off inside a
+        transaction. Switching is safe because no command leaves an unresolved violation, and
+        foreign keys can't be switched within a client's transaction.
+        """
+        statements, config = self.statements, self.connection.config
+        changed = PRAGMA_SETTINGS if self.settings == UNSET else settings ^ self.settings
+        if changed & PRAGMA_SETTINGS:
+            enabled = Settings(settings & PRAGMA_SETTINGS)
+            config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, int(Settings.FOREIGN_KEYS in enabled))
+            # Skip unchanged settings: turning deferral off forgets the pending violations.
+            for pragma in setting_pragmas(changed, settings):
+                statements.execute_internal(pragma, can_cache=False)
+            statements.foreign_keys.defers_all = Settings.DEFER_FOREIGN_KEYS in enabled
+            statements.like.is_case_sensitive = Settings.CASE_SENSITIVE_LIKE in enabled
+            statements.compiler.clear_cache()  # These settings change the bytecode.
+        statements.foreign_keys.drops_may_cascade = bool(settings & Settings.EXPLICIT_FOREIGN_KEYS)
+        statements.compiler.user = settings >> USER_SHIFT
+        self.settings = settings
+
+    @property
+    def must_commit(self) -> bool:
+        """Whether the SQLite transaction must end before the next command can be executed."""
+        statements, recorder = self.statements, self.recorder
+        return (
+            statements.state.needs_reload  # See `SchemaState.end_transaction`.
+            or statements.state.has_savepoints  # The next client could use those savepoints.
+            or statements.like.is_replaced
+            or self.sessions.unsaved_bytes > MAX_UNSAVED_BYTES
+            or (recorder is not None and recorder.waiting_bytes > MAX_UNSAVED_BYTES)
+        )
+
+    @property
+    def must_roll_back(self) -> bool:
+        """Whether the last statement has left the SQLite transaction unusable.
+
+        SQLite rolls back after some errors, and rejects all writes after SQLITE_CORRUPT. An
+        interrupt may also affect later statements (see `roll_back`).
+        """
+        connection = self.connection
+        return (
+            not connection.in_transaction
+            or connection.is_interrupted
+            or self.statements.had_unexpected_error
+            or self.statements.state.has_local_estimates
+        )
+
+    def advance_clock(self, clock_ms: int) -> None:
+        """Advance the log's clock to `clock_ms`. An earlier time is ignored."""
+        self.clock_ms = max(self.clock_ms, clock_ms)
+
+    def set_membership(self, membership: bytes) -> None:
+        """Store a membership in the open transaction."""
+        self.membership = membership
+        self.statements.execute_internal(
+            system_tables.SET_FACT, [system_tables.MEMBERSHIP, membership]
+        )
+
+    def change_access(self, change: Change, by: int, index: int) -> None:
+        """Change users or grants in the open transaction. Removing a user closes its sessions.
+
+        The old values are overwritten with zeros, because backups include free pages and the old
+        secrets may still be valid.
+
+        Raises:
+            InvalidAccessChange: The change is not allowed.
+        """
+        before = self.access
+        self.access = apply_change(before, change, by=by, index=index)
+        self.connection.pragma("secure_delete", True)
+        system_tables.set_fact(self.connection, system_tables.ACCESS, encode(self.access))
+        self.connection.pragma("secure_delete", False)
+        if isinstance(change, RemoveUser):
+            self.sessions.close_of(before.users[change.name].number)
+        self.statements.compiler.set_access(self.access)
+
+    def set_cluster_state(self, state: ClusterState) -> None:
+        """Store `state` in the open transaction, except that the version never decreases.
+
+        Raises:
+            UnsupportedVersion: This release is too old for the new cluster version.
+        """
+        system_tables.check_supported(self.connection, state)
+        self.cluster = replace(state, version=max(state.version, self.cluster.version))
+        system_tables.set_fact(self.connection, system_tables.CLUSTER, encode(self.cluster))
+
+    def end_history(self, index: int, seed: int) -> None:
+        """Invalidate change feed positions before `index`, because entries may have been lost."""
+        begin_history(self.connection, index, self.clock_ms, seed)
+        self.watched, self.recorder = watched(self.connection), None
+
+    def commit(self, last: Entry | Position) -> None:
+        """Commit the open transaction, and record `last` as the applied position."""
+        self.authorizer.internal = True
+        if self.recorder is not None:
+            self.recorder.save()
+        self.sessions.save(last.index, last.term, self.clock_ms)
+        if self.statements.state.needs_reload and self.statements.state.readers_are_stale:
+            self._invalidate_readers()
+        self._control.execute("COMMIT")
+        self.applied = Position(index=last.index, term=last.term)
+        self._committed = (self.clock_ms, self.membership, self.access, self.watched)
+        self.statements.state.end_transaction()
+        if bool(self.watched.until_ms) != (self.recorder is not None):
+            self.reconnect()  # The recorder's hook and virtual table belong to a connection.
+        self._restore_like()
+
+    def _restore_like(self) -> None:
+        if self.statements.like.is_replaced:
+            self.reconnect()  # See `raftsql.engine.statements.like`.
+
+    def _invalidate_readers(self) -> None:
+        """Make readers reload the schema. SQLite does not notify them of new ANALYZE statistics."""
+        version = self.connection.pragma("schema_version")
+        self.connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 0)
+        try:
+            self.connection.pragma("schema_version", version + 1)
+        finally:
+            self.connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)
+        self.statements.state.readers_are_stale = False
+
+    def roll_back(self) -> None:
+        """Roll back the transaction if it is still open, and restore the state in memory."""
+        self.authorizer.internal = True
+        if self.connection.in_transaction and self.connection.is_interrupted:
+            # SQLite interrupts every statement, even ROLLBACK, until no statement is active. An
+            # R-tree keeps a statement active until the transaction ends.
+            self.reconnect()
+        elif self.connection.in_transaction:
+            self.connection.execute("ROLLBACK")
+        self.statements.state.after_undo()
+        self.statements.state.end_transaction()
+        self.sessions.undo()
+        self.clock_ms, self.membership, access, self.watched = self._committed
+        if access is not self.access:
+            self.access = access
+            self.statements.compiler.set_access(access)
+        self._restore_like()

@@ -1,0 +1,124 @@
+"""Keeps writes from filling the disks.
+
+A node whose disk is full has to stop. Each node therefore keeps a disk reserve, which only DELETE,
+DROP and VACUUM may use. Two checks protect the reserve:
+
+- Before a write starts: every node reports to the leader whether its reserve is intact. If too few
+  voters have an intact reserve, the leader accepts only those statements.
+- While a write executes on the leader: `DiskSpace.watch` samples the free space, and fails the
+  write when it reaches the reserve. Sampling the file system covers everything that SQLite writes
+  there, including temporary files. The WAL counts twice, because a checkpoint will copy it.
+
+A write that uses very little space passes the second check even if the reserve is gone. Otherwise
+one node's full disk would stop a cluster whose majority has room.
+"""
+
+from __future__ import annotations
+
+import logging
+import shutil
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from raftsql.engine.errors import disk_full
+from raftsql.engine.statements.interrupt import DiskCheck
+from raftsql.raft.node import Node
+from raftsql.sql.classify import leading_word
+from raftsql.sql.commands import Batch, Failed, Statement
+
+log = logging.getLogger("raftsql.replica")
+
+SAMPLE_SECONDS: Final = 0.01
+"""Minimum interval between free space measurements during a write."""
+
+SMALL_WRITE_BYTES: Final = 1 << 20
+"""Disk space in bytes that a write may always use, even if the reserve is exhausted."""
+
+LAST_RESERVE_DIVISOR: Final = 16
+"""The divisor that determines how much of the disk reserve is kept for the Raft log alone.
+
+With a divisor of 16, the log keeps 1/16 of the reserve. DELETE and DROP may use the rest.
+"""
+
+
+class DiskSpace:
+    """Measures this node's free disk space, and decides whether a write may proceed."""
+
+    def __init__(self, database: Path, node: Node) -> None:
+        """Create a monitor for the disk that holds `database`."""
+        self._database = database
+        self._node = node
+        self.min_free_bytes = 0
+        """The configured amount of disk space to keep free (the reserve), in bytes."""
+        self.reserve_bytes = 0
+        self.free_bytes = 0
+        self._available_bytes = 0
+        """The worst-case free space in bytes after the WAL has been checkpointed."""
+        self.cluster_is_low = False
+        """Whether this node is the leader and too few voters have enough free disk space."""
+
+    def _measure(self) -> None:
+        disk = shutil.disk_usage(self._database.parent)
+        self.reserve_bytes = min(self.min_free_bytes, disk.total // 5)
+        self.free_bytes = disk.free
+        self._available_bytes = disk.free - wal_file_bytes(self._database)
+
+    def refresh(self) -> None:
+        """Measure the free space, and update the low-disk flag that is sent to the leader."""
+        self._measure()
+        is_low = self.free_bytes < self.reserve_bytes
+        if is_low and not self._node.low_on_disk:
+            log.warning(
+                "the disk of %s is almost full: %d MiB are free. Writes are rejected when most"
+                " nodes have less than min_free_bytes. Free some disk space",
+                self._database.parent, self.free_bytes >> 20,
+            )  # fmt: skip
+        self._node.low_on_disk = is_low
+        self.cluster_is_low = self._node.disks_are_full
+
+    def rejection(self, statements: Sequence[Statement | Batch]) -> Failed | None:
+        """Return an error if there is too little disk space to start these statements."""
+        if not self.cluster_is_low or frees_space(statements):
+            return None
+        return disk_full(
+            f"too many nodes have less than their reserve of {self.reserve_bytes >> 20} MiB free",
+            "Free disk space or lower min_free_bytes. DELETE and DROP are still allowed",
+        )
+
+    def watch(self) -> DiskCheck:
+        """Return a disk space check for a write or transaction that starts executing now."""
+        next_sample = time.monotonic() + SAMPLE_SECONDS
+        most_available = self._available_bytes
+
+        def check(may_use_reserve: bool) -> Failed | None:
+            nonlocal next_sample, most_available
+            if (now := time.monotonic()) < next_sample:
+                return None
+            next_sample = now + SAMPLE_SECONDS
+            self._measure()
+            available = self._available_bytes
+            most_available = max(most_available, available)
+            floor = self.reserve_bytes // (LAST_RESERVE_DIVISOR if may_use_reserve else 1)
+            if available >= floor or most_available - available < SMALL_WRITE_BYTES:
+                return None
+            return disk_full(
+                f"the statement would leave less than {floor >> 20} MiB free on the leader",
+                "Process fewer rows at a time, free disk space, or lower min_free_bytes",
+            )
+
+        return check
+
+
+def frees_space(statements: Sequence[Statement | Batch]) -> bool:
+    """Return whether all statements are DELETE, DROP or VACUUM, which may use the reserve."""
+    return all(leading_word(each.sql) in ("DELETE", "DROP", "VACUUM") for each in statements)
+
+
+def wal_file_bytes(database: Path) -> int:
+    """Return the size of a database's WAL file, including pages that are not committed."""
+    try:
+        return Path(f"{database}-wal").stat().st_size
+    except FileNotFoundError:  # The database is being replaced.
+        return 0

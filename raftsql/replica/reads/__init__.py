@@ -1,0 +1,1 @@
+"""Schedules queries and change feeds, in the event loop or on worker processes."""

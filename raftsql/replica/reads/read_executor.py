@@ -1,0 +1,191 @@
+"""Runs reads: provably cheap ones in the event loop, and all others in worker processes.
+
+A lookup by key takes a few microseconds, much less than a round trip to another process. So an
+autocommit read is first tried on the `InlineReader`. If the read turns out to be expensive, it is
+restarted in the `WorkerPool`. Reads in a transaction always go to the pool, because a later
+statement may be expensive and must see the same snapshot.
+
+A large number of cheap reads could still block the event loop. Cheap reads therefore run in
+batches, and after `TURN_SECONDS` the remaining reads wait until the event loop has handled its
+other work.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from itertools import islice
+from typing import Final
+
+from raftsql.engine.queries.reader import FatalReadError, Page, ReadBusy, ServerCursor
+from raftsql.raft.node import Node
+from raftsql.replica.files.stores import Stores
+from raftsql.replica.reads.worker_pool import WorkerPool
+from raftsql.replica.reads.worker_process import WorkerProcess
+from raftsql.replica.requests import Read, RequestStage, out_of_time
+from raftsql.sql.commands import Consistency, ErrorCode, Failed, encode
+
+MAX_BATCH: Final = 64
+"""Maximum number of reads in a batch.
+
+The node sends a batch's responses before running the next batch. Clients can then prepare their
+next requests while the node works.
+"""
+
+TURN_SECONDS: Final = 0.01
+"""Maximum time spent on inline reads before yielding to the event loop."""
+
+MAX_EARLY_BYTES: Final = 16 << 10
+"""Maximum size of a speculative result that is kept until the read index is known."""
+
+
+class ReadExecutor:
+    """Runs reads whose read index has been applied."""
+
+    def __init__(
+        self,
+        stores: Stores,
+        node: Node,
+        *,
+        now_ms: Callable[[], int],
+        age_ms: Callable[[], int | None],
+        reserve_bytes: Callable[[], int],
+        wake: Callable[[], None],
+        fail: Callable[[BaseException], None],
+    ) -> None:
+        """Create the executor and its worker pool.
+
+        Args:
+            age_ms: Returns the maximum age of this node's data.
+            reserve_bytes: Returns the disk space that temporary files must leave free.
+            wake: Called after responses are produced outside a turn of the replica.
+        """
+        self._stores = stores
+        self._node = node
+        self._age_ms = age_ms
+        self._wake = wake
+        self._fail = fail
+        self._loop = asyncio.get_running_loop()
+        self.pool: WorkerPool = WorkerPool(
+            lambda: WorkerProcess(stores.readers.fork_server, self.pool, wake, reserve_bytes()),
+            access=lambda: stores.readers.access(),
+            now_ms=now_ms,
+            respond=lambda read, page: self._respond([(read, page)]),
+            fail=fail,
+        )
+        self._seconds_left = TURN_SECONDS
+        """The time budget that remains for inline reads in this turn."""
+        self._backlog: deque[deque[Read]] = deque()
+        """Groups of reads that exceeded the time budget. Later turns serve them round-robin."""
+        self._next_turn: asyncio.Handle | None = None
+
+    def run(self, reads: list[Read]) -> None:
+        """Run as many reads as the time budget allows, and queue the rest for later turns."""
+        done = self._run_batch(reads[:MAX_BATCH]) if self._seconds_left > 0 else 0
+        if done < len(reads):
+            self._backlog.append(deque(reads[done:]))
+        self._schedule_turn()
+
+    def _schedule_turn(self) -> None:
+        if self._next_turn is None and (self._backlog or self._seconds_left <= 0):
+            self._next_turn = self._loop.call_soon(self._turn)
+
+    def _turn(self) -> None:
+        self._next_turn, self._seconds_left = None, TURN_SECONDS
+        if self._backlog:
+            group = self._backlog.popleft()
+            for _ in range(self._run_batch(list(islice(group, MAX_BATCH)))):
+                group.popleft()
+            if group:
+                self._backlog.append(group)
+            self._schedule_turn()
+            self._wake()
+
+    def _run_batch(self, reads: list[Read]) -> int:
+        """Run `reads` until the time budget is used up, and return the number of reads started."""
+        inline = [
+            read
+            for read in reads
+            if not (read.cancelled or read.snapshot or read.hold or read.early_result())
+        ]
+        try:
+            results = self._read_inline(inline) if inline else []
+        except (ReadBusy, FatalReadError) as error:
+            self._reject(reads, error)
+            return len(reads)
+        if len(results) < len(inline):
+            reads = reads[: reads.index(inline[len(results)])]
+        tried = dict(zip(inline, results, strict=False))
+        completed = []
+        for read in reads:
+            if read.observer is not None:
+                read.observer.reached(RequestStage.RUNS)
+            if read.cancelled:
+                read.reply.rejected(*out_of_time("the read could run", cancelled=True))
+            elif result := tried.get(read) or read.early_result():
+                completed.append((read, result))
+            else:
+                self.pool.submit(read)
+        if completed:
+            self._respond(completed)
+        return len(reads)
+
+    def _read_inline(self, reads: list[Read]) -> list[Page | Failed | None]:
+        until = time.perf_counter() + self._seconds_left
+        results = self._stores.readers.read_inline(reads, until)
+        self._seconds_left = until - time.perf_counter()
+        return results
+
+    def read_early(self, read: Read) -> None:
+        """Run a cheap read speculatively while its read index is being confirmed."""
+        if self._seconds_left <= 0:
+            return
+        applied = self._node.log.applied
+        with suppress(ReadBusy, FatalReadError):  # The regular run reports these.
+            (result,) = self._read_inline([read])
+            if isinstance(result, Failed) or (result and len(result.rows) <= MAX_EARLY_BYTES):
+                read.early = applied, result
+        self._schedule_turn()
+
+    def next_page(self, cursor: ServerCursor, read: Read) -> None:
+        """Fetch a cursor's next page. `read` provides the reply, the page size and the deadline."""
+        self.pool.fetch(cursor, read)
+
+    def expire(self) -> None:
+        """Stop the reads that have timed out or were cancelled. Call this periodically."""
+        self.pool.expire()
+
+    def _reject(self, reads: list[Read], error: ReadBusy | FatalReadError) -> None:
+        error_code, message = ErrorCode.OVERLOADED, str(error)
+        if isinstance(error, FatalReadError):
+            self._fail(error.reason(self._stores.database))
+            error_code, message = ErrorCode.SHUTTING_DOWN, "the node is shutting down"
+        for read in reads:
+            read.reply.rejected(error_code, message)
+
+    def _respond(self, completed: list[tuple[Read, Page | Failed]]) -> None:
+        """Send results to their clients.
+
+        Each page includes the highest log index that the read could have seen. The client uses that
+        index as its bookmark. The response to a stale read also includes the maximum age of the
+        data.
+        """
+        # The Raft core may not know yet that the database was just replaced.
+        index = max(self._node.applying_index, self._stores.machine.applied.index)
+        needs_age = len(completed) > 1 or completed[0][0].consistency is Consistency.STALE
+        age_ms = self._age_ms() if needs_age else None
+        for read, result in completed:
+            if isinstance(result, Failed):
+                read.reply.result(encode(result), 0)
+            else:
+                read.reply.page(result, index, -1 if age_ms is None else age_ms)
+
+    def stop(self) -> None:
+        """Reject all unfinished reads and kill the workers, for shutdown."""
+        self.pool.stop()
+        while self._backlog:
+            for read in self._backlog.popleft():
+                read.reply.rejected(ErrorCode.SHUTTING_DOWN, "the node is shutting down")

@@ -1,0 +1,285 @@
+"""Serves change feeds by long polling.
+
+A client requests the changes after a position, and polls again after it has processed the response.
+The node buffers nothing for a client, so a slow client costs no memory. If the client falls so far
+behind that its changes have expired, it receives an error. Any node that has applied an entry can
+serve its changes.
+
+All watchers together may use only a fixed share of the event loop's time. Under load, they receive
+larger batches less often.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from typing import Final, Protocol
+
+import apsw
+import msgspec
+
+from raftsql.engine.changes import (
+    RETENTION_MS,
+    ChangeFilter,
+    Watched,
+    changes_lost,
+    changes_since,
+    filter_error,
+    parse_position,
+    permission_error,
+)
+from raftsql.engine.queries.reader import FatalReadError, ReadBusy, ReadCancelled
+from raftsql.engine.sqlite import system_tables
+from raftsql.replica.files.stores import Stores
+from raftsql.replica.replica import Replica
+from raftsql.replica.requests import CommandReply, Reply, Write
+from raftsql.sql.commands import CommandKind, ErrorCode, Failed, encode
+
+SHARE: Final = 0.2
+"""Maximum fraction of the event loop's time that is spent serving watchers."""
+
+TURN_SECONDS: Final = 0.02
+"""Maximum time spent serving watchers before yielding to the event loop."""
+
+MAX_POLL_MS: Final = 60_000
+"""Maximum duration of a poll in milliseconds. A poll without changes returns an empty response."""
+
+MAX_WAITING_POLLS: Final = 10_000
+"""Maximum number of concurrent polls on one node."""
+
+NO_CHANGES: Final = encode([])
+
+ResultCache = dict[tuple[int, ChangeFilter, int, bool], tuple[int, bytes | Failed]]
+"""The query results that identical polls share during one turn of the event loop.
+
+The key is the start index, the filter, the user and `Poll.is_new`.
+"""
+
+
+class PollReply(Reply, Protocol):
+    def changes(self, position: str, commits: bytes) -> None:
+        """Send encoded changes, and the position at which the client's next poll should start."""
+
+
+class Poll(msgspec.Struct, eq=False):
+    """A client's request for the changes after a position."""
+
+    reply: PollReply
+    since: str | None
+    """The position after which to return changes.
+
+    If None, the poll returns the current position.
+    """
+    wanted: ChangeFilter
+    user: int
+    deadline_ms: int
+    history: str = ""
+    index: int = 0
+    """The index up to which the client has received all changes."""
+    is_new: bool = True
+    """Whether the poll has not been served yet. The filter is validated on the first attempt."""
+    cancelled: bool = False
+
+
+class Watches:
+    """The pending polls of one node."""
+
+    def __init__(
+        self, stores: Stores, replica: Replica, fail: Callable[[BaseException], None]
+    ) -> None:
+        self._stores = stores
+        self._replica = replica
+        self._fail = fail
+        self._loop = asyncio.get_running_loop()
+        self.waiting: list[Poll] = []
+        self._served = 0
+        """The index of the newest entry with changes when `_serve` last ran."""
+        self._paused_until = 0.0
+        self._is_due = False
+
+    @property
+    def _watched(self) -> Watched:
+        return self._stores.machine.watched
+
+    def needs_leader(self, since: str | None) -> bool:
+        """Return whether a poll that starts after `since` must be handled by the leader.
+
+        Only the leader can start or extend the recording of changes. Also, only the leader can
+        decide that a position beyond the end of this node's log is invalid.
+        """
+        if self._replica.suspended:
+            return True
+        watched, machine = self._watched, self._stores.machine
+        if since is None or watched.until_ms - machine.clock_ms < RETENTION_MS // 2:
+            return True
+        return self._is_ahead(since)
+
+    def _is_ahead(self, since: str) -> bool:
+        """Return whether a position is beyond the end of this node's log."""
+        found = parse_position(since)
+        return found is not None and found[1] > self._replica.node.log.last.index
+
+    def take(self, poll: Poll) -> None:
+        """Accept a poll, and respond to it as soon as there are matching changes."""
+        if len(self.waiting) >= MAX_WAITING_POLLS:
+            poll.reply.rejected(ErrorCode.OVERLOADED, "too many clients are watching on this node")
+            return
+        if self._replica.suspended:
+            poll.reply.rejected(ErrorCode.SHUTTING_DOWN, self._replica.suspended)
+        elif self._replica.leads and self.needs_leader(poll.since):
+            # A position beyond this node's log may come from a newer leader. Commit a command to
+            # confirm that this node still leads before the position is rejected.
+            if poll.since is not None and self._watched.until_ms and not self._is_ahead(poll.since):
+                # This only extends the recording, so the client need not wait for the write lock.
+                reply = CommandReply()
+                self._wait(poll)
+            else:
+                reply = CommandReply(partial(self._begun, poll), partial(_reject, poll))
+            self._replica.write(Write(CommandKind.WATCH, encode(None), reply))
+        elif poll.since is None or not self._watched.until_ms:
+            poll.reply.rejected(ErrorCode.NOT_LEADER, "cannot begin a watch: no leader is known")
+        else:
+            self._wait(poll)
+
+    def _begun(self, poll: Poll, _: bytes, index: int) -> None:
+        """Continue a poll after its WATCH command was applied at `index`."""
+        if poll.since is None:
+            poll.history, poll.index = self._watched.history, index
+        self._wait(poll)
+
+    def _wait(self, poll: Poll) -> None:
+        if poll.since is not None:
+            found = parse_position(poll.since)
+            assert found is not None, "the position must have been validated"
+            poll.history, poll.index = found
+        self.waiting.append(poll)
+        self._serve_soon()
+
+    def applied(self) -> None:
+        """Serve the clients soon if there are new changes."""
+        if self._stores.machine.newest_change != self._served:
+            self._serve_soon()
+
+    def expire(self, now_ms: int) -> None:
+        """Drop cancelled polls. Respond to each expired poll with its position and no changes."""
+        if not self.waiting:
+            return
+        due = [
+            poll
+            for poll in self.waiting
+            # After a suspension, the client's next poll is forwarded to the leader.
+            if poll.cancelled or poll.deadline_ms <= now_ms or self._replica.suspended
+        ]
+        for poll in due:
+            self.waiting.remove(poll)
+            if not poll.cancelled:
+                poll.reply.changes(f"{poll.history}-{poll.index}", NO_CHANGES)
+
+    def stop(self) -> None:
+        """Reject all polls for shutdown, so that their clients move to other nodes."""
+        waiting, self.waiting = self.waiting, []
+        for poll in waiting:
+            poll.reply.rejected(ErrorCode.SHUTTING_DOWN, "the node is shutting down")
+
+    def _serve_soon(self) -> None:
+        if not self._is_due:
+            self._is_due = True
+            self._loop.call_at(max(self._paused_until, self._loop.time()), self._serve)
+
+    def _serve(self) -> None:
+        """Respond to the polls that have matching changes, within the time limit of one turn."""
+        began = self._loop.time()
+        self._is_due = False
+        self._served = self._stores.machine.newest_change
+        waiting, self.waiting = self.waiting, []
+        cache: ResultCache = {}
+        remaining: list[Poll] = []
+        for count, poll in enumerate(waiting):
+            if cache and self._loop.time() - began > TURN_SECONDS:
+                remaining = waiting[count:]
+                break
+            try:
+                if not (poll.cancelled or self._respond(poll, cache)):
+                    self.waiting.append(poll)
+            except (ReadBusy, ReadCancelled):
+                poll.reply.rejected(ErrorCode.OVERLOADED, "the database is temporarily unavailable")
+            except FatalReadError as error:
+                poll.reply.rejected(ErrorCode.SHUTTING_DOWN, "the node is shutting down")
+                self._fail(error.reason(self._stores.database))
+        now = self._loop.time()
+        self._paused_until = now + (now - began) * (1 / SHARE - 1)
+        if remaining:
+            self.waiting[:0] = remaining
+            self._serve_soon()
+
+    def _respond(self, poll: Poll, cache: ResultCache) -> bool:
+        """Respond to `poll` if there are changes or an error. Return whether a response was sent.
+
+        Identical polls share one query through `cache`.
+        """
+        failed = self._position_error(poll)
+        if failed is None and not poll.is_new and poll.index >= self._served:
+            return False
+        key = poll.index, poll.wanted, poll.user, poll.is_new
+        if failed is None and key not in cache:
+            found = self._stores.readers.run_internal(partial(self._find, poll))
+            cache[key] = (0, found) if isinstance(found, Failed) else found
+        upto, result = (0, failed) if failed is not None else cache[key]
+        if isinstance(result, Failed):
+            poll.reply.result(encode(result), 0)
+            return True
+        poll.index, poll.is_new = upto, False
+        if result != NO_CHANGES or poll.since is None:
+            poll.reply.changes(f"{poll.history}-{upto}", result)
+            return True
+        if upto < self._served:
+            self._serve_soon()  # There are more changes to scan.
+        return False
+
+    def _find(self, poll: Poll, connection: apsw.Connection) -> tuple[int, bytes | Failed]:
+        """Scan for the changes that match `poll`.
+
+        Return the last index scanned, together with either the encoded changes or an error.
+        """
+        access = system_tables.access(connection)  # From the same snapshot as the changes.
+        failed = permission_error(access, poll.user, poll.index, poll.wanted)
+        if failed is not None:
+            return 0, failed
+        found = changes_since(connection, poll.index, poll.wanted, access.permissions(poll.user))
+        if isinstance(found, Failed):
+            return 0, found
+        if not found.commits and poll.is_new:
+            failed = filter_error(connection, poll.wanted)
+            if failed is not None:
+                return 0, failed
+        return found.upto, encode(
+            [
+                (f"{poll.history}-{index}", clock_ms, changes)
+                for index, clock_ms, changes in found.commits
+            ]
+        )
+
+    def _position_error(self, poll: Poll) -> Failed | None:
+        """Return an error if the feed can't continue from the poll's position."""
+        watched = self._watched
+        if not poll.history:
+            return changes_lost("changes from the beginning of the database are not retained")
+        if poll.history == watched.ended:
+            return changes_lost(
+                f"the database was restored or recovered after position {poll.since}"
+            )
+        if poll.history != watched.history:
+            return changes_lost(
+                f"position {poll.since} is from another cluster, or from before a restore"
+            )
+        if self._replica.leads and poll.index > self._replica.node.log.last.index:
+            return changes_lost(
+                f"position {poll.since} is ahead of the log, so the cluster has lost recent writes"
+            )
+        return None
+
+
+def _reject(poll: Poll, error_code: ErrorCode, message: str) -> None:
+    if not poll.cancelled:
+        poll.reply.rejected(error_code, message)

@@ -1,0 +1,577 @@
+"""Schedules reads on worker processes: fair shares, deadlines, read snapshots and cursors.
+
+SQLite can't move a read snapshot to another connection. So each `ReadSnapshot` has a worker to
+itself, from its first query until it closes. An autocommit read has a snapshot that closes after
+the last page. All reads of a transaction share one snapshot, and run one after another.
+
+When a client abandons a read, the pool responds immediately and interrupts the worker. A worker
+that is stuck in a single SQLite step doesn't notice the interrupt, and is killed after a grace
+period. The client then gets an error for every further use of that snapshot.
+
+The pool performs no I/O and reads no clock by itself. In production its workers are processes; the
+simulator gives it workers that run in the same process.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, OrderedDict, deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from enum import Enum
+from itertools import islice
+from typing import Final, Protocol, assert_never
+
+import apsw
+
+from raftsql.engine.queries import read_worker
+from raftsql.engine.queries.read_worker import Corrupted, Request, Response, Rows, Unavailable
+from raftsql.engine.queries.reader import MAX_PAGE_ROWS, Page, ReadBusy, ServerCursor
+from raftsql.engine.transactions.read_set import ReadSet, RecordedRead
+from raftsql.raft.messages import ORIGIN
+from raftsql.replica.requests import Read, is_abandoned, out_of_time
+from raftsql.replica.timeouts import statement_timeout_message
+from raftsql.sql.access import Access
+from raftsql.sql.commands import ErrorCode, Failed
+
+MAX_RUNNING: Final = 16
+"""Default for the maximum number of reads that run in workers concurrently."""
+
+MAX_MEMORY_BYTES: Final = 1 << 30
+"""Default for the memory limit of a worker."""
+
+MAX_WAITING: Final = 20_000
+"""Maximum number of reads per user that may wait for a worker."""
+
+MAX_HELD: Final = 64
+"""Maximum number of read snapshots that stay open between requests.
+
+Each open snapshot occupies a worker and prevents the WAL from restarting.
+"""
+
+MAX_CURSORS: Final = 8
+"""Maximum number of partly read results in one transaction."""
+
+SMALL_SNAPSHOT_BYTES: Final = 8 << 20
+"""Memory use in bytes above which an open read snapshot counts as large.
+
+All large snapshots together may use at most `max_memory_bytes`.
+"""
+
+GRACE_MS: Final = 1_000
+"""Time between interrupting a worker and killing it."""
+
+IDLE_MS: Final = 30_000
+"""Time after which an unused worker exits."""
+
+
+class Worker(Protocol):
+    """A running worker, which reports to `WorkerPool.responded` and `WorkerPool.exited`."""
+
+    def send(self, request: Request) -> None: ...
+
+    def kill(self) -> None:
+        """Kill the worker. After this call, the worker reports neither responses nor its exit."""
+
+
+class _State(Enum):
+    OPEN = "open"
+    FINISHING = "finishing"
+    """The snapshot closes when its reads and cursors are done."""
+    CLOSED = "closed"
+
+
+class ReadSnapshot:
+    """A consistent view of the database, used by one autocommit query or one read transaction."""
+
+    def __init__(self, pool: WorkerPool, user: int, *, is_transaction: bool) -> None:
+        self._pool = pool
+        self.user = user
+        self.is_transaction = is_transaction
+        self.state = _State.OPEN if is_transaction else _State.FINISHING
+        self.close_reason = ""
+        self.position = ORIGIN
+        """The log position of a transaction's snapshot, set by the worker's first response."""
+        self.running: set[ServerCursor] = set()
+        """The cursors of partly read results."""
+        self.read_set = ReadSet(self.running)
+        """The results that the transaction has read.
+
+        The leader validates them before the first write.
+        """
+        self.worker: Worker | None = None
+        self.memory_bytes = 0
+        """The worker's memory use after its last response."""
+        self.jobs: deque[_Job] = deque()
+        """The unfinished reads, in order.
+
+        Only the first read can be running or queued for a worker.
+        """
+        self.closed_cursors: list[int] = []
+        """The numbers of the cursors that the worker must close when it next becomes idle."""
+
+    def finish(self) -> None:
+        """Close the snapshot as soon as its reads and cursors are done."""
+        if self.state is _State.OPEN:
+            self.state = _State.FINISHING
+            self._pool.release_unused(self)
+
+    def close(self) -> None:
+        """Close the snapshot now, and reject its unfinished reads."""
+        self._pool.close_snapshot(self, "its transaction has ended")
+        self._pool.dispatch()
+
+    def close_cursor(self, cursor: WorkerCursor) -> None:
+        if cursor in self.running:
+            self.running.remove(cursor)
+            self.closed_cursors.append(cursor.number)
+            self._pool.release_unused(self)
+
+
+@dataclass(eq=False)
+class WorkerCursor(ServerCursor):
+    """A cursor in a worker."""
+
+    snapshot: ReadSnapshot
+    number: int
+    statement_timeout_ms: int
+    recorded: RecordedRead | None = None
+    """The entry for this result in the transaction's read set, if there is a transaction."""
+
+    def close(self) -> None:
+        self.snapshot.close_cursor(self)
+
+
+@dataclass(eq=False)
+class _Job:
+    """A request for one page of a query's result."""
+
+    read: Read
+    snapshot: ReadSnapshot
+    cursor: WorkerCursor | None = None
+    """The cursor to fetch from, or None if the job requests the first page."""
+    started_ms: int = field(default=0, init=False)
+    kill_at_ms: int | None = field(default=None, init=False)
+    """The deadline for the worker to respond to an interrupt, after which the worker is killed.
+
+    The deadline is set when the job is cancelled or times out, and the client receives an error.
+    """
+
+
+class WorkerPool:
+    """Runs reads in workers, and sends exactly one response for each read."""
+
+    def __init__(
+        self,
+        start_worker: Callable[[], Worker],
+        *,
+        access: Callable[[], Access],
+        now_ms: Callable[[], int],
+        respond: Callable[[Read, Page | Failed], None],
+        fail: Callable[[BaseException], None],
+    ) -> None:
+        """Create a pool with no workers.
+
+        `start_worker` starts a worker or raises `ReadBusy`. `fail` is called if the database file
+        is corrupted.
+        """
+        self._start_worker = start_worker
+        self._access = access
+        self._now_ms = now_ms
+        self._respond = respond
+        self._fail = fail
+        self.max_running = MAX_RUNNING
+        self.max_memory_bytes = MAX_MEMORY_BYTES
+        self._waiting: dict[int, OrderedDict[_Job, None]] = {}
+        """The jobs that are ready to start, by user. The most recently served user is last."""
+        self._running: dict[Worker, _Job] = {}
+        self._held: dict[ReadSnapshot, None] = {}
+        """The snapshots that stay open between requests, oldest first."""
+        self._idle: dict[Worker, int] = {}
+        """The idle workers, each with the time at which it became idle."""
+        self.kills = 0
+        """Number of workers that ignored an interrupt, ran out of memory or crashed."""
+
+    @property
+    def holds(self) -> int:
+        """Number of snapshots that stay open between requests."""
+        return len(self._held)
+
+    @property
+    def snapshots(self) -> set[ReadSnapshot]:
+        """The read snapshots that are open in workers."""
+        return {*self._held, *(job.snapshot for job in self._running.values())}
+
+    @property
+    def workers(self) -> int:
+        """Number of live workers."""
+        held = {snapshot.worker for snapshot in self._held if snapshot.worker is not None}
+        return len(held.union(self._running, self._idle))
+
+    # Requests.
+
+    def submit(self, read: Read) -> None:
+        """Run a query. If `read.hold` is set, first open a snapshot for its transaction."""
+        user = read.counters.user
+        if read.hold is not None:
+            opened = ReadSnapshot(self, user, is_transaction=True)
+            if not self._hold(opened):
+                read.reply.rejected(ErrorCode.OVERLOADED, _TOO_MANY_HELD)
+                return
+            read.snapshot, read.hold = read.hold(opened), None
+        self._enqueue(_Job(read, read.snapshot or ReadSnapshot(self, user, is_transaction=False)))
+
+    def fetch(self, cursor: ServerCursor, read: Read) -> None:
+        """Fetch a cursor's next page. `read` provides the reply, the page size and the deadline."""
+        assert isinstance(cursor, WorkerCursor), "only workers keep cursors"
+        if cursor in cursor.snapshot.running or cursor.snapshot.state is _State.CLOSED:
+            self._enqueue(_Job(read, cursor.snapshot, cursor))
+        else:
+            read.reply.rejected(ErrorCode.CURSOR_CLOSED, "the result was closed")
+
+    def _enqueue(self, job: _Job) -> None:
+        snapshot = job.snapshot
+        if snapshot.state is _State.CLOSED:
+            _reject_as_closed(job)
+        elif len(self._waiting.get(snapshot.user, ())) + len(snapshot.jobs) >= MAX_WAITING:
+            self._reject(
+                job,
+                ErrorCode.OVERLOADED,
+                "too many reads are waiting for a worker; try again later",
+            )
+        else:
+            snapshot.jobs.append(job)
+            if len(snapshot.jobs) == 1:
+                self._wait(job)
+                self.dispatch()
+
+    def _reject(self, job: _Job, error_code: ErrorCode, message: str) -> None:
+        """Reject a job and close its cursor, because the client cannot request the page again."""
+        if job.cursor is not None:
+            job.cursor.close()
+        job.read.reply.rejected(error_code, message)
+
+    # Scheduling.
+
+    def dispatch(self) -> None:
+        """Start waiting jobs, giving priority to the user with the fewest running jobs.
+
+        If authentication is enabled, a user's job starts only if the number of free slots exceeds
+        the number of jobs that the user is already running. The rule keeps capacity free for other
+        users.
+        """
+        while self._waiting and (free := self.max_running - len(self._running)) > 0:
+            running = Counter(job.snapshot.user for job in self._running.values())
+            user = min(self._waiting, key=running.__getitem__)
+            if running[user] >= free and self._access().is_enabled:
+                return
+            queue = self._waiting.pop(user)
+            job, _ = queue.popitem(last=False)
+            if queue:
+                self._waiting[user] = queue
+            try:
+                self._start(job)
+            except ReadBusy as error:
+                self._remove(job)
+                self._reject(job, ErrorCode.OVERLOADED, str(error))
+                self.release_unused(job.snapshot)
+
+    def _start(self, job: _Job) -> None:
+        read, snapshot = job.read, job.snapshot
+        max_rows = read.page_rows or MAX_PAGE_ROWS
+        request: Request
+        if job.cursor is not None:
+            request = read_worker.Fetch(job.cursor.number, max_rows)
+        elif len(snapshot.running) >= MAX_CURSORS:
+            raise ReadBusy(
+                f"too many partly read results in this transaction (maximum {MAX_CURSORS});"
+                " finish or close one"
+            )
+        else:
+            permissions = self._access().permissions(read.counters.user)
+            request = read_worker.Query(
+                read.sql,
+                read.parameters,
+                read.counters,
+                permissions,
+                max_rows,
+                snapshot.is_transaction,
+                read.case_sensitive_like,
+            )
+        if snapshot.worker is None:
+            snapshot.worker = self._idle.popitem()[0] if self._idle else self._start_worker()
+        self._running[snapshot.worker], job.started_ms = job, self._now_ms()
+        snapshot.worker.send(request)
+
+    def _remove(self, job: _Job) -> None:
+        """Remove the first job of a snapshot, and queue the snapshot's next job."""
+        snapshot = job.snapshot
+        snapshot.jobs.popleft()
+        if snapshot.jobs:
+            self._wait(snapshot.jobs[0])
+
+    def _wait(self, job: _Job) -> None:
+        self._waiting.setdefault(job.snapshot.user, OrderedDict())[job] = None
+
+    def _withdraw(self, job: _Job) -> None:
+        """Take a job out of its user's queue."""
+        queue = self._waiting[job.snapshot.user]
+        del queue[job]
+        if not queue:
+            del self._waiting[job.snapshot.user]
+
+    # Worker events.
+
+    def responded(self, worker: Worker, response: Response) -> None:
+        """Handle a worker's response to its running job."""
+        job = self._running.pop(worker)
+        snapshot, outcome = job.snapshot, response.outcome
+        snapshot.position, snapshot.memory_bytes = response.position, response.memory_bytes
+        self._remove(job)
+        if job.cursor is not None and not (isinstance(outcome, Rows) and outcome.cursor):
+            snapshot.running.discard(job.cursor)
+        if read_worker.is_out_of_memory(outcome):
+            outcome = self._out_of_memory()
+        if not response.is_usable:
+            self._lose_worker(snapshot, "an earlier query ran out of memory or disk space")
+        match outcome:
+            case Corrupted():
+                self._fail(outcome.error())
+                if job.kill_at_ms is None:
+                    self._reject(job, ErrorCode.SHUTTING_DOWN, "the node is shutting down")
+            case _ if job.kill_at_ms is not None:
+                if isinstance(outcome, Rows) and outcome.cursor and job.cursor is None:
+                    snapshot.closed_cursors.append(outcome.cursor)
+            case Unavailable(message):
+                self._reject(
+                    job, ErrorCode.CURSOR_CLOSED if job.cursor else ErrorCode.OVERLOADED, message
+                )
+            case Rows() | Failed():
+                self._deliver(job, outcome)
+            case _:
+                assert_never(outcome)
+        self.release_unused(snapshot)
+        if snapshot.memory_bytes > SMALL_SNAPSHOT_BYTES:
+            self._limit_held_memory()
+        self.dispatch()
+
+    def _deliver(self, job: _Job, outcome: Rows | Failed) -> None:
+        read, snapshot, cursor = job.read, job.snapshot, None
+        if isinstance(outcome, Failed):
+            page: Page | Failed = outcome
+        else:
+            if outcome.cursor is not None:
+                cursor = job.cursor or WorkerCursor(
+                    snapshot, outcome.cursor, read.statement_timeout_ms
+                )
+                snapshot.running.add(cursor)
+                if snapshot not in self._held and not self._hold(snapshot):
+                    cursor.close()
+                    read.reply.rejected(ErrorCode.OVERLOADED, _TOO_MANY_HELD)
+                    return
+            page = Page(outcome.columns, outcome.rows, outcome.length, cursor)
+        if job.cursor is not None:
+            if job.cursor.recorded is not None:
+                job.cursor.recorded.add_page(page)
+        elif snapshot.is_transaction:
+            recorded = snapshot.read_set.add(read.sql, read.parameters, page)
+            if cursor is not None:
+                cursor.recorded = recorded
+        self._respond(read, page)
+
+    def _out_of_memory(self) -> Failed:
+        return Failed(
+            ErrorCode.SQL,
+            apsw.SQLITE_NOMEM,
+            f"out of memory: the query exceeded its limit of {self.max_memory_bytes >> 20} MiB, of"
+            " which SQLite can use half; process less data in each query, or increase the node's"
+            " max_read_memory_bytes setting",
+        )
+
+    def exited(self, worker: Worker, *, crashed: bool) -> None:
+        """Handle the exit of a worker, caused either by a crash or by closing the database."""
+        if self._idle.pop(worker, None) is not None:
+            worker.kill()
+            return
+        job = self._running.pop(worker, None)
+        snapshot = job.snapshot if job else next(s for s in self._held if s.worker is worker)
+        if job is not None:
+            self._remove(job)
+        if crashed:
+            self._lose_worker(snapshot, "its worker process has crashed")
+        else:
+            worker.kill()
+            snapshot.worker = None
+            self.close_snapshot(snapshot, "the database was replaced")
+        if job is not None and job.kill_at_ms is None:
+            if crashed:  # This is a result, so that no client retries the query on another node.
+                self._respond(job.read, _CRASHED)
+            elif job.cursor is None and not snapshot.is_transaction:
+                job.read.reply.rejected(ErrorCode.OVERLOADED, "the database is being replaced")
+            else:
+                _reject_as_closed(job)
+        self.dispatch()
+
+    # Deadlines.
+
+    def expire(self) -> None:
+        """Stop reads that timed out or were cancelled, and workers that were idle for IDLE_MS."""
+        now_ms = self._now_ms()
+        for worker, job in list(self._running.items()):
+            if self._running.get(worker) is not job:
+                continue
+            if job.kill_at_ms is None and (error := _reason_to_stop(job, now_ms)):
+                job.kill_at_ms = now_ms + GRACE_MS
+                self._reject(job, *error)
+                if self._running.get(worker) is job:
+                    worker.send(read_worker.Interrupt())
+            elif job.kill_at_ms is not None and job.kill_at_ms <= now_ms:
+                self._lose_worker(job.snapshot, "an earlier query could not be interrupted")
+        self._expire_waiting(now_ms)
+        for worker in [w for w, since_ms in self._idle.items() if now_ms - since_ms > IDLE_MS]:
+            del self._idle[worker]
+            worker.kill()
+        self.dispatch()
+
+    def _expire_waiting(self, now_ms: int) -> None:
+        late: list[_Job] = []
+        for snapshot in self._held:
+            queued = {job: is_abandoned(job.read, now_ms) for job in islice(snapshot.jobs, 1, None)}
+            if any(queued.values()):
+                late += [job for job in queued if queued[job]]
+                snapshot.jobs = deque(job for job in snapshot.jobs if not queued.get(job))
+        for job in [job for queue in self._waiting.values() for job in queue]:
+            if is_abandoned(job.read, now_ms):
+                late.append(job)
+                self._withdraw(job)
+                self._remove(job)
+        for job in late:
+            waited_for = "a worker was available (see max_read_workers)"
+            self._reject(job, *out_of_time(waited_for, cancelled=job.read.cancelled))
+            self.release_unused(job.snapshot)
+
+    # Snapshots.
+
+    def _hold(self, snapshot: ReadSnapshot) -> bool:
+        """Keep `snapshot` open between requests, and return False if there is no room for it.
+
+        At the `MAX_HELD` limit, make room by closing a snapshot of the user who has the most. The
+        oldest idle snapshot is preferred. Nothing is closed unless that user has at least two more
+        snapshots than the requesting user.
+        """
+        if len(self._held) >= MAX_HELD:
+            held = Counter(held_snapshot.user for held_snapshot in self._held)
+            user, most = held.most_common(1)[0]
+            if most <= held[snapshot.user] + 1:
+                return False
+            oldest = min((s for s in self._held if s.user == user), key=lambda s: bool(s.jobs))
+            self.close_snapshot(
+                oldest, "this user has too many open results and read transactions on this node"
+            )
+        self._held[snapshot] = None
+        return True
+
+    def _limit_held_memory(self) -> None:
+        """Close large snapshots until the remaining ones fit in the memory limit.
+
+        Each step closes the oldest large snapshot of the user who uses the most memory.
+        """
+        while True:
+            large = [
+                held_snapshot
+                for held_snapshot in self._held
+                if held_snapshot.memory_bytes > SMALL_SNAPSHOT_BYTES
+            ]
+            by_user: Counter[int] = Counter()
+            for snapshot in large:
+                by_user[snapshot.user] += snapshot.memory_bytes
+            if by_user.total() <= self.max_memory_bytes:
+                return
+            ((user, _),) = by_user.most_common(1)
+            oldest = next(held_snapshot for held_snapshot in large if held_snapshot.user == user)
+            self._lose_worker(oldest, "the open results together exceed max_read_memory_bytes")
+
+    def release_unused(self, snapshot: ReadSnapshot) -> None:
+        """Close `snapshot` if no read or cursor needs it.
+
+        If the snapshot's worker is idle, also tell the worker which cursors were closed.
+        """
+        worker = snapshot.worker
+        if worker in self._running:
+            return
+        while worker is not None and snapshot.closed_cursors:
+            worker.send(read_worker.CloseCursor(snapshot.closed_cursors.pop()))
+        if snapshot.state is _State.FINISHING and not (snapshot.jobs or snapshot.running):
+            self.close_snapshot(snapshot, "its transaction or result has ended")
+
+    def close_snapshot(
+        self, snapshot: ReadSnapshot, reason: str, error_code: ErrorCode | None = None
+    ) -> None:
+        """Close a snapshot, reject its unfinished reads, and release its worker."""
+        if snapshot.state is _State.CLOSED:
+            return
+        snapshot.state, snapshot.close_reason = _State.CLOSED, reason
+        worker, snapshot.worker = snapshot.worker, None
+        jobs, snapshot.jobs = snapshot.jobs, deque()
+        snapshot.running.clear()
+        if worker is not None and worker in self._running:
+            del self._running[worker]
+            worker.kill()
+        else:
+            if jobs:
+                self._withdraw(jobs[0])
+            if worker is not None:
+                if snapshot in self._held:
+                    worker.send(read_worker.Reset())
+                self._idle[worker] = self._now_ms()
+        self._held.pop(snapshot, None)
+        for job in jobs:
+            if job.kill_at_ms is None:
+                _reject_as_closed(job, error_code)
+
+    def _lose_worker(self, snapshot: ReadSnapshot, reason: str) -> None:
+        """Kill a snapshot's worker, and close the snapshot."""
+        self.kills += 1
+        if snapshot.worker is not None and snapshot.worker not in self._running:
+            snapshot.worker.kill()
+            snapshot.worker = None
+        self.close_snapshot(snapshot, reason)
+
+    def stop(self) -> None:
+        """Reject all reads and kill all workers, for shutdown."""
+        waiting = [job for queue in self._waiting.values() for job in queue]
+        busy = [job.snapshot for job in (*waiting, *self._running.values())]
+        for snapshot in [*busy, *self._held]:
+            self.close_snapshot(snapshot, "the node is shutting down", ErrorCode.SHUTTING_DOWN)
+        while self._idle:
+            self._idle.popitem()[0].kill()
+
+
+_TOO_MANY_HELD: Final = (
+    f"too many partly read results and open read transactions on this node (maximum {MAX_HELD})"
+)
+
+_CRASHED: Final = Failed(
+    ErrorCode.SQL,
+    apsw.SQLITE_ABORT,
+    "the worker process that ran the query has crashed or was killed. The system may be out of"
+    " memory: see max_read_memory_bytes and max_read_workers",
+)
+
+
+def _reason_to_stop(job: _Job, now_ms: int) -> tuple[ErrorCode, str] | None:
+    """Return the error for a running job that must be stopped, or None if the job may continue."""
+    if job.read.cancelled:
+        return ErrorCode.CANCELLED, "the query was cancelled while it was running"
+    if is_abandoned(job.read, now_ms):
+        return ErrorCode.TIMEOUT, "the client's timeout expired before the query finished"
+    timeout_ms = (job.cursor or job.read).statement_timeout_ms
+    if 0 < timeout_ms < now_ms - job.started_ms:
+        return ErrorCode.TIMEOUT, statement_timeout_message(timeout_ms)
+    return None
+
+
+def _reject_as_closed(job: _Job, error_code: ErrorCode | None = None) -> None:
+    error_code = error_code or (
+        ErrorCode.TRANSACTION_ABORTED if job.cursor is None else ErrorCode.CURSOR_CLOSED
+    )
+    job.read.reply.rejected(error_code, f"the read snapshot is closed: {job.snapshot.close_reason}")

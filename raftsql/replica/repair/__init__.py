@@ -1,0 +1,1 @@
+"""Repairs a node whose database is corrupt or differs from the leader's."""

@@ -1,0 +1,1 @@
+"""Schedules writes and transactions on the leader, and proposes them to Raft."""

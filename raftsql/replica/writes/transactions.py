@@ -1,0 +1,704 @@
+"""One client's interactive transaction, from its first statement to its end.
+
+Until its first write, the transaction reads from a snapshot and holds no lock. It then waits for
+the write lock, and continues only if the results of its reads are unchanged. From then on, its
+requests execute on the leader's writer connection, one at a time and in order.
+
+    READING -> WAITING -> OPENING -> IDLE -> COMMITTING -> FINISHED
+                                     ^  |
+                                     |  v
+                             EXECUTING <- (DRAINING)
+
+A concurrent transaction (`raftsql.engine.transactions.concurrent`) releases the lock whenever it
+would be IDLE. Its state is then UNLOCKED, and returns to WAITING when the next request arrives.
+
+Every state except FINISHED can lead to ABORTED. In that state each request fails with the reason,
+until the client rolls back.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from enum import Enum, auto
+from functools import partial
+from typing import TYPE_CHECKING, TypeGuard, TypeVar
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from raftsql.engine.queries.reader import Page
+from raftsql.engine.statements.cost import MAX_CHEAP_BYTES
+from raftsql.engine.statements.interrupt import ABANDONED, Check, DiskCheck
+from raftsql.engine.transactions.concurrent import ConcurrentTransaction, ReplayCost, SnapshotReads
+from raftsql.engine.transactions.ordinary import OpenTransaction, conflict
+from raftsql.engine.writes.pipeline import Executed
+from raftsql.raft.log import Log
+from raftsql.raft.messages import Entry
+from raftsql.replica.reads.worker_pool import ReadSnapshot
+from raftsql.replica.requests import (
+    NO_LIMITS,
+    WRITE_LOCK_AVAILABLE,
+    Read,
+    Reply,
+    RequestObserver,
+    RequestStage,
+    StatementCheck,
+    StatementLimits,
+    Write,
+    is_abandoned,
+    out_of_time,
+)
+from raftsql.replica.timeouts import DEFAULT_TIMEOUTS
+from raftsql.sql.commands import (
+    ZERO_COUNTERS,
+    Batch,
+    Counters,
+    Done,
+    ErrorCode,
+    Failed,
+    Settings,
+    Statement,
+    encode,
+)
+
+if TYPE_CHECKING:
+    from raftsql.replica.writes.scheduler import TransactionScheduler
+
+T = TypeVar("T")
+
+MAX_INSPECTED_ENTRIES = 1_000
+"""Maximum number of newer entries to inspect for writes to the tables that a transaction has read.
+
+If there are more entries, all of the transaction's reads are repeated instead.
+"""
+
+MAX_INSPECTED_BYTES = 1 << 20
+"""Maximum total size of the entries to inspect, in bytes. See `MAX_INSPECTED_ENTRIES`."""
+
+MAX_REPLAYABLE_MS = 100
+"""Maximum duration of a request that a concurrent transaction may have to replay.
+
+After a slower request, the transaction keeps the write lock, so that the work is not repeated.
+"""
+
+NOTHING_DONE = encode(Done(0, 0))
+
+
+class Mode(Enum):
+    """When a transaction holds the write lock."""
+
+    DEFERRED = auto()
+    """The transaction holds the lock from its first write until it ends."""
+    IMMEDIATE = auto()
+    """The transaction holds the lock from its first statement until it ends."""
+    CONCURRENT = auto()
+    """The transaction holds the lock only while one of its requests executes."""
+
+
+class State(Enum):
+    READING = "reading"
+    """The transaction has not written anything, and reads from a snapshot."""
+    UNLOCKED = "unlocked"
+    """A concurrent transaction has written, and is waiting for the client's next request."""
+    WAITING = "waiting"
+    """The transaction is waiting for the write lock."""
+    OPENING = "opening"
+    """The transaction has the write lock, and its earlier reads are being validated."""
+    IDLE = "idle"
+    """The transaction has the write lock, and is waiting for the client's next request."""
+    DRAINING = "draining"
+    """The next request may be slow, so it waits until the earlier transactions are applied.
+
+    Otherwise, reads that must see those transactions would have to wait for the slow request.
+    """
+    EXECUTING = "executing"
+    """A request is executing on the writer connection."""
+    COMMITTING = "committing"
+    """Deferred constraints are being checked, and the command is being encoded."""
+    SENDING_CHUNKS = "sending chunks"
+    """The transaction is too large for one log entry, and its chunks are being proposed."""
+    FINISHED = "finished"
+    """The COMMIT was accepted. If the transaction had the write lock, Raft decides the outcome."""
+    ABORTED = "aborted"
+    """The transaction was rolled back."""
+
+
+class TransactionRequest(Struct, eq=False):
+    """The statements of one frame in a transaction."""
+
+    statements: list[Statement] | list[Batch]
+    """The statements to execute. An empty list acquires the write lock and keeps it."""
+    size: int
+    """The size of the request in bytes."""
+    reply: Reply
+    deadline_ms: int = 0
+    limits: StatementLimits = NO_LIMITS
+    settings: Settings | None = None
+    """The settings for these statements, or None to use the transaction's initial settings."""
+    cancelled: bool = False
+    observer: RequestObserver | None = None
+
+
+class ClientTransaction:
+    """The server-side state of a client's interactive transaction."""
+
+    def __init__(
+        self,
+        scheduler: TransactionScheduler,
+        settings: Settings,
+        *,
+        mode: Mode,
+        client: str = "",
+        counters: Counters = ZERO_COUNTERS,
+    ) -> None:
+        self._scheduler = scheduler
+        self._replica = scheduler.replica
+        self._node, self._io = self._replica.node, self._replica.io
+        self.settings = settings
+        self.mode = mode
+        self.client = client
+        self.counters = counters
+        self.timeouts = DEFAULT_TIMEOUTS
+        """The connection's timeouts, as of the latest statement."""
+        self._check_disk: DiskCheck | None = None
+        """The disk space check. All requests share one check while the lock is held."""
+        self.statement = ""
+        """The SQL of the last statement that ran on the writer connection."""
+        self.state = State.READING
+        self.seen = False
+        """Whether the client has received a result, which rules out a transparent retry."""
+        self._open: OpenTransaction | ConcurrentTransaction | None = None
+        self._earlier_reads: tuple[SnapshotReads, int] | None = None
+        """The snapshot reads of a concurrent transaction, and the log index of their snapshot."""
+        self._snapshot: ReadSnapshot | None = None
+        """The read snapshot, which is used until the first write."""
+        self._snapshot_reads = 0
+        """The number of reads from the snapshot that are in flight."""
+        self._requests: deque[TransactionRequest] = deque()
+        """The requests without a response. In state EXECUTING, the first one is running."""
+        self._commit: Write | None = None
+        """The client's COMMIT, which runs after the queued requests."""
+        self.began_ms = self._touched_ms = self._node.now
+        self._ended_by = ErrorCode.TRANSACTION_ABORTED, "the transaction has already ended"
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the transaction's COMMIT was accepted."""
+        return self.state is State.FINISHED
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the transaction has ended, by an accepted COMMIT or by a rollback."""
+        return self.state in (State.FINISHED, State.ABORTED)
+
+    @property
+    def is_committing(self) -> bool:
+        return self._commit is not None
+
+    @property
+    def reads_snapshot(self) -> bool:
+        """Whether the next read can use the snapshot.
+
+        A read that follows a queued write can't, because it must see that write even if the client
+        has not waited for the write's result.
+        """
+        is_deferred = self.mode is not Mode.IMMEDIATE
+        return is_deferred and self.state is State.READING and not self._requests
+
+    # The client's requests.
+
+    def execute(self, request: TransactionRequest, read: Read | None = None) -> None:
+        """Queue `request` for execution on the writer connection.
+
+        If `read` is given and the read snapshot is still usable, run `read` on the snapshot
+        instead.
+        """
+        if self.has_ended:
+            request.reply.rejected(*self._ended_by)
+        elif self._commit is not None:
+            request.reply.rejected(ErrorCode.BAD_REQUEST, "the transaction is being committed")
+        elif read is not None and self.reads_snapshot:
+            self._read_snapshot(read)
+        else:
+            self._requests.append(request)
+            self._advance()
+
+    def commit(self, write: Write) -> None:
+        """Commit after the queued requests. `write` provides the session and the reply."""
+        if self.state is State.ABORTED:
+            write.reply.rejected(*self._ended_by)
+        elif self.state is State.FINISHED or self._commit is not None:
+            write.reply.rejected(
+                ErrorCode.OUTCOME_UNKNOWN, "the transaction is already being committed"
+            )
+        else:
+            write.settings, self._commit = self.settings, write
+            write.limits = StatementLimits(self.timeouts.statement_ms, may_use_disk_reserve=True)
+            self._advance()
+
+    def rollback(self) -> None:
+        """Roll back at the client's request. Unfinished results of earlier reads stay readable."""
+        self._finish_reading()
+        self.end(ErrorCode.TRANSACTION_ABORTED, "the transaction was rolled back")
+
+    def end(self, error_code: ErrorCode, reason: str) -> None:
+        """Roll back unless COMMIT was accepted, and reject all requests with this reason."""
+        if self.has_ended:
+            return
+        self.state, self._ended_by = State.ABORTED, (error_code, reason)
+        if self._snapshot is not None:
+            self._snapshot.close()
+            self._snapshot = None
+        while self._requests:
+            request = self._requests.popleft()
+            request.cancelled = True  # This interrupts the request if it is running.
+            request.reply.rejected(error_code, reason)
+        if self._commit is not None:
+            self._commit.reply.rejected(error_code, reason)
+            self._commit = None
+        self._release()
+
+    def _release(self) -> None:
+        """Queue a rollback on the writer connection, and release the write lock."""
+        holder = self._scheduler.holder
+        if self._open is not None or (holder is not None and holder[0] is self):
+            self._io.on_database(self._roll_back, short=self._io.machine.pipeline.is_cheap)
+        self._scheduler.ended(self)
+
+    def _roll_back(self) -> None:
+        if self._open is not None:
+            self._open.roll_back()
+
+    def _advance(self) -> None:
+        """Take the next steps that the state allows."""
+        if self.state is State.READING and not self._snapshot_reads:
+            if self._requests:
+                self.state = State.WAITING
+                self._scheduler.wait(self)
+            elif self._commit is not None:
+                self._finish_without_command(self._commit)
+        elif self.state is State.UNLOCKED and (self._requests or self._commit is not None):
+            self.state = State.WAITING
+            self._scheduler.wait(self)
+        while self.state is State.IDLE and self._requests:
+            self._start(self._requests[0])
+        if self.state is State.IDLE and self._commit is not None:
+            self._start_commit(self._commit)
+        if self.state is State.IDLE and self._is_optimistic:
+            self.state = State.UNLOCKED
+            self._scheduler.unlock(self)
+
+    @property
+    def _is_optimistic(self) -> bool:
+        """Whether the transaction is concurrent and still releases the write lock between
+        requests."""
+        return isinstance(self._open, ConcurrentTransaction) and not self._open.holds_lock
+
+    def _submit(
+        self, state: State, job: Callable[[], T], done: Callable[[T], None], *, is_cheap: bool
+    ) -> None:
+        """Enter `state`, run a job on the writer connection, and pass its result to `done`."""
+
+        def finish(result: T) -> None:
+            if self.state is state:  # Otherwise the transaction was aborted in the meantime.
+                self.state = State.IDLE
+                self.touch()
+                done(result)
+
+        def finish_later(result: T) -> None:
+            finish(result)
+            self._advance()
+
+        self.state = state
+        is_short = is_cheap and not self._scheduler.must_yield
+        if (result := self._io.on_database(job, finish_later, short=is_short)) is not None:
+            try:
+                finish(result)
+            except Exception as error:  # The caller may be a client's stream.
+                self._io.fail(error)
+
+    # Reading from the snapshot.
+
+    def _read_snapshot(self, read: Read) -> None:
+        """Read from this transaction's snapshot, which the first read opens."""
+        self._snapshot_reads += 1
+        read.reply = _SnapshotReply(self, read.reply)
+        if self._snapshot is not None:
+            read.snapshot = self._snapshot
+            self._io.query([read])
+        else:
+            read.hold = self._hold
+            self._replica.read(read)
+
+    def _hold(self, snapshot: ReadSnapshot) -> ReadSnapshot:
+        if self.state is not State.READING or self._snapshot is not None:
+            snapshot.close()
+            return self._snapshot or snapshot
+        self._snapshot = snapshot
+        return snapshot
+
+    def snapshot_read_finished(self) -> None:
+        """Count a read from the snapshot as finished, so that a queued write can continue."""
+        self._snapshot_reads -= 1
+        self.seen = True
+        self.touch()
+        self._advance()
+
+    def _finish_reading(self) -> None:
+        """Release the snapshot once its partly read results are finished."""
+        if self._snapshot is not None:
+            self._snapshot.finish()
+            self._snapshot = None
+
+    # Taking the write lock.
+
+    def lock_granted(self) -> None:
+        """Begin the transaction on the writer connection. The scheduler calls this."""
+        snapshot = self._snapshot
+        if self.mode is Mode.CONCURRENT:
+            self._resume()
+        elif snapshot is None or snapshot.position.index >= self._scheduler.last_seen:
+            self._submit(State.OPENING, self._begin, self._opened, is_cheap=True)
+        else:
+            entries = _since(self._node.log, snapshot.position.index)
+            request, clock_ms = self._requests[0], self._replica.next_clock()
+            job = partial(self._begin_after_reads, snapshot, entries, request, clock_ms)
+            self._submit(State.OPENING, job, self._opened, is_cheap=False)
+        self._advance()
+
+    def _resume(self) -> None:
+        """Continue a concurrent transaction, which has just acquired the write lock."""
+        if self._open is None:
+            reads = None
+            if self._snapshot is not None and self._snapshot.read_set:
+                reads = SnapshotReads(self._snapshot.read_set)
+                self._earlier_reads = reads, self._snapshot.position.index
+            self._finish_reading()
+            pipeline, stats = self._io.machine.pipeline, self._scheduler.concurrency
+            self._open = ConcurrentTransaction(pipeline, self.settings, self.counters, reads, stats)
+        if self._earlier_reads is not None:
+            reads, index = self._earlier_reads
+            is_current = index >= self._scheduler.last_seen
+            reads.newer_entries = [] if is_current else _since(self._node.log, index)
+        self.state = State.IDLE
+
+    def _begin(self) -> OpenTransaction:
+        self._open = opened = self._io.machine.begin_transaction(self.settings, self.counters)
+        return opened
+
+    def _begin_after_reads(
+        self,
+        snapshot: ReadSnapshot,
+        entries: Sequence[Entry] | None,
+        request: TransactionRequest,
+        clock_ms: int,
+    ) -> OpenTransaction | Failed:
+        """Begin the transaction, and repeat its reads under the limits of its first write."""
+        open_, check = self._begin(), self._check_for(request)
+        changed = open_.find_changed_read(
+            snapshot.read_set, entries, clock_ms=clock_ms, seed=self._io.seed(), check=check
+        )
+        if interrupted := check():
+            open_.roll_back()
+            return interrupted if interrupted is ABANDONED else replace(interrupted, ended=True)
+        return open_ if changed is None else conflict(changed.sql)
+
+    def _opened(self, outcome: OpenTransaction | Failed) -> None:
+        if isinstance(outcome, Failed):
+            self._executed(outcome)
+        self._finish_reading()
+
+    # Executing requests.
+
+    def _start(self, request: TransactionRequest) -> None:
+        assert self._open is not None, "the transaction must hold the write lock"
+        if not request.statements and not self._is_optimistic:
+            # The request only asks for the write lock, which the transaction already keeps.
+            self._executed(Done(0, 0))
+            return
+        cost = self._cost(request)
+        if cost is ReplayCost.UNLIMITED and self._scheduler.committing:
+            self._drain()
+            return
+        if request.statements:
+            self.statement = request.statements[-1].sql
+        if request.observer is not None:
+            request.observer.reached(RequestStage.RUNS)
+        job = partial(self._execute, self._open, request, self._replica.next_clock(), cost)
+        self._submit(
+            State.EXECUTING, job, self._validate_if_failed, is_cheap=cost is ReplayCost.CHEAP
+        )
+
+    def _drain(self) -> None:
+        self.state = State.DRAINING
+        self._node.batch_for(0)
+
+    def drained(self) -> None:
+        """Continue after the earlier transactions in the pipeline have been applied."""
+        if self.state is State.DRAINING:
+            self.state = State.IDLE
+            self._advance()
+
+    def _cost(self, request: TransactionRequest) -> ReplayCost:
+        if not request.statements:
+            return self._replay_cost(None)
+        statement, pipeline = request.statements[0], self._io.machine.pipeline
+        if (
+            len(request.statements) == 1
+            and isinstance(statement, Statement)
+            and request.settings is None
+            and request.size <= MAX_CHEAP_BYTES
+            and pipeline.is_cheap_statement(statement.sql, self.settings)
+            and (pipeline.is_open or pipeline.is_cheap)  # Otherwise a long replay comes first.
+        ):
+            return self._replay_cost(statement)
+        return ReplayCost.UNLIMITED
+
+    def _replay_cost(self, statement: Statement | None) -> ReplayCost:
+        if isinstance(self._open, ConcurrentTransaction):
+            return self._open.replay_cost(statement)
+        return ReplayCost.CHEAP
+
+    def _check_for(self, request: TransactionRequest | Write) -> StatementCheck:
+        # An optimistic transaction needs a new check for each request, because its earlier writes
+        # have usually been evicted.
+        if self._check_disk is None or self._is_optimistic:
+            self._check_disk = self._io.watch_disk()
+        return StatementCheck(request, self._io.now_ms, self._check_disk)
+
+    def _execute(
+        self,
+        open_: OpenTransaction | ConcurrentTransaction,
+        request: TransactionRequest,
+        clock_ms: int,
+        cost: ReplayCost,
+    ) -> Done | Failed:
+        check, seed, started_ms = self._check_for(request), self._io.seed, self._io.now_ms()
+        statements = request.statements
+        if statements and (failed := self._use_settings(open_, request, check)):
+            return failed
+        result: Done | Failed = Done(0, 0)
+        if len(statements) == 1:
+            result = open_.execute(statements[0], clock_ms=clock_ms, seed=seed(), check=check)
+        elif statements:
+            result = _execute_script(open_, statements, clock_ms, seed, check)
+        if _is_open_and_concurrent(open_):
+            # A cheap request can be slow only because of load. It may run in the event loop,
+            # where `lock` must not replay the whole history.
+            elapsed_ms = self._io.now_ms() - started_ms
+            is_slow = cost is not ReplayCost.CHEAP and elapsed_ms > MAX_REPLAYABLE_MS
+            if is_slow or not statements:
+                return open_.lock(self._check_for(request)) or result
+        return result
+
+    def _validate_if_failed(self, result: Done | Failed) -> None:
+        """If `result` is an error, validate a concurrent transaction before reporting the error.
+
+        A stale read can cause an error, such as a duplicate key, that would not occur in a serial
+        execution. The client must get a conflict instead, because clients retry only conflicts.
+        """
+        open_ = self._open
+        if isinstance(result, Done) or not _is_open_and_concurrent(open_):
+            self._executed(result)
+            return
+        request, is_cheap = self._requests[0], open_.replay_cost(None) is ReplayCost.CHEAP
+
+        def validate() -> Failed:
+            return open_.validate(self._check_for(request)) or result
+
+        self._submit(State.EXECUTING, validate, self._executed, is_cheap=is_cheap)
+
+    def _use_settings(
+        self,
+        open_: OpenTransaction | ConcurrentTransaction,
+        request: TransactionRequest,
+        check: Check,
+    ) -> Failed | None:
+        settings = self.settings if request.settings is None else request.settings
+        if isinstance(open_, ConcurrentTransaction):
+            return open_.change_settings(settings, check)
+        return open_.change_settings(settings)
+
+    def _executed(self, result: Done | Failed) -> None:
+        if _is_conflict(result):
+            self.end(ErrorCode.SERIALIZATION, result.message)
+            return
+        request = self._requests.popleft()
+        self.seen = True
+        if result is ABANDONED:
+            self._abandon(request, "the statement finished")
+        else:
+            # The statement saw every committed entry, so the client's bookmark must cover them.
+            request.reply.result(encode(result), self._node.log.committed)
+
+    def _abandon(self, request: TransactionRequest, before: str) -> None:
+        error_code, reason = out_of_time(before, cancelled=request.cancelled)
+        request.reply.rejected(error_code, reason)
+        self.end(ErrorCode.TRANSACTION_ABORTED, f"the transaction was rolled back: {reason}")
+
+    # Committing.
+
+    def _start_commit(self, write: Write) -> None:
+        assert self._open is not None, "the transaction must hold the write lock"
+        # Even a transaction without writes needs a command: it may have read a commit that is still
+        # in flight, and only a majority can confirm that this node was the leader.
+        cost = self._replay_cost(None)
+        if cost is ReplayCost.UNLIMITED and self._scheduler.committing:
+            self._drain()
+            return
+        job = partial(self._prepare, self._open, write, self._replica.next_clock())
+        is_cheap = cost is ReplayCost.CHEAP and self._io.machine.pipeline.is_cheap
+        self._submit(State.COMMITTING, job, partial(self._prepared, write), is_cheap=is_cheap)
+
+    def _prepare(
+        self, open_: OpenTransaction | ConcurrentTransaction, write: Write, clock_ms: int
+    ) -> Executed | Failed:
+        if isinstance(open_, ConcurrentTransaction):
+            return open_.commit(write, clock_ms=clock_ms, check=self._check_for(write))
+        return open_.commit(write, clock_ms=clock_ms)
+
+    def _prepared(self, write: Write, command: Executed | Failed) -> None:
+        if _is_conflict(command):
+            self.end(ErrorCode.SERIALIZATION, command.message)
+        elif command is ABANDONED:
+            self._abandon_commit(write, "the transaction was validated")
+        elif isinstance(command, Failed):
+            self._commit = None
+            write.reply.result(encode(command), 0)
+        elif command.chunks is None:
+            self._propose(write, command)
+        else:
+            self.state = State.SENDING_CHUNKS
+            propose = partial(self._propose, write, command)
+            self._replica.chunks.start(command, lambda: self.state is State.SENDING_CHUNKS, propose)
+
+    def _abandon_commit(self, write: Write, before: str) -> None:
+        _, reason = out_of_time(before, cancelled=write.cancelled)
+        self.end(ErrorCode.TRANSACTION_ABORTED, f"the transaction was rolled back: {reason}")
+
+    def _propose(self, write: Write, command: Executed) -> None:
+        self._commit = None
+        self._scheduler.propose(self, write, command)
+
+    def proposed(self) -> None:
+        """Record that the command is in the log. The scheduler calls this."""
+        self.state = State.FINISHED
+
+    def _finish_without_command(self, write: Write) -> None:
+        self.state, self._commit = State.FINISHED, None
+        self._finish_reading()
+        self._scheduler.ended(self)
+        write.reply.result(NOTHING_DONE, 0)
+
+    # Timeouts.
+
+    def touch(self) -> None:
+        self._touched_ms = self._node.now
+
+    def idle_ms(self, now_ms: int) -> int:
+        """Return how long the client has been idle while holding the write lock."""
+        return now_ms - self._touched_ms if self.state is State.IDLE else 0
+
+    def is_idle_unlocked(self, now_ms: int, timeout_ms: int) -> bool:
+        """Return whether the client has been idle, without the write lock, beyond `timeout_ms`.
+
+        Time with a partly read result doesn't count as idle, because cursors have their own
+        timeout.
+        """
+        if self._snapshot is not None and self._snapshot.running:
+            self._touched_ms = now_ms
+        return not self._snapshot_reads and now_ms - self._touched_ms > timeout_ms
+
+    def expire(self, now_ms: int) -> None:
+        """Roll back if the client has abandoned a request that waits for the write lock."""
+        request = next((queued for queued in self._requests if is_abandoned(queued, now_ms)), None)
+        if request is not None:
+            self._requests.remove(request)
+            self._abandon(request, WRITE_LOCK_AVAILABLE)
+        elif self._commit is not None and is_abandoned(self._commit, now_ms):
+            self._abandon_commit(self._commit, WRITE_LOCK_AVAILABLE)
+
+
+def _is_open_and_concurrent(transaction: object) -> TypeGuard[ConcurrentTransaction]:
+    return isinstance(transaction, ConcurrentTransaction) and not transaction.aborted
+
+
+def _is_conflict(result: object) -> TypeGuard[Failed]:
+    return isinstance(result, Failed) and result.error_code is ErrorCode.SERIALIZATION
+
+
+def _since(log: Log, index: int) -> Sequence[Entry] | None:
+    """Return the entries after `index`, or None if there are too many or some were compacted."""
+    count = log.last.index - index
+    if index < log.base.index or count > MAX_INSPECTED_ENTRIES:
+        return None
+    entries = log.slice(
+        index + 1, log.last.index, max_bytes=MAX_INSPECTED_BYTES, max_entries=MAX_INSPECTED_ENTRIES
+    )
+    return entries if len(entries) == count else None
+
+
+class _SnapshotReply(Struct):
+    """A `Reply` for a read from a transaction's snapshot, which also notifies the transaction."""
+
+    transaction: ClientTransaction
+    reply: Reply
+
+    def result(self, payload: bytes, index: int) -> None:
+        self.reply.result(payload, index)
+        self.transaction.snapshot_read_finished()
+
+    def page(self, page: Page, index: int, age_ms: int) -> None:
+        self.reply.page(page, index, age_ms)
+        self.transaction.snapshot_read_finished()
+
+    def executing(self) -> None:
+        pass
+
+    def rejected(self, error_code: ErrorCode, message: str) -> None:
+        self.reply.rejected(error_code, message)
+        self.transaction.snapshot_read_finished()
+
+
+def _execute_script(
+    open_: OpenTransaction | ConcurrentTransaction,
+    statements: Sequence[Statement | Batch],
+    clock_ms: int,
+    seed: Callable[[], int],
+    check: Check,
+) -> Done | Failed:
+    """Execute several statements atomically, and return the sum of their changes."""
+
+    def execute(statement: Statement | Batch) -> Done | Failed:
+        return open_.execute(statement, clock_ms=clock_ms, seed=seed(), check=check)
+
+    results: list[Done] = []
+    for statement in (_SAVEPOINT, *statements, _RELEASE):
+        result = execute(statement)
+        if isinstance(result, Done):
+            results.append(result)
+            continue
+        for undo in () if open_.aborted else (_ROLLBACK_TO, _RELEASE):
+            if isinstance(failed := execute(undo), Failed):
+                return failed
+        return result
+    return _sum(results[1:-1])
+
+
+def _sum(results: list[Done]) -> Done:
+    changes = latest = added = 0
+    for done in results:
+        if done.changes >= 0:
+            changes += done.changes
+            latest, more = done.counted or (done.changes, done.changes)
+            added += more
+    counted = None if latest == added == changes else (latest, added)
+    return Done(changes, results[-1].last_insert_rowid, counted=counted)
+
+
+_SAVEPOINT = Statement("SAVEPOINT raftsql_request")
+
+_ROLLBACK_TO = Statement("ROLLBACK TO raftsql_request")
+
+_RELEASE = Statement("RELEASE raftsql_request")

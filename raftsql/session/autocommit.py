@@ -1,0 +1,239 @@
+"""Handles a client's sessions, and the statements that the client runs outside a transaction.
+
+Each admitted frame becomes a `Read` or a `Write` for the replica. A follower forwards writes to the
+leader. A follower serves a read locally, unless it is being repaired, or the read would have to
+wait for a long write. PRAGMAs that set an option of the connection are neither reads nor writes.
+The client keeps those options and sends them with every request.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from raftsql.engine.queries.reader import ConnectionCounters
+from raftsql.engine.statements.changed_rows import MAX_ROWID
+from raftsql.engine.writes.sessions import MAX_KEEP_MS, UNKNOWN, user_nonce
+from raftsql.replica.files.disk_space import frees_space
+from raftsql.replica.requests import Read, StatementLimits, Write
+from raftsql.session.admission import AdmittedRequest, settings_of, sql_error
+from raftsql.session.identity import StreamIdentity
+from raftsql.session.metrics import READ, WRITE, Kind
+from raftsql.session.open_requests import OpenRequests, Responder
+from raftsql.sql.admission import InvalidValue
+from raftsql.sql.classify import FixedSetting, StatementKind, leading_word
+from raftsql.sql.commands import (
+    ZERO_COUNTERS,
+    Column,
+    CommandKind,
+    Consistency,
+    Counters,
+    Done,
+    ErrorCode,
+    Failed,
+    OpenSession,
+    Settings,
+    Statement,
+    Work,
+    encode,
+)
+from raftsql_common import frames
+from raftsql_common.tokens import Control
+
+if TYPE_CHECKING:
+    from raftsql.replica.loop import ReplicaLoop
+    from raftsql.session.forwarding import Forwardable
+
+NOTHING = Done(0, 0)
+"""The result of a statement that has no effect."""
+
+_CONSISTENCIES = {consistency.value: consistency for consistency in Consistency}
+
+
+class Autocommit:
+    """Handles the requests of one stream that are outside a transaction."""
+
+    def __init__(
+        self,
+        replica_loop: ReplicaLoop,
+        identity: StreamIdentity,
+        requests: OpenRequests,
+        forward: Callable[[Forwardable], bool],
+    ) -> None:
+        """Create the autocommit handler for one stream.
+
+        `forward` is a callback that sends a request to the leader, and returns False if the request
+        can't be forwarded.
+        """
+        self._replica_loop = replica_loop
+        self._replica = replica_loop.replica
+        self._identity = identity
+        self._requests = requests
+        self._forward = forward
+
+    def run(self, run: frames.Run, admitted: AdmittedRequest) -> None:
+        requests = self._requests
+        if admitted.kind is StatementKind.READ:
+            self._read(run, admitted)
+        elif admitted.kind is StatementKind.TRANSACTION:
+            requests.respond(run.id, _no_transaction_error(admitted.info.control))
+        elif admitted.kind is StatementKind.SETTING:
+            requests.respond(run.id, setting_result(run, admitted, self._identity))
+        elif admitted.kind is StatementKind.EMPTY or not admitted.statements:
+            requests.respond(run.id, NOTHING)
+        elif self._replica.leads or not self._forward(run):
+            self._write(run, admitted)
+
+    def _read(self, run: frames.Run, admitted: AdmittedRequest) -> None:
+        read = read_of(run, admitted, self._identity, self._requests)
+        read.is_forwardable = read.consistency in (Consistency.LINEARIZABLE, Consistency.QUORUM)
+        would_wait = read.is_forwardable and self._replica.is_in_long_replay
+        if (would_wait or self._replica.suspended) and self._forward(run):
+            return
+        self._requests.track(run.id, read, READ)
+        self._replica.read(read)
+
+    def _write(self, run: frames.Run, admitted: AdmittedRequest) -> None:
+        identity, requests, machine = self._identity, self._requests, self._replica_loop.machine
+        reply, settings = Responder(requests, run.id), settings_of(run)
+        if not identity.may_use_session(run):
+            reply.result(UNKNOWN, 0)
+            return
+        is_fenced = 0 < run.max_term < self._replica.node.term
+        if is_fenced or machine.sessions.has_result(run.session, run.sequence):
+            self._repeat_result(run)
+            return
+        if disk_full := self._replica_loop.disk_space.rejection(admitted.statements):
+            requests.respond(run.id, disk_full)
+            return
+        if not identity.is_anonymous:
+            if denial := identity.write_denial(run):
+                is_script = run.work == frames.Work.SCRIPT
+                hint = (
+                    ", and a script counts as a write; send each query separately"
+                    if is_script
+                    else ""
+                )
+                reply.rejected(ErrorCode.PERMISSION_DENIED, denial + hint)
+                return
+            settings = identity.with_user(settings, run)
+        uses_counters = admitted.uses_counters or machine.statements.schema.uses_counters
+        write = Write(
+            _command_kind(admitted), admitted.body, reply, settings, run.session, run.sequence,
+            run.acknowledged, requests.deadline_ms(run.timeout_ms), admitted.work,
+            counters_of(run) if uses_counters else ZERO_COUNTERS,
+            StatementLimits(identity.timeouts(run).statement_ms, frees_space(admitted.statements)),
+        )  # fmt: skip
+        requests.track(run.id, write, WRITE)
+        self._replica.write(write)
+
+    def _repeat_result(self, run: frames.Run) -> None:
+        """Respond to a retried write with the result of its first attempt.
+
+        The original result is returned even if the write would now be rejected. The result is
+        looked up through the log, so it is known to be committed. If the first attempt was not
+        applied, the session stores NOT_APPLIED, which prevents a delayed attempt from being applied
+        later.
+        """
+        query = Write(
+            CommandKind.QUERY_OUTCOME, b"", Responder(self._requests, run.id), session=run.session,
+            sequence=run.sequence, acknowledged=run.acknowledged,
+            deadline_ms=self._requests.deadline_ms(run.timeout_ms),
+        )  # fmt: skip
+        self._requests.track(run.id, query, WRITE)
+        self._replica.write(query)
+
+    def open_session(self, frame: frames.OpenSession) -> None:
+        requests = self._requests
+        if not self._replica.leads and self._forward(frame):
+            return
+        nonce = user_nonce(frame.nonce, self._identity.user(frame))
+        # A retry with an idempotency key must find its session after a permission was revoked.
+        is_new = not self._replica_loop.machine.sessions.has_nonce(nonce)
+        if is_new and (denial := self._identity.write_denial(frame)):
+            requests.respond(frame.id, Failed(ErrorCode.PERMISSION_DENIED, 0, denial))
+            return
+        write = Write(
+            CommandKind.OPEN_SESSION, encode(OpenSession(nonce, min(frame.keep_ms, MAX_KEEP_MS))),
+            Responder(requests, frame.id), deadline_ms=requests.deadline_ms(frame.timeout_ms),
+        )  # fmt: skip
+        requests.track(frame.id, write, Kind.SESSION)
+        self._replica.write(write)
+
+    def close_session(self, frame: frames.CloseSession) -> None:
+        """Close the session of a client that is exiting.
+
+        On a follower, this method does nothing, and the session expires later.
+        """
+        if self._replica.leads and self._identity.owns(frame.session):
+            reply = Responder(self._requests, 0)
+            self._replica.write(Write(CommandKind.CLOSE_SESSION, encode(frame.session), reply))
+
+
+def read_of(
+    run: frames.Run, admitted: AdmittedRequest, identity: StreamIdentity, requests: OpenRequests
+) -> Read:
+    """Build the `Read` for a Run frame. Raises InvalidValue."""
+    statement = admitted.statements[0]
+    assert isinstance(statement, Statement), "only writes have several rows of parameters"
+    consistency = _CONSISTENCIES.get(run.consistency)
+    if consistency is None:
+        raise InvalidValue(
+            f"unknown consistency level: {run.consistency}; the node may be older than the client"
+        )
+    user = 0 if identity.is_anonymous else identity.user(run)
+    return Read(
+        statement.sql,
+        statement.parameters,
+        Responder(requests, run.id),
+        consistency,
+        ConnectionCounters(run.last_insert_rowid, run.changes, run.total_changes, user),
+        run.token,
+        run.max_staleness_ms,
+        run.page_rows,
+        requests.deadline_ms(run.timeout_ms),
+        identity.timeouts(run).statement_ms,
+        case_sensitive_like=Settings.CASE_SENSITIVE_LIKE in settings_of(run),
+    )
+
+
+def setting_result(run: frames.Run, admitted: AdmittedRequest, identity: StreamIdentity) -> Done:
+    """Return the result of a PRAGMA that reads or sets an option of the connection."""
+    change = admitted.info.setting
+    assert change is not None, "a SETTING statement must name a setting"
+    value: str | int | None = None
+    if isinstance(change, FixedSetting):
+        name, value = change
+        if name in frames.TIMEOUT_PRAGMAS:
+            value = getattr(identity.timeouts(run), frames.TIMEOUT_PRAGMAS[name])
+    else:
+        name = (change.setting.name or "").lower()
+        if change.value is None:
+            value = int(bool(settings_of(run) & change.setting))
+    return NOTHING if value is None else Done(-1, 0, [Column(name, None)], [[value]])
+
+
+def _no_transaction_error(control: Control) -> Failed:
+    """Return the error for COMMIT or a similar statement outside a transaction."""
+    keyword = control.name.replace("_", " ")
+    if control is Control.BEGIN:
+        return sql_error(
+            "BEGIN requires a transaction number; set `transaction` and `begin` in the request"
+        )
+    if control in (Control.COMMIT, Control.ROLLBACK):
+        return sql_error(f"cannot {keyword.lower()} - no transaction is active")
+    return sql_error(f"{keyword} can only be used in a transaction; run BEGIN first")
+
+
+def counters_of(run: frames.Run) -> Counters:
+    """Return the connection's last_insert_rowid(), changes() and total_changes() from a request."""
+    return Counters(min(run.last_insert_rowid, MAX_ROWID), run.changes, run.total_changes)
+
+
+def _command_kind(admitted: AdmittedRequest) -> CommandKind:
+    is_vacuum = (
+        admitted.kind is StatementKind.MAINTENANCE
+        and admitted.work is Work.EXECUTE
+        and leading_word(admitted.statements[0].sql) == "VACUUM"
+    )
+    return CommandKind.VACUUM if is_vacuum else CommandKind.WRITE

@@ -1,0 +1,284 @@
+"""The state that all clients of a node share.
+
+`ClientService` tracks the client streams, and owns request validation and the connection that
+forwards requests to the leader. `client_connection` handles the socket of each client.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+import grpc
+
+import raftsql
+from raftsql.api.frames.connection import ClientConnection
+from raftsql.auth.authenticator import TOKEN_SECONDS, Authenticator, Caller, CallRejected
+from raftsql.cluster.leader_proxy import leader_address, until
+from raftsql.net.dialer import Dialer
+from raftsql.replica.loop import ReplicaLoop
+from raftsql.session.admission import Admission
+from raftsql.session.client_limits import PartialMessages, RoundRobin
+from raftsql.session.client_stream import ClientStream
+from raftsql.session.forwarding import (
+    LIVENESS_CHECK_SECONDS,
+    MAX_MISSED_CHECKS,
+    Forwardable,
+    Upstream,
+    is_unresponsive,
+)
+from raftsql.session.metrics import Client, RequestMetrics
+from raftsql.session.responses import ResponseQueue
+from raftsql.sql.admission import StatementCache
+from raftsql.sql.classify import Mode
+from raftsql_common import frames
+
+if TYPE_CHECKING:
+    from raftsql.net.listener import Connection
+    from raftsql.session.tracing import Tracing
+
+EXPIRE_SECONDS = 5.0
+"""Interval between sweeps for expired cursors and finished transactions."""
+
+MAX_STREAMS = 20_000
+"""Maximum number of client streams on a node. Each client process uses one stream."""
+
+
+class ClientService:
+    """Opens and tracks the streams of a node's clients. Rejects clients until `attach` is
+    called."""
+
+    def __init__(self, authenticator: Authenticator, mode: str = "pinned") -> None:
+        self.authenticator = authenticator
+        self._replica_loop: ReplicaLoop | None = None
+        self.admission = Admission(StatementCache(Mode(mode)))
+        self.request_metrics = RequestMetrics()
+        self.tracing: Tracing | None = None
+        """The tracer, if tracing is enabled. The tracer must be set before the first client
+        connects."""
+        self.streams: set[ClientStream] = set()
+        self.connections: set[ClientConnection] = set()
+        """All open sockets, including those that are not authenticated yet."""
+        self.partial_messages = PartialMessages()
+        self.round_robin = RoundRobin()
+        self.is_leaving = False
+        """Whether the node is shutting down and rejects new work."""
+        self._upstream: Upstream | None = None
+        self._dialer = Dialer(self.authenticator.secret)
+        self._expiry_timer: asyncio.TimerHandle | None = None
+        self._liveness_timer: asyncio.TimerHandle | None = None
+
+    def attach(self, replica_loop: ReplicaLoop, dialer: Dialer | None = None) -> None:
+        """Start serving clients. Call this once the node has joined a cluster."""
+        self._replica_loop = replica_loop
+        self._dialer = dialer or self._dialer
+        self._expire_idle()
+        self._check_liveness()
+
+    @property
+    def replica_loop(self) -> ReplicaLoop:
+        """The node's replica loop.
+
+        This property is available only after `attach` has been called.
+        """
+        assert self._replica_loop is not None, "attach() has not been called"
+        return self._replica_loop
+
+    def check_can_open(self) -> None:
+        """Raise CallRejected if the node cannot accept another client."""
+        status = grpc.StatusCode.UNAVAILABLE
+        if self._replica_loop is None:
+            raise CallRejected(
+                "this node is starting, or has not joined a cluster yet; try another node", status
+            )
+        if self.is_leaving:
+            raise CallRejected("this node is shutting down; try another node", status)
+        if len(self.streams) >= MAX_STREAMS:
+            status = grpc.StatusCode.RESOURCE_EXHAUSTED
+            raise CallRejected(
+                f"too many clients on this node (maximum {MAX_STREAMS}); try another node", status
+            )
+
+    def _expire_idle(self) -> None:
+        for stream in self.streams:
+            stream.expire(self.replica_loop.node.now)
+        self._expiry_timer = self.replica_loop.loop.call_later(EXPIRE_SECONDS, self._expire_idle)
+
+    def _check_liveness(self) -> None:
+        self.disconnect_unresponsive_nodes()
+        self._send_heartbeats()
+        self._liveness_timer = self.replica_loop.loop.call_later(
+            LIVENESS_CHECK_SECONDS, self._check_liveness
+        )
+
+    def _send_heartbeats(self) -> None:
+        """Send a heartbeat frame to each node that forwards requests to this node.
+
+        Without heartbeats, a slow request would look like a dead connection.
+        """
+        for stream in self.streams:
+            if stream.forwarding_node and not stream.responses.size:
+                stream.responses.put(frames.Leader(self.leader_address()))
+
+    def disconnect_unresponsive_nodes(self) -> None:
+        """Close the stream of each forwarding node that has failed several consecutive liveness
+        checks."""
+        for stream in self.streams:
+            if (peer := stream.forwarding_node) is not None:
+                unresponsive = is_unresponsive(self.replica_loop.node, peer.id)
+                peer.missed_checks = peer.missed_checks + 1 if unresponsive else 0
+                if peer.missed_checks >= MAX_MISSED_CHECKS:
+                    stream.over.set()
+
+    async def drain_clients(self, seconds: float) -> None:
+        """Reject new work, and close each stream as soon as the stream is idle.
+
+        The client of a closed stream reconnects to another node. Return when all streams are
+        closed, or after `seconds`.
+        """
+        self.is_leaving = True
+        if self._replica_loop is not None:
+            self._replica_loop.watches.stop()
+        await until(self._close_idle_streams, seconds)
+
+    def _close_idle_streams(self) -> bool:
+        """Close the idle streams, and return whether no streams remain."""
+        for stream in self.streams:
+            if stream.is_idle:
+                stream.over.set()
+        return not self.streams
+
+    # Methods that streams call.
+
+    def members(self) -> dict[int, str]:
+        return {n: m.address for n, m in self.replica_loop.node.membership.members.items()}
+
+    def leader_address(self) -> str:
+        """Return the leader's address, or an empty string."""
+        return leader_address(self.replica_loop)
+
+    def welcome(self, caller: Caller | None, signature: bytes = b"") -> frames.Welcome:
+        user = None if caller is None or caller.is_node else self.authenticator.user_of(caller)
+        since_ms = 0 if caller is None else caller.login_ms
+        token = "" if user is None else self.authenticator.token_of(user, since_ms)
+        return frames.Welcome(
+            frames.PROTOCOL,
+            self.replica_loop.node.id,
+            f"{self.replica_loop.config.cluster:016x}",
+            self.leader_address(),
+            self.members(),
+            raftsql.__version__,
+            token,
+            TOKEN_SECONDS if token else 0,
+            signature,
+            self.replica_loop.node.term,
+        )
+
+    def forward(self, frame: Forwardable, client: ClientStream) -> bool:
+        """Forward a request to the leader. Return False if no leader is known or this node is the
+        leader."""
+        address = self.leader_address()
+        if not address or self.replica_loop.replica.leads:
+            return False
+        if self._upstream is None or self._upstream.address != address:
+            if self._upstream is not None:
+                self._upstream.close()
+            node = self.replica_loop.node.id
+            self._upstream = Upstream(address, self._upstream_lost, self._dialer, node)
+        self._upstream.forward(client.identity.for_leader(frame), client)
+        return True
+
+    def cancel_forwarded(
+        self, frame: frames.Rollback | frames.Cancel, client: ClientStream
+    ) -> None:
+        """Cancel a forwarded request or transaction.
+
+        Cancellation works even if the leader is currently unresponsive, because the leader keeps
+        requests and transactions for as long as the connection is open.
+        """
+        if self._upstream is not None:
+            self._upstream.forward(frame, client)
+
+    def _upstream_lost(self, upstream: Upstream) -> None:
+        if self._upstream is upstream:
+            self._upstream = None
+
+    def role_changed(self) -> None:
+        if self._replica_loop is None:
+            return
+        address = self.leader_address()
+        if self._upstream is not None and address not in ("", self._upstream.address):
+            # The old leader may never respond. Fail its requests, so that their clients retry.
+            self._upstream.close()
+            self._upstream = None
+        elif self._upstream is not None and not address:
+            self._upstream.on_leader_unresponsive()
+        frame = frames.Leader(address, self.members(), self.replica_loop.node.term)
+        for stream in self.streams:
+            stream.responses.put(frame)
+
+    def close(self) -> None:
+        for timer in (self._expiry_timer, self._liveness_timer):
+            if timer is not None:
+                timer.cancel()
+        if self._upstream is not None:
+            self._upstream.close()
+        for connection in list(self.connections):
+            connection.abort()
+        self.admission.close()
+
+    # Opening and closing streams.
+
+    def accept(self, connection: Connection) -> asyncio.Protocol:
+        """Return the protocol for a connection that the listener has accepted."""
+        return ClientConnection(self, connection)
+
+    def open_stream(
+        self, caller: Caller | None, client: Client, responses: ResponseQueue | None = None
+    ) -> ClientStream:
+        """Return a new stream for an authenticated client. Raises CallRejected."""
+        self.check_can_open()
+        if not self._is_within_share(caller):
+            raise CallRejected(
+                "too many clients for this user on this node; close some, or try another node",
+                grpc.StatusCode.RESOURCE_EXHAUSTED,
+            )
+        self.admission.prepare()
+        stream = ClientStream(self, responses)
+        stream.identity.caller = caller
+        stream.requests.client = client
+        self.streams.add(stream)
+        return stream
+
+    def open_in_process(
+        self,
+        caller: Caller | None,
+        client: str,
+        make_queue: Callable[[ClientService], ResponseQueue],
+    ) -> ClientStream:
+        """Open a stream for an authenticated client in this process.
+
+        `make_queue` creates the queue that delivers the client's responses. Raises CallRejected.
+        """
+        self.check_can_open()
+        return self.open_stream(caller, Client(client, "this node"), make_queue(self))
+
+    def release(self, stream: ClientStream) -> None:
+        self.streams.discard(stream)
+        stream.close()
+        self.replica_loop.wake()
+
+    def _is_within_share(self, caller: Caller | None) -> bool:
+        """Return whether the caller may open another stream.
+
+        A user may open a stream only if the node has more free slots than the user has open
+        streams. This rule prevents one user from locking out the other users.
+        """
+        free = MAX_STREAMS - len(self.streams)
+        if caller is None or caller.is_node or free > len(self.streams):
+            return True
+        return free > sum(
+            stream.identity.caller is not None and stream.identity.caller.number == caller.number
+            for stream in self.streams
+        )

@@ -1,0 +1,358 @@
+"""Validates and dispatches the frames that one client process sends.
+
+A stream is made of these parts, all of which are released when the client disconnects:
+
+- `StreamIdentity`: the authenticated user.
+- `OpenRequests` and `OpenCursors`: requests without a response, and partly read results.
+- `Autocommit`: statements outside a transaction, and sessions.
+- `StreamTransactions`: interactive transactions.
+
+Frames are handled in order. Validating a long frame could delay heartbeats, so a long frame is
+validated in a thread while the stream's later frames wait.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from enum import Enum
+from functools import partial
+from time import perf_counter
+from typing import TYPE_CHECKING, Any, assert_never
+
+import msgspec
+
+from raftsql.engine.changes import ChangeFilter, parse_position
+from raftsql.replica.reads.watches import MAX_POLL_MS, Poll
+from raftsql.replica.requests import Read, RequestError
+from raftsql.session.admission import (
+    LONG_BYTES,
+    AdmittedRequest,
+    validation_frame,
+)
+from raftsql.session.autocommit import Autocommit
+from raftsql.session.cursors import OpenCursors, RemoteCursor
+from raftsql.session.identity import StreamIdentity
+from raftsql.session.metrics import Kind
+from raftsql.session.open_requests import OpenRequests, Responder
+from raftsql.session.responses import ResponseQueue
+from raftsql.session.transactions import StreamTransactions
+from raftsql.sql.admission import InvalidValue
+from raftsql.sql.classify import Mode
+from raftsql.sql.commands import ErrorCode, Failed
+from raftsql_common import frames
+from raftsql_common.frames import ClientFrame
+
+if TYPE_CHECKING:
+    from raftsql.session.client_service import ClientService
+    from raftsql.session.forwarding import Forwardable, ForwardingNode, Upstream
+
+MAX_POLLS = 1_000
+"""Maximum number of Watch requests per client that are waiting for changes."""
+
+MAX_WATCH_CHARACTERS = 65_536
+"""Maximum total length of the table and column names in a Watch request. The node keeps the names
+in memory while the request waits for changes."""
+
+FORWARDED_WATCH_MS = 1_000
+"""Timeout of a Watch request that is forwarded to the leader. The timeout is short because this
+node can serve the client's next Watch request locally."""
+
+SLOW_SECONDS = 0.02
+"""Processing time above which a batch of frames counts as slow. After a slow batch, the stream
+sleeps for as long as the batch took, so that other work can run."""
+
+_FRAME_BYTES = 64
+"""The fixed cost that is charged for each frame, in bytes of SQL that take equally long to
+handle."""
+
+
+class _State(Enum):
+    OPEN = "open"
+    VALIDATING = "validating"
+    """A thread is validating a long frame, which is not among the open requests yet."""
+    CLOSED = "closed"
+
+
+class ClientStream:
+    """Dispatches each frame from a client to the component that handles that kind of frame."""
+
+    def __init__(self, service: ClientService, responses: ResponseQueue | None = None) -> None:
+        loop = self._replica_loop = service.replica_loop
+        self._service = service
+        self._state = _State.OPEN
+        self.forwarding_node: ForwardingNode | None = None
+        """The node at the other end, if this stream carries forwarded requests."""
+        self.responses = responses or ResponseQueue(loop.after_turn, service.request_metrics.settle)
+        self.over = self.responses.over
+        """An event that is set when the stream must be closed, for example because this node is
+        shutting down."""
+        self.identity = StreamIdentity(service.authenticator, loop)
+        self.cursors = OpenCursors(lambda: loop.node.now)
+        self.requests = OpenRequests(
+            self.responses, self.cursors, service.request_metrics, service.tracing,
+            service.leader_address,
+        )  # fmt: skip
+        self._autocommit = Autocommit(loop, self.identity, self.requests, self._forward)
+        self.transactions = StreamTransactions(
+            loop, self.identity, self.requests, self._forward, self._cancel_forwarded,
+            self._describe_client,
+        )  # fmt: skip
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the client has no open requests, cursors or transactions.
+
+        An idle client can safely reconnect to another node.
+        """
+        if self._state is _State.VALIDATING or self.requests or self.cursors or self.responses.size:
+            return False
+        return self.transactions.is_idle
+
+    def expire(self, now_ms: int) -> None:
+        """Release finished transactions and expired cursors."""
+        self.transactions.forget_finished()
+        self.cursors.expire(now_ms)
+
+    def close(self) -> None:
+        """Cancel the client's requests, roll back its transactions and close its cursors."""
+        self._state = _State.CLOSED
+        self.requests.close(self._cancel_forwarded)
+        self.transactions.close()
+        self.cursors.close()
+
+    def _describe_client(self) -> str:
+        """Describe the client for the status and for log messages."""
+        if self.forwarding_node is not None:
+            return f"a client of node {self.forwarding_node.id}"
+        return f"{self.requests.client.name} at {self.requests.client.peer}"
+
+    # Frames.
+
+    async def take(self, batch: list[ClientFrame]) -> None:
+        """Handle the frames of a message in order, without blocking the event loop.
+
+        Long frames are validated in a thread, as are all frames until the parser is loaded. A long
+        run of short frames yields to the event loop periodically.
+        """
+        self.identity.check()
+        start, length, is_ready = 0, 0, self._service.admission.is_ready
+        for position, frame in enumerate(batch):
+            if is_ready and not is_long(frame):
+                length += _FRAME_BYTES + _length_of(frame)
+                if length > LONG_BYTES:
+                    began = perf_counter()
+                    self.receive(batch[start : position + 1])
+                    start, length = position + 1, 0
+                    self._replica_loop.wake()
+                    elapsed_s = perf_counter() - began
+                    await asyncio.sleep(elapsed_s if elapsed_s > SLOW_SECONDS else 0)
+                continue
+            if isinstance(frame, frames.Run | frames.Validate):
+                self.receive(batch[start:position])
+                await self._take_long(frame)
+                start = position + 1
+        self.receive(batch[start:] if start else batch)
+
+    async def _take_long(self, frame: frames.Run | frames.Validate) -> None:
+        if self._state is _State.CLOSED:
+            return
+        arrived = perf_counter()
+        self._replica_loop.wake()  # Process the earlier frames while this one is validated.
+        self._state = _State.VALIDATING
+        try:
+            checked = await self._service.admission.in_thread(partial(self._check, frame))
+            if self._state is _State.VALIDATING:
+                self.receive([frame], arrived, checked)
+        except InvalidValue as error:
+            self._reject_frame(frame, error)
+        finally:
+            if self._state is _State.VALIDATING:
+                self._state = _State.OPEN
+
+    def receive(self, batch: list[ClientFrame], arrived: float = 0.0, checked: Any = None) -> None:
+        """Handle the frames in `batch` synchronously and in order.
+
+        The caller must have checked the stream's identity. If `batch` is a single frame that was
+        validated in a thread, `arrived` is the frame's arrival time and `checked` is the validation
+        result.
+        """
+        self.requests.arrived = arrived or perf_counter()
+        self.requests.arrived_ms = self._replica_loop.now_ms()
+        if self._service.is_leaving:
+            batch = [frame for frame in batch if not self._reject_if_new(frame)]
+        for frame in batch:
+            if self._service.tracing is not None:
+                self.requests.trace = getattr(frame, "trace", "")
+            try:
+                self._handle(frame, checked)
+            except (InvalidValue, RequestError) as error:
+                self._reject_frame(frame, error)
+
+    def _reject_if_new(self, frame: ClientFrame) -> bool:
+        """Reject a frame that would start new work during shutdown. Return whether it was
+        rejected."""
+        match frame:
+            case frames.Run(transaction=transaction) if transaction in self.transactions:
+                return False
+            case frames.Run() | frames.OpenSession() | frames.Watch():
+                self.reject(frame.id, ErrorCode.SHUTTING_DOWN, "the node is shutting down")
+                return True
+            case _:
+                return False
+
+    def _reject_frame(self, frame: ClientFrame, error: InvalidValue | RequestError) -> None:
+        """Reject a frame that never became an open request. An open request with the same ID is
+        unaffected."""
+        error_code = ErrorCode.BAD_REQUEST if isinstance(error, InvalidValue) else error.error_code
+        leader = self._service.leader_address()
+        self.responses.put(
+            frames.ErrorResponse(getattr(frame, "id", 0), error_code, str(error), leader)
+        )
+
+    def _handle(self, frame: ClientFrame, checked: Any) -> None:
+        match frame:
+            case frames.Run():
+                self.requests.check_can_open(frame.id)
+                self._run(frame, checked or self._service.admission.admit(frame))
+            case frames.Commit():
+                self.requests.check_can_open(frame.id)
+                self.transactions.commit(frame)
+            case frames.Rollback():
+                self.transactions.rollback(frame)
+            case frames.Fetch():
+                self.requests.check_can_open(frame.id)
+                self._fetch(frame)
+            case frames.Release():
+                self.cursors.release(frame.cursor)
+            case frames.Cancel():
+                self.requests.cancel(frame.id, self._cancel_forwarded)
+            case frames.OpenSession():
+                self.requests.check_can_open(frame.id)
+                self._autocommit.open_session(frame)
+            case frames.CloseSession():
+                self._autocommit.close_session(frame)
+            case frames.Validate():
+                self.responses.put(validation_frame(frame.id, checked or self._check(frame)))
+            case frames.Watch():
+                self.requests.check_can_open(frame.id)
+                self._watch(frame)
+            case frames.Hello() | frames.Proof():
+                raise InvalidValue("unexpected handshake frame: the handshake is already complete")
+            case _:
+                assert_never(frame)
+
+    def _check(self, frame: frames.Run | frames.Validate) -> Any:
+        if isinstance(frame, frames.Run):
+            return self._service.admission.admit(frame)
+        return self._service.admission.examine(
+            frame.sql, Mode.STRICT if frame.strict else Mode.PINNED
+        )
+
+    def _run(self, run: frames.Run, admitted: AdmittedRequest | Failed) -> None:
+        if isinstance(admitted, Failed):
+            self._service.request_metrics.rejected += 1
+            self.requests.respond(run.id, admitted)
+        elif run.transaction:
+            self.transactions.run(run, admitted)
+        else:
+            self._autocommit.run(run, admitted)
+
+    def _fetch(self, fetch: frames.Fetch) -> None:
+        self.transactions.touch()
+        requests, cursor = self.requests, self.cursors.pop(fetch.cursor)
+        if isinstance(cursor, RemoteCursor) and cursor.upstream.is_alive:
+            requests.track(fetch.id, None, Kind.FORWARDED)
+            cursor.upstream.forward(msgspec.structs.replace(fetch, cursor=cursor.cursor), self)
+        elif cursor is None or isinstance(cursor, RemoteCursor):
+            self.reject(fetch.id, ErrorCode.CURSOR_CLOSED, "the cursor was closed or has expired")
+        else:
+            read = Read(
+                "", None, Responder(requests, fetch.id), page_rows=fetch.page_rows,
+                deadline_ms=requests.deadline_ms(fetch.timeout_ms),
+            )  # fmt: skip
+            requests.track(fetch.id, read, Kind.PAGE)
+            self._replica_loop.read_executor.next_page(cursor, read)
+
+    def _watch(self, frame: frames.Watch) -> None:
+        """Wait for changes and respond with them.
+
+        If change recording is not enabled yet, forward the request to the leader, which enables
+        recording through a log entry.
+        """
+        if frame.since is not None and parse_position(frame.since) is None:
+            raise InvalidValue(
+                f"invalid position: {frame.since[:80]!r}; use a value from raftsql_position()"
+            )
+        if (length := sum(map(len, frame.tables + frame.columns))) > MAX_WATCH_CHARACTERS:
+            raise InvalidValue(
+                f"table and column names too long: {length} characters (maximum"
+                f" {MAX_WATCH_CHARACTERS}); watch fewer of them"
+            )
+        if len(self.requests.polls) >= MAX_POLLS:
+            raise RequestError(
+                ErrorCode.OVERLOADED, f"too many watches for this client (maximum {MAX_POLLS})"
+            )
+        user, watches = self.identity.user(frame), self._replica_loop.watches
+        if not self._replica_loop.replica.leads and watches.needs_leader(frame.since):
+            short_watch = msgspec.structs.replace(frame, timeout_ms=FORWARDED_WATCH_MS)
+            if self._forward(short_watch):
+                return
+        wait_ms = min(frame.timeout_ms or MAX_POLL_MS, MAX_POLL_MS)
+        change_filter = ChangeFilter(tuple(dict.fromkeys(frame.tables)), tuple(frame.columns))
+        deadline_ms = self._replica_loop.now_ms() + wait_ms
+        poll = Poll(
+            Responder(self.requests, frame.id), frame.since, change_filter, user, deadline_ms
+        )
+        self.requests.polls[frame.id] = poll
+        watches.take(poll)
+
+    # Forwarding. `Upstream` calls the public methods.
+
+    def _forward(self, frame: Forwardable) -> bool:
+        """Forward a request to the leader, unless the request was forwarded to this node by another
+        node."""
+        if self.forwarding_node is not None:
+            return False
+        # Track the request first, because it may be rejected before `forward` returns.
+        span = self.requests.track(frame.id, None, Kind.FORWARDED)
+        if span is not None:
+            frame = msgspec.structs.replace(frame, trace=span.header)
+        if self._service.forward(frame, self):
+            return True
+        self.requests.untrack(frame.id)
+        return False
+
+    def _cancel_forwarded(self, frame: frames.Cancel | frames.Rollback) -> None:
+        self._service.cancel_forwarded(frame, self)
+
+    def relay(self, request: int, frame: frames.ServerFrame, upstream: Upstream) -> None:
+        """Send the client the leader's response to a forwarded request."""
+        Responder(self.requests, request).relay(frame, upstream)
+
+    def reject(self, request: int, error_code: ErrorCode, message: str) -> None:
+        self.requests.reject(request, error_code, message)
+
+    def forget_transaction(self, number: int) -> None:
+        """Stop tracking a forwarded transaction that no longer needs to be rolled back."""
+        self.transactions.forwarded.discard(number)
+
+
+def is_long(frame: ClientFrame) -> bool:
+    """Return whether validating a frame would block the event loop for too long."""
+    return _length_of(frame) > LONG_BYTES
+
+
+def inline_count(batch: list[ClientFrame]) -> int:
+    """Return how many frames from the start of a batch the event loop may handle in one step."""
+    length = 0
+    for count, frame in enumerate(batch):
+        length += _FRAME_BYTES + _length_of(frame)
+        if length > LONG_BYTES:
+            return count
+    return len(batch)
+
+
+def _length_of(frame: ClientFrame) -> int:
+    if type(frame) is frames.Run:
+        return len(frame.body)
+    return len(frame.sql) if type(frame) is frames.Validate else 0

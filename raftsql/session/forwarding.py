@@ -1,0 +1,402 @@
+"""Forwards client requests from a follower to the leader.
+
+The follower connects to the leader like a client, and multiplexes the requests of all its clients
+over that one connection. Cancellations are forwarded too. If the connection is lost, the requests
+that were already sent have an unknown outcome, and the unsent requests are known not to have been
+applied.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable, Container
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, cast
+
+import msgspec
+
+from raftsql.net.dialer import Dialer
+from raftsql.raft.messages import NO_NODE, NodeId
+from raftsql.raft.node import Node
+from raftsql.session.metrics import Outcome
+from raftsql.session.responses import outcome_of
+from raftsql.sql.commands import ErrorCode
+from raftsql_common import frames
+
+if TYPE_CHECKING:
+    from raftsql.session.client_stream import ClientStream
+
+log = logging.getLogger("raftsql.net")
+
+MAX_PENDING = 16_384
+"""Maximum number of forwarded requests that are waiting for a response. The value equals the
+leader's limit on open requests per stream."""
+
+MAX_QUEUED_BYTES = 128 << 20
+"""Maximum total size of unsent requests. The limit bounds memory use when clients send faster than
+the connection to the leader can carry."""
+
+WRITE_BYTES = 256 << 10
+"""Size above which a message is written to the socket in slices. Encrypting a large message in one
+call would block the event loop."""
+
+UPSTREAM_TIMEOUT_SECONDS = 5.0
+"""Time without any data from the leader after which the connection is closed. The leader sends a
+frame every `LIVENESS_CHECK_SECONDS`. After a partition, TCP alone can take minutes to resume or
+fail."""
+
+_TIMEOUT_CHECKS = 5
+"""The number of periodic checks without data after which the connection times out. Counting checks
+instead of elapsed time prevents a false timeout after this process was paused."""
+
+Numbered = (
+    frames.Run | frames.Commit | frames.Rollback | frames.OpenSession | frames.Fetch | frames.Watch
+)
+
+Forwardable = Numbered | frames.Cancel
+
+_Response = (
+    frames.Result | frames.Page | frames.ErrorResponse | frames.ValidationResult | frames.Changes
+)
+
+
+class Upstream:
+    """A follower's connection to the leader, which carries forwarded requests.
+
+    Each leader change creates a new `Upstream`.
+    """
+
+    def __init__(
+        self,
+        address: str,
+        lost: Callable[[Upstream], None],
+        dialer: Dialer,
+        node: NodeId = NO_NODE,
+    ) -> None:
+        """Create a connection from this node, whose ID is `node`, to the leader at `address`.
+
+        `lost` is called when the connection has closed.
+        """
+        self.address = address
+        self._dialer = dialer
+        self._node = node
+        self._lost = lost
+        self._waiting: list[Forwardable | frames.Release] = []
+        self._waiting_bytes = 0
+        """The size of the requests in `_waiting`."""
+        self._numbers: dict[tuple[int, int], int] = {}
+        """Upstream request numbers, keyed by (client, the client's request number)."""
+        self._ready = asyncio.Event()
+        """An event that is set when there may be requests to send."""
+        self._pending: dict[int, tuple[ClientStream, int, int, int]] = {}
+        """The open requests, keyed by upstream request number. Each value is a tuple of (client,
+        client request number, upstream transaction number, client transaction number). The last
+        field applies only to a COMMIT."""
+        self._transactions: dict[tuple[int, int], int] = {}
+        """Upstream transaction numbers, keyed by (client, the client's transaction number)."""
+        self._number = 0
+        self.is_alive = True
+        """Whether the connection is open. The leader discards this connection's transactions and
+        cursors when the connection closes."""
+        self._task = asyncio.get_running_loop().create_task(self._run())
+
+    def forward(self, frame: Forwardable, client: ClientStream) -> None:
+        """Assign a client's request a number that is unique on this connection, and queue the
+        request for the leader."""
+        if isinstance(frame, frames.Cancel):
+            self._cancel(frame.id, client)
+            return
+        # Nobody waits for the response to a rollback.
+        expects_response = not isinstance(frame, frames.Rollback)
+        size = _size_of(frame)
+        if expects_response and (
+            len(self._pending) >= MAX_PENDING or self._waiting_bytes + size > MAX_QUEUED_BYTES
+        ):
+            client.reject(
+                frame.id, ErrorCode.OVERLOADED, "too many requests are waiting for the leader"
+            )
+            return
+        self._number += 1
+        self._waiting_bytes += size
+        changes: dict[str, int] = {"id": self._number}
+        committing = 0
+        if isinstance(frame, frames.Run | frames.Commit | frames.Rollback) and frame.transaction:
+            key = (id(client), frame.transaction)
+            changes["transaction"] = self._transactions.get(key, self._number)
+            if isinstance(frame, frames.Run):
+                self._transactions[key] = changes["transaction"]
+            elif isinstance(frame, frames.Commit):
+                committing = frame.transaction
+            else:
+                self._transactions.pop(key, None)
+        if expects_response:
+            transaction = changes.get("transaction", 0)
+            self._pending[self._number] = (client, frame.id, transaction, committing)
+            self._numbers[id(client), frame.id] = self._number
+        self._waiting.append(msgspec.structs.replace(frame, **changes))
+        self._ready.set()
+
+    def _cancel(self, request: int, client: ClientStream) -> None:
+        number = self._numbers.get((id(client), request))
+        if number is not None:
+            self._waiting.append(frames.Cancel(number))
+            self._ready.set()
+
+    def release(self, cursor: int) -> None:
+        if self.is_alive:
+            self._waiting.append(frames.Release(cursor))
+            self._ready.set()
+
+    async def _run(self) -> None:
+        try:
+            await self._exchange()
+        except (OSError, asyncio.CancelledError) as error:
+            log.debug("the connection to the leader at %s was closed: %r", self.address, error)
+        finally:
+            self._lost(self)
+            self._shut_down("the connection to the leader was lost")
+
+    def on_leader_unresponsive(self) -> None:
+        """Fail the open requests, because the leader is unresponsive although the connection is
+        open.
+
+        The affected clients may still reach the leader through another node. Transactions with an
+        open request are rolled back. The connection and all other transactions are kept.
+        """
+        aborted = {transaction for _, _, transaction, _ in self._pending.values() if transaction}
+        for number in aborted:
+            self._waiting.append(frames.Rollback(0, number))
+            self._ready.set()
+        self._transactions = {k: n for k, n in self._transactions.items() if n not in aborted}
+        self._abandon("the leader is not responding")
+
+    def _shut_down(self, reason: str) -> None:
+        """Fail the open requests, and discard the requests that have not been sent."""
+        self.is_alive = False
+        waiting, self._waiting, self._waiting_bytes = self._waiting, [], 0
+        self._abandon(reason, {frame.id for frame in waiting if isinstance(frame, Numbered)})
+
+    def _abandon(self, reason: str, unsent: Container[int] = ()) -> None:
+        pending, self._pending = self._pending, {}
+        self._numbers.clear()
+        for number, (client, request, _, committing) in pending.items():
+            error_code = ErrorCode.NOT_LEADER if number in unsent else ErrorCode.OUTCOME_UNKNOWN
+            if committing:
+                self._forget_transaction(client, committing)
+            client.reject(request, error_code, reason)
+
+    def _forget_transaction(self, client: ClientStream, transaction: int) -> None:
+        """Stop tracking a transaction that no longer needs to be rolled back."""
+        self._transactions.pop((id(client), transaction), None)
+        client.forget_transaction(transaction)
+
+    async def _exchange(self) -> None:
+        """Connect to the leader and send requests. Raises OSError when the connection is lost."""
+        connection = await self._dialer.connect(
+            self.address, lambda: _LeaderConnection(self._receive, self._ready.set)
+        )
+        try:
+            proof = self._dialer.secret.proof
+            name = "a node of the cluster"
+            connection.start(frames.Hello(frames.PROTOCOL, name, proof, True, self._node))
+            while not connection.failure:
+                # A request counts as sent as soon as it is removed from `_waiting`.
+                while self._waiting and connection.is_writable:
+                    number = frames.batch_length(self._waiting)
+                    batch, self._waiting = self._waiting[:number], self._waiting[number:]
+                    self._waiting_bytes -= sum(map(_size_of, batch))
+                    connection.send(batch)
+                await self._ready.wait()
+                self._ready.clear()
+            raise ConnectionError(connection.failure)
+        finally:
+            connection.abort("the stream was closed")
+
+    def _receive(self, frame: _Response | frames.Executing) -> None:
+        if not isinstance(frame, frames.Executing):
+            self._relay(frame)
+        elif frame.id in self._pending:
+            client, request, _, _ = self._pending[frame.id]
+            client.responses.put(frames.Executing(request))
+
+    def _relay(self, frame: _Response) -> None:
+        pending = self._pending.pop(frame.id, None)
+        if pending is not None:
+            client, request, _, committing = pending
+            self._numbers.pop((id(client), request), None)
+            if committing and _finishes_transaction(
+                frame
+            ):  # Otherwise the transaction may still be open.
+                self._forget_transaction(client, committing)
+            client.relay(request, msgspec.structs.replace(frame, id=request), self)
+        elif isinstance(frame, frames.Page) and frame.cursor:
+            self.release(frame.cursor)  # The client has already received an error instead.
+
+    def close(self) -> None:
+        """Close the connection and fail the open requests.
+
+        The connection's task can't be relied on for this cleanup, because a task that is canceled
+        before it starts never runs.
+        """
+        self._task.cancel()
+        self._shut_down("the leader has changed")
+
+
+class _LeaderConnection(asyncio.Protocol):
+    """The socket protocol of an `Upstream`.
+
+    Implements the handshake, framing, backpressure and the idle timeout.
+    """
+
+    _transport: asyncio.Transport
+
+    def __init__(
+        self, respond: Callable[[_Response | frames.Executing], None], changed: Callable[[], None]
+    ) -> None:
+        """Create the protocol. `respond` is called with each response from the leader, and
+        `changed` is called when the connection becomes writable or fails."""
+        self.failure = ""
+        """The reason why the connection was closed, or an empty string while it is open."""
+        self._respond = respond
+        self._changed = changed
+        self._reader = frames.MessageReader(frames.MAX_RESPONSE_BYTES)
+        self._is_welcomed = False
+        self._is_writing_paused = False
+        self._unsent: deque[bytes | memoryview] = deque()
+        """The slices of the last message that have not been written yet."""
+        self._idle_checks = 0
+        self._timer: asyncio.TimerHandle | None = None
+
+    @property
+    def is_writable(self) -> bool:
+        """Whether requests may be sent now.
+
+        No request is sent before the leader's Welcome frame arrives. If the leader rejects the
+        connection, the queued requests are therefore known not to have been applied.
+        """
+        is_busy = self._is_writing_paused or self._unsent or self._transport.is_closing()
+        return self._is_welcomed and not is_busy
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+
+    def start(self, hello: frames.Hello) -> None:
+        if not self._transport.is_closing():
+            self._transport.write(frames.PREAMBLE + frames.encode_message([hello]))
+            self._check_idle()
+
+    def send(self, batch: list[Forwardable | frames.Release]) -> None:
+        first, *rest = frames.encode_message_slices(batch, WRITE_BYTES)
+        self._transport.write(first)
+        if rest:
+            self._unsent += rest
+            asyncio.get_running_loop().call_soon(self._write_unsent)
+
+    def _write_unsent(self) -> None:
+        """Write one slice of the current message, and defer the next slice to a later iteration of
+        the event loop."""
+        if self._unsent and not (self._is_writing_paused or self._transport.is_closing()):
+            self._transport.write(self._unsent.popleft())
+            if self._unsent:
+                asyncio.get_running_loop().call_soon(self._write_unsent)
+            else:
+                self._changed()
+
+    def data_received(self, data: bytes) -> None:
+        self._idle_checks = 0
+        self._reader.feed(data)
+        try:
+            while not self.failure and (message := self._reader.next_message()) is not None:
+                for frame in frames.decode_server_frames(message):
+                    self._handle(frame)
+        except (frames.FramingError, msgspec.DecodeError) as error:
+            self.abort(f"invalid message from the leader: {error}")
+
+    def _handle(self, frame: frames.ServerFrame) -> None:
+        if isinstance(frame, _Response | frames.Executing):
+            self._respond(frame)
+        elif isinstance(frame, frames.Welcome):
+            self._is_welcomed = True
+            self._changed()
+        elif isinstance(frame, frames.Fatal):
+            self.abort(frame.message)
+
+    def pause_writing(self) -> None:
+        self._is_writing_paused = True
+
+    def resume_writing(self) -> None:
+        self._is_writing_paused = False
+        asyncio.get_running_loop().call_soon(self._write_unsent)
+        self._changed()
+
+    def _check_idle(self) -> None:
+        if self._idle_checks >= _TIMEOUT_CHECKS:
+            self.abort(f"the leader sent nothing for {UPSTREAM_TIMEOUT_SECONDS:g} s")
+            return
+        self._idle_checks += 1
+        self._timer = asyncio.get_running_loop().call_later(
+            UPSTREAM_TIMEOUT_SECONDS / _TIMEOUT_CHECKS, self._check_idle
+        )
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._fail(str(exc or "") or "the leader closed the connection")
+
+    def abort(self, reason: str) -> None:
+        if not self.failure:
+            self._fail(reason)
+            self._transport.abort()
+
+    def _fail(self, reason: str) -> None:
+        self.failure = self.failure or reason
+        if self._timer is not None:
+            self._timer.cancel()
+        self._changed()
+
+
+def _size_of(frame: Forwardable | frames.Release) -> int:
+    return len(frame.body) if isinstance(frame, frames.Run) else 0
+
+
+def _finishes_transaction(frame: frames.ServerFrame) -> bool:
+    """Return whether the leader's response to a COMMIT means that no rollback is needed.
+
+    An unknown outcome needs no rollback either, because the client resolves the outcome by querying
+    the log.
+    """
+    if isinstance(frame, frames.ErrorResponse):
+        return frame.error_code == ErrorCode.OUTCOME_UNKNOWN
+    return outcome_of(frame) is Outcome.DONE
+
+
+# A network partition doesn't close TCP connections, so a transaction that an unreachable follower
+# forwarded could hold the write lock for minutes. Raft's heartbeats reveal the partition much
+# sooner. The leader then closes the follower's stream, as if the client had disconnected.
+
+LIVENESS_CHECK_SECONDS = 0.25
+"""Interval between checks for unresponsive forwarding nodes."""
+
+MAX_MISSED_CHECKS = 3
+"""Number of consecutive failed checks after which a forwarding node is disconnected. A single
+failed check is not enough. After a pause of this process, every node looks unresponsive until its
+pending messages have been read."""
+
+
+@dataclass
+class ForwardingNode:
+    """The node at the other end of a stream of forwarded requests."""
+
+    id: NodeId
+    missed_checks: int = 0
+    """The number of consecutive checks at which the node was unresponsive."""
+
+
+def is_unresponsive(node: Node, peer: NodeId) -> bool:
+    """Return whether this node is the leader and has not heard from `peer` for two election
+    timeouts.
+
+    A leader that has lost its quorum steps down before two election timeouts have passed.
+    """
+    status = node.status().peers.get(peer)
+    return status is not None and status.last_contact_ms > 2 * node.config.election_timeout_ms

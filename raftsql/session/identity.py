@@ -1,0 +1,131 @@
+"""The user that a client's stream is authenticated as, and that user's permissions.
+
+The handshake sets the identity once. The identity is checked again for each message, because the
+user may be removed or get a new password in the meantime. A stream from another node carries the
+requests of that node's clients, so each forwarded request specifies a user.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from raftsql.auth.authenticator import Authenticator, AuthError, Caller
+from raftsql.replica.requests import RequestError
+from raftsql.sql.access import Access, Role
+from raftsql.sql.admission import InvalidValue
+from raftsql.sql.commands import ErrorCode, Settings, of_user
+from raftsql_common import frames
+
+if TYPE_CHECKING:
+    from raftsql.replica.loop import ReplicaLoop
+    from raftsql.session.forwarding import Forwardable
+
+_UserFrame = frames.Run | frames.Commit | frames.OpenSession | frames.Watch
+"""The request types that carry a user number when a node forwards them."""
+
+
+class StreamIdentity:
+    """The authenticated user of a stream, and the permission checks for the stream's requests."""
+
+    __slots__ = ("_access", "_authenticator", "_replica_loop", "caller", "is_anonymous")
+
+    def __init__(self, authenticator: Authenticator, replica_loop: ReplicaLoop) -> None:
+        self._authenticator = authenticator
+        self._replica_loop = replica_loop
+        self.caller: Caller | None = None
+        """The authenticated caller, or None if authentication is not required."""
+        self.is_anonymous = not authenticator.is_required
+        """Whether anonymous access was allowed when the last message arrived."""
+        self._access: Access | None = None
+        """Users and grants as of the last check."""
+
+    def check(self) -> None:
+        """Raise AuthError if the caller's login is no longer valid.
+
+        This check runs for each message, and is cheap unless users or grants have changed.
+        """
+        access = self._authenticator.access()
+        if access is self._access:
+            return
+        self.is_anonymous = not self._authenticator.is_required
+        if not self.is_anonymous and (self.caller is None or not self.caller.is_node):
+            self._authenticator.user_of(self.caller)
+        self._access = access
+
+    def user(self, frame: _UserFrame) -> int:
+        """Return the user number for a request, or 0 if the cluster has no users."""
+        if self.is_anonymous:
+            return 0
+        try:
+            return self._authenticator.number_of(self.caller, frame.user)
+        except AuthError as denied:
+            raise InvalidValue(str(denied)) from None
+
+    def with_user(self, settings: Settings, frame: _UserFrame) -> Settings:
+        """Return `settings` with the request's user number added."""
+        return settings if self.is_anonymous else of_user(settings, self.user(frame))
+
+    def write_denial(self, frame: _UserFrame) -> str:
+        """Return an error message if a request's user may not take the write lock, or an empty
+        string.
+
+        The lock blocks all other writers, so it requires write permission on at least one table.
+        """
+        permissions = self._authenticator.access().permissions(self.user(frame))
+        if permissions is None or Role.WRITE in permissions.tables.values():
+            return ""
+        if not self._replica_loop.replica.leads:
+            return ""  # Only the leader executes writes, so it decides.
+        node = self._replica_loop.node
+        if node.log.term(node.log.applied) != node.term:  # The log may contain a newer grant.
+            raise RequestError(
+                ErrorCode.OVERLOADED, "the new leader has not applied all permission changes yet"
+            )
+        return f"permission denied: user {permissions.name} cannot write to any table"
+
+    def timeouts(self, run: frames.Run) -> frames.Timeouts:
+        """Return the timeouts that apply to a statement, given its user's permissions."""
+        policy = self._replica_loop.timeout_policy
+        if run.timeouts is None:
+            return policy.defaults
+        may_change_schema = self._authenticator.access().permissions(self.user(run)) is None
+        return policy.resolve(run.timeouts, may_raise=may_change_schema)
+
+    def may_use_session(self, frame: frames.Run | frames.Commit) -> bool:
+        """Return False if the request names a session that belongs to another user.
+
+        A session stores the results of writes, so no other user may access the session.
+        """
+        if not frame.session or self.is_anonymous:
+            return True
+        owner = self._replica_loop.machine.owner(frame.session)
+        if owner is None and self._is_guessed(frame.session):
+            raise RequestError(ErrorCode.OVERLOADED, "the session is not open yet")
+        return owner is None or owner == self.user(frame)
+
+    def owns(self, session: int) -> bool:
+        """Return whether an open session belongs to the user that this stream is authenticated
+        as."""
+        if self.is_anonymous:
+            return True
+        user = self._authenticator.user_of(self.caller)
+        return user is not None and self._replica_loop.machine.owner(session) == user.number
+
+    def _is_guessed(self, session: int) -> bool:
+        """Return whether a session number has not been issued yet, and so must be a guess.
+
+        A session's number is the log index of the entry that opens the session. The leader reveals
+        the number only after applying the entry. A write that uses the number earlier could be
+        mistaken for the first write of the session's owner.
+        """
+        log = self._replica_loop.node.log
+        is_own = log.term(session) in (None, self._replica_loop.node.term)
+        return self._replica_loop.replica.leads and session > log.applied and is_own
+
+    def for_leader(self, frame: Forwardable) -> Forwardable:
+        """Return a request with its user number filled in, ready to be forwarded."""
+        if not self.is_anonymous and isinstance(frame, _UserFrame):
+            return msgspec.structs.replace(frame, user=self.user(frame))
+        return frame

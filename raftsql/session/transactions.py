@@ -1,0 +1,266 @@
+"""The interactive transactions of one client's stream.
+
+The client identifies each transaction by a number. Transactions run on the leader, so on this node
+a transaction is in one of three states:
+
+- Local: this node was the leader when the transaction began, and holds its `ClientTransaction`.
+- Forwarded: this node sends the transaction's frames to the leader, which holds it.
+- Unknown: the transaction never began here, or has ended. A COMMIT with a session may be the retry
+  of one that succeeded, so its outcome is looked up through the log.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from raftsql.engine.apply import NOT_APPLIED
+from raftsql.engine.writes.sessions import UNKNOWN
+from raftsql.replica.files.disk_space import frees_space
+from raftsql.replica.requests import RequestError, StatementLimits, Write
+from raftsql.replica.writes.transactions import ClientTransaction, Mode, TransactionRequest
+from raftsql.session.admission import AdmittedRequest, settings_of, sql_error
+from raftsql.session.autocommit import NOTHING, counters_of, read_of, setting_result
+from raftsql.session.identity import StreamIdentity
+from raftsql.session.metrics import STEP, Kind
+from raftsql.session.open_requests import OpenRequests, Responder
+from raftsql.sql.admission import InvalidValue
+from raftsql.sql.classify import StatementKind
+from raftsql.sql.commands import STATEMENT_SETTINGS, CommandKind, ErrorCode, Settings
+from raftsql_common import frames
+from raftsql_common.frames import Begin
+from raftsql_common.tokens import Control
+
+if TYPE_CHECKING:
+    from raftsql.replica.loop import ReplicaLoop
+    from raftsql.session.forwarding import Forwardable
+
+MAX_TRANSACTIONS = 16_384
+"""Maximum number of open transactions per client."""
+
+_MODES: dict[int, Mode] = {
+    Begin.DEFERRED: Mode.DEFERRED,
+    Begin.IMMEDIATE: Mode.IMMEDIATE,
+    Begin.CONCURRENT: Mode.CONCURRENT,
+}
+
+_LOCKING = Begin.IMMEDIATE, Begin.LOCK
+"""The `Run.begin` modes that acquire the write lock at BEGIN."""
+
+_ENDS = Control.COMMIT, Control.ROLLBACK
+
+_NO_SUCH_TRANSACTION = "the transaction does not exist or has already ended"
+
+_LEADER_LOST = "the leader that was running the transaction is no longer available"
+
+
+class StreamTransactions:
+    """Routes each frame of a stream to its transaction, by transaction number."""
+
+    def __init__(
+        self,
+        replica_loop: ReplicaLoop,
+        identity: StreamIdentity,
+        requests: OpenRequests,
+        forward: Callable[[Forwardable], bool],
+        cancel_forwarded: Callable[[frames.Rollback], None],
+        describe_client: Callable[[], str],
+    ) -> None:
+        """Create the transaction router for one stream.
+
+        `forward` is a callback that sends a request to the leader, and returns False if the request
+        can't be forwarded.
+        """
+        self._replica = replica_loop.replica
+        self._disk_space = replica_loop.disk_space
+        self._identity = identity
+        self._requests = requests
+        self._forward = forward
+        self._cancel_forwarded = cancel_forwarded
+        self._describe_client = describe_client
+        self._local: dict[int, ClientTransaction] = {}
+        self.forwarded: set[int] = set()
+
+    def __contains__(self, number: int) -> bool:
+        return number in self._local or number in self.forwarded
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the client could reconnect to another node without losing a transaction."""
+        return not self.forwarded and all(
+            transaction.has_ended for transaction in self._local.values()
+        )
+
+    def run(self, run: frames.Run, admitted: AdmittedRequest) -> None:
+        """Handle a statement, which may begin or end its transaction."""
+        number, control = run.transaction, admitted.info.control
+        if number in self.forwarded:
+            if control in _ENDS:
+                self._end(run, control)
+            elif not self._forward(run):
+                self._cancel_forwarded(frames.Rollback(0, number))
+                self._requests.reject(run.id, ErrorCode.TRANSACTION_ABORTED, _LEADER_LOST)
+            return
+        transaction = self._local.get(number) or self._begin(run)
+        if transaction is None:
+            return
+        if control in _ENDS:
+            self._end(run, control)
+        elif admitted.kind is StatementKind.SETTING:
+            self._requests.respond(run.id, setting_result(run, admitted, self._identity))
+        elif control is not Control.BEGIN or run.begin in _LOCKING:
+            self._execute(transaction, run, admitted)
+        elif run.begin == Begin.NO:
+            error = sql_error("cannot start a transaction within a transaction")
+            self._requests.respond(run.id, error)
+        else:
+            self._requests.respond(run.id, NOTHING)
+
+    def _begin(self, run: frames.Run) -> ClientTransaction | None:
+        """Begin a local transaction. Return None if the frame was forwarded or rejected."""
+        if run.begin in (Begin.NO, Begin.LOCK):
+            self._requests.reject(run.id, ErrorCode.TRANSACTION_ABORTED, _NO_SUCH_TRANSACTION)
+            return None
+        if run.begin not in _MODES:
+            raise InvalidValue(f"unknown transaction mode: {run.begin}")
+        if len(self._local) + len(self.forwarded) >= MAX_TRANSACTIONS:
+            raise RequestError(
+                ErrorCode.OVERLOADED,
+                f"too many open transactions for this client (maximum {MAX_TRANSACTIONS})",
+            )
+        if not self._replica.leads:
+            if self._forward(run):
+                self.forwarded.add(run.transaction)
+            else:
+                self._requests.reject(
+                    run.id,
+                    ErrorCode.NOT_LEADER,
+                    "cannot begin a transaction: this node is not the leader",
+                )
+            return None
+        if 0 < run.max_term < self._replica.node.term:
+            Responder(self._requests, run.id).result(NOT_APPLIED, 0)
+            return None
+        mode, settings = _MODES[run.begin], settings_of(run)
+        if not self._identity.is_anonymous:
+            if self._identity.write_denial(run):
+                mode = Mode.DEFERRED  # A read-only user never gets the write lock.
+            settings = self._identity.with_user(settings, run)
+        transaction = self._local[run.transaction] = self._replica.scheduler.begin(
+            settings, mode=mode, client=self._describe_client(), counters=counters_of(run)
+        )
+        return transaction
+
+    def _execute(
+        self, transaction: ClientTransaction, run: frames.Run, admitted: AdmittedRequest
+    ) -> None:
+        identity, requests, control = self._identity, self._requests, admitted.info.control
+        reads, is_control = admitted.kind is StatementKind.READ, control is not Control.NONE
+        if not (reads or is_control) and (
+            disk_full := self._disk_space.rejection(admitted.statements)
+        ):
+            requests.respond(run.id, disk_full)
+            return
+        denial = "" if reads or identity.is_anonymous else identity.write_denial(run)
+        is_empty = not admitted.statements or admitted.kind is StatementKind.EMPTY
+        if is_empty or (denial and is_control):  # A read-only user has nothing to roll back.
+            requests.respond(run.id, NOTHING)
+            return
+        if denial:
+            raise InvalidValue(denial)
+        transaction.timeouts = identity.timeouts(run)
+        statements = [] if control is Control.BEGIN else admitted.statements
+        may_use_reserve = reads or is_control or frees_space(statements)
+        step = TransactionRequest(
+            statements, len(run.body),
+            Responder(requests, run.id), requests.deadline_ms(run.timeout_ms),
+            StatementLimits(transaction.timeouts.statement_ms, may_use_reserve),
+            _changed_settings(transaction.settings, run),
+        )  # fmt: skip
+        read = None
+        if reads and transaction.reads_snapshot:
+            read = read_of(run, admitted, identity, requests)
+        requests.track(run.id, read or step, STEP)
+        transaction.execute(step, read)
+
+    def _end(self, run: frames.Run, control: Control) -> None:
+        """Handle a COMMIT or ROLLBACK that arrived as SQL text."""
+        if control is Control.ROLLBACK:
+            self.rollback(frames.Rollback(run.id, run.transaction))
+            return
+        commit = frames.Commit(
+            run.id, run.transaction, run.session, run.sequence, run.acknowledged, run.timeout_ms
+        )
+        self.commit(commit)
+
+    def commit(self, commit: frames.Commit) -> None:
+        number, requests = commit.transaction, self._requests
+        reply = Responder(requests, commit.id)
+        if number in self.forwarded:
+            if not self._forward(commit):
+                self._roll_back_forwarded(number)
+                reply.rejected(ErrorCode.NOT_LEADER, _LEADER_LOST)
+            return
+        if not self._identity.may_use_session(commit):
+            reply.result(UNKNOWN, 0)
+            return
+        write = Write(
+            CommandKind.WRITE, b"", reply, session=commit.session, sequence=commit.sequence,
+            acknowledged=commit.acknowledged, deadline_ms=requests.deadline_ms(commit.timeout_ms),
+        )  # fmt: skip
+        transaction = self._local.get(number)
+        if transaction is not None and not (transaction.is_over and commit.session):
+            requests.track(commit.id, write, Kind.COMMIT)
+            transaction.commit(write)
+            if transaction.is_over:
+                self._local.pop(number, None)
+        elif not commit.session:
+            reply.rejected(ErrorCode.TRANSACTION_ABORTED, _NO_SUCH_TRANSACTION)
+        elif self._replica.leads or not self._forward(commit):
+            write.kind = CommandKind.QUERY_OUTCOME
+            requests.track(commit.id, write, Kind.COMMIT)
+            self._replica.write(write)
+
+    def rollback(self, rollback: frames.Rollback) -> None:
+        if rollback.transaction in self.forwarded:
+            self._roll_back_forwarded(rollback.transaction)
+        elif (transaction := self._local.pop(rollback.transaction, None)) is not None:
+            transaction.rollback()
+        self._requests.respond(rollback.id, NOTHING)
+
+    def _roll_back_forwarded(self, number: int) -> None:
+        self.forwarded.discard(number)
+        self._cancel_forwarded(frames.Rollback(0, number))
+
+    def touch(self) -> None:
+        """Restart the idle timeouts of the local transactions, because the client is still reading
+        a result."""
+        for transaction in self._local.values():
+            transaction.touch()
+
+    def forget_finished(self) -> None:
+        self._local = {
+            number: transaction
+            for number, transaction in self._local.items()
+            if not transaction.is_over
+        }
+
+    def close(self) -> None:
+        """Roll back all transactions, because the client has disconnected."""
+        for transaction in self._local.values():
+            transaction.rollback()
+        self._local.clear()
+        for number in list(self.forwarded):
+            self._roll_back_forwarded(number)
+
+
+def _changed_settings(first: Settings, run: frames.Run) -> Settings | None:
+    """Return the settings for the statement in `run`, or None if they are unchanged.
+
+    `first` holds the settings with which the transaction began.
+    """
+    changed = first ^ settings_of(run)
+    if changed & Settings.CASE_SENSITIVE_LIKE:
+        raise InvalidValue("case_sensitive_like cannot change inside a transaction")
+    changed &= STATEMENT_SETTINGS
+    return first ^ changed if changed else None

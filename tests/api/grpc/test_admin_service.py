@@ -1,0 +1,80 @@
+"""Tests of the Admin service on a single node. See cli/test_members.py for whole clusters."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from raftsql.api.grpc.admin_service import AdminService, best_successor, change_membership
+from raftsql.auth.authenticator import Audit, Authenticator, AuthError, CallRejected
+from raftsql.cluster.leader_proxy import transfer_leadership
+from raftsql.raft.leader import Leader
+from raftsql.raft.membership import RemoveMember
+from raftsql.raft.ready import DropReason, ProposalDropped
+from raftsql.server.status import NodeStatus
+from raftsql.sql.access import NO_USERS
+from raftsql_proto import admin_pb2
+from tests.raft.helpers import leading
+from tests.support.grpc_calls import call_method, without_users
+from tests.support.running_replica import running
+
+
+def unattached_service(authenticator: Authenticator) -> AdminService:
+    """Return the service of a node that has not joined a cluster."""
+    return AdminService(lambda: NodeStatus(address="n1:1"), authenticator)
+
+
+async def test_serves_only_status_before_joining_cluster() -> None:
+    authenticator = Authenticator(Audit())
+    service = unattached_service(authenticator)
+    reply = await call_method(authenticator, service.Status, admin_pb2.StatusRequest())
+    assert reply.address == "n1:1"
+    with pytest.raises(AuthError):
+        await call_method(authenticator, service.Transfer, admin_pb2.TransferRequest())
+    authenticator.attach(lambda: NO_USERS)
+    with pytest.raises(CallRejected, match="not joined a cluster"):
+        await call_method(authenticator, service.Transfer, admin_pb2.TransferRequest())
+
+
+async def test_serves_metrics_once_available() -> None:
+    authenticator = without_users()
+    service = unattached_service(authenticator)
+    with pytest.raises(CallRejected):
+        await call_method(authenticator, service.Metrics, admin_pb2.MetricsRequest())
+    service.metrics = lambda: "raftsql_up 1.0\n"
+    reply = await call_method(authenticator, service.Metrics, admin_pb2.MetricsRequest())
+    assert reply.text == "raftsql_up 1.0\n"
+
+
+async def test_rejects_leadership_transfer_to_non_member(tmp_path: Path) -> None:
+    async with running(tmp_path / "d") as node:
+        with pytest.raises(ProposalDropped) as raised:
+            await transfer_leadership(node.replica_loop, 9, seconds=1)
+        assert raised.value.reason is DropReason.NOT_A_VOTER
+        assert best_successor(node.replica_loop) == 0, "there is no other node"
+
+
+async def test_rejected_membership_change_names_the_node(tmp_path: Path) -> None:
+    async with running(tmp_path / "d") as node:
+        error = await change_membership(node.replica_loop, RemoveMember(9))
+        assert error is not None
+        assert not error.is_transient
+        assert "9" in str(error)
+
+
+def test_successor_is_not_lagging_voter() -> None:
+    """A lagging voter would need a long time to become the leader, and the cluster would have no
+    leader meanwhile.
+    """
+    cluster = leading(1, 2, 3)
+    replica_loop: Any = SimpleNamespace(node=cluster[1], config=cluster[1].config)
+    assert best_successor(replica_loop) == 3
+    role = cluster[1].role
+    assert isinstance(role, Leader)
+    role.progress[3].is_behind = True
+    assert best_successor(replica_loop) == 2
+    role.progress[2].is_behind = True
+    assert best_successor(replica_loop) == 3

@@ -1,0 +1,282 @@
+"""Authentication and resource limits of SQL over HTTP, including clients that stall or leave."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import json
+import threading
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftsql.api.http import exchange
+from raftsql.api.http.api import Api
+from raftsql.net import http_connections
+from raftsql.server.settings import SettingsError
+from raftsql_common import tokens
+from tests.api.http.client import Client, execute
+from tests.security.test_attacks import ATTACKS
+from tests.support.console import PASSWORD, Served, served
+from tests.support.server import parse_settings
+from tests.support.waiting import until
+
+ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT i FROM n"
+
+
+def sql_of(node: Served) -> Api:
+    assert node.sql is not None
+    return node.sql
+
+
+async def post(client: Client, path: str, body: Any, **headers: str) -> tuple[int, Any]:
+    """Send a request from a thread, because the node runs on the test's event loop."""
+    return await asyncio.to_thread(client.post, path, body, **headers)
+
+
+def request_of(node: Served, path: str, body: Any) -> bytes:
+    """Encode a complete HTTP request, for tests that write directly to a socket."""
+    text = json.dumps(body)
+    head = f"POST {path} HTTP/1.1\r\nhost: {node.address}\r\ncontent-length: {len(text)}"
+    return f"{head}\r\n\r\n{text}".encode()
+
+
+def basic(user: str, password: str = PASSWORD) -> str:
+    return "Basic " + base64.b64encode(f"{user}:{password}".encode()).decode()
+
+
+async def test_enforces_authentication_and_permissions(tmp_path: Path) -> None:
+    async with served(tmp_path, "--http-sql") as node:
+        await node.add("root", role="admin")
+        await node.add("rea", role="read")
+        root, viewer = Client(node.address, basic("root")), Client(node.address, basic("rea"))
+        create = {"sql": "CREATE TABLE t(x)"}
+        assert await post(root, "/query", create) == (200, {})
+        assert (await post(viewer, "/query", {"sql": "SELECT * FROM t"}))[1]["rows"] == []
+        status, payload = await post(viewer, "/query", {"sql": "DROP TABLE t"})
+        assert status == 400, payload
+        for authorization in (
+            "",
+            basic("rea", "a guess"),
+            "Bearer x",
+            "Basic %",
+            "Basic é",
+            "Digest x",
+            "rea",
+        ):
+            intruder = Client(node.address, authorization)
+            status, payload = await post(intruder, "/query", create)
+            assert (status, payload["code"]) == (401, "UNAUTHORIZED")
+            assert (await post(intruder, "/v3/pipeline", {"requests": []}))[0] == 401
+        by_token = Client(node.address, f"Bearer root:{PASSWORD}")
+        assert (await post(by_token, "/query", {"sql": "SELECT 1"}))[0] == 200
+
+
+async def test_caches_password_check_until_password_changes(tmp_path: Path) -> None:
+    async with served(tmp_path, "--http-sql") as node:
+        await node.add("root", role="admin")
+        client = Client(node.address, basic("root"))
+        events: list[str] = []
+        node.host.authenticator.audit.record = (  # type: ignore[method-assign]
+            lambda event, **_: events.append(event)
+        )
+        select = {"sql": "SELECT 1"}
+        responses = await asyncio.gather(*(post(client, "/query", select) for _ in range(8)))
+        assert {status for status, _ in responses} == {200}
+        assert events == ["login"]
+        await node.change("root", password="another word")
+        assert (await post(client, "/query", select))[0] == 401
+
+
+async def test_rejects_baton_of_another_user(tmp_path: Path) -> None:
+    async with served(tmp_path, "--http-sql") as node:
+        await node.add("root", role="admin")
+        await node.add("ann", role="admin")
+        root, ann = Client(node.address, basic("root")), Client(node.address, basic("ann"))
+        _, payload = await post(root, "/v3/pipeline", {"requests": [execute("BEGIN")]})
+        body = {"baton": payload["baton"], "requests": [execute("SELECT 1")]}
+        assert (await post(ann, "/v3/pipeline", body))[0] == 404
+        assert (await post(root, "/v3/pipeline", body))[0] == 200
+
+
+async def test_disconnect_closes_cursor(tmp_path: Path) -> None:
+    async with served(tmp_path, "--http-sql") as node:
+        api = sql_of(node)
+        reader, writer = await asyncio.open_connection(*node.address.split(":"))
+        body = {"batch": {"steps": [{"stmt": {"sql": ENDLESS}}]}}
+        writer.write(request_of(node, "/v3/cursor", body))
+        await reader.readuntil(b'"row"')
+        assert (api.held_results, len(api.streams)) == (1, 1)
+        writer.transport.abort()
+        await until(lambda: not (api.held_results or api.held_bytes or len(api.streams)))
+        streams = node.host.clients.streams
+        await until(lambda: not any(stream.cursors or stream.requests for stream in streams))
+
+
+@pytest.mark.slow
+async def test_disconnect_cancels_statement(tmp_path: Path) -> None:
+    async with served(tmp_path, "--http-sql") as node:
+        streams = node.host.clients.streams
+        count = ENDLESS.replace("i + 1", "1").replace("SELECT i FROM", "SELECT count(*) FROM")
+        for path, body in (
+            ("/query", {"sql": count}),
+            ("/v3/pipeline", {"requests": [execute("BEGIN"), execute(count)]}),
+        ):
+            _, writer = await asyncio.open_connection(*node.address.split(":"))
+            writer.write(request_of(node, path, body))
+            await until(lambda: any(stream.requests for stream in streams))
+            writer.transport.abort()
+            await until(lambda: not any(stream.requests for stream in streams))
+            await until(lambda: not sql_of(node).held_bytes)
+
+
+@pytest.mark.slow
+async def test_closes_idle_stream(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftsql.api.http.pipeline.TRANSACTION_IDLE_SECONDS", 0.0)
+    async with served(tmp_path, "--http-sql") as node:
+        client, streams = Client(node.address), sql_of(node).streams
+        begin = {"requests": [execute("BEGIN IMMEDIATE")]}
+        _, payload = await post(client, "/v3/pipeline", begin)
+        await until(lambda: not len(streams))
+        body = {"baton": payload["baton"], "requests": []}
+        assert (await post(client, "/v3/pipeline", body))[1]["code"] == "STREAM_EXPIRED"
+        assert (await post(client, "/query", {"sql": "CREATE TABLE t(x)"}))[0] == 200
+
+
+async def test_limits_streams_per_user(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftsql.api.http.pipeline.MAX_STREAMS_PER_USER", 1)
+    async with served(tmp_path, "--http-sql") as node:
+        client = Client(node.address)
+        _, payload = await post(client, "/v3/pipeline", {"requests": [execute("BEGIN")]})
+        status, error = await post(client, "/v3/pipeline", {"requests": [execute("BEGIN")]})
+        assert (status, error["code"]) == (429, "BUSY")
+        close = {"baton": payload["baton"], "requests": [{"type": "close"}]}
+        assert (await post(client, "/v3/pipeline", close))[0] == 200
+        assert (await post(client, "/v3/pipeline", {"requests": [execute("BEGIN")]}))[0] == 200
+
+
+async def test_one_user_cannot_exhaust_the_idempotency_keys_of_another(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftsql.session.idempotency.MAX_KEYS", 2)
+    async with served(tmp_path, "--http-sql") as node:
+        await node.add("root", role="admin")
+        await node.add("nil")
+        root, nil = Client(node.address, basic("root")), Client(node.address, basic("nil"))
+        read, write = {"sql": "SELECT 1"}, {"sql": "CREATE TABLE t(x)"}
+        statuses = [(await post(nil, "/query", read, idempotency_key=key))[0] for key in "abc"]
+        assert statuses == [200, 200, 429]
+        assert (await post(root, "/query", write, idempotency_key="d"))[0] == 200
+
+
+@pytest.mark.slow
+async def test_times_out_incomplete_body(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(exchange, "BODY_SECONDS", 0.1)
+    async with served(tmp_path, "--http-sql") as node:
+        reader, writer = await asyncio.open_connection(*node.address.split(":"))
+        head = f"POST /query HTTP/1.1\r\nhost: {node.address}\r\ncontent-length: 100\r\n\r\n"
+        writer.write(head.encode() + b'{"sql": ')
+        assert (await reader.readuntil(b"\r\n")).startswith(b"HTTP/1.1 408 ")
+        await until(lambda: not sql_of(node).held_bytes)
+        writer.close()
+
+
+async def test_requests_and_results_share_memory_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(exchange, "MAX_MEMORY_BYTES", 10_000)
+    async with served(tmp_path, "--http-sql") as node:
+        client = Client(node.address)
+        status, payload = await post(client, "/query", {"sql": f"SELECT '{'x' * 10_000}'"})
+        assert (status, payload["code"]) == (503, "BUSY")
+        status, payload = await post(client, "/query", {"sql": "SELECT hex(zeroblob(10000))"})
+        assert (status, payload["code"]) == (503, "BUSY")
+        assert (await post(client, "/query", {"sql": "SELECT 1"}))[0] == 200
+        assert sql_of(node).held_bytes == 0
+
+
+async def test_disconnects_client_that_never_reads(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(http_connections, "SEND_TIMEOUT_SECONDS", 0.2)
+    async with served(tmp_path, "--http-sql") as node:
+        large = request_of(node, "/query", {"sql": "SELECT hex(zeroblob(6000000))"})
+        reader, writer = await asyncio.open_connection(*node.address.split(":"), limit=1000)
+        writer.write(large)
+        await until(lambda: sql_of(node).held_bytes > 10_000_000)
+        writer.write(9 * large)
+        await until(lambda: not (sql_of(node).held_bytes or sql_of(node).running))
+        with pytest.raises((ConnectionError, asyncio.IncompleteReadError)):
+            await reader.readexactly(10 * 12_000_000)
+        writer.close()
+
+
+async def test_rejects_malicious_sql(tmp_path: Path) -> None:
+    async with served(tmp_path, "--http-sql") as node:
+        client = Client(node.address)
+        await post(client, "/query", {"sql": "CREATE TABLE orders(id INTEGER PRIMARY KEY)"})
+        for sql in ATTACKS[::4]:  # A sample suffices, because all clients share the validation.
+            status, payload = await post(client, "/query", {"sql": sql})
+            assert (status not in (200, 500), "message" in payload) == (True, True), sql[:99]
+        assert (await post(client, "/query", {"sql": "SELECT count(*) FROM orders"}))[0] == 200
+
+
+def test_http_sql_requires_loopback_address_or_tls() -> None:
+    for flags in ([], ["--http", "0.0.0.0:8001"]):
+        with pytest.raises(SettingsError, match="--http-sql"):
+            parse_settings("--http-sql", *flags)
+
+
+async def test_limits_json_values_but_not_text(tmp_path: Path) -> None:
+    async with served(tmp_path, "--http-sql") as node:
+        client = Client(node.address)
+        nested = {"sql": "SELECT ? -- \\", "params": [[]] * 500_000}
+        assert (await post(client, "/query", nested))[0] == 413
+        text = '\\",[{' * 500_000
+        status, payload = await post(
+            client, "/query", {"sql": "SELECT length(?)", "params": [text]}
+        )
+        assert (status, payload["rows"]) == (200, [[len(text)]])
+
+
+async def test_idempotency_key_returns_first_result_when_write_would_be_rejected(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with served(tmp_path, "--http-sql") as node:
+        await node.add("root", role="admin")
+        await node.add("ann", role="write")
+        root, ann = Client(node.address, basic("root")), Client(node.address, basic("ann"))
+        await post(root, "/query", {"sql": "CREATE TABLE t(x)"})
+        insert = [{"sql": "INSERT INTO t VALUES (1)"}]
+        first = await post(ann, "/query", insert, idempotency_key="a")
+        assert first == (200, {"changes": 1})
+        with monkeypatch.context() as patch:
+            patch.setattr("raftsql.raft.node.Node.disks_are_full", True)
+            await until(lambda: node.host.clients.replica_loop.disk_space.cluster_is_low)
+            assert await post(ann, "/query", insert, idempotency_key="a") == first
+            assert (await post(ann, "/query", insert, idempotency_key="b"))[0] != 200
+
+
+async def test_long_sql_is_not_tokenized_on_the_event_loop(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sql = f"SELECT :a, '{'x' * 20_000};'"
+    threads, iter_tokens = set[threading.Thread](), tokens.iter_tokens
+
+    def recording(text: str) -> Any:
+        if len(text) >= len(sql):
+            threads.add(threading.current_thread())
+        return iter_tokens(text)
+
+    monkeypatch.setattr(tokens, "iter_tokens", recording)
+    query = {"sql": sql, "params": {"a": 1}}
+    requests = [execute(sql, 1), {"type": "describe", "sql": sql}]
+    async with served(tmp_path, "--http-sql") as node:
+        client = Client(node.address)
+        assert (await post(client, "/query", query))[0] == 200
+        assert (await post(client, "/query", [query, query]))[0] == 200
+        _, payload = await post(client, "/v3/pipeline", {"requests": requests})
+        assert [result["type"] for result in payload["results"]] == ["ok", "ok"]
+    assert threads
+    assert threading.current_thread() not in threads

@@ -1,0 +1,60 @@
+"""Tests of certificate expiry dates and warnings."""
+
+from __future__ import annotations
+
+import logging
+import time
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+
+from raftsql.auth.tls import WARNING_DAYS, Certificates, expiry_warning, valid_until
+from tests.support.certificates import Authority
+
+NOW = datetime(2026, 11, 21, tzinfo=UTC)
+
+
+def in_days(days: int) -> object:
+    return pytest.approx(time.time() + days * 86_400, abs=600)
+
+
+def timestamp(until: datetime | None) -> float:
+    assert until is not None
+    return until.timestamp()
+
+
+@pytest.mark.parametrize("days", [1, 20_000, -1])
+def test_reads_expiry_date(tmp_path: Path, days: int) -> None:
+    certificate, _ = Authority(tmp_path, "authority").sign("node", days)
+    assert timestamp(valid_until(certificate.read_bytes())) == in_days(days)
+
+
+def test_reads_expiry_date_of_first_certificate_in_chain(tmp_path: Path) -> None:
+    authority = Authority(tmp_path, "authority")
+    certificate, key = authority.sign("node", 5)
+    chain = b"about it\n" + b"".join(
+        path.read_bytes() for path in (key, certificate, authority.certificate)
+    )
+    assert timestamp(valid_until(chain)) == in_days(5)
+
+
+def test_no_expiry_date_or_warning_without_certificate() -> None:
+    assert valid_until(b"nothing") is None
+    assert expiry_warning(None, NOW) == ""
+
+
+def test_warns_about_expiring_and_expired_certificates() -> None:
+    assert expiry_warning(NOW + timedelta(days=WARNING_DAYS), NOW) == ""
+    assert "expires on 2026-11-22 00:00" in expiry_warning(NOW + timedelta(days=1), NOW)
+    assert "expired on 2026-11-20 00:00" in expiry_warning(NOW - timedelta(days=1), NOW)
+
+
+def test_logs_warning_when_loading_expired_certificate(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    certificate, key = Authority(tmp_path, "authority").sign("node", -1)
+    with caplog.at_level(logging.WARNING):
+        certificates = Certificates(certificate, key)
+    assert f"the certificate in {certificate} expired on" in caplog.text
+    assert timestamp(certificates.valid_until) == in_days(-1)

@@ -1,0 +1,902 @@
+"""Archiving and point-in-time recovery.
+
+Each restore either reproduces the requested point in time exactly, or fails with an explanation.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import random
+import re
+import sqlite3
+import threading
+import time
+from collections.abc import AsyncIterator
+from contextlib import closing
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+from pyrage.x25519 import Identity
+
+from raftsql.backup import archive, archiver
+from raftsql.backup.archive import Archive, ArchiveError, archive_files, newest_writes
+from raftsql.backup.archiver import Archiver
+from raftsql.backup.backups import BackupError, Backups
+from raftsql.backup.encryption import DecryptionError, IdentityRequired
+from raftsql.backup.files import TEMPORARY_PREFIX, Directory, StoredFile
+from raftsql.backup.signing import ArchiveKey, digest_of
+from raftsql.cli.main import main
+from raftsql.engine import apply
+from raftsql.engine.files import checksum
+from raftsql.engine.files.backup import remove_internals
+from raftsql.engine.files.checksum import Checksum
+from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
+from raftsql.engine.statements.changed_rows import ChangedRows
+from raftsql.engine.writes import chunks, writer
+from raftsql.raft.messages import EntryKind, Position
+from raftsql.replica.files.compaction import LogLimits
+from raftsql.replica.files.stores import bootstrap_branch, open_stores
+from raftsql.sql.access import AddUser, Role
+from raftsql.sql.commands import (
+    CommandKind,
+    Many,
+    Settings,
+    Statement,
+    Work,
+    encode,
+    of_user,
+)
+from raftsql.storage.datadir import DataDir
+from raftsql.storage.files import Files
+from tests.support.archive import KEY, write_key_file
+from tests.support.engine import logged_write
+from tests.support.marks import sample
+from tests.support.single_node import SingleNode
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.timeout(120)
+
+SAMPLED_POINTS = 50
+
+
+def checksum_of(path: Path) -> Checksum:
+    """Return the checksum of a database, including its system tables."""
+    with closing(open_connection(path, ConnectionKind.SERVICE)) as connection:
+        connection.execute("BEGIN")
+        return checksum.compute(connection, cluster=True)
+
+
+class ArchivedCluster:
+    """A single-node cluster whose archiver is driven step by step by the test."""
+
+    def __init__(self, solo: SingleNode, directory: Path) -> None:
+        self.solo = solo
+        self.directory = directory
+        self.location = directory / "archive"
+        self.checksums: dict[int, Checksum] = {}
+        # Shared by all archivers. Separate instances would use the same temporary file names.
+        self.backups = Backups(solo.replica_loop)
+        self.archiver = self.leader()
+        self.identities: list[Identity] = []
+
+    def leader(self, to: Directory | None = None, **options: Any) -> Archiver:
+        """Return a new archiver without any state, like that of a newly elected leader."""
+        defaults = {"keep_seconds": 1e6, "key": ArchiveKey(KEY), "recipients": ()}
+        return Archiver(
+            self.solo.replica_loop, self.backups, to or Directory(self.location),
+            every_seconds=1, **(defaults | options),
+        )  # fmt: skip
+
+    async def sql(self, sql: str, *parameters: Any) -> int:
+        """Run a statement, and return its log index."""
+        kind = CommandKind.VACUUM if sql == "VACUUM" else CommandKind.WRITE
+        return await self.propose(kind, Statement(sql, list(parameters) or None))
+
+    async def propose(self, kind: CommandKind, body: object, **fields: Any) -> int:
+        packed = body if isinstance(body, bytes) else encode(body)
+        index, _ = await self.solo.propose(kind, packed, **fields)
+        self.checksums[index] = checksum_of(self.solo.replica_loop.stores.database)
+        return index
+
+    async def send(self, *, copy: bool = False) -> None:
+        await self.archiver._send_log()
+        if copy:
+            self.archiver._base = 0
+        await self.archiver._send_base()
+
+    def archive(self) -> Archive:
+        destination = Directory(self.location)
+        return Archive(destination, archive_files(destination.list_files()), self.identities)
+
+    def rebuilt(self, entry: int) -> Checksum:
+        """Rebuild the database at `entry` from the archive, and return its checksum."""
+        path = self.directory / "rebuilt.db"
+        listing = self.archive()
+        listing.build(listing.point_after_entry(entry), path)
+        return checksum_of(path)
+
+    def add_segment(self, content: archive.SegmentContent) -> None:
+        """Upload an authentic segment that this cluster's log does not contain."""
+        file = self.directory / "segment"
+        file.write_bytes(archive.encode_archive_segment(content))
+        self.archiver._upload(file, archive.describe_segment(content, 0), ".log")
+
+    def branch(self, *flags: str) -> int:
+        """Run `raftsql branch` for the latest point in time, and return its exit code."""
+        target, source = str(self.directory / "branch"), str(self.location)
+        with patch("signal.signal"):  # The command would replace pytest's signal handlers.
+            return main(["branch", target, "--at", "now", "--from", source, *flags])
+
+    def files(self, pattern: str) -> list[Path]:
+        return sorted(self.location.glob(pattern))
+
+
+@pytest.fixture
+async def archived(tmp_path: Path) -> AsyncIterator[ArchivedCluster]:
+    async with SingleNode(tmp_path / "data") as solo:
+        archived = ArchivedCluster(solo, tmp_path)
+        await archived.sql("CREATE TABLE t(a INTEGER PRIMARY KEY, b, c DEFAULT CURRENT_TIMESTAMP)")
+        yield archived
+
+
+async def fill(archived: ArchivedCluster, *, segments: int = 3) -> list[int]:
+    """Archive a base backup and `segments` segments of three inserts each.
+
+    Return the log indexes of the inserts.
+    """
+    await archived.send()
+    entries = []
+    for _ in range(segments):
+        insert = "INSERT INTO t(b) VALUES (random() + ?)"
+        entries += [await archived.sql(insert, 0.5) for _ in range(3)]
+        await archived.send()
+    return entries
+
+
+async def random_write(archived: ArchivedCluster, rng: random.Random) -> int:
+    number = rng.randrange(60)
+    match rng.randrange(9):
+        case 0:
+            return await archived.sql(
+                f"UPDATE t SET b = hex(randomblob(9)) WHERE a % 7 = {number % 7}"
+            )
+        case 1:
+            return await archived.sql(f"DELETE FROM t WHERE a = {number}")
+        case 2:
+            return await archived.sql(f"INSERT INTO t(a) VALUES ({number})")  # It may fail.
+        case 3:
+            return await archived.sql(f"CREATE TABLE IF NOT EXISTS u{number % 5}(x, y)")
+        case 4:
+            rows: list[list[object]] = [[item] for item in range(number)]
+            return await archived.propose(
+                CommandKind.WRITE, Many("INSERT INTO t(b) VALUES (?)", rows), work=Work.MANY
+            )  # type: ignore[arg-type]
+        case 5:
+            return await archived.propose(CommandKind.VERIFY, b"")
+        case 6:
+            return await archived.sql("VACUUM" if number < 10 else "ANALYZE")
+        case 7:
+            script = [Statement("INSERT INTO t(b) VALUES (julianday('now'))", None)] * 2
+            return await archived.propose(CommandKind.WRITE, script, work=Work.SCRIPT)
+        case _:
+            return await archived.sql("INSERT INTO t(b) VALUES (random())")
+
+
+@pytest.mark.slow
+async def test_restores_any_entry_exactly(
+    archived: ArchivedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(apply, "MAX_BATCH_ENTRIES", 3)
+    rng = random.Random(25)
+    await archived.send()
+    first = archived.archiver._base
+    for _ in range(150):
+        await random_write(archived, rng)
+        if rng.random() < 0.1:
+            await archived.send(copy=rng.random() < 0.4)
+    await archived.send()
+    assert len(archived.files("*.base")) > 2
+    for entry in rng.sample(
+        [entry for entry in archived.checksums if entry >= first], SAMPLED_POINTS
+    ):
+        assert archived.rebuilt(entry) == archived.checksums[entry], f"entry {entry}"
+
+
+async def test_base_backup_is_plain_sqlite_file(archived: ArchivedCluster) -> None:
+    await archived.sql("INSERT INTO t(b) VALUES ('kept')")
+    await archived.send()
+    (copy,) = archived.files("*.base")
+    with closing(sqlite3.connect(copy)) as other:
+        assert other.execute("SELECT b FROM t").fetchall() == [("kept",)]
+
+
+async def test_time_resolves_to_last_entry_not_after_it(archived: ArchivedCluster) -> None:
+    entries = await fill(archived)
+    listing = archived.archive()
+    for entry in entries:
+        point = listing.point_after_entry(entry)
+        assert listing.point_at_time(point.clock_ms).clock_ms == point.clock_ms
+        assert listing.point_at_time(point.clock_ms).entry >= entry
+        assert listing.point_at_time(point.clock_ms - 1).entry < entry
+    assert listing.point_at_time(1 << 45).entry == entries[-1]
+    with pytest.raises(ArchiveError, match=r"begins with entry 3 .* later than 1970"):
+        listing.point_at_time(0)
+
+
+async def test_reports_missing_segment(archived: ArchivedCluster) -> None:
+    entries = await fill(archived)
+    times = {entry: archived.archive().point_after_entry(entry).clock_ms for entry in entries}
+    archived.files("*.log")[1].unlink()
+    missing = f"entries {entries[3]} to {entries[5]} are missing"
+    for entry in entries[:3]:
+        assert archived.rebuilt(entry) == archived.checksums[entry]
+    for entry in entries[3:]:
+        with pytest.raises(ArchiveError, match=missing):
+            archived.rebuilt(entry)
+    with pytest.raises(ArchiveError, match=f"{missing}.*--entry {entries[2]}$"):
+        archived.archive().point_at_time(times[entries[4]])
+
+
+async def test_reports_corrupted_segment(archived: ArchivedCluster) -> None:
+    entries = await fill(archived)
+    path = archived.files("*.log")[1]
+    intact = path.read_bytes()
+    for offset in range(0, len(intact), 31):
+        path.write_bytes(intact[:offset] + bytes([intact[offset] ^ 1]) + intact[offset + 1 :])
+        with pytest.raises(ArchiveError, match=path.name):
+            archived.rebuilt(entries[-1])
+        path.write_bytes(intact[:offset])
+        with pytest.raises(ArchiveError, match=path.name):
+            archived.rebuilt(entries[-1])
+    assert archived.rebuilt(entries[0]) == archived.checksums[entries[0]]
+
+
+async def test_falls_back_to_older_base_backup_if_corrupted(archived: ArchivedCluster) -> None:
+    entries = await fill(archived)
+    await archived.send(copy=True)
+    old, new = archived.files("*.base")
+    content = bytearray(new.read_bytes())
+    content[5000] ^= 1
+    new.write_bytes(content)
+    assert archived.rebuilt(entries[-1]) == archived.checksums[entries[-1]]
+    old.write_bytes(old.read_bytes()[:8192])
+    with pytest.raises(ArchiveError, match=rf"{new.name} is truncated.*{old.name} is truncated"):
+        archived.rebuilt(entries[-1])
+
+
+async def test_detects_renamed_file(archived: ArchivedCluster) -> None:
+    """The contents of a file must match the log position in its name."""
+    entries = await fill(archived)
+    first, second, _ = archived.files("*.log")
+    first_content = first.read_bytes()
+    first.write_bytes(second.read_bytes())
+    with pytest.raises(ArchiveError, match=f"{first.name} is truncated or was modified"):
+        archived.rebuilt(entries[0])
+    first.write_bytes(first_content)
+    await archived.send(copy=True)
+    old, new = archived.files("*.base")
+    new.write_bytes(old.read_bytes())
+    assert archived.rebuilt(entries[-1]) == archived.checksums[entries[-1]]
+
+
+async def test_ignores_segments_of_another_history(archived: ArchivedCluster) -> None:
+    """Segments from another history have different Raft terms.
+
+    A second history arises if `raftsql recover` is run on another surviving node.
+    """
+    entries = await fill(archived)
+    stray = archived.archive().segments[1]
+    content = archived.archive().read(stray)
+    other = archive.SegmentContent(
+        content.cluster, archive.Position(content.before.index, 7), [7, 7, 7],
+        content.kinds, [logged_write("CREATE TABLE stray(a)", clock_ms=stray.clock_ms)] * 3, {},
+    )  # fmt: skip
+    archived.add_segment(other)
+    assert archived.rebuilt(entries[-1]) == archived.checksums[entries[-1]]
+
+
+def public_keys(*identities: Identity) -> list[str]:
+    return [str(identity.to_public()) for identity in identities]
+
+
+async def test_any_recipient_restores_encrypted_archive(archived: ArchivedCluster) -> None:
+    identities = Identity.generate(), Identity.generate()
+    archived.archiver = archived.leader(recipients=public_keys(*identities))
+    await fill(archived, segments=1)
+    archived.archiver = archived.leader(recipients=public_keys(*identities))
+    last = (await fill(archived, segments=1))[-1]
+    assert len(archived.files("*.base.age")) == 1, "the new leader resumes without a private key"
+    assert all(file.read_bytes().startswith(b"age-encryption") for file in archived.files("*"))
+    for identity in identities:
+        archived.identities = [identity]
+        assert archived.rebuilt(last) == archived.checksums[last]
+    archived.identities = [Identity.generate()]
+    with pytest.raises(DecryptionError):
+        archived.rebuilt(last)
+    archived.identities = []
+    with pytest.raises(IdentityRequired):
+        archived.rebuilt(last)
+
+
+async def test_new_recipient_restores_without_old_identity(archived: ArchivedCluster) -> None:
+    old, new = Identity.generate(), Identity.generate()
+    archived.archiver = archived.leader(recipients=public_keys(old))
+    last = (await fill(archived, segments=1))[-1]
+    archived.archiver = archived.leader(recipients=public_keys(new))
+    await archived.send()
+    archived.identities = [new]
+    listing, path = archived.archive(), archived.directory / "latest.db"
+    listing.build(listing.point_at_time(archive.END_OF_TIME_MS), path)
+    assert checksum_of(path) == archived.checksums[last]
+    last = (await fill(archived, segments=1))[-1]
+    assert archived.rebuilt(last) == archived.checksums[last]
+
+
+@pytest.mark.parametrize("keys", [(KEY, b"n" * 32), (b"n" * 32, KEY)], ids=["forward", "back"])
+async def test_retention_keeps_new_base_backup_of_idle_cluster(
+    archived: ArchivedCluster, keys: tuple[bytes, bytes]
+) -> None:
+    """After a key change on an idle cluster, two expired base backups have the same position."""
+    old, new = keys
+    for key in ArchiveKey(old), ArchiveKey(new, old):
+        archived.archiver = archived.leader(key=key, keep_seconds=0)
+        await archived.send()
+    (base,) = archived.files("*.base")
+    assert ArchiveKey(new).has_signed(base.name)
+
+
+async def test_does_not_fall_back_to_base_backup_of_another_history(
+    archived: ArchivedCluster,
+) -> None:
+    """After `raftsql recover`, base backups with different data may have the same index."""
+    await archived.send()
+    (file,), (lost,) = archived.files("*.base"), archived.archive().bases
+    end = Position(lost.last, lost.term + 1)
+    archived.archiver._upload(
+        file, archive.describe_base(lost.cluster, end, lost.clock_ms), ".base"
+    )
+    (archived.location / archived.archive().bases[-1].name).write_bytes(b"modified")
+    with pytest.raises(ArchiveError):
+        archived.rebuilt(lost.last)
+
+
+def test_upload_does_not_follow_symlink_in_destination(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Someone who can write to the archive must not be able to overwrite a node's files."""
+    victim, segment, location = tmp_path / "victim", tmp_path / "segment", tmp_path / "archive"
+    victim.write_bytes(b"intact")
+    segment.write_bytes(b"segment")
+    open_file = os.open
+
+    def open_and_replace(path: Any, flags: int, *arguments: Any, **options: Any) -> int:
+        descriptor = open_file(path, flags, *arguments, **options)
+        if flags & os.O_EXCL:
+            Path(path).unlink()
+            Path(path).symlink_to(victim)
+        return descriptor
+
+    monkeypatch.setattr(os, "open", open_and_replace)
+    Directory(location).put(segment, "name")
+    assert victim.read_bytes() == b"intact"
+
+
+def test_upload_ignores_leftovers_that_it_cannot_delete(tmp_path: Path) -> None:
+    segment, location = tmp_path / "segment", tmp_path / "archive"
+    segment.write_bytes(b"segment")
+    directory = location / f"{TEMPORARY_PREFIX}directory"
+    directory.mkdir(parents=True)
+    os.utime(directory, (0, 0))
+    (location / f"{TEMPORARY_PREFIX}link").symlink_to("missing")
+    Directory(location).put(segment, "name")
+    assert (location / "name").read_bytes() == b"segment"
+
+
+async def test_warns_if_new_leader_has_no_recipients(
+    archived: ArchivedCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    recipients = public_keys(Identity.generate())
+    for configured in recipients, recipients, []:
+        archived.archiver = archived.leader(recipients=configured)
+        await archived.send()
+        assert ("archive_recipients" in caplog.text) == (not configured)
+
+
+async def test_encrypting_base_backup_keeps_disk_reserve(
+    archived: ArchivedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    archived.archiver = archived.leader(recipients=public_keys(Identity.generate()))
+    usage = archiver.shutil.disk_usage(archived.directory)._replace(free=1)
+    monkeypatch.setattr(archiver, "shutil", SimpleNamespace(disk_usage=lambda _: usage))
+    with pytest.raises(BackupError, match="min_free_bytes"):
+        await archived.send()
+    assert archived.files("*") == []
+
+
+@pytest.mark.parametrize("pattern", ["*.log", "*.base"])
+async def test_rejects_forged_file_with_matching_digest(
+    archived: ArchivedCluster, pattern: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    await fill(archived, segments=1)
+    (file,) = archived.files(pattern)
+    digest = digest_of(file)
+    file.write_bytes(file.read_bytes() + b"forged")
+    forged = file.rename(file.with_name(file.name.replace(digest, digest_of(file))))
+    assert archived.branch("--archive-key-file", write_key_file(archived.directory)) == 1
+    assert forged.name in capsys.readouterr().err
+    assert not (archived.directory / "branch").exists()
+
+
+async def test_signature_covers_every_character_of_name(archived: ArchivedCluster) -> None:
+    await fill(archived, segments=1)
+    key = ArchiveKey(KEY)
+    for name in [file.name for file in archived.files("*")]:
+        assert key.has_signed(name)
+        assert not key.has_signed(f"{name}.age")
+        for at, character in enumerate(name):
+            assert not key.has_signed(name[:at] + "01"[character == "0"] + name[at + 1 :])
+
+
+async def test_restore_needs_every_key_that_signed_archive(archived: ArchivedCluster) -> None:
+    await fill(archived, segments=1)
+    new_key, file = b"n" * 32, archived.directory / "keys"
+    archived.archiver = archived.leader(key=ArchiveKey(new_key, KEY))
+    await fill(archived, segments=1)
+    assert len(archived.files("*.base")) == 2, (
+        "the old key is not needed after the old files expire"
+    )
+    assert archived.branch() == 1
+    for key in KEY, new_key, b"x" * 32:
+        file.write_bytes(key)
+        assert archived.branch("--archive-key-file", str(file)) == 1
+    file.write_bytes(new_key + b"\n" + KEY)
+    assert archived.branch("--archive-key-file", str(file)) == 0
+
+
+async def test_restores_without_key_on_request(archived: ArchivedCluster) -> None:
+    await fill(archived, segments=1)
+    assert archived.branch("--skip-authentication") == 0
+
+
+async def test_forged_base_backup_does_not_expire_authentic_files(
+    archived: ArchivedCluster,
+) -> None:
+    await fill(archived)
+    before, cluster = archived.files("*"), archived.archive().bases[0].cluster
+    forger = archived.leader(key=ArchiveKey(b"x" * 32))
+    forger._upload(before[0], archive.describe_base(cluster, Position(9_999, 9), 0), ".base")
+    await archived.send(copy=True)
+    assert set(before) <= set(archived.files("*"))
+
+
+class Killed(Exception):
+    """A simulated crash of the node."""
+
+
+class CrashingDirectory(Directory):
+    """A destination that simulates a crash just before or after storing the Nth file."""
+
+    def __init__(self, path: Path, files: int, *, after: bool) -> None:
+        super().__init__(path)
+        self.files, self.after = files, after
+
+    def put(self, file: Path, name: str) -> None:
+        self.files -= 1
+        if self.files or self.after:
+            super().put(file, name)
+        if not self.files:
+            raise Killed
+
+
+@pytest.mark.parametrize("after", [False, True])
+@pytest.mark.parametrize("files", sample([3, 1, 2, 4, 5]))
+async def test_new_leader_resumes_after_crash_at_any_upload(
+    archived: ArchivedCluster, files: int, after: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(archiver, "SEGMENT_BYTES", 100)
+    archived.archiver = archived.leader(CrashingDirectory(archived.location, files, after=after))
+    entries: list[int] = []
+
+    async def until_killed() -> None:
+        while True:
+            entries.extend([await archived.sql("INSERT INTO t(b) VALUES (1)") for _ in range(3)])
+            await archived.send()
+
+    with pytest.raises(Killed):
+        await until_killed()
+    archived.archiver = archived.leader()
+    await archived.send()
+    entries.append(await archived.sql("INSERT INTO t(b) VALUES (random())"))
+    await archived.send()
+    listing = archived.archive()
+    for entry in entries:
+        if entry >= listing.bases[0].last:
+            assert archived.rebuilt(entry) == archived.checksums[entry]
+    assert archived.rebuilt(entries[-1]) == archived.checksums[entries[-1]]
+    assert listing.chain(listing.segments[-1])[0].first - 1 <= listing.bases[0].last
+
+
+async def test_tolerates_uploads_from_two_leaders(archived: ArchivedCluster) -> None:
+    entries = await fill(archived, segments=1)
+    old = archived.archiver
+    entries.append(await archived.sql("INSERT INTO t(b) VALUES (1)"))
+    archived.archiver = archived.leader()
+    await archived.send()
+    entries.append(await archived.sql("INSERT INTO t(b) VALUES (2)"))
+    await old._send_log()
+    await archived.send()
+    assert len(archived.files("*.log")) == 4
+    for entry in entries:
+        assert archived.rebuilt(entry) == archived.checksums[entry]
+
+
+async def test_takes_base_backup_after_gap_in_log(archived: ArchivedCluster) -> None:
+    entries = await fill(archived)
+    lost = [await archived.sql("INSERT INTO t(b) VALUES (1)") for _ in range(3)]
+    loop = archived.solo.replica_loop
+    position = loop.node.log.position(lost[-1])
+    loop.node.compact(lost[-1])
+    loop.stores.journal.compact(position)
+    await archived.send()
+    last = await archived.sql("INSERT INTO t(b) VALUES (2)")
+    await archived.send()
+    assert archived.rebuilt(last) == archived.checksums[last]
+    assert archived.rebuilt(lost[-1]) == archived.checksums[lost[-1]]
+    assert archived.rebuilt(entries[-1]) == archived.checksums[entries[-1]]
+    with pytest.raises(ArchiveError, match=f"entries {lost[0]} to {lost[1]} are missing"):
+        archived.rebuilt(lost[0])
+
+
+async def test_compaction_waits_for_archive_up_to_limit(archived: ArchivedCluster) -> None:
+    entries = await fill(archived)
+    loop = archived.solo.replica_loop
+    for max_bytes, base in ((1 << 20, entries[2]), (100, entries[-1])):
+        loop.log_compaction.archived = entries[2]
+        loop.log_compaction.limits = LogLimits(1, 0, max_bytes)
+        previous = loop.node.log.base.index
+        await until(loop.log_compaction.compact)  # The node also starts compactions of its own.
+        await until(lambda previous=previous: loop.node.log.base.index > previous)
+        assert loop.node.log.base.index == base
+
+
+async def test_restores_write_whose_chunks_span_several_segments(
+    archived: ArchivedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(chunks, "CHUNK_BYTES", 100)
+    monkeypatch.setattr(archiver, "SEGMENT_BYTES", 500)
+    await archived.send()
+    before = await archived.sql("INSERT INTO t(b) VALUES (1)")
+    insert = "INSERT INTO t(b) VALUES (?)"
+    last = await archived.sql(insert, bytes(2_000))
+    await archived.send()
+    assert len(archived.files("*.log")) > 3
+    assert archived.rebuilt(last) == archived.checksums[last]
+    assert archived.rebuilt(last - 1) == archived.checksums[before]
+    *_, (_, newest) = newest_writes(archived.archive(), "t", last=1)
+    assert [(write.entry, write.text) for write in newest] == [(last, insert)]
+
+
+async def test_history_lists_users_and_statements(
+    archived: ArchivedCluster, capsys: pytest.CaptureFixture[str]
+) -> None:
+    await archived.send()
+    await archived.propose(CommandKind.ACCESS, AddUser("anna", b"", Role.ADMIN))
+    anna = of_user(Settings.FOREIGN_KEYS, 1)
+    insert, delete = "INSERT INTO t(b) VALUES (?)", "DELETE FROM t"
+    for sql, *parameters in ((insert, 1), (insert, 2), (delete,), (delete,)):
+        await archived.sql("CREATE TABLE IF NOT EXISTS other(x)")
+        await archived.solo.sql(sql, *parameters, settings=anna)
+    await archived.send()
+    source = (
+        "--from",
+        str(archived.location),
+        "--archive-key-file",
+        write_key_file(archived.directory),
+    )
+    with patch("signal.signal"):  # Otherwise the command would replace pytest's signal handlers.
+        assert main(["history", "T", *source, "--last", "3"]) == 0
+    *_, inserted, deleted, again = capsys.readouterr().out.splitlines()
+    assert re.search(r" anna +2  INSERT INTO t\(b\) VALUES \(\?\)$", inserted)
+    for item in deleted, again:  # Statements without parameters are never merged.
+        assert re.search(r" anna +1  DELETE FROM t$", item)
+
+
+async def test_history_reports_missing_and_corrupted_segments(archived: ArchivedCluster) -> None:
+    entries = await fill(archived)
+
+    def lines() -> list[tuple[int, int, int]]:
+        *_, (_, listing) = newest_writes(archived.archive(), "t", last=5)
+        return [(item.entry, item.last, item.executions) for item in listing]
+
+    assert lines() == [(entries[0], entries[8], 9)]
+    _, second, third = archived.files("*.log")
+    second.unlink()
+    parts = [(entries[6], entries[8]), (entries[3], entries[5]), (entries[0], entries[2])]
+    assert lines() == [(*part, times) for part, times in zip(parts, (3, 0, 3), strict=True)]
+    third.write_bytes(b"")
+    assert lines() == [(*part, times) for part, times in zip(parts, (0, 0, 3), strict=True)]
+
+
+async def test_takes_base_backup_after_restore(archived: ArchivedCluster, tmp_path: Path) -> None:
+    entries = await fill(archived)
+    with closing(sqlite3.connect(tmp_path / "other.db")) as other:
+        other.execute("CREATE TABLE other(x)")
+    restore = archived.solo.upload(tmp_path / "other.db")
+    restored, _ = await archived.solo.restore(restore)
+    between = await archived.sql("INSERT INTO other VALUES (1)")
+    later = await archived.sql("INSERT INTO other VALUES (2)")
+    await archived.send()
+    last = await archived.sql("INSERT INTO other VALUES (3)")
+    await archived.send()
+    for entry in (entries[-1], later, last):
+        assert archived.rebuilt(entry) == archived.checksums[entry]
+    for entry in (restored, between):
+        with pytest.raises(ArchiveError, match=f"entry {restored} restored the database"):
+            archived.rebuilt(entry)
+
+
+async def test_retention_deletes_only_expired_files(archived: ArchivedCluster) -> None:
+    await fill(archived)
+    entries = await fill(archived, segments=1)
+    await archived.send(copy=True)
+    entries += await fill(archived, segments=1)
+    kept = archived.archiver._keep_seconds
+    archived.archiver._keep_seconds = 0
+    await archived.send(copy=True)
+    archived.archiver._keep_seconds = kept
+    entries = await fill(archived, segments=1)
+    assert len(archived.files("*.base")) == 1
+    assert len(archived.files("*.log")) == 1
+    for entry in entries:
+        assert archived.rebuilt(entry) == archived.checksums[entry]
+
+
+async def test_idle_cluster_uploads_nothing(archived: ArchivedCluster) -> None:
+    await fill(archived)
+    before = archived.files("*")
+    for _ in range(3):
+        await archived.propose(CommandKind.EXPIRE_SESSIONS, 0)
+        await archived.propose(CommandKind.VERIFY, b"")
+        await archived.send()
+    assert archived.files("*") == before
+
+
+async def test_base_backup_inside_segment_restores_with_another_release(
+    archived: ArchivedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """If later entries need another release, the error suggests restoring only the base backup.
+
+    The suggested restore must succeed.
+    """
+    await fill(archived, segments=1)
+    await archived.sql("INSERT INTO t(b) VALUES (1)")
+    archived.archiver._base = 0
+    await archived.archiver._send_base()
+    copied = archived.archiver._base
+    last = await archived.sql("INSERT INTO t(b) VALUES (2)")
+    await archived.send()
+    monkeypatch.setattr(ChangedRows, "digest", 0)
+    with pytest.raises(ArchiveError, match=f"--entry {copied}$"):
+        archived.rebuilt(last)
+    assert archived.rebuilt(copied) == archived.checksums[copied]
+
+
+async def test_takes_base_backup_after_upgrade(
+    archived: ArchivedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The new build can then restore later points without replaying the old build's writes."""
+    old = (await fill(archived))[-1]
+    monkeypatch.setattr(archiver, "fingerprint", lambda: "another")
+    monkeypatch.setattr(archiver, "build_id", lambda: 1)
+    monkeypatch.setattr(writer, "build_id", lambda: 1)
+    archived.solo.replica_loop.machine.build = 1
+    archived.archiver = archived.leader()
+    await archived.send()
+    last = await archived.sql("INSERT INTO t(b) VALUES (2)")
+    await archived.send()
+    assert archived.rebuilt(last) == archived.checksums[last]
+    assert archived.archive().bases[-1].last >= old
+
+
+async def test_takes_base_backup_after_archiving_write_of_another_build(
+    archived: ArchivedCluster,
+) -> None:
+    """During an upgrade, another build can lead briefly without archiving its writes."""
+    await fill(archived)
+    machine = archived.solo.replica_loop.machine
+    with patch.object(machine, "build", machine.build ^ 1):
+        old = await archived.sql("CREATE TABLE u(x)")
+    await archived.send()
+    last = await archived.sql("INSERT INTO t(b) VALUES (2)")
+    await archived.send()
+    assert archived.rebuilt(last) == archived.checksums[last]
+    assert archived.archive().bases[-1].last >= old
+
+
+async def test_old_build_restores_its_writes_that_new_build_archived(
+    archived: ArchivedCluster,
+) -> None:
+    await fill(archived)
+    last = await archived.sql("INSERT INTO t(b) VALUES (2)")
+    with patch.object(archiver, "fingerprint", lambda: "another"):
+        await archived.leader()._send_log()
+    assert archived.rebuilt(last) == archived.checksums[last]
+
+
+async def test_base_backup_after_last_write_leaves_no_gap(archived: ArchivedCluster) -> None:
+    entries = await fill(archived)
+    for _ in range(3):
+        await archived.propose(CommandKind.EXPIRE_SESSIONS, 0)
+    await archived.send(copy=True)
+    await archived.send()
+    listing = archived.archive()
+    clock_ms = listing.point_after_entry(entries[-1]).clock_ms
+    assert listing.point_at_time(clock_ms).entry >= entries[-1]
+
+
+async def test_retention_ignores_wrong_clock_on_leader(
+    archived: ArchivedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Retention uses the cluster's clock instead of the leader's system clock."""
+    await fill(archived)
+    before = archived.files("*")
+    now = archiver.time.time()
+    monkeypatch.setattr(archiver.time, "time", lambda: now + 1e9)
+    await archived.send(copy=True)
+    await archived.send(copy=True)
+    assert set(before) <= set(archived.files("*"))
+
+
+async def test_latest_point_after_recovery_is_in_new_history(archived: ArchivedCluster) -> None:
+    """After `raftsql recover`, the latest point in time must come from the recovered cluster's log,
+    even if the lost nodes had archived a longer log.
+    """
+    await fill(archived)
+    content = archived.archive().read(archived.archive().segments[1])
+    clock_ms = archived.archive().point_at_time(1 << 45).clock_ms + 1000
+    payload = logged_write(
+        "INSERT INTO t VALUES (70, 0, 0)",
+        after=["CREATE TABLE t(a INTEGER PRIMARY KEY, b, c)"],
+        clock_ms=clock_ms,
+    )
+    other = archive.SegmentContent(
+        content.cluster, content.before, [1_000_000], content.kinds[:1],
+        [payload], {},
+    )  # fmt: skip
+    archived.add_segment(other)
+    listing, path = archived.archive(), archived.directory / "rebuilt.db"
+    point = listing.point_at_time(clock_ms)
+    assert point.entry == other.last.index
+    listing.build(point, path)
+    with closing(open_connection(path, ConnectionKind.SERVICE)) as connection:
+        assert connection.execute("SELECT max(a) FROM t").fetchone() == (70,)
+    before = listing.point_at_time(clock_ms - 1)
+    assert archived.rebuilt(before.entry) == archived.checksums[before.entry]
+
+
+@pytest.mark.slow
+async def test_backs_off_after_failed_base_backup(
+    archived: ArchivedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Retries must back off, because each attempt copies the whole database."""
+    monkeypatch.setattr(archiver, "RETRY_SECONDS", 0)
+    monkeypatch.setattr(archived.archiver, "_every_seconds", 0)
+    attempts: list[tuple[float, float]] = []
+
+    async def fail() -> None:
+        began = time.monotonic()
+        if len(attempts) == 2:
+            raise Killed
+        await asyncio.sleep(0.05)
+        attempts.append((began, time.monotonic()))
+        raise OSError("the destination is full")
+
+    with pytest.raises(Killed):
+        await archived.archiver._repeat("base backup", fail, factor=archiver.BACKOFF_FACTOR)
+    (began, ended), (again, _) = attempts
+    assert again - ended >= archiver.BACKOFF_FACTOR * (ended - began) * 0.9
+
+
+class UnreachableDirectory(Directory):
+    """An unreachable destination."""
+
+    def list_files(self) -> list[StoredFile]:
+        raise OSError("unreachable")
+
+
+async def test_compaction_waits_if_new_leader_cannot_reach_destination(
+    archived: ArchivedCluster,
+) -> None:
+    await fill(archived)
+    compaction = archived.solo.replica_loop.log_compaction
+    compaction.archived = None
+    with pytest.raises(OSError, match="unreachable"):
+        await archived.leader(UnreachableDirectory(archived.location))._send_log()
+    assert compaction.archived == archived.solo.replica_loop.node.log.base.index
+
+
+async def test_branch_into_another_file_system(
+    archived: ArchivedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Branching works if the target is a mounted volume, where a rename fails with EXDEV."""
+    entries = await fill(archived)
+    archived.rebuilt(entries[-1])
+    backup, volume = archived.directory / "rebuilt.db", archived.directory / "volume"
+    remove_internals(backup)
+    volume.mkdir()
+    rename = os.rename
+
+    def rename_within_directory(source: Any, target: Any) -> None:
+        if Path(source).parent != Path(target).parent:
+            raise OSError(errno.EXDEV, os.strerror(errno.EXDEV))
+        rename(source, target)
+
+    monkeypatch.setattr(os, "rename", rename_within_directory)
+    bootstrap_branch(volume, backup, Files())
+    datadir = DataDir.open(volume, Files())
+    stores = open_stores(datadir, Files())
+    assert stores.machine.applied == stores.journal.base == Position(1, 1)
+    stores.machine.close()
+    stores.journal.close()
+    datadir.close()
+
+
+async def test_time_lookup_handles_clock_going_backward(archived: ArchivedCluster) -> None:
+    """A lookup by time returns the last entry before the first later timestamp.
+
+    The timestamps are out of order, because the second leader's clock is behind the first leader's.
+    """
+    entries = await fill(archived)
+    now, before = archived.archive().point_at_time(1 << 45).clock_ms, Position(entries[-1], 2)
+    for term, clocks in ((2, [5000]), (2, [5200, 5300]), (3, [5100, 5150]), (3, [5250, 9000])):
+        payloads = [
+            logged_write("DELETE FROM u", after=["CREATE TABLE u(x)"], clock_ms=now + at)
+            for at in clocks
+        ]
+        segment = archive.SegmentContent(
+            "0000000000000001", before, [term] * len(clocks),
+            bytes([EntryKind.COMMAND] * len(clocks)), payloads, {},
+        )  # fmt: skip
+        archived.add_segment(segment)
+        before = segment.last
+    listing, first = archived.archive(), entries[-1] + 1
+    expected = {4999: -1, 5000: 0, 5120: 0, 5199: 0, 5200: 1, 5299: 1, 5300: 5, 9000: 6}
+    for at, offset in expected.items():
+        assert listing.point_at_time(now + at).entry == first + offset, at
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("call", ["list_files", "put"])
+def test_shutdown_does_not_wait_for_hung_destination(tmp_path: Path, call: str) -> None:
+    begun, free = threading.Event(), threading.Event()
+
+    class HangingDirectory(Directory):
+        pass
+
+    def hang(*_: object) -> None:
+        begun.set()
+        free.wait()
+
+    setattr(HangingDirectory, call, hang)
+
+    async def stopped() -> None:
+        async with SingleNode(tmp_path / "data") as solo:
+            await solo.sql("CREATE TABLE t(a)")
+            archived = ArchivedCluster(solo, tmp_path)
+            running = asyncio.create_task(
+                archived.leader(HangingDirectory(archived.location)).run()
+            )
+            await asyncio.to_thread(begun.wait)
+            running.cancel()
+
+    stopping = threading.Thread(target=asyncio.run, args=[stopped()], daemon=True)
+    stopping.start()
+    stopping.join(20)
+    waits = stopping.is_alive()
+    free.set()
+    assert not waits

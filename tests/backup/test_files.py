@@ -1,0 +1,302 @@
+"""Backup destinations, temporary files and compression."""
+
+from __future__ import annotations
+
+import gzip
+import os
+import sqlite3
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import closing
+from io import BytesIO
+from pathlib import Path
+
+import pytest
+
+from raftsql.backup import files as backup_files
+from raftsql.backup.files import (
+    BackupFileError,
+    Destination,
+    Directory,
+    ObjectStore,
+    decompressed_path,
+    destination,
+    find_file_corruption,
+    open_decompressed,
+    publish,
+    split_url,
+    temporary_file,
+)
+from tests.support.admin_cluster import AdminCluster, corrupt_table
+from tests.support.object_store import Handler, object_store
+
+if sys.version_info >= (3, 14):
+    from compression import zstd
+else:
+    from backports import zstd
+
+
+@pytest.fixture
+def store(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, bytes]]:
+    pytest.importorskip("obstore")
+    with object_store() as (address, objects):
+        for name, value in {
+            "AWS_ENDPOINT_URL": address,
+            "AWS_ALLOW_HTTP": "true",
+            "AWS_SKIP_SIGNATURE": "true",
+            "AWS_REGION": "here",
+        }.items():
+            monkeypatch.setenv(name, value)
+        yield objects
+
+
+@pytest.fixture(params=["directory", "object store"])
+def location(request: pytest.FixtureRequest, tmp_path: Path) -> Destination:
+    if request.param == "directory":
+        return destination(str(tmp_path / "to" / "backups"))
+    request.getfixturevalue("store")
+    return destination("s3://bucket/some/path")
+
+
+@pytest.fixture
+def no_umask() -> Iterator[None]:
+    previous = os.umask(0)
+    yield
+    os.umask(previous)
+
+
+@pytest.mark.usefixtures("no_umask")
+def test_archive_is_private_regardless_of_umask(tmp_path: Path) -> None:
+    source, archive = tmp_path / "source", tmp_path / "new" / "archive"
+    source.write_bytes(b"rows")
+    Directory(archive).put(source, "segment.log")
+    modes = [path.stat().st_mode & 0o777 for path in (archive.parent, archive, *archive.iterdir())]
+    assert modes == [0o700, 0o700, 0o600]
+
+
+@pytest.mark.usefixtures("no_umask")
+def test_backup_is_private_regardless_of_umask(tmp_path: Path) -> None:
+    with temporary_file(tmp_path) as copy:
+        publish(copy, tmp_path / "backup.db")
+    assert (tmp_path / "backup.db").stat().st_mode & 0o777 == 0o600
+
+
+def test_puts_lists_gets_and_deletes_file(location: Destination, tmp_path: Path) -> None:
+    assert location.list_files() == []
+    file, download = tmp_path / "file", tmp_path / "back"
+    file.write_bytes(b"content")
+    location.put(file, "one.db")
+    assert [(item.name, item.size_bytes) for item in location.list_files()] == [("one.db", 7)]
+    location.get("one.db", download)
+    assert download.read_bytes() == b"content"
+    location.delete("one.db")
+    assert location.list_files() == []
+
+
+def test_missing_file_raises_os_error(location: Destination, tmp_path: Path) -> None:
+    with pytest.raises(OSError, match="missing"):
+        location.get("missing.db", tmp_path / "back")
+
+
+@pytest.mark.usefixtures("store")
+def test_interrupted_download_raises_os_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def send_truncated_body(handler: Handler) -> None:
+        handler.send_response(200)
+        handler.send_header("Content-Length", "1000")
+        handler.end_headers()
+        handler.wfile.write(b"the first bytes")
+        handler.close_connection = True
+
+    monkeypatch.setattr(Handler, "do_GET", send_truncated_body)
+    with pytest.raises(OSError, match="object store error"):
+        destination("s3://bucket/path").get("one.db", tmp_path / "back")
+
+
+@pytest.mark.slow
+def test_uploads_large_file_in_parts(store: dict[str, bytes], tmp_path: Path) -> None:
+    file, download = tmp_path / "file", tmp_path / "back"
+    file.write_bytes(bytes(range(256)) * 100_000)
+    location = destination("s3://bucket/path")
+    location.put(file, "large.db")
+    location.get("large.db", download)
+    assert download.read_bytes() == file.read_bytes()
+    assert list(store) == ["/bucket/path/large.db"]
+
+
+def test_file_url_refers_to_local_directory(tmp_path: Path) -> None:
+    file = tmp_path / "file"
+    file.write_bytes(b"content")
+    location, name = split_url(f"file://{tmp_path}/with%20space/x.db")
+    location.put(file, name)
+    assert isinstance(location, Directory)
+    assert (tmp_path / "with space" / "x.db").read_bytes() == b"content"
+
+
+@pytest.mark.parametrize("url", ["s3://bucket", "s3://", "s3://bucket/"])
+def test_rejects_url_without_file_name(url: str) -> None:
+    with pytest.raises(BackupFileError):
+        split_url(url)
+
+
+def test_rejects_unknown_url_scheme() -> None:
+    pytest.importorskip("obstore")
+    with pytest.raises(BackupFileError, match="cannot use") as caught:
+        ObjectStore("gopher://hole/path")
+    assert "\n" not in str(caught.value)
+
+
+@pytest.mark.e2e
+def test_backs_up_to_and_restores_from_object_store(
+    store: dict[str, bytes], tmp_path: Path
+) -> None:
+    url = "s3://bucket/daily/b.db.gz"
+    with AdminCluster(tmp_path / "nodes", 1) as nodes:
+        connection = nodes.connect()
+        connection.execute("CREATE TABLE t(a)")
+        connection.execute("INSERT INTO t VALUES ('kept')")
+        result = nodes.run("backup", url, "--gzip")
+        assert result.code == 0, result.err
+        assert list(store) == ["/bucket/daily/b.db.gz"]
+        second = nodes.run("backup", url)
+        assert second.code == 1
+        assert "exists" in second.err
+        connection.execute("DELETE FROM t")
+        result = nodes.run("restore", url, "--yes")
+        assert result.code == 0, result.err
+        assert connection.execute("SELECT a FROM t").fetchall() == [("kept",)]
+        missing = nodes.run("restore", "s3://bucket/daily/missing.db", "--yes")
+        assert missing.code == 1
+        assert connection.execute("SELECT a FROM t").fetchall() == [("kept",)]
+
+
+@pytest.mark.e2e
+def test_backup_of_corrupted_database_fails(tmp_path: Path) -> None:
+    with AdminCluster(tmp_path / "nodes", 1) as nodes:
+        connection = nodes.connect()
+        connection.execute("CREATE TABLE t(a)")
+        connection.executemany("INSERT INTO t VALUES (?)", [("x" * 900,) for _ in range(100)])
+        nodes.stop(1)
+        corrupt_table(nodes.data(1), "t")
+        nodes.start(1)
+        nodes.leader()
+        result = nodes.run("backup", tmp_path / "b.db")
+        assert result.code == 1
+        assert "database.db: " in result.err
+        assert not (tmp_path / "b.db").exists()
+
+
+def test_deletes_abandoned_temporary_files(tmp_path: Path) -> None:
+    abandoned, new = (
+        tmp_path / ".raftsql-backup-abandoned",
+        tmp_path / ".raftsql-backup-in-progress",
+    )
+    abandoned.touch()
+    new.touch()
+    os.utime(abandoned, (0, 0))
+    file = tmp_path / "file"
+    file.write_bytes(b"content")
+    Directory(tmp_path).put(file, "one.db")
+    assert not abandoned.exists()
+    assert new.exists()
+
+
+def test_file_url_requires_absolute_path() -> None:
+    for url in ("file://var/backups", "file://backups"):
+        with pytest.raises(BackupFileError, match="invalid file URL"):
+            destination(url)
+    location, name = split_url("file:///x.db")
+    assert isinstance(location, Directory)
+    assert location.path / name == Path("/x.db")
+
+
+def test_deletes_temporary_file_after_error(tmp_path: Path) -> None:
+    def write_partially() -> None:
+        with temporary_file(tmp_path) as path:
+            path.write_bytes(b"half")
+            raise ValueError("interrupted")
+
+    with pytest.raises(ValueError, match="interrupted"):
+        write_partially()
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_publish_renames_file(tmp_path: Path) -> None:
+    with temporary_file(tmp_path) as path:
+        path.write_bytes(b"whole")
+        publish(path, tmp_path / "target")
+    assert (tmp_path / "target").read_bytes() == b"whole"
+    assert sorted(p.name for p in tmp_path.iterdir()) == ["target"]
+
+
+@pytest.mark.parametrize("pack", [bytes, gzip.compress, zstd.compress])
+def test_reads_compressed_and_plain_files(tmp_path: Path, pack: type[bytes]) -> None:
+    path = tmp_path / "file"
+    path.write_bytes(pack(b"content"))
+    with open_decompressed(path) as (file, _):
+        assert file.read() == b"content"
+    with decompressed_path(path) as plain:
+        assert plain.read_bytes() == b"content"
+    assert path.exists()
+
+
+def test_detects_corrupted_page_and_header(tmp_path: Path) -> None:
+    path = tmp_path / "file.db"
+    with closing(sqlite3.connect(path)) as connection:
+        connection.execute("CREATE TABLE t(a)")
+        connection.executemany("INSERT INTO t VALUES (?)", [("x" * 900,) for _ in range(100)])
+        connection.commit()
+    assert find_file_corruption(path) == ""
+    content = bytearray(path.read_bytes())
+    content[3 * 4096 : 4 * 4096] = b"\xaa" * 4096
+    path.write_bytes(content)
+    assert find_file_corruption(path)
+    path.write_bytes(b"no database")
+    assert find_file_corruption(path)
+
+
+@pytest.mark.parametrize("method", backup_files.COMPRESSION_METHODS)
+def test_compression_round_trip(method: str) -> None:
+    content = b"row " * 100_000
+    out = BytesIO()
+    with backup_files.compressed(method, out) as file:
+        file.write(content)
+    assert len(out.getvalue()) < len(content) // 10
+    assert out.getvalue().startswith((backup_files.GZIP, backup_files.ZSTD))
+    out.seek(0)
+    second = backup_files.decompressed(out)
+    assert second is not None
+    with second as file:
+        assert file.read() == content
+
+
+def test_does_not_decompress_plain_file() -> None:
+    file = BytesIO(b"SQLite format 3\0")
+    assert backup_files.decompressed(file) is None
+    assert file.tell() == 0
+
+
+@pytest.mark.parametrize("method", backup_files.COMPRESSION_METHODS)
+def test_truncated_file_raises_known_decompression_error(method: str) -> None:
+    out = BytesIO()
+    with backup_files.compressed(method, out) as file:
+        file.write(bytes(range(256)) * 1000)
+    second = backup_files.decompressed(BytesIO(out.getvalue()[:-8]))
+    assert second is not None
+    with pytest.raises(backup_files.decompression_errors()), second as file:
+        file.read()
+
+
+@pytest.mark.e2e
+def test_missing_zstd_package_error_names_the_extra() -> None:
+    program = (
+        "import sys; sys.modules['backports.zstd'] = sys.modules['compression.zstd'] = None\n"
+        "from raftsql.backup.files import compressed\n"
+        "compressed('zstd', None)"
+    )
+    result = subprocess.run(
+        [sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False
+    )
+    assert "pip install 'raftsql[zstd]'" in result.stderr

@@ -1,0 +1,140 @@
+"""Point-in-time recovery from the archive, with real node processes."""
+
+from __future__ import annotations
+
+import json
+import re
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from pyrage.x25519 import Identity
+
+import raftsql
+from tests.backup.test_commands import PairWriter
+from tests.support.admin_cluster import AdminCluster
+from tests.support.archive import archive_flags, write_key_file
+from tests.support.nodes import Node, wait_until_archived
+
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
+
+
+def archiving_cluster(directory: Path, count: int) -> AdminCluster:
+    return AdminCluster(directory / "nodes", count, *archive_flags(directory))
+
+
+def key_flag(directory: Path) -> tuple[str, str]:
+    return "--archive-key-file", write_key_file(directory)
+
+
+def wait_for_archive(nodes: AdminCluster) -> None:
+    wait_until_archived(lambda: nodes.status(nodes.leader()))
+
+
+def table_checksums(nodes: AdminCluster) -> dict[str, object]:
+    """Return the checksum of each user table."""
+    tables = nodes.verify()["tables"]
+    return {name: checksum for name, checksum in tables.items() if not name.startswith("sqlite_")}
+
+
+def test_recovers_deleted_rows_from_branch_under_load(tmp_path: Path) -> None:
+    with archiving_cluster(tmp_path, 3) as nodes:
+        connection = nodes.connect()
+        connection.execute("CREATE TABLE log(n INTEGER)")
+        connection.execute("CREATE TABLE customers(id INTEGER PRIMARY KEY, name)")
+        connection.executemany(
+            "INSERT INTO customers(name) VALUES (?)", [(f"it's {n}",) for n in range(500)]
+        )
+        wait_for_archive(nodes)  # Recovery is possible only from the first base backup onward.
+        before = table_checksums(nodes)["customers"]
+        with PairWriter(nodes) as writing:
+            connection.execute("DELETE FROM customers")
+            connection.execute("INSERT INTO customers VALUES (1000, 'written since')")
+            wait_for_archive(nodes)
+            *_, mistake, _ = json.loads(
+                nodes.run("history", "customers", "--json", *key_flag(tmp_path)).out
+            )
+            assert mistake["text"] == "DELETE FROM customers"
+            entry = str(mistake["entry"] - 1)
+            result = nodes.run("branch", tmp_path / "before", "--entry", entry, *key_flag(tmp_path))
+            assert re.search(rf"as of entry {entry} \(20.* UTC\)", result.out), result.err
+            branch = Node(tmp_path / "before").start().wait_until_ready()
+            try:
+                with closing(raftsql.connect(branch.url, autocommit=True)) as past:
+                    rows = past.execute("SELECT * FROM customers").fetchall()
+                connection.executemany("INSERT INTO customers VALUES (?, ?)", rows)
+            finally:
+                branch.close()
+        acknowledged = writing.acknowledged
+        assert connection.execute("SELECT max(n) FROM log").fetchone()[0] >= acknowledged
+        assert connection.execute("SELECT sum(n) FROM log").fetchone() == (0,)
+        connection.execute("DELETE FROM customers WHERE id = 1000")
+        assert table_checksums(nodes)["customers"] == before
+
+
+@pytest.mark.smoke
+def test_restores_lost_cluster_from_encrypted_archive(tmp_path: Path) -> None:
+    """The archive must be complete even if leaders are killed in the middle of archiving."""
+    identity = Identity.generate()
+    (tmp_path / "identity").write_text(str(identity))
+    flags = *archive_flags(tmp_path), "--archive-recipients", str(identity.to_public())
+    with AdminCluster(tmp_path / "nodes", 3, *flags) as nodes:
+        connection = nodes.connect()
+        connection.execute("CREATE TABLE log(n INTEGER)")
+        with PairWriter(nodes) as writing:
+            for _ in range(3):
+                killed, seen = nodes.leader(), writing.acknowledged
+                nodes.kill(killed)
+                nodes.start(killed)
+                nodes.wait_until(lambda seen=seen: writing.acknowledged > seen + 50, "writes")
+        wait_for_archive(nodes)
+        lost = table_checksums(nodes)
+    with AdminCluster(tmp_path / "new", 1) as nodes:
+        keys = "--identity", tmp_path / "identity", *key_flag(tmp_path)
+        result = nodes.run("restore", "--at", "now", "--from", tmp_path / "archive", "--yes", *keys)
+        assert re.match(r"restored the archived state at entry \d+ \(20.* UTC\)", result.out), (
+            result.err
+        )
+        assert table_checksums(nodes) == lost
+
+
+def test_unavailable_archive_does_not_block_writes(tmp_path: Path) -> None:
+    with archiving_cluster(tmp_path, 1) as nodes:
+        connection = nodes.connect()
+        connection.execute("CREATE TABLE t(a)")
+        wait_for_archive(nodes)
+        archive = tmp_path / "archive"
+        archive.rename(tmp_path / "moved")
+        archive.write_text("a file is in the way")
+        connection.execute("INSERT INTO t VALUES (1)")
+        nodes.wait_until(lambda: nodes.status(1)["archive"]["failure"], "a failure in the status")
+        for number in range(200):
+            connection.execute("INSERT INTO t VALUES (?)", (number,))
+        archive.unlink()
+        (tmp_path / "moved").rename(archive)
+        wait_for_archive(nodes)
+        assert nodes.status(1)["archive"]["failure"] is None
+        rows = table_checksums(nodes)
+        result = nodes.run("restore", "--at", "now", "--yes", *key_flag(tmp_path))
+        assert result.code == 0, result.err
+        assert table_checksums(nodes) == rows
+
+
+def test_reports_invalid_recovery_target(tmp_path: Path) -> None:
+    with archiving_cluster(tmp_path, 1) as nodes:
+        wait_for_archive(nodes)  # The first base backup precedes the first write.
+        nodes.connect().execute("CREATE TABLE t(a)")
+        wait_for_archive(nodes)
+        (tmp_path / "filled" / "x").mkdir(parents=True)
+        for arguments, message in (
+            (["restore"], "--at TIME or --entry N"),
+            (["restore", "--at", "soon"], "invalid time: 'soon'"),
+            (["restore", "--at", "2020-01-01", "--yes"], "the archive begins with entry"),
+            (["restore", "--entry", "9999", "--yes"], "the archive ends with entry"),
+            (["restore", "--at", "now", "--from", str(tmp_path / "no")], "no archive found at"),
+            (["history", "--cluster", "f" * 16], f"no files for cluster {'f' * 16}"),
+            (["branch", str(tmp_path / "filled"), "--at", "now"], "it is not empty"),
+        ):
+            result = nodes.run(*arguments, *key_flag(tmp_path))
+            assert result.code != 0
+            assert message in result.err

@@ -1,0 +1,296 @@
+"""Tests of sending a snapshot to a follower whose missing log entries have been compacted."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import apsw
+import pytest
+
+from raftsql.api.grpc.admin_service import change_membership
+from raftsql.cluster import file_transfer
+from raftsql.cluster.file_transfer import Bandwidth, FileTransfer
+from raftsql.engine.files import snapshot
+from raftsql.net.dialer import Unreachable
+from raftsql.raft.config import Config
+from raftsql.raft.membership import AddMember
+from raftsql.replica.files import file_store
+from raftsql.replica.files.compaction import LogLimits
+from raftsql.replica.files.stores import open_stores
+from raftsql.replica.loop import ReplicaLoop
+from raftsql.storage.datadir import DataDir, Identity
+from raftsql.storage.files import Files
+from raftsql_proto import peers_pb2 as wire
+from tests.cluster.test_file_transfer import me, served
+from tests.support.admin_cluster import query_file
+from tests.support.single_node import SingleNode
+from tests.support.waiting import until
+
+
+@dataclass
+class LeaderAndFollower:
+    """A leader with a database and a new, empty node, connected in both directions."""
+
+    leader: SingleNode
+    follower: ReplicaLoop
+    sender: FileTransfer
+    receiver: FileTransfer
+    address: str
+
+    @property
+    def metrics(self) -> Any:
+        return self.leader.replica_loop.node_metrics
+
+    @property
+    def term(self) -> int:
+        return self.leader.replica_loop.node.term
+
+    async def installed(self) -> None:
+        await until(lambda: self.follower.node_metrics.snapshots_installed > 0)
+
+    async def sent(self) -> None:
+        await until(lambda: self.sender.snapshots_sending == 0)
+
+    async def install(self, metadata: wire.SnapshotMetadata, *, term: int = 0) -> str:
+        return await self.sender.install(2, self.address, metadata, term=term or self.term)
+
+    def kept(self) -> list[str]:
+        """Return the names of the snapshot files on both nodes."""
+        return [
+            path.name
+            for loop in (self.leader.replica_loop, self.follower)
+            for path in loop.stores.datadir.snapshots.glob("*")
+        ]
+
+
+@pytest.fixture
+async def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LeaderAndFollower]:
+    monkeypatch.setattr(file_transfer, "RETRY_SECONDS", 0.0)
+    async with AsyncExitStack() as stack:
+        leader = await stack.enter_async_context(SingleNode(tmp_path / "leader"))
+        await leader.sql("CREATE TABLE t(v)")
+        await leader.sql("INSERT INTO t VALUES (41)")
+        files = Files()
+        datadir = DataDir.create(tmp_path / "late", files, Identity(1, 2, "2"))
+        follower = ReplicaLoop(Config(node=2, cluster=1), open_stores(datadir, files), leader)
+        follower.start()
+        stack.push_async_callback(follower.close)
+        sender, leader_address = await stack.enter_async_context(served(leader.replica_loop))
+        receiver, address = await stack.enter_async_context(served(follower, 2))
+        sender._me = me(1, address=leader_address)
+        assert (
+            await change_membership(leader.replica_loop, AddMember(2, address, "2", promote=False))
+            is None
+        )
+        yield LeaderAndFollower(leader, follower, sender, receiver, address)
+        await sender.stop_sending()
+
+
+async def test_follower_installs_snapshot(pair: LeaderAndFollower) -> None:
+    applied = pair.leader.replica_loop.node.log.applied
+    pair.sender.send_snapshot(2)
+    await pair.installed()
+    assert pair.follower.machine.applied.index == applied
+    assert query_file(pair.follower.stores.database, "SELECT v FROM t") == [(41,)]
+    await pair.sent()
+    assert (pair.metrics.snapshots_sent, pair.metrics.snapshots_taken) == (1, 1)
+
+
+async def test_reuses_snapshot_and_removes_it_when_unused(
+    pair: LeaderAndFollower,
+) -> None:
+    assert await pair.sender.copy() == await pair.sender.copy()
+    pair.sender.send_snapshot(2)
+    await pair.installed()
+    await pair.sent()
+    assert pair.metrics.snapshots_taken == 1
+    snapshots = pair.leader.replica_loop.installer.snapshots
+    snapshots.remove_unused()
+    assert len(pair.kept()) == 1
+    snapshots._unused_seconds = 0.0
+    snapshots.remove_unused()
+    assert pair.kept() == []
+
+
+async def test_does_not_reuse_snapshot_from_before_repair(pair: LeaderAndFollower) -> None:
+    before = await pair.sender.copy()
+    await pair.leader.replica_loop.database.run(pair.leader.replica_loop.installer.reopen_database)
+    assert await pair.sender.copy() is not before
+    assert pair.metrics.snapshots_taken == 2
+
+
+async def test_install_discards_checksums_of_old_database(pair: LeaderAndFollower) -> None:
+    checksums = pair.follower.installer.checksums
+    checksums.begin(pair.follower.stores.database, 0)
+    await checksums.of(0)
+    pair.sender.send_snapshot(2)
+    await pair.installed()
+    assert not checksums.known(0)
+
+
+async def test_stuck_node_rejects_snapshot_from_leader(
+    pair: LeaderAndFollower,
+) -> None:
+    pair.follower.stores.repair_record.failed = 1
+    assert await pair.install(await pair.sender.copy())
+    assert pair.follower.node.installing is None
+    assert pair.follower.machine.applied.index == 0
+
+
+async def test_sends_one_snapshot_for_duplicate_requests(pair: LeaderAndFollower) -> None:
+    pair.sender.send_snapshot(2)
+    pair.sender.send_snapshot(2)
+    await pair.installed()
+    await pair.sent()
+    assert pair.metrics.snapshots_sent == 1
+
+
+async def test_rejects_snapshot_with_wrong_digest(pair: LeaderAndFollower) -> None:
+    metadata = await pair.sender.copy()
+    path = next(pair.leader.replica_loop.stores.datadir.snapshots.glob("*.db"))
+    path.write_bytes(bytes(metadata.size_bytes))
+    assert "digest" in await pair.install(metadata)
+    assert pair.follower.node.installing is None
+    assert pair.kept() == [path.name]
+
+
+async def test_rejects_snapshot_that_is_outdated_or_from_stale_term(
+    pair: LeaderAndFollower,
+) -> None:
+    metadata = await pair.sender.copy()
+    assert await pair.install(metadata, term=7) == ""
+    await pair.installed()
+    assert "already committed" in await pair.install(metadata, term=7)
+    assert "stale term" in await pair.install(metadata, term=6)
+
+
+async def test_snapshot_from_newer_leader_replaces_transfer_in_progress(
+    pair: LeaderAndFollower, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    began, resume, read_part = threading.Event(), threading.Event(), FileTransfer._read_part
+
+    def slow(service: FileTransfer, *rest: Any) -> bytes:
+        began.set()
+        resume.wait(20)
+        return read_part(service, *rest)
+
+    monkeypatch.setattr(FileTransfer, "_read_part", slow)
+    metadata = await pair.sender.copy()
+    older = asyncio.ensure_future(pair.install(metadata, term=8))
+    await asyncio.to_thread(began.wait)
+    assert "newer leader" in await pair.install(metadata, term=7)
+    newer = asyncio.ensure_future(pair.install(metadata, term=9))
+    with pytest.raises(Unreachable):
+        await older
+    resume.set()
+    assert await newer == ""
+    await pair.installed()
+
+
+async def test_does_not_send_snapshot_to_non_member(
+    pair: LeaderAndFollower, caplog: pytest.LogCaptureFixture
+) -> None:
+    pair.sender.send_snapshot(7)
+    await pair.sent()
+    assert "cannot send a snapshot to node 7" in caplog.text
+
+
+async def test_waits_before_retrying_failed_transfer(
+    pair: LeaderAndFollower, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without a delay, a follower with a full disk would be sent the database many times a
+    second."""
+    monkeypatch.setattr(file_transfer, "RETRY_SECONDS", 3600.0)
+    reports: list[int] = []
+    monkeypatch.setattr(pair.leader.replica_loop.node, "report_snapshot", reports.append)
+    monkeypatch.setattr(file_store, "SPARE_BYTES", 1 << 60)
+    pair.sender.send_snapshot(2)
+    await until(lambda: pair.metrics.snapshots_failed > 0)
+    pair.sender.send_snapshot(2)
+    assert (reports, pair.sender.snapshots_sending) == ([], 1)
+
+
+async def test_retry_delay_doubles_and_resets_after_success(
+    pair: LeaderAndFollower, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With a fixed delay, the leader would keep copying its database while the follower's disk
+    is full."""
+    monkeypatch.setattr(file_transfer, "RETRY_SECONDS", 1.0)
+    assert [pair.sender._next_backoff(2) for _ in range(8)] == [1, 2, 4, 8, 15, 15, 15, 15]
+    pair.sender.send_snapshot(2)
+    await pair.installed()
+    await pair.sent()
+    assert pair.sender._next_backoff(2) == 1
+
+
+async def test_keeps_log_entries_that_follow_sent_snapshot(pair: LeaderAndFollower) -> None:
+    """If the leader compacted the entries that follow the snapshot, the follower would immediately
+    need another snapshot. Under continuous writes, the follower would never catch up.
+    """
+    replica_loop = pair.leader.replica_loop
+    replica_loop.log_compaction.limits = LogLimits(max_entries=5, tail_entries=2)
+    pair.sender.send_snapshot(2)
+    await pair.installed()
+    await pair.sent()
+    received = pair.follower.machine.applied.index
+    for _ in range(20):
+        await pair.leader.sql("INSERT INTO t VALUES (1)")
+    for is_unpinned in (False, True):
+        if is_unpinned:
+            replica_loop.log_compaction.sent_snapshots.clear()
+        compacting = replica_loop.log_compaction.compact()
+        assert compacting is not None
+        await compacting
+        await pair.leader.sql("INSERT INTO t VALUES (2)")
+        assert (replica_loop.node.log.base.index > received) == is_unpinned
+
+
+@pytest.mark.parametrize("failure", ["low disk space", "SQLite error"])
+async def test_can_retry_after_snapshot_creation_fails(
+    pair: LeaderAndFollower, monkeypatch: pytest.MonkeyPatch, failure: str
+) -> None:
+    def full(*_: object) -> None:
+        raise apsw.FullError("database or disk is full")
+
+    with monkeypatch.context() as patched:
+        if failure == "low disk space":
+            patched.setattr(file_store, "SPARE_BYTES", 1 << 60)
+        else:
+            patched.setattr(snapshot, "_enable_checksums", full)
+        pair.sender.send_snapshot(2)
+        await pair.sent()
+        assert pair.metrics.snapshots_failed == 1
+    pair.sender.send_snapshot(2)
+    await pair.installed()
+
+
+# The bandwidth limit.
+
+
+def test_bandwidth_spreads_chunks_over_time() -> None:
+    bandwidth = Bandwidth(1000)
+    assert [bandwidth.wait(500, now=10.0) for _ in range(3)] == [0.0, 0.5, 1.0]
+
+
+def test_bandwidth_does_not_accumulate_while_idle() -> None:
+    bandwidth = Bandwidth(1000)
+    assert bandwidth.wait(500, now=10.0) == 0.0
+    assert [bandwidth.wait(500, now=99.0) for _ in range(2)] == [0.0, 0.5]
+
+
+def test_unlimited_bandwidth_never_waits() -> None:
+    assert [Bandwidth(0).wait(10**9, now=1.0) for _ in range(2)] == [0.0, 0.0]
+
+
+@pytest.mark.parametrize(
+    ("bytes_per_second", "chunk_bytes"),
+    [(0, 960 << 10), (100 << 20, 960 << 10), (1 << 20, 256 << 10), (1000, 16 << 10)],
+)
+def test_chunk_size_shrinks_with_bandwidth(bytes_per_second: int, chunk_bytes: int) -> None:
+    assert Bandwidth(bytes_per_second).chunk_bytes == chunk_bytes

@@ -1,0 +1,64 @@
+"""Tests for the REGEXP operator."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftsql.engine.functions.regexp import (
+    MAX_PATTERN_LENGTH,
+    MAX_SEARCH_COST,
+    PatternError,
+    search,
+)
+
+DJANGO_FLUSH = r"(?i)\s+references\s+(\"|')?book(\"|')?\s*\("
+
+
+@pytest.mark.parametrize(
+    ("pattern", "text", "expected"),
+    [
+        (DJANGO_FLUSH, 'a int REFERENCES "Book" ("id")', True),
+        (DJANGO_FLUSH, 'a int REFERENCES "books" ("id")', False),
+        (r"^[\w.+-]{1,64}@[\w-]+(\.[\w-]+)+$", "ada.l@example.co.uk", True),
+        (r"(?P<year>\d{4})-(?:0[1-9])", "2024-07", True),
+        (r"[[:alpha:]]+[[:digit:]]", "ab1", True),
+        ("(?i)ÉCOLE", "une école", True),
+        ("^.$", "😀", True),
+        ("b$", "a\0b", True),
+        ("", "", True),
+        # The documented differences from Python's re.
+        (r"^\w+$", "naïve", False),
+        (r"^\pL+$", "naïve", True),
+        ("a$", "a\n", False),
+    ],
+)
+def test_search(pattern: str, text: str, expected: bool) -> None:
+    assert search(pattern, text) is expected
+
+
+@pytest.mark.parametrize(
+    "pattern",
+    [
+        r"(a)\1",
+        "(?=a)",
+        "(a",
+        "((a{999}){999}){999}",
+        r"\pL{1000}",
+        pytest.param("a" * (MAX_PATTERN_LENGTH + 1), id="too long"),
+    ],
+)
+def test_rejects_pattern(pattern: str) -> None:
+    with pytest.raises(PatternError):
+        search(pattern, "a")
+
+
+@pytest.mark.parametrize("pattern", ["(a+)+$", "(a|aa)+$", "(.*)*x"])
+def test_pattern_that_would_backtrack_finishes(pattern: str) -> None:
+    assert not search(pattern, "a" * 100_000 + "!")
+
+
+def test_rejects_text_that_is_too_long_for_pattern() -> None:
+    text = "c" * (MAX_SEARCH_COST // 1_000)
+    assert not search("[ab]{900}", text)
+    with pytest.raises(PatternError):
+        search("[ab]{1000}", text)

@@ -1,0 +1,84 @@
+"""Classifying statements as cheap enough to run in the event loop."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftsql.engine.sqlite.authorizer import Authorizer
+from raftsql.sql.commands import Done, Settings
+from tests.support.engine import Harness
+
+SCHEMA = (
+    "CREATE TABLE t(id INTEGER PRIMARY KEY AUTOINCREMENT, name TEXT UNIQUE, n INTEGER,"
+    " at DEFAULT CURRENT_TIMESTAMP)",
+    "CREATE TABLE parent(id INTEGER PRIMARY KEY)",
+    "CREATE TABLE child(id INTEGER PRIMARY KEY, parent REFERENCES parent ON DELETE CASCADE)",
+    "CREATE TABLE indexed_parent(id INTEGER PRIMARY KEY)",
+    "CREATE TABLE indexed_child(parent INTEGER REFERENCES indexed_parent"
+    " DEFERRABLE INITIALLY DEFERRED)",
+    "CREATE INDEX by_parent ON indexed_child(parent)",
+    "CREATE TABLE scanned_parent(id INTEGER PRIMARY KEY)",
+    "CREATE TABLE scanned_child(parent REFERENCES scanned_parent DEFERRABLE INITIALLY DEFERRED)",
+    "CREATE TABLE audited(a)",
+    "CREATE TRIGGER audit AFTER INSERT ON audited BEGIN DELETE FROM t; END",
+    "CREATE TABLE checked(a CHECK (instr(a, a)))",
+    "CREATE VIRTUAL TABLE words USING fts5(a)",
+)
+CHEAP = [
+    "INSERT INTO t(n) VALUES (1)",
+    "INSERT INTO t(n) VALUES (1) RETURNING id",
+    "INSERT INTO t(name, n) VALUES ('a', 1) ON CONFLICT(name) DO UPDATE SET n = n + 1",
+    "INSERT INTO child(parent) VALUES (NULL)",
+    "INSERT INTO indexed_parent DEFAULT VALUES RETURNING id",
+    "INSERT INTO t(n) VALUES (1), (2), (3) RETURNING id",
+    "UPDATE t SET n = n + 1 WHERE id = 1",
+    "DELETE FROM t WHERE name = 'a'",
+    "SELECT n FROM t WHERE id = 1",
+    "UPDATE t SET n = 1 WHERE id = 1 RETURNING n",
+]
+UNBOUNDED = [
+    "UPDATE t SET n = 1",
+    "UPDATE t SET n = 1 WHERE id > 5",
+    "DELETE FROM t",
+    # Each of the existing rows can be huge.
+    "UPDATE t SET n = 1 WHERE id IN (1, 2, 3)",
+    "DELETE FROM t WHERE id IN (1, 2, 3)",
+    "REPLACE INTO child(id) VALUES (1), (2)",
+    "INSERT INTO t(name) VALUES ('a'), ('b') ON CONFLICT(name) DO UPDATE SET n = 1",
+    "DELETE FROM parent WHERE id = 1",
+    "DELETE FROM indexed_parent WHERE id = 1",
+    "INSERT INTO scanned_parent DEFAULT VALUES",
+    "INSERT INTO t(n) SELECT a.column1 FROM (VALUES (1), (2)) AS a, (VALUES (1), (2))",
+    "INSERT INTO t(n) SELECT n FROM t",
+    "INSERT INTO t(n) SELECT count(*) FROM t",
+    "INSERT INTO t(n) VALUES (zeroblob(1))",
+    "INSERT INTO audited VALUES (1)",
+    "INSERT INTO checked VALUES ('a')",
+    "INSERT INTO words VALUES ('a')",
+    "UPDATE t SET name = name || name WHERE id = 1",
+    "WITH RECURSIVE x(i) AS (SELECT 1 UNION SELECT i FROM x) INSERT INTO t(n) SELECT i FROM x",
+    "CREATE TABLE IF NOT EXISTS t(a)",
+]
+
+
+@pytest.mark.parametrize("sql", CHEAP + UNBOUNDED)
+def test_statement_is_cheap_only_if_its_work_is_bounded(harness: Harness, sql: str) -> None:
+    harness.script(*SCHEMA)
+    is_cheap = harness.machine.pipeline.is_cheap_statement
+    assert not is_cheap(sql, Settings.FOREIGN_KEYS), "compiling it may be slow"
+    assert all(isinstance(harness.sql(sql), Done) for _ in range(2))
+    assert is_cheap(sql, Settings.FOREIGN_KEYS) is (sql in CHEAP)
+    assert not is_cheap(sql, Settings(0)), "other settings may give other bytecode"
+
+
+def test_check_of_deferred_keys_keeps_statements_prepared(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    harness.script(*SCHEMA)
+    sql = "INSERT INTO indexed_parent DEFAULT VALUES"
+    for _ in range(2):
+        harness.sql(sql)
+    actions: list[object] = []  # SQLite calls the authorizer only while it compiles a statement.
+    monkeypatch.setattr(Authorizer, "_observe", lambda _, *action: actions.append(action))
+    assert isinstance(harness.sql(sql), Done)
+    assert not actions

@@ -1,0 +1,606 @@
+"""Full-text tables behave identically on replicas that batch the log differently.
+
+Full-text modules buffer terms in memory until a transaction ends, and merge segments on their own
+schedule. Search results, ranks, last_insert_rowid() and the checksum must not depend on where a
+node ends its transactions.
+"""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import apsw
+import pytest
+
+from raftsql.engine.apply import StateMachine
+from raftsql.engine.files import checksum, restore
+from raftsql.engine.sqlite import system_tables
+from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
+from raftsql.engine.statements.automerge import AUTOMERGE
+from raftsql.sql.commands import Done, ErrorCode, Failed, Settings, decode_result
+from tests.engine.transactions.test_transaction import ON, Pair, pair
+from tests.support.engine import Harness, Log, execute, rows
+from tests.support.marks import sample
+
+__all__ = ["pair"]
+
+MODULES = {
+    "fts5": "fts5(a, b)",
+    "prefixes": "fts5(a, b, prefix = '2 3')",
+    "contentless": "fts5(a, b, content = '')",
+    "contentless, with deletes": "fts5(a, b, content = '', contentless_delete = 1)",
+    "contentless, unindexed": "fts5(a, b UNINDEXED, content = '', contentless_unindexed = 1)",
+    "external content": "fts5(a, b, content = 'source', content_rowid = 'id')",
+    "without sizes": "fts5(a, b, columnsize = 0)",
+    "columns only": "fts5(a, b, detail = column)",
+    "no detail": "fts5(a, b, detail = none)",
+    "trigrams": "fts5(a, b, tokenize = trigram)",
+    "data in tokens": "fts5(a, b, tokendata = 1)",
+    "locales": "fts5(a, b, locale = 1)",
+    "fts4": "fts4(a, b)",
+    "fts4, contentless": 'fts4(content="", a, b)',
+    "fts4, descending": 'fts4(a, b, order=desc, prefix="2,3")',
+    "fts3": "fts3(a, b)",
+}
+WORDS = ["alpha", "beta", "gamma", "delta", "epsilon", "zeta", "eta", "theta", "iota", "kappa"]
+SETTINGS = ("'automerge', 2", "'crisismerge', 4", "'usermerge', 2", "'pgsz', 64")
+
+
+def words(rng: Random) -> str:
+    return " ".join(rng.choice(WORDS) for _ in range(rng.randrange(1, 12)))
+
+
+def maintenance(rng: Random, *, is_fts5: bool) -> str:
+    if not is_fts5:
+        return f"INSERT INTO ft(ft) VALUES ('{rng.choice(['optimize', 'merge=5,2'])}')"
+    return rng.choice(
+        [
+            "INSERT INTO ft(ft) VALUES ('optimize')",
+            "INSERT INTO ft(ft) VALUES ('flush')",
+            "INSERT INTO ft(ft) VALUES ('rebuild')",
+            "INSERT INTO ft(ft) VALUES ('integrity-check')",
+            "INSERT INTO ft(ft, rank) VALUES ('merge', 5)",
+            "INSERT INTO ft(ft, rank) VALUES ('merge', -5)",
+        ]
+    )
+
+
+def history(module: str) -> Log:
+    """Return a log of writes, searches, shadow table reads and occasional failures."""
+    log, rng, is_fts5 = Log(), Random(module), module.startswith("fts5")
+    vocabulary = "fts5vocab(ft, row)" if is_fts5 else "fts4aux(ft)"
+    log.script(
+        "CREATE TABLE source(id INTEGER PRIMARY KEY, a, b)",
+        "CREATE TABLE found(x, y)",
+        f"CREATE VIRTUAL TABLE ft USING {module}",
+        f"CREATE VIRTUAL TABLE terms USING {vocabulary}",
+    )
+    for setting in SETTINGS if is_fts5 else ():
+        log.sql(f"INSERT INTO ft(ft, rank) VALUES ({setting})")
+    rank = "rank" if is_fts5 else "hex(matchinfo(ft, 'pcx'))"
+    for number in range(1, 140):
+        old = rng.randrange(1, number + 1)
+        match rng.randrange(16):
+            case 0:
+                log.sql("DELETE FROM ft WHERE rowid = ?", [old])
+            case 1:
+                log.sql(
+                    "UPDATE ft SET a = ?, b = ? WHERE rowid = ?",
+                    [words(rng), words(rng), old],
+                )
+            case 2:
+                log.sql("REPLACE INTO ft(rowid, a, b) VALUES (?, ?, 'x')", [old, words(rng)])
+            case 3:
+                log.sql("INSERT INTO ft(rowid, a) VALUES (?, 'new'), (?, 'twice')", [number, old])
+            case 4:
+                log.sql(maintenance(rng, is_fts5=is_fts5))
+            case 5 | 6:
+                log.sql(
+                    f"INSERT INTO found SELECT rowid, {rank} FROM ft WHERE ft MATCH ?",
+                    [rng.choice(WORDS)],
+                )
+            case 7:
+                log.sql("INSERT INTO found SELECT * FROM ft_docsize")
+            case 8:
+                log.script(
+                    f"DELETE FROM ft WHERE rowid = {old}",
+                    "INSERT INTO found VALUES (last_insert_rowid(), changes())",
+                    "SELECT count(*) FROM terms",
+                    "INSERT INTO found VALUES (last_insert_rowid(), changes())",
+                )
+            case 9:
+                log.sql("INSERT INTO found SELECT term, last_insert_rowid() FROM terms LIMIT 9")
+            case 10:
+                row: list[Any] = [1000 + number, words(rng), words(rng)]
+                log.many("INSERT INTO ft(rowid, a, b) VALUES (?, ?, ?)", [row, [None, *row[1:]]])
+            case _:
+                row = [number, words(rng), words(rng)]
+                log.sql("INSERT INTO source VALUES (?, ?, ?)", row)
+                log.sql("INSERT INTO ft(rowid, a, b) VALUES (?, ?, ?)", row)
+    return log
+
+
+def apply_log(path: Path, log: Log, size: int, *, restarts: bool) -> list[bytes | None]:
+    machine, results = StateMachine.open(path), []
+    for count, start in enumerate(range(0, len(log.entries), size)):
+        if restarts and count % 5 == 4:
+            machine.close()
+            machine = StateMachine.open(path)
+        results += machine.apply(log.entries[start : start + size])
+    machine.close()
+    return results
+
+
+def search_results(path: Path, *, is_fts5: bool) -> list[Any]:
+    """Return the results and ranks of several searches, both unsorted and sorted by rank."""
+    connection = open_connection(path, ConnectionKind.READER)
+    rank = "rank" if is_fts5 else "hex(matchinfo(ft, 'pcx'))"
+    queries = (
+        f"SELECT rowid, {rank} FROM ft WHERE ft MATCH ?",
+        f"SELECT rowid FROM ft WHERE ft MATCH ? ORDER BY {rank}, rowid DESC LIMIT 7",
+    )
+    results: list[Any] = []
+    for searched in (*WORDS, "alpha OR beta", "alpha gamma", "al*", "new"):
+        for query in queries:
+            try:
+                results.append(connection.execute(query, (searched,)).fetchall())
+            except apsw.Error as error:
+                results.append(str(error))
+    results.append(connection.execute("SELECT * FROM found").fetchall())
+    connection.close()
+    return results
+
+
+def compute_checksum(path: Path) -> checksum.Checksum:
+    connection = open_connection(path, ConnectionKind.SERVICE)
+    try:
+        connection.execute("BEGIN")
+        return checksum.compute(connection, cluster=True)
+    finally:
+        connection.close()
+
+
+@pytest.mark.parametrize("module", sample(MODULES.values(), 2), ids=MODULES)
+def test_batching_and_restarts_do_not_affect_results(tmp_path: Path, module: str) -> None:
+    log, is_fts5 = history(module), module.startswith("fts5")
+    alone = tmp_path / "alone.db"
+    results = apply_log(alone, log, 1, restarts=False)
+    decoded = [decode_result(result) for result in results if result is not None]
+    assert sum(isinstance(item, Done) for item in decoded) > len(decoded) / 2
+    assert sum(isinstance(item, Failed) for item in decoded) > 0
+    for size, restarts in ((7, True), (1000, False)):
+        path = tmp_path / f"by {size}.db"
+        assert apply_log(path, log, size, restarts=restarts) == results
+        assert search_results(path, is_fts5=is_fts5) == search_results(alone, is_fts5=is_fts5)
+        assert not checksum.compare(compute_checksum(path), compute_checksum(alone))
+
+
+def test_compile_error_does_not_affect_next_statement(harness: Any) -> None:
+    """The authorizer must not mistake a full-text table's internal statements for the
+    client's SQL.
+    """
+    harness.sql("CREATE VIRTUAL TABLE ft USING fts5(a)")
+    check = "INSERT INTO ft(ft) VALUES ('integrity-check')"
+    assert harness.sql(check) == harness.sql(check) == Done(1, 0)
+    harness.sql("INSERT INTO ft VALUES ('some words')")
+    assert isinstance(harness.sql("SELECT * FROM nowhere"), Failed)
+    assert harness.sql(check) == Done(1, 0)
+
+
+@pytest.mark.parametrize("read", ["SELECT count(*) FROM terms", "SELECT rowid FROM ft('alpha')"])
+def test_search_in_transaction_is_replayed_if_it_may_flush(pair: Pair, read: str) -> None:
+    pair.both(
+        pair.leader.log.script(
+            "CREATE VIRTUAL TABLE ft USING fts5(a, content = '', contentless_delete = 1,"
+            " tokendata = 1)",
+            "CREATE VIRTUAL TABLE terms USING fts5vocab(ft, row)",
+        )
+    )
+    transaction = pair.leader.machine.begin_transaction(ON)
+    for number in range(5):
+        pair.run(transaction, "INSERT INTO ft VALUES ('alpha beta')")
+        pair.run(transaction, read)
+        pair.run(transaction, f"DELETE FROM ft WHERE rowid = {number}")
+        pair.run(transaction, "INSERT INTO u VALUES (last_insert_rowid())")
+    pair.commit(transaction)
+    assert not checksum.compare(
+        compute_checksum(pair.leader.path), compute_checksum(pair.follower.path)
+    )
+
+
+def test_analyze_ignores_segment_tables(tmp_path: Path) -> None:
+    """Statistics about full-text segment tables would expose their internal layout."""
+    log, rng = Log(), Random(1)
+    log.script("CREATE VIRTUAL TABLE ft USING fts4(a)", "CREATE TABLE found(stat)")
+    for _ in range(40):
+        log.sql("INSERT INTO ft VALUES (?)", [" ".join(f"w{rng.random()}" for _ in range(900))])
+    log.sql("ANALYZE")
+    log.sql("INSERT INTO found SELECT stat FROM sqlite_stat1")
+    for size in (1, 13):
+        apply_log(tmp_path / f"by {size}.db", log, size, restarts=False)
+    assert not checksum.compare(
+        compute_checksum(tmp_path / "by 1.db"), compute_checksum(tmp_path / "by 13.db")
+    )
+
+
+VIRTUAL = "CREATE VIRTUAL TABLE f USING fts5(a)"
+SHADOW_DEPENDENTS = {
+    "a foreign key that would crash SQLite": "CREATE TABLE n(x REFERENCES f_data(id))",
+    "a foreign key that would look like corruption": 'CREATE TABLE n(x REFERENCES "F_docsize"(no))',
+    "an index": "CREATE INDEX i ON f_content(c0)",
+    "an index on a segment table": "CREATE INDEX i ON f_data(block)",
+    "a view": "CREATE VIEW v AS SELECT 1 FROM (SELECT id FROM f_content)",
+    "a trigger": "CREATE TRIGGER r AFTER INSERT ON t BEGIN SELECT 1 FROM f_docsize; END",
+    "another virtual table": "CREATE VIRTUAL TABLE g USING fts5(c0, content='f_content')",
+    "a foreign key to the schema": "CREATE TABLE n(x REFERENCES sqlite_schema(name))",
+}
+
+
+@pytest.mark.parametrize("sql", SHADOW_DEPENDENTS.values(), ids=SHADOW_DEPENDENTS)
+def test_rejects_object_that_depends_on_shadow_table(harness: Any, sql: str) -> None:
+    harness.script("CREATE TABLE t(a)", VIRTUAL)
+    result = harness.sql(sql)
+    assert isinstance(result, Failed)
+    assert result.error_code is ErrorCode.NONDETERMINISTIC or "shadow tables" in result.message
+    assert harness.sql("INSERT INTO f VALUES ('c')") == Done(1, 1)
+
+
+def test_table_named_like_shadow_table_cannot_depend_on_one(harness: Any) -> None:
+    harness.script(VIRTUAL, "CREATE TABLE f_node(a)")
+    result = harness.sql("CREATE TABLE f_parent(x REFERENCES f_data(id))")
+    assert isinstance(result, Failed)
+    assert "cannot refer to f_data" in result.message
+    assert harness.sql("INSERT INTO f VALUES ('c')") == Done(1, 1)
+
+
+@pytest.mark.parametrize(
+    "last", [VIRTUAL, "ALTER TABLE g RENAME TO f", "ALTER TABLE n RENAME TO m; " + VIRTUAL]
+)
+def test_rejects_change_that_makes_referenced_table_a_shadow_table(harness: Any, last: str) -> None:
+    harness.script(
+        "CREATE TABLE n(x REFERENCES f_data(id))", "CREATE VIRTUAL TABLE g USING fts5(a)"
+    )
+    result = harness.script(*last.split("; "))
+    assert isinstance(result, Failed)
+    assert "cannot refer to f_data" in result.message
+    assert harness.sql("INSERT INTO g VALUES ('c')") == Done(1, 1)
+    assert harness.script("DROP TABLE n", VIRTUAL, "INSERT INTO f VALUES ('c')") == Done(1, 1)
+
+
+@pytest.mark.parametrize(
+    "last",
+    [
+        "CREATE VIRTUAL TABLE g USING fts5(a, con='f')",
+        "CREATE VIEW g(a, rowid) AS SELECT a, 1 FROM f",
+        "CREATE VIRTUAL TABLE g USING fts5(a)",
+        "CREATE VIEW g(a, rowid) AS SELECT z, 1 FROM shown",
+    ],
+)
+def test_rejects_external_content_from_full_text_table(harness: Any, last: str) -> None:
+    harness.script(
+        "CREATE VIRTUAL TABLE f USING fts5(a, content='g')",
+        "CREATE VIRTUAL TABLE h USING fts5(a)",
+        "CREATE VIEW shown(z) AS WITH c AS (SELECT h FROM h) SELECT * FROM c",
+    )
+    result = harness.sql(last)
+    assert isinstance(result, Failed)
+    assert "table f cannot read its external content" in result.message
+
+
+@pytest.mark.parametrize("name", ["v-w", "v w", " v", "=v", "", "values (1)"])
+def test_rejects_unquoted_external_content_that_reads_full_text_table(
+    harness: Any, name: str
+) -> None:
+    harness.script(VIRTUAL, f'CREATE VIEW "{name}" AS SELECT rowid, f AS a FROM f')
+    result = harness.sql(f"CREATE VIRTUAL TABLE g USING fts4(a, content={name})")
+    assert isinstance(result, Failed)
+    assert "cannot read its external content" in result.message
+
+
+def test_allows_options_that_resemble_full_text_table(harness: Any) -> None:
+    created = harness.script(
+        "CREATE TABLE g_source(f INTEGER PRIMARY KEY, a)",
+        VIRTUAL,
+        "CREATE VIRTUAL TABLE g USING fts5(a, content=g_source, content_rowid=f)",
+    )
+    assert isinstance(created, Done)
+
+
+def test_allows_column_named_like_shadow_table(harness: Any) -> None:
+    harness.script("CREATE TABLE t(f_data, f_content REFERENCES t(f_data))", VIRTUAL)
+    created = harness.script(
+        "CREATE INDEX i ON t(f_data)", "CREATE VIEW v AS SELECT f_content FROM t"
+    )
+    assert isinstance(created, Done)
+
+
+CURSOR_ID_USES = (
+    "INSERT INTO t SELECT f FROM f",
+    'INSERT INTO t SELECT 1 FROM f WHERE "F" > 3',
+    "INSERT INTO t SELECT x.f FROM f AS x",
+    "INSERT INTO t SELECT abs(f) FROM f",
+    "INSERT INTO t SELECT f.'f' FROM f",
+    "INSERT INTO t SELECT bm25(a) FROM f WHERE f MATCH 'x'",
+    "INSERT INTO t SELECT bm25(f + 0) FROM f WHERE f MATCH 'x'",
+    "INSERT INTO t SELECT bm25(g) FROM (SELECT a AS g FROM f WHERE f MATCH 'x')",
+    "INSERT INTO t SELECT z FROM shown",
+    "DELETE FROM t WHERE a IN (SELECT z FROM shown)",
+    "INSERT INTO u VALUES (1)",
+    "CREATE TABLE n AS SELECT f FROM f",
+    "UPDATE t SET a = (SELECT f FROM f)",
+    "INSERT INTO t SELECT 'UPDATE' OR (f % 2) FROM f",
+    "INSERT INTO t WITH c(x, y, z) AS"
+    " (SELECT * FROM (SELECT 0 AS 'f') FULL JOIN f USING ('f')) SELECT x FROM c",
+    "INSERT INTO t SELECT bm25(f) FROM (SELECT a AS 'f' FROM f WHERE f MATCH 'x')",
+    "INSERT INTO t SELECT bm25(f) FROM (SELECT a 'f' FROM f WHERE f MATCH 'x')",
+    "INSERT INTO t WITH c(b, 'f') AS (SELECT 1, a FROM f('x')) SELECT bm25(f) FROM c",
+    "INSERT INTO t SELECT bm25(f) FROM f WHERE f MATCH 'x'",
+    "INSERT INTO t SELECT highlight(f, 0, '<', '>') FROM f('x')",
+    "INSERT INTO t SELECT bm25(f.oid) FROM f('x'), oid",
+    "INSERT INTO t SELECT oid FROM oid",
+    "UPDATE f SET a = f",
+    "UPDATE f SET a = f FROM t",
+    "; /* */ ;INSERT INTO t SELECT f FROM f",
+    "INSERT INTO t SELECT x'ff' UNION ALL SELECT x'fe' || f FROM f",
+)
+
+
+@pytest.fixture
+def searched(harness: Any) -> Any:
+    created = harness.script(
+        "CREATE TABLE t(a)",
+        "CREATE TABLE u(a)",
+        "CREATE VIRTUAL TABLE f USING fts5(a, g)",
+        "CREATE VIRTUAL TABLE g USING fts5(a)",
+        "INSERT INTO f VALUES ('x y', 4), ('y', 5)",
+        "CREATE VIEW shown(z) AS WITH c AS (SELECT f FROM f) SELECT * FROM c",
+        "CREATE TRIGGER r AFTER INSERT ON u BEGIN INSERT INTO t SELECT f FROM f; END",
+        'CREATE VIRTUAL TABLE oid USING "Fts5"(a)',
+        "CREATE VIRTUAL TABLE terms USING fts5vocab(f, row)",
+        "CREATE VIRTUAL TABLE old USING fts4(a)",
+        "CREATE VIEW found AS SELECT rank AS best FROM f('x')",
+    )
+    assert isinstance(created, Done)
+    return harness
+
+
+@pytest.mark.parametrize("sql", CURSOR_ID_USES)
+def test_rejects_write_that_exposes_cursor_id(searched: Any, sql: str) -> None:
+    result = searched.sql(sql)
+    assert isinstance(result, Failed)
+    assert "cursor ID" in result.message
+
+
+@pytest.mark.parametrize(
+    ("namesake", "sql"),
+    [
+        (
+            "CREATE TRIGGER shown AFTER DELETE ON u BEGIN SELECT 1; END",
+            "INSERT INTO t SELECT z FROM shown",
+        ),
+        ("CREATE VIEW r AS SELECT 1", "INSERT INTO u VALUES (1)"),
+    ],
+)
+def test_view_and_trigger_with_same_name_are_both_checked(
+    searched: Any, namesake: str, sql: str
+) -> None:
+    assert isinstance(searched.sql(namesake), Done)
+    result = searched.sql(sql)
+    assert isinstance(result, Failed)
+    assert "cursor ID" in result.message
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "; INSERT INTO t VALUES (x'ff')",
+        "INSERT INTO t SELECT f.a FROM f AS f WHERE f MATCH 'x'",
+        "INSERT INTO t SELECT term FROM terms",
+        "DELETE FROM f WHERE f = 'x'",
+        "INSERT INTO t SELECT rank FROM f('x') ORDER BY rank",
+        "INSERT INTO t SELECT snippet(old) FROM old WHERE old MATCH 'x'",
+        "INSERT INTO t SELECT hex(matchinfo(old)) || offsets(old) FROM old WHERE old MATCH 'x'",
+        "INSERT INTO t SELECT count(*) FROM f JOIN u USING (a)",
+        "INSERT INTO t SELECT best FROM found",
+        "INSERT INTO t SELECT 'f' FROM f WHERE f MATCH 'f' AND a <> 'f' AND a NOT IN ('f', 'F')",
+        "INSERT INTO t SELECT coalesce(a, 'f') AS z FROM f WHERE f MATCH 'x'",
+        "WITH c AS (SELECT a, 'f' FROM f('f')) INSERT INTO t SELECT a FROM c",
+        "DELETE FROM f WHERE f MATCH 'x'",
+        "UPDATE OR REPLACE f SET a = 'z' WHERE f MATCH 'x'",
+        "INSERT INTO main.f(f, rank) VALUES ('rank', 'bm25(2.0)')",
+        "INSERT INTO f(f, rowid, a, g) SELECT 'delete', rowid, a, g FROM f WHERE 0",
+    ],
+)
+def test_allows_full_text_search_in_write(searched: Any, sql: str) -> None:
+    for _ in range(3):  # The result must not depend on the statement cache.
+        assert isinstance(searched.sql(sql), Done)
+
+
+@pytest.mark.parametrize(
+    ("query", "expected"),
+    [
+        ("SELECT a FROM f WHERE f MATCH 'x'", "x y"),
+        ("SELECT bm25(f) < 0 FROM f('x')", 1),
+        ("SELECT snippet(f, 0, '<', '>', '', 3) FROM f('x')", "<x> y"),
+        ("SELECT median(g) FROM f", 4.5),
+        ("SELECT max(term) FROM terms", "y"),
+        ("SELECT name FROM pragma_table_info('t')", "a"),
+    ],
+)
+def test_view_can_use_functions_and_virtual_tables(
+    searched: Any, query: str, expected: Any
+) -> None:
+    assert isinstance(searched.sql(f"CREATE VIEW v AS {query}"), Done)
+    assert searched.rows("SELECT * FROM v") == [(expected,)]
+
+
+def test_view_cannot_overflow_stack_with_rtreecheck(harness: Any) -> None:
+    harness.script(
+        "CREATE TABLE r(id, x, y)",
+        "CREATE TABLE r_rowid(rowid, nodeno)",
+        "CREATE VIEW r_node(nodeno, data) AS SELECT 1, rtreecheck('r')",
+    )
+    with pytest.raises(apsw.SQLError, match="rtreecheck"):
+        harness.rows("SELECT * FROM r_node")
+
+
+@pytest.mark.parametrize("table", ["pragma_integrity_check", "dbstat", "sqlite_master"])
+def test_rejects_external_content_that_differs_between_nodes(harness: Any, table: str) -> None:
+    harness.sql(f"CREATE VIEW v(rowid, a) AS SELECT 1, count(*) FROM {table}")
+    result = harness.sql("CREATE VIRTUAL TABLE f USING fts4(a, content=v)")
+    assert isinstance(result, Failed)
+    assert "cannot read its external content" in result.message
+
+
+def test_rejected_write_does_not_affect_counters(pair: Pair) -> None:
+    pair.both(
+        pair.leader.log.script(
+            VIRTUAL,
+            "CREATE VIRTUAL TABLE old USING fts4(a)",
+            "CREATE TABLE seen(changes, id)",
+            "CREATE VIEW v(a) AS SELECT 1",
+            "CREATE TRIGGER r INSTEAD OF INSERT ON v"
+            " BEGIN INSERT INTO seen VALUES (changes(), last_insert_rowid()); END",
+        )
+    )
+    transaction = pair.leader.machine.begin_transaction(ON)
+    pair.run(transaction, "INSERT INTO old(rowid, a) VALUES (7, 'alpha')")
+    assert isinstance(pair.run(transaction, "INSERT INTO seen SELECT f, f FROM f"), Failed)
+    pair.run(transaction, "INSERT INTO v VALUES (1)")
+    pair.commit(transaction)
+    for node in pair.leader, pair.follower:
+        assert rows(node.path, "SELECT * FROM seen") == [(1, 7)]
+
+
+@pytest.mark.parametrize("name", ["Docs", "Ärger"])
+@pytest.mark.parametrize(
+    "query",
+    ["SELECT count(block) FROM {0}_data", "SELECT {0} FROM {0}", "SELECT {0} FROM {0}('x')"],
+)
+def test_table_name_case_does_not_bypass_checks(harness: Any, name: str, query: str) -> None:
+    """Nondeterministic full-text queries are rejected whatever the case of the table name.
+
+    SQLite folds the case of ASCII letters only, unlike Python's `lower`.
+    """
+    harness.script("CREATE TABLE t(a)", f"CREATE VIRTUAL TABLE {name} USING fts5(a)")
+    harness.sql(f"INSERT INTO {name} VALUES ('x')")
+    result = harness.sql(f"INSERT INTO t {query.format(name)}")
+    assert isinstance(result, Failed)
+    assert result.error_code is ErrorCode.NONDETERMINISTIC
+
+
+def test_restored_fts3_and_fts4_tables_stay_identical_on_replicas(tmp_path: Path) -> None:
+    foreign = tmp_path / "foreign.db"
+    with closing(apsw.Connection(str(foreign))) as connection:
+        connection.execute(
+            "CREATE VIRTUAL TABLE three USING fts3(a); CREATE VIRTUAL TABLE four USING fts4(a);"
+            " CREATE TABLE found(x); INSERT INTO three VALUES ('alpha');"
+            " INSERT INTO four VALUES ('alpha')"
+        )
+    assert restore.inspect(foreign) == []
+    for name in ("leader.db", "by 1.db", "by 13.db"):
+        restore.copy_with_checksums(foreign, tmp_path / name)
+        with closing(apsw.Connection(str(tmp_path / name))) as connection:
+            system_tables.create(connection)
+    leader, rng = Harness(tmp_path / "leader.db"), Random(1)
+    for table in ("three", "four") * 20:
+        leader.sql(f"INSERT INTO {table} VALUES (?)", [words(rng)])
+        leader.sql(
+            f"INSERT INTO found SELECT matchinfo({table}) FROM {table} WHERE a MATCH 'alpha'"
+        )
+    leader.sql("INSERT INTO found SELECT count(*) FROM four_segdir")
+    leader.machine.close()
+    log, results = leader.log, {}
+    for size in (1, 13):
+        path = tmp_path / f"by {size}.db"
+        results[size] = [
+            decode_result(a or b"") for a in apply_log(path, log, size, restarts=size > 1)
+        ]
+    assert results[1] == results[13]
+    assert [type(result) for result in results[1]] == [Done] * 80 + [Failed]
+    assert not checksum.compare(
+        compute_checksum(tmp_path / "by 1.db"), compute_checksum(tmp_path / "by 13.db")
+    )
+
+
+@pytest.mark.parametrize("module", ["fts3", "FTS4"])
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "INSERT INTO f(f) VALUES ('automerge=2')",
+        "; REPLACE INTO main.'F' AS x (a, [f]) VALUES (1, 'AutoMerge=2')",
+        "INSERT INTO f(f) VALUES ('automerge=02')",
+        "INSERT INTO f(f) VALUES ('auto' || 'merge=2')",
+        "INSERT INTO f(f) VALUES ('optimize'), ('automerge=2')",
+        "INSERT INTO f(f) VALUES ('optimize') UNION SELECT 'automerge=2'",
+        "INSERT INTO f(f) SELECT a FROM t",
+        "CREATE TRIGGER r AFTER INSERT ON t BEGIN INSERT INTO f(f) VALUES (new.a); END",
+    ],
+)
+def test_rejects_fts3_automerge(harness: Any, module: str, sql: str) -> None:
+    harness.script("CREATE TABLE t(a)", f"CREATE VIRTUAL TABLE f USING {module}(a)")
+    assert harness.sql(sql).message == AUTOMERGE
+    for command in "optimize", "rebuild", "merge=5,2", "automerge=0":
+        assert isinstance(harness.sql(f"INSERT INTO f(f) VALUES ('{command}'); -- ok"), Done)
+
+
+@pytest.mark.parametrize(
+    "last",
+    [
+        "CREATE VIRTUAL TABLE f USING fts3(a)",
+        "CREATE VIRTUAL TABLE f USING fts4(a)",
+        "ALTER TABLE g RENAME TO f",
+    ],
+)
+@pytest.mark.parametrize(
+    "first",
+    [
+        "CREATE TABLE f_stat(id INTEGER PRIMARY KEY, value BLOB); INSERT INTO f_stat VALUES (2, 2)",
+        "CREATE TABLE F_STAT(id INTEGER PRIMARY KEY, value BLOB CHECK (id != 1))",
+        "CREATE VIEW f_stat(id, value) AS SELECT 2, 2",
+    ],
+)
+def test_fts3_table_cannot_adopt_settings_of_user(harness: Any, first: str, last: str) -> None:
+    harness.script("CREATE VIRTUAL TABLE g USING fts3(a)", *first.split("; "))
+    assert isinstance(harness.sql(last), Failed)
+    assert harness.rows("SELECT * FROM sqlite_schema WHERE name = 'f'") == []
+
+
+def test_rejects_fts3_table_for_earlier_trigger_that_sets_automerge(harness: Any) -> None:
+    harness.script(
+        "CREATE TABLE t(a)",
+        "CREATE TRIGGER r AFTER INSERT ON t BEGIN INSERT INTO f(f) VALUES ('automerge=2'); END",
+    )
+    assert harness.sql("CREATE VIRTUAL TABLE f USING fts4(a)").message == AUTOMERGE
+
+
+@pytest.mark.parametrize(
+    ("module", "segments"), [("fts4(a)", "f_segdir"), ("fts5(a)", "f_data WHERE id > 10")]
+)
+def test_segments_do_not_depend_on_batching(tmp_path: Path, module: str, segments: str) -> None:
+    """FTS4's matchinfo() depends on the segments, and so does fts5vocab after a delete."""
+    leader, rng = Harness(tmp_path / "leader.db"), Random(1)
+    leader.sql(f"CREATE VIRTUAL TABLE f USING {module}")
+    unlogged = "SELECT 1", "SELECT * FROM f WHERE f MATCH 'eta'", "DELETE FROM x", "SELECT x LIKE 1"
+    for _ in range(20):
+        transaction = leader.machine.begin_transaction(ON | Settings.CASE_SENSITIVE_LIKE)
+        for _ in range(3):
+            execute(transaction, f"INSERT INTO f VALUES ('{words(rng)}')")
+            execute(transaction, rng.choice(unlogged))
+        leader.commit(transaction)
+    leader.machine.close()
+    apply_log(tmp_path / "follower.db", leader.log, 7, restarts=False)
+    query = f"SELECT * FROM {segments}"
+    assert rows(tmp_path / "follower.db", query) == rows(leader.path, query)
+
+
+@pytest.mark.parametrize("sql", ["ANALYZE", "CREATE TABLE other(a)"])
+def test_schema_change_after_fts3_write_keeps_last_insert_rowid(pair: Pair, sql: str) -> None:
+    pair.both(pair.leader.log.script("ANALYZE", "CREATE VIRTUAL TABLE old USING fts3(a)"))
+    transaction = pair.leader.machine.begin_transaction(ON)
+    pair.run(transaction, "INSERT INTO old(rowid, a) VALUES (7, 'alpha')")
+    assert pair.run(transaction, sql).last_insert_rowid == 7
+    pair.commit(transaction)

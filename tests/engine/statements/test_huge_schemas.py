@@ -1,0 +1,258 @@
+"""Definitions at the edge of SQLite's limits must not stop a node."""
+
+from __future__ import annotations
+
+import time
+
+import apsw
+import pytest
+
+from raftsql.backup.files import find_file_corruption
+from raftsql.engine import changes
+from raftsql.engine.files.checksum import checksum_file
+from raftsql.engine.queries.inline_reader import InlineReader
+from raftsql.engine.queries.reader import ConnectionCounters
+from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
+from raftsql.engine.statements import interrupt, schema_state
+from raftsql.sql.admission import statement_info
+from raftsql.sql.commands import CommandKind, Done, Failed
+from tests.support.engine import Harness
+
+COLUMNS = ", ".join(f"c{n}" for n in range(2_000))
+
+
+def nested(table: str) -> str:
+    return "SELECT * FROM (" * 300 + f"SELECT * FROM {table}" + ")" * 300
+
+
+def test_rejects_deep_chain_of_common_table_expressions() -> None:
+    chain = ", ".join(f"a{n + 1} AS ({nested(f'a{n}')})" for n in range(10))
+    assert "nested too deeply" in statement_info(f"WITH {chain} SELECT * FROM a10").message
+
+
+def test_long_statements_are_not_deep() -> None:
+    rows, cases = ", ".join(["(1, 2)"] * 5_000), "WHEN 1 THEN 2 " * 5_000
+    sql = f"WITH a AS (VALUES {rows}) SELECT CASE column1 {cases} END FROM a"
+    assert statement_info(sql).message == ""
+
+
+@pytest.mark.parametrize("first", ["sqlite_schema", "v10"], ids=["chain", "cycle"])
+def test_rejects_deep_chain_of_views(harness: Harness, first: str) -> None:
+    views = [f"CREATE VIEW v{n + 1} AS {nested(f'v{n}' if n else first)}" for n in range(10)]
+    assert isinstance(harness.script(*views[:5]), Done)
+    assert "nested too deeply" in harness.script(*views[5:]).message
+
+
+def test_rejects_deep_chain_of_generated_columns(harness: Harness) -> None:
+    columns = [f"ALTER TABLE t ADD c{n + 1} AS (c{n}{' + 1' * 900})" for n in range(6)]
+    assert "nested too deeply" in harness.script("CREATE TABLE t(c0)", *columns).message
+
+
+def test_fts4_content_is_compiled_before_it_is_logged(harness: Harness) -> None:
+    """FTS4 compiles its content whenever a node loads the schema."""
+    tables = [f"CREATE VIRTUAL TABLE {name} USING fts4(content=v)" for name in "fg"]
+    harness.script("CREATE VIEW v AS SELECT 1 a", *tables)
+    views = [f"CREATE VIEW v{n + 1} AS SELECT a + a AS a FROM v{n}" for n in range(3)]
+    compiled: list[object] = []
+    harness.machine.connection.trace_v2(
+        apsw.SQLITE_TRACE_STMT, lambda event: compiled.append(event["sql"]), id="statements"
+    )
+    harness.script(
+        "DROP VIEW v", "CREATE VIEW v0 AS SELECT 1 a", *views, "CREATE VIEW v AS SELECT a FROM v3"
+    )
+    assert compiled.count('SELECT * FROM main."v" LIMIT 0') == len(tables)
+
+
+def test_checksum_covers_table_with_most_columns(harness: Harness) -> None:
+    harness.script(f"CREATE TABLE t({COLUMNS})", "INSERT INTO t(c0) VALUES (CAST(x'ff' AS TEXT))")
+    before = checksum_file(harness.path)
+    harness.sql("UPDATE t SET c1999 = 1")
+    assert checksum_file(harness.path) != before
+
+
+def test_watch_does_not_copy_definition_for_each_column(harness: Harness) -> None:
+    harness.sql(f"CREATE TABLE t(/*{'x' * 500_000}*/ {COLUMNS})")
+    start = time.process_time()
+    harness.apply(harness.log.append(CommandKind.WATCH, None))
+    assert time.process_time() - start < 0.5
+
+
+def test_names_of_lost_tables_do_not_add_up(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(changes, "MAX_ENTRY_BYTES", 1_000)
+    since = harness.log.append(CommandKind.WATCH, None)
+    harness.apply(since)
+    harness.script(*(f"CREATE TABLE t{n}{'x' * 900}(a)" for n in range(10)))
+    assert harness.rows("SELECT max(length(content)) < 2000 FROM sqlite_raftsql_history") == [(1,)]
+    connection = open_connection(harness.path, ConnectionKind.SERVICE)
+    page = changes.changes_since(connection, since.index, changes.ChangeFilter(("other",)), None)
+    connection.close()
+    assert isinstance(page, Failed)
+
+
+def test_join_does_not_reveal_file_path() -> None:
+    sql = "SELECT file FROM pragma_database_list NATURAL FULL JOIN (SELECT 1 file)"
+    assert "path" in statement_info(sql).message
+
+
+@pytest.mark.slow
+def test_vacuum_skips_table_whose_generated_columns_expand_too_much(harness: Harness) -> None:
+    doubling = [f"ALTER TABLE t ADD c{n + 1} AS (c{n} + c{n})" for n in range(14)]
+    copies = [f"ALTER TABLE t ADD d{n} AS (c14)" for n in range(40)]
+    harness.script("CREATE TABLE t(c0)", *doubling, *copies)
+    assert "skipped" in harness.sql("VACUUM").message
+    assert harness.sql("CREATE TABLE other(a)").changes == -1
+
+
+def doubling_query(levels: int) -> str:
+    """Return a query whose expression doubles with each subquery that SQLite flattens."""
+    return "SELECT a + a AS a FROM (" * levels + "SELECT a FROM t" + ")" * levels
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        doubling_query(16),
+        "SELECT " + "(SELECT " * 3 + "1" + f" x WHERE x{' + x' * 40})" * 3,
+        "SELECT length(max(" + ", ".join(["randomblob(1000000)"] * 20) + "))",
+    ],
+    ids=["subqueries", "aliases", "values"],
+)
+def test_leader_limits_memory_of_write(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, query: str
+) -> None:
+    harness.sql("CREATE TABLE t(a)")
+    monkeypatch.setattr(interrupt, "MAX_MEMORY_BYTES", 4 << 20)
+    assert harness.sql(f"INSERT INTO t {query}").code == apsw.SQLITE_NOMEM
+    assert harness.sql("INSERT INTO t VALUES (1)").changes == 1
+
+
+def test_replay_has_no_memory_limit(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    entry = harness.log.script("CREATE TABLE t(a)", "INSERT INTO t VALUES (randomblob(2000000))")
+    monkeypatch.setattr(interrupt, "MAX_MEMORY_BYTES", 1 << 20)
+    assert harness.apply(entry).changes == 1
+
+
+def test_large_programs_do_not_add_up_in_statement_cache(harness: Harness) -> None:
+    doubling = ", ".join(f"c{n + 1} AS (c{n} + c{n})" for n in range(15))
+    harness.apply(harness.log.sql(f"CREATE TABLE t(c0, {doubling})"))
+    writes = [f"INSERT INTO t(c0) SELECT c15 + {n} FROM t" for n in range(5)]
+    before = apsw.memory_used()
+    harness.apply(harness.log.script(*writes, *writes))
+    assert apsw.memory_used() - before < 2 << 20
+
+
+def test_large_parameter_does_not_keep_statement_out_of_cache(harness: Harness) -> None:
+    harness.sql("CREATE TABLE t(a)")
+    sql = "INSERT INTO t VALUES (?)"
+    harness.sql(sql, [bytes(3 << 20)])
+    harness.sql(sql, [1])
+    assert not harness.machine.statements.compiler.cache[sql].effects.is_large
+
+
+def test_fts4_content_that_needs_too_much_memory_is_not_logged(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fts4 = "CREATE VIRTUAL TABLE f USING fts4(content=v)"
+    harness.script("CREATE TABLE t(a)", "CREATE VIEW v AS SELECT 1 a", fts4)
+    monkeypatch.setattr(interrupt, "MAX_MEMORY_BYTES", 4 << 20)
+    result = harness.script("DROP VIEW v", f"CREATE VIEW v AS {doubling_query(16)}")
+    assert result.code == apsw.SQLITE_NOMEM
+
+
+def test_short_program_that_is_expensive_to_compile_is_not_cheap(harness: Harness) -> None:
+    harness.script("CREATE TABLE t(a)", "CREATE TABLE u(a)")
+    one_row = doubling_query(15).replace("FROM t", "FROM t WHERE rowid = 1")
+    sql = f"INSERT INTO u SELECT true OR a FROM ({one_row})"
+    for _ in range(3):
+        assert isinstance(harness.sql(sql), Done)
+    pipeline = harness.machine.pipeline
+    assert not pipeline.is_cheap_statement(sql, pipeline.writer.settings)
+
+
+@pytest.mark.slow
+def test_backup_check_skips_table_whose_generated_columns_expand_too_much(harness: Harness) -> None:
+    doubling = [f"ALTER TABLE t ADD c{n + 1} AS (c{n} + c{n})" for n in range(14)]
+    copies = [f"ALTER TABLE t ADD d{n} INTEGER AS (c14)" for n in range(100)]
+    harness.script("CREATE TABLE t(c0)", *doubling, *copies)
+    harness.machine.connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
+    apsw.memory_high_water(reset=True)
+    assert find_file_corruption(harness.path) == ""
+    assert apsw.memory_high_water() - apsw.memory_used() < 64 << 20
+
+
+def test_compiled_full_text_contents_do_not_add_up(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(schema_state, "MAX_CONTENT_BYTES", 4 << 20)
+    doubling = ", ".join(f"c{n + 1} AS (c{n} + c{n})" for n in range(12))
+    tables = [f"CREATE VIRTUAL TABLE f{n} USING fts5(c12, content=t)" for n in range(8)]
+    assert isinstance(harness.script(f"CREATE TABLE t(c0, {doubling})", tables[0]), Done)
+    assert "too complex" in harness.script(*tables[1:]).message
+
+
+def test_definitions_do_not_add_up_in_memory(harness: Harness) -> None:
+    """SQLite copies a window's definition for each window that extends it."""
+    windows = ", ".join(f"w{n} AS (w)" for n in range(200))
+    query = f"SELECT 1 WINDOW w AS (PARTITION BY {COLUMNS}), {windows}"
+    assert isinstance(harness.sql(f"CREATE VIEW a AS {query}"), Done)
+    assert "schema is too large" in harness.sql(f"CREATE VIEW b AS {query}").message
+    assert isinstance(harness.script("DROP VIEW a", f"CREATE VIEW b AS {query}"), Done)
+
+
+def test_text_of_definitions_does_not_add_up(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(schema_state, "MAX_SCHEMA_CHARACTERS", 50_000)
+    columns = f"(/*{'x' * 30_000}*/ x)"
+    assert isinstance(harness.sql(f"CREATE TABLE a{columns}"), Done)
+    assert "schema is too large" in harness.sql(f"CREATE TABLE b{columns}").message
+
+
+@pytest.mark.parametrize("option", ["compress=f", "Compress==f", "compress='f'"])
+def test_rejects_fts4_compression(option: str) -> None:
+    """FTS4 copies the function names for each column, outside the schema's measured memory."""
+    sql = f"CREATE VIRTUAL TABLE t USING fts4(a, {option}, uncompress=g)"
+    assert "FTS4 compression" in statement_info(sql).message
+    assert statement_info("CREATE VIRTUAL TABLE t USING fts4(compress)").message == ""
+
+
+@pytest.mark.parametrize("name", ["v", "'V'", ", , v", "v w"])
+@pytest.mark.parametrize("order", [1, -1], ids=["view_first", "view_last"])
+def test_rejects_vocabulary_of_view(harness: Harness, name: str, order: int) -> None:
+    """A long chain of views and fts5vocab tables would overflow the stack."""
+    view = "v w" if name == "v w" else "v"
+    statements = [
+        f'CREATE VIEW "{view}" AS SELECT 1',
+        f"CREATE VIRTUAL TABLE terms USING fts5vocab({name}, row)",
+    ]
+    assert "cannot refer to the view" in harness.script(*statements[::order]).message
+
+
+def test_vocabulary_allows_views_with_similar_names(harness: Harness) -> None:
+    result = harness.script(
+        "CREATE VIRTUAL TABLE docs_text USING fts5(a)",
+        "CREATE VIRTUAL TABLE terms USING fts5vocab(docs_text, instance)",
+        "CREATE VIEW docs AS SELECT * FROM terms",
+        "CREATE VIEW instance AS SELECT 1",
+    )
+    assert isinstance(result, Done)
+
+
+def test_event_loop_does_not_analyze_large_schema(harness: Harness) -> None:
+    harness.sql("CREATE TABLE t(a)")
+    reader = InlineReader(harness.path, lambda: 0.0)
+
+    def runs_inline() -> bool:
+        reader.begin()
+        result = reader.try_read("SELECT a FROM t", None, ConnectionCounters(), None, 10)
+        reader.end_transaction()
+        return result is not None
+
+    assert runs_inline()
+    harness.sql(f"CREATE TABLE large(/*{'x' * 600_000}*/ a)")
+    assert not runs_inline()
+    harness.sql("DROP TABLE large")
+    assert runs_inline()
+    reader.close()

@@ -1,0 +1,63 @@
+"""Tests of the checksum cache."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from raftsql.engine.apply import StateMachine
+from raftsql.replica.files.background_jobs import (
+    MAX_CACHED_CHECKSUMS,
+    BackgroundJobs,
+    Checksums,
+    NoChecksum,
+)
+from tests.support.engine import Log
+
+
+@pytest.fixture
+def database(tmp_path: Path) -> Path:
+    log = Log()
+    log.sql("CREATE TABLE t(a)")
+    machine = StateMachine.open(tmp_path / "database.db")
+    machine.apply(log.entries)
+    machine.close()
+    return tmp_path / "database.db"
+
+
+async def test_checksum_after_stop_is_rejected_without_blocking(database: Path) -> None:
+    """A VERIFY entry that is applied during shutdown must not block the state machine or make it
+    fail.
+    """
+    checksums = Checksums(BackgroundJobs())
+    checksums.stop()
+    checksums.begin(database, 1)
+    with pytest.raises(NoChecksum, match="shutting down"):
+        await checksums.of(1)
+
+
+async def test_oldest_checksums_are_discarded(database: Path) -> None:
+    checksums = Checksums(BackgroundJobs())
+    checksums.begin(database, 1)
+    assert (await checksums.of(1)).tables["t"].rows == 0
+    for index in range(2, MAX_CACHED_CHECKSUMS + 2):
+        checksums.begin(database, index)
+    assert not checksums.known(1)
+    with pytest.raises(NoChecksum):
+        await checksums.of(1)
+    checksums.stop()
+
+
+async def test_failed_checksum_can_be_retried(database: Path) -> None:
+    """A diverged node asks for its checksum at the same index until the computation succeeds."""
+    jobs = BackgroundJobs()
+    checksums = Checksums(jobs)
+    jobs.cancel()
+    checksums.begin(database, 1)
+    with pytest.raises(NoChecksum):
+        await checksums.of(1)
+    jobs.open()
+    checksums.begin(database, 1)
+    assert (await checksums.of(1)).tables["t"].rows == 0
+    checksums.stop()

@@ -1,0 +1,222 @@
+"""Tests of log compaction and WAL checkpoints on a running node."""
+
+from __future__ import annotations
+
+import asyncio
+from math import inf
+from pathlib import Path
+
+import pytest
+
+from raftsql.engine.files.restore import sibling_path
+from raftsql.engine.files.snapshot import Disk
+from raftsql.replica import loop
+from raftsql.replica.files import compaction, install
+from raftsql.replica.files.compaction import MAX_WAL_FILE_BYTES, Compactor, LogLimits
+from raftsql.replica.requests import Write
+from raftsql.replica.writes.transactions import Mode, TransactionRequest
+from raftsql.sql.commands import CommandKind, Settings, Statement
+from raftsql.storage.journal import SEGMENT_BYTES
+from tests.support.running_replica import FutureResponder, RunningReplica, running
+from tests.support.waiting import until
+
+
+async def test_compaction_keeps_tail_and_data_survives_restart(
+    tmp_path: Path,
+) -> None:
+    limits = LogLimits(max_entries=50, tail_entries=10)
+    async with running(tmp_path / "d", limits) as node:
+        node.replica_loop.maintenance.cancel()  # Disable automatic compaction.
+        await node.write("CREATE TABLE t (x)")
+        await asyncio.gather(*(node.write("INSERT INTO t VALUES (1)") for _ in range(100)))
+        compacting = node.replica_loop.log_compaction.compact()
+        assert compacting is not None
+        assert node.replica_loop.log_compaction.compact() is None, "compactions must not overlap"
+        await compacting
+        await node.write("INSERT INTO t VALUES (2)")
+        log = node.replica_loop.node.log
+        assert log.base.index == log.last.index - 11
+    async with running(tmp_path / "d", limits) as node:
+        assert node.replica_loop.node.log.base.index > 80
+        assert await node.rows("SELECT count(*) FROM t") == [[101]]
+
+
+async def test_short_log_is_not_compacted(tmp_path: Path) -> None:
+    async with running(tmp_path / "d") as node:
+        await node.write("CREATE TABLE t (x)")
+        compacting = node.replica_loop.log_compaction.compact()
+        assert compacting is not None
+        await compacting
+        assert node.replica_loop.node.log.base.index == 0
+
+
+async def test_leader_tracks_age_of_its_data(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(loop, "MAINTENANCE_SECONDS", 0.01)
+    async with running(tmp_path / "d") as node:
+        reading = node.replica_loop.replica.reads
+        await until(lambda: reading.caught_up_at_ms is not None)
+        known_at = reading.caught_up_at_ms or 0
+        await until(lambda: (reading.caught_up_at_ms or 0) > known_at)
+
+
+async def test_compaction_runs_concurrently_with_writes(tmp_path: Path) -> None:
+    async with running(tmp_path / "d", LogLimits(10, 5)) as node:
+        await node.write("CREATE TABLE t (x)")
+        for _ in range(5):
+            writes = [node.write("INSERT INTO t VALUES (1)") for _ in range(50)]
+            compacting = node.replica_loop.log_compaction.compact()
+            await asyncio.gather(*writes)
+            if compacting is not None:
+                await compacting
+        assert await node.rows("SELECT count(*) FROM t") == [[250]]
+
+
+@pytest.mark.slow
+async def test_compacts_log_that_exceeds_size_limit(tmp_path: Path) -> None:
+    limits = LogLimits(max_bytes=48 << 20)
+    async with running(tmp_path / "d", limits) as node:
+        node.replica_loop.maintenance.cancel()
+        await node.write("CREATE TABLE t (x)")
+        for _ in range(13):
+            await node.write("INSERT INTO t VALUES (?)", b"x" * 4_000_000)
+        journal = node.replica_loop.stores.journal
+        assert journal.size > limits.max_bytes
+        compacting = node.replica_loop.log_compaction.compact()
+        assert compacting is not None
+        await compacting
+        await node.write("INSERT INTO t VALUES (2)")
+        assert node.replica_loop.node.log.base.index > 0
+        assert journal.size <= limits.max_bytes // 4 + SEGMENT_BYTES
+
+
+async def test_only_caught_up_follower_deletes_unused_restore_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with running(tmp_path / "d") as node:
+        replica_loop, cleaned = node.replica_loop, list[str]()
+        installer = replica_loop.installer
+        replica_loop.maintenance.cancel()
+        monkeypatch.setattr(install, "CLEAN_SECONDS", 0)
+        await node.write("CREATE TABLE t (x)")
+        monkeypatch.setattr(replica_loop.loop, "run_in_executor", lambda _, job: job())
+        monkeypatch.setattr(
+            installer.snapshots, "remove_unused", lambda: cleaned.append("snapshot")
+        )
+        monkeypatch.setattr(
+            installer.file_store, "remove_unused", lambda: cleaned.append("restore")
+        )
+
+        def cleaned_stores() -> list[str]:
+            cleaned.clear()
+            installer.remove_unused_files(leads=replica_loop.replica.leads)
+            return list(cleaned)
+
+        assert cleaned_stores() == ["snapshot"], "a leader may be about to propose a restore"
+        monkeypatch.setattr(replica_loop.replica, "leads", False)
+        with monkeypatch.context() as patched:
+            patched.setattr(replica_loop.node.log, "applied", replica_loop.node.log.applied - 1)
+            assert cleaned_stores() == ["snapshot"], (
+                "an unapplied entry may refer to a restore file"
+            )
+        assert cleaned_stores() == ["snapshot", "restore"]
+        monkeypatch.undo()
+
+
+MB = b"x" * (1 << 20)
+
+
+def wal_bytes(node: RunningReplica) -> int:
+    """Return the size of the node's WAL file."""
+    return sibling_path(node.replica_loop.stores.database, "-wal").stat().st_size
+
+
+async def test_wal_is_synced_before_checkpoint_is_due(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    synced = []
+    monkeypatch.setattr(Disk, "sync_file", lambda _, path: synced.append(path.name))
+    monkeypatch.setattr(Compactor, "compact", None)
+    async with running(tmp_path / "d") as node:
+        await node.write("CREATE TABLE t (x)")
+        await node.write("INSERT INTO t VALUES (?)", MB[:-100_000])
+        await node.write("INSERT INTO t VALUES (?)", MB)
+        await until(lambda: synced == ["database.db-wal"])
+
+
+async def test_large_wal_is_restarted(tmp_path: Path) -> None:
+    async with running(tmp_path / "d") as node:
+        await node.write("CREATE TABLE t (x)")
+        machine = node.replica_loop.stores.machine
+        for _ in range(3):
+            await node.write("INSERT INTO t VALUES (?)", MB * 5)
+            await until(lambda: machine.wal_bytes < len(MB))
+        assert wal_bytes(node) < 6 * len(MB)
+    async with running(tmp_path / "d") as node:
+        assert await node.rows("SELECT count(*), min(length(x)) FROM t") == [[3, 5 * len(MB)]]
+
+
+@pytest.mark.slow
+async def test_oversized_wal_file_is_truncated(tmp_path: Path) -> None:
+    async with running(tmp_path / "d") as node:
+        await node.write("CREATE TABLE t (x)")
+        await node.write("INSERT INTO t VALUES (?)", MB * 20)
+        assert wal_bytes(node) > MAX_WAL_FILE_BYTES
+        await until(lambda: wal_bytes(node) == 0)
+
+
+async def test_wal_restart_backs_off_while_snapshot_is_open(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(loop, "SWEEP_SECONDS", 0.001)
+    monkeypatch.setattr(compaction, "HELD_SECONDS", 0.2)
+    tries = []
+    restart_wal = Compactor.restart_wal
+    monkeypatch.setattr(
+        Compactor, "restart_wal", lambda self: tries.append(restart_wal(self)) or tries[-1]
+    )
+    async with running(tmp_path / "d") as node:
+        await node.write("CREATE TABLE t (x)")
+        cursor = (await node.page("VALUES (1), (2) UNION ALL SELECT x FROM t", page_rows=1)).more
+        assert cursor is not None
+        await node.write("INSERT INTO t VALUES (?)", MB * 5)
+        await until(lambda: tries == [False])
+        cursor.close()
+        await until(lambda: tries[-1])
+        assert tries == [False, True]
+
+
+async def test_wal_restarts_between_back_to_back_transactions(tmp_path: Path) -> None:
+    async with running(tmp_path / "d") as node:
+        await node.write("CREATE TABLE t (x)")
+        loop, insert = node.replica_loop, [Statement("INSERT INTO t VALUES (1)")]
+        checkpoints = loop.checkpoints
+        checkpoints._held_until = inf  # The checkpoint must find an open transaction.
+        await node.write("INSERT INTO t VALUES (?)", MB * 5)
+        await until(lambda: checkpoints._synced > len(MB) and not checkpoints._busy)
+        first, second = (
+            loop.replica.scheduler.begin(Settings(0), mode=Mode.IMMEDIATE) for _ in "12"
+        )
+        inserted = FutureResponder()
+        first.execute(TransactionRequest(insert, 10, inserted))
+        await inserted.future
+        checkpoints._held_until = 0.0
+        # A restart is skipped while the checkpoint thread syncs or copies pages.
+        await until(lambda: checkpoints._awaits_apply and not checkpoints._busy)
+        checkpoints._held_until = inf
+        second.execute(TransactionRequest(insert, 10, FutureResponder()))
+        first.commit(Write(CommandKind.WRITE, b"", FutureResponder()))
+        await until(lambda: loop.machine.wal_bytes < len(MB) and loop.machine.in_transaction)
+
+
+async def test_wal_sync_failure_stops_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(_: Disk, path: Path) -> None:
+        raise OSError(5, "Input/output error")
+
+    async with running(tmp_path / "d") as node:
+        await node.write("CREATE TABLE t (x)")
+        monkeypatch.setattr(Disk, "sync_file", fail)
+        await node.write("INSERT INTO t VALUES (?)", MB + MB)
+        await node.replica_loop.stopped.wait()
+        assert "cannot sync" in str(node.replica_loop.failure)

@@ -1,0 +1,50 @@
+"""Tests that a commit waits if another program takes SQLite's write lock on the node's file."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
+from raftsql.replica.files import database_file
+from raftsql.replica.requests import Write
+from raftsql.replica.writes.transactions import Mode, TransactionRequest
+from raftsql.sql.commands import CommandKind, Done, Settings, Statement
+from tests.support.running_replica import FutureResponder, running
+from tests.support.waiting import until
+
+
+@pytest.mark.parametrize("is_proposed", [False, True], ids=["before proposal", "after proposal"])
+async def test_commit_waits_for_write_lock_outside_event_loop(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    is_proposed: bool,
+) -> None:
+    monkeypatch.setattr(database_file, "LOCK_WARNING_TRIES", 1)
+    async with running(tmp_path / "data") as node:
+        loop = node.replica_loop
+        await node.write("CREATE TABLE t(x)")
+        transaction = loop.replica.scheduler.begin(Settings.FOREIGN_KEYS, mode=Mode.IMMEDIATE)
+        inserted, committed = FutureResponder(), FutureResponder()
+        insert = Statement("INSERT INTO t VALUES (1)", None)
+        transaction.execute(TransactionRequest([insert], 10, inserted))
+        await inserted.future
+        commit = Write(CommandKind.WRITE, b"", committed)
+        with closing(open_connection(loop.stores.database, ConnectionKind.SERVICE)) as other:
+
+            def take_write_lock() -> None:  # One job, so that no apply can run in between.
+                loop.machine.pipeline.unwind()
+                other.execute("BEGIN IMMEDIATE")
+
+            if is_proposed:
+                transaction.commit(commit)
+            await loop.database.run(take_write_lock)
+            if not is_proposed:
+                transaction.commit(commit)
+            loop.wake()
+            await until(lambda: "database is locked" in caplog.text)
+        assert isinstance(await committed.future, Done)
+        assert await node.rows("SELECT x FROM t") == [[1]]

@@ -1,0 +1,121 @@
+"""Cheap reads run in the event loop, in small batches that let other work run in between."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from raftsql.engine.queries.reader import FatalReadError
+from raftsql.replica.reads import read_executor as replica_read_executor
+from raftsql.replica.reads.read_executor import MAX_BATCH, ReadExecutor
+from raftsql.replica.requests import Read, RequestError
+from raftsql.sql.commands import ErrorCode
+from raftsql_common.frames import decode_rows
+from tests.support.running_replica import FutureResponder, running
+
+NUMBERS = "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT {})"
+ENDLESS = "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT i FROM n"
+FOREVER = ENDLESS + " WHERE i < 0"
+
+
+async def test_cheap_read_runs_inline(tmp_path: Path) -> None:
+    async with running(tmp_path / "d") as node:
+        _, future = node.ask("SELECT 1")
+        assert future.done()
+
+
+async def test_only_cheap_read_runs_speculatively(tmp_path: Path) -> None:
+    async with running(tmp_path / "d") as node:
+        executor, replies = node.replica_loop.read_executor, [FutureResponder() for _ in range(3)]
+        short, long, large = (
+            Read(text, None, reply)
+            for text, reply in zip(("SELECT 1", FOREVER, ENDLESS), replies, strict=True)
+        )
+        for read in (short, long, large):
+            executor.read_early(read)
+        assert (long.early, large.early, node.replica_loop.read_executor.pool.holds) == (
+            None,
+            None,
+            0,
+        )
+        await node.write("CREATE TABLE t(a)")  # The speculative result is still used after this.
+        executor.run([short])
+        assert decode_rows((await replies[0].future).rows) == [[1]]
+
+
+async def test_batch_with_one_long_read_completes_all_reads(
+    tmp_path: Path,
+) -> None:
+    async with running(tmp_path / "d") as node:
+        replies = [FutureResponder() for _ in range(3)]
+        texts = ["SELECT 1", NUMBERS.format(500_000) + " SELECT count(*) FROM n", "SELECT 3"]
+        assert isinstance(node.replica_loop.read_executor, ReadExecutor)
+        node.replica_loop.read_executor.run(
+            [Read(text, None, reply) for text, reply in zip(texts, replies, strict=True)]
+        )
+        pages = await asyncio.gather(*(reply.future for reply in replies))
+        assert [decode_rows(page.rows) for page in pages] == [[[1]], [[500_000]], [[3]]]
+
+
+async def test_event_loop_runs_between_batches(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The node can send heartbeats and the responses to earlier batches while later reads are
+    waiting.
+    """
+    monkeypatch.setattr(replica_read_executor, "TURN_SECONDS", 60)
+    async with running(tmp_path / "d") as node:
+        replies = [FutureResponder() for _ in range(3 * MAX_BATCH)]
+        assert isinstance(node.replica_loop.read_executor, ReadExecutor)
+        node.replica_loop.read_executor.run([Read("SELECT 1", None, reply) for reply in replies])
+        completed = [sum(reply.future.done() for reply in replies)]
+        while completed[-1] < len(replies):
+            await asyncio.sleep(0)
+            completed.append(sum(reply.future.done() for reply in replies))
+        assert completed == [MAX_BATCH, 2 * MAX_BATCH, 3 * MAX_BATCH]
+
+
+async def test_large_group_of_reads_does_not_starve_others(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(replica_read_executor, "TURN_SECONDS", 1e-9)  # Every read exceeds this.
+    async with running(tmp_path / "d") as node:
+        crowd, others = ([FutureResponder() for _ in range(count)] for count in (500, 5))
+        for replies in (crowd, others):
+            node.replica_loop.read_executor.run(
+                [Read("SELECT 1", None, reply) for reply in replies]
+            )
+        await asyncio.gather(*(reply.future for reply in others))
+        assert sum(reply.future.done() for reply in crowd) < 200
+        await asyncio.gather(*(reply.future for reply in crowd))
+
+
+async def test_cancelled_read_is_not_run(tmp_path: Path) -> None:
+    async with running(tmp_path / "d") as node:
+        replies = [FutureResponder() for _ in range(2)]
+        reads = [Read(FOREVER, None, reply, cancelled=True) for reply in replies]
+        node.replica_loop.read_executor.run(reads)
+        for reply in replies:
+            error = reply.future.exception()
+            assert isinstance(error, RequestError)
+            assert error.error_code is ErrorCode.CANCELLED
+
+
+@pytest.mark.parametrize("count", [1, 2])
+async def test_fatal_read_error_rejects_reads_and_stops_node(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, count: int
+) -> None:
+    def broken(*_: object, **__: object) -> None:
+        raise FatalReadError("the disk is gone")
+
+    async with running(tmp_path / "d") as node:
+        monkeypatch.setattr(node.replica_loop.stores.readers, "read_inline", broken)
+        replies = [FutureResponder() for _ in range(count)]
+        node.replica_loop.read_executor.run([Read("SELECT 1", None, reply) for reply in replies])
+        for reply in replies:
+            with pytest.raises(RequestError) as rejected:
+                await reply.future
+            assert rejected.value.error_code is ErrorCode.SHUTTING_DOWN
+        assert node.replica_loop.failure is not None

@@ -1,0 +1,49 @@
+"""Tests that change feed clients can't monopolize the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import closing
+from pathlib import Path
+from unittest.mock import Mock
+
+import apsw
+import pytest
+
+from raftsql.engine.changes import ChangeFilter, filter_error
+from raftsql.replica.reads import watches
+from raftsql.replica.reads.watches import Poll
+from tests.support.running_replica import running
+from tests.support.waiting import until
+
+
+def test_repeated_table_is_looked_up_once() -> None:
+    with closing(apsw.Connection(":memory:")) as connection:
+        connection.execute("CREATE TABLE t(a)")
+        connection.exec_trace = trace = Mock(return_value=True)
+        assert filter_error(connection, ChangeFilter(("t", "T") * 100, ())) is None
+        assert trace.call_count == 1
+
+
+async def test_event_loop_runs_between_slow_polls(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(watches, "TURN_SECONDS", 0)
+    async with running(tmp_path / "d") as node:
+        await node.write("CREATE TABLE t(a)")
+        take, wanted, first = node.replica_loop.watches.take, ChangeFilter((), ()), Mock()
+        take(Poll(first, None, wanted, 0, 2**62))
+        await until(lambda: first.changes.called)
+        position = first.changes.call_args.args[0]
+        await node.write("INSERT INTO t VALUES (1)")
+
+        events: list[str] = []
+
+        def respond(*_: object) -> None:
+            events.append("response")
+            asyncio.get_running_loop().call_soon(events.append, "other work")
+
+        for _ in range(3):
+            take(Poll(Mock(changes=respond), position, wanted, 0, 2**62))
+        await until(lambda: len(events) == 6)
+        assert events == ["response", "other work"] * 3

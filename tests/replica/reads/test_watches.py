@@ -1,0 +1,103 @@
+"""Tests of change feeds during transactions and leadership changes."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+import raftsql
+from raftsql.engine.changes import ChangeFilter
+from raftsql.engine.writes import chunks
+from raftsql.replica.reads import watches
+from raftsql.replica.requests import RequestError
+from raftsql.sql.commands import ErrorCode
+from tests.support.console import served
+from tests.support.running_replica import FutureResponder, running
+
+
+class AwaitedChanges(FutureResponder):
+    def changes(self, position: str, commits: bytes) -> None:
+        self.future.set_result(position)
+
+
+async def test_new_watch_is_retried_while_no_leader_is_known(tmp_path: Path) -> None:
+    async with running(tmp_path / "data") as node:
+        await node.write("CREATE TABLE t(x)")
+
+        def begin_watch() -> asyncio.Future[str]:
+            reply, deadline_ms = AwaitedChanges(), node.replica_loop.now_ms() + 60_000
+            poll = watches.Poll(reply, None, ChangeFilter(("t",), ()), 0, deadline_ms)
+            node.replica_loop.watches.take(poll)
+            return reply.future
+
+        await begin_watch()  # Changes are now being recorded.
+        node.replica_loop.replica.leads = False
+        with pytest.raises(RequestError) as raised:
+            await begin_watch()
+        assert raised.value.error_code is ErrorCode.NOT_LEADER
+
+
+async def test_extending_watch_does_not_wait_for_write_lock(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with served(tmp_path, "--http-sql") as node:
+        assert node.sql is not None
+        cluster = node.sql.clusters[None]
+        async with cluster.connection() as writer, cluster.connection() as reader:
+            await writer.execute("CREATE TABLE t(x)")
+            watch = reader.watch("t")
+            await watch.begin()
+            await writer.execute("INSERT INTO t VALUES (1)")
+            monkeypatch.setattr(watches, "RETENTION_MS", 1 << 40)  # Each request extends recording.
+            await writer.execute("BEGIN IMMEDIATE")
+            await writer.execute("INSERT INTO t VALUES (2)")
+            changes = await asyncio.wait_for(anext(watch), 4)
+            assert [change.new for change in changes] == [{"x": 1}]
+            await writer.execute("COMMIT")
+            assert [change.new for change in await anext(watch)] == [{"x": 2}]
+
+
+async def test_leader_confirms_leadership_before_rejecting_future_position(
+    tmp_path: Path,
+) -> None:
+    """A position beyond the node's log may be valid if the node has been deposed.
+
+    The node must therefore commit an entry, which proves its leadership, before rejecting the
+    position.
+    """
+    async with served(tmp_path, "--http-sql") as node:
+        assert node.sql is not None
+        cluster = node.sql.clusters[None]
+        async with cluster.connection() as writer, cluster.connection() as reader:
+            await writer.execute("CREATE TABLE t(x)")
+            await reader.watch("t").begin()
+            ((position,),) = await (await reader.execute("SELECT raftsql_position()")).fetchall()
+            ahead = f"{position.rpartition('-')[0]}-1000000"
+            await writer.execute("BEGIN IMMEDIATE")  # No other entry can commit meanwhile.
+            await writer.execute("INSERT INTO t VALUES (1)")
+            changes = asyncio.ensure_future(anext(reader.watch("t", since=ahead)))
+            done, _ = await asyncio.wait([changes], timeout=0.3)
+            assert not done
+            await writer.execute("COMMIT")
+            with pytest.raises(raftsql.ChangesLost):
+                await changes
+
+
+async def test_watch_reports_chunked_transaction_as_one_commit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(chunks, "CHUNK_BYTES", 100)
+    values = [letter * 300 for letter in "ab"]
+    async with served(tmp_path, "--http-sql") as node:
+        assert node.sql is not None
+        cluster = node.sql.clusters[None]
+        async with cluster.connection() as writer, cluster.connection() as reader:
+            await writer.execute("CREATE TABLE t(x)")
+            watch = reader.watch("t")
+            await watch.begin()
+            async with writer.transaction():
+                for value in values:
+                    await writer.execute("INSERT INTO t VALUES (?)", [value])
+            assert [change.new for change in await anext(watch)] == [{"x": x} for x in values]

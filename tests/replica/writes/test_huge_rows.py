@@ -1,0 +1,87 @@
+"""Cheap statements are slow if their rows are huge. They must not add up in the event loop."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftsql.cluster.leader_proxy import FutureResponder
+from raftsql.replica.requests import Write
+from raftsql.replica.writes.transactions import ClientTransaction, Mode, TransactionRequest
+from raftsql.sql.commands import CommandKind, Done, Settings, Statement, decode_result
+from tests.support.single_node import SingleNode
+
+UPDATE = "UPDATE t SET a = abs(a) WHERE rowid = 1"
+INSERT = "INSERT INTO t VALUES (2)"
+
+
+class Node(SingleNode):
+    """A node on which `UPDATE` seems to take `update_seconds`, and all else takes no time."""
+
+    update_seconds = clock = 0.0
+    inline_updates = 0
+
+    def abs(self, value: Any) -> Any:
+        self.clock += self.update_seconds
+        self.inline_updates += threading.current_thread() is threading.main_thread()
+        return value
+
+    async def update_in(self, mode: Mode, count: int) -> ClientTransaction:
+        transaction = self.replica_loop.replica.scheduler.begin(Settings.FOREIGN_KEYS, mode=mode)
+        for _ in range(count):
+            reply = FutureResponder()
+            transaction.execute(TransactionRequest([Statement(UPDATE)], 100, reply))
+            await reply.future
+        return transaction
+
+    async def commit(self, transaction: ClientTransaction) -> None:
+        reply = FutureResponder()
+        transaction.commit(Write(CommandKind.WRITE, b"", reply))
+        self.replica_loop.wake()
+        assert isinstance(decode_result((await reply.future)[1]), Done)
+
+
+@pytest.fixture
+async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
+    node = Node(tmp_path)
+    monkeypatch.setattr("raftsql.replica.writes.writer_executor.monotonic", lambda: node.clock)
+    async with node:
+        create_function = node.replica_loop.machine.connection.create_scalar_function
+        await node.replica_loop.database.run(lambda: create_function("abs", node.abs, 1))
+        for sql in "CREATE TABLE t(a)", INSERT, UPDATE, UPDATE, UPDATE:
+            await node.sql(sql)
+        assert node.inline_updates == 1, "the statement is known to be cheap after two runs"
+        node.inline_updates = 0
+        yield node
+
+
+async def test_writes_leave_event_loop_after_slow_one(node: Node) -> None:
+    node.update_seconds = 0.26
+    for _ in range(6):
+        await node.sql(UPDATE)
+    assert node.inline_updates == 1
+
+
+async def test_concurrent_transaction_is_not_replayed_in_event_loop(node: Node) -> None:
+    """Earlier durations prove nothing, because another client may have enlarged the rows."""
+    transaction = await node.update_in(Mode.CONCURRENT, 6)
+    await node.sql(INSERT)
+    node.update_seconds, node.inline_updates = 0.26, 0
+    await node.commit(transaction)
+    assert node.clock > 0
+    assert node.inline_updates == 0
+
+
+async def test_slow_transaction_is_not_restored_in_event_loop(node: Node) -> None:
+    node.update_seconds = 0.02
+    transaction = await node.update_in(Mode.IMMEDIATE, 100)
+    await node.replica_loop.database.run(node.replica_loop.machine.pipeline.unwind)
+    await node.commit(transaction)
+    assert node.clock == pytest.approx(200 * 0.02)
+    assert node.inline_updates == 100
+    await node.sql(UPDATE)
+    assert node.inline_updates == 101

@@ -1,0 +1,864 @@
+"""Tests of the write lock: fairness, pipelined commits, leadership changes and timeouts."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from raftsql.raft.membership import AddMember
+from raftsql.raft.messages import Append, Envelope, HeartbeatResponse
+from raftsql.replica.requests import Read, Write
+from raftsql.replica.timeouts import DEFAULT_TIMEOUTS
+from raftsql.replica.writes import scheduler
+from raftsql.replica.writes.transactions import Mode, TransactionRequest
+from raftsql.sql.commands import (
+    CommandKind,
+    Consistency,
+    ErrorCode,
+    Settings,
+    Statement,
+    encode,
+    of_user,
+)
+from tests.support.replica_harness import Client, RecordingReply, ReplicaHarness, command, noop
+
+pytestmark = pytest.mark.usefixtures("cheap_statements")
+
+
+def test_autocommit_write_waits_for_open_transaction(single_node: ReplicaHarness) -> None:
+    client = single_node.begin()
+    client.execute("INSERT INTO t (y) VALUES ('in')")
+    single = single_node.write("INSERT INTO t (y) VALUES ('single')")
+    single_node.pump()
+    assert client.state == "idle"
+    assert single.response_count == 0
+    assert client.commit().response_count == 1
+    single_node.pump()
+    assert single.done.changes == 1
+    assert single_node.rows("SELECT y FROM t ORDER BY x") == [["in"], ["single"]]
+
+
+def test_transactions_get_lock_in_arrival_order(single_node: ReplicaHarness) -> None:
+    clients = [single_node.begin() for _ in range(4)]
+    for number, client in enumerate(clients):
+        client.execute(f"INSERT INTO t (y) VALUES ({number})")
+    for number, client in enumerate(clients):
+        assert [c.state for c in clients[number:]] == ["idle"] + ["waiting"] * (3 - number)
+        assert client.commit().response_count == 1
+    assert single_node.rows("SELECT y FROM t ORDER BY x") == [[0], [1], [2], [3]]
+
+
+def test_batches_and_transactions_alternate(single_node: ReplicaHarness) -> None:
+    """If autocommit batches and transactions are both waiting, they take turns with the write
+    lock."""
+    first, second = single_node.begin(), single_node.begin()
+    first.execute("INSERT INTO t (y) VALUES ('t1')")
+    single_node.pump()
+    early = single_node.write("INSERT INTO t (y) VALUES ('s1')")
+    second.execute("INSERT INTO t (y) VALUES ('t2')")
+    first.commit()
+    assert early.response_count == 1, "the autocommit write goes first"
+    assert second.state == "idle", "the next transaction follows it"
+    late = single_node.write("INSERT INTO t (y) VALUES ('s2')")
+    single_node.pump()
+    assert late.response_count == 0
+    second.commit()
+    assert late.done.changes == 1
+    assert single_node.rows("SELECT y FROM t ORDER BY x") == [["t1"], ["s1"], ["t2"], ["s2"]]
+
+
+def test_autocommit_writes_do_not_starve_transaction(leader: ReplicaHarness) -> None:
+    leader.write("INSERT INTO t (y) VALUES ('s1')")
+    leader.pump()
+    client = leader.begin()
+    client.execute("INSERT INTO t (y) VALUES ('t')")
+    assert client.state == "waiting", "the proposed write must be applied first"
+    late = leader.write("INSERT INTO t (y) VALUES ('s2')")
+    leader.settle()
+    assert client.state == "idle"
+    assert late.response_count == 0
+
+
+def test_transaction_sees_earlier_proposals(leader: ReplicaHarness) -> None:
+    leader.write("INSERT INTO t (y) VALUES ('before')")
+    leader.pump()
+    client = leader.begin()
+    reply = client.execute("UPDATE t SET y = 'after' WHERE y = 'before'")
+    assert reply.response_count == 0
+    leader.settle()
+    assert reply.done.changes == 1
+
+
+def test_lock_queue_is_limited(
+    single_node: ReplicaHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(scheduler, "MAX_WAITING_TRANSACTIONS", 2)
+    clients = [single_node.begin() for _ in range(4)]
+    reply = [client.execute("INSERT INTO t (y) VALUES (1)") for client in clients]
+    assert [h.error_codes for h in reply] == [[], [], [], [ErrorCode.OVERLOADED]]
+    assert [client.state for client in clients] == ["idle", "waiting", "waiting", "aborted"]
+
+
+def test_rollback_releases_lock(single_node: ReplicaHarness) -> None:
+    first, second = single_node.begin(), single_node.begin()
+    first.execute("INSERT INTO t (y) VALUES ('gone')")
+    reply = second.execute("INSERT INTO t (y) VALUES ('stays')")
+    first.rollback()
+    assert reply.done.changes == 1
+    second.commit()
+    assert single_node.rows("SELECT y FROM t") == [["stays"]]
+
+
+def test_lock_is_released_while_commit_is_in_flight(leader: ReplicaHarness) -> None:
+    first, second = leader.begin(), leader.begin()
+    first.execute("INSERT INTO t (y) VALUES ('a')")
+    waiting = second.execute("INSERT INTO t (y) SELECT y || 'b' FROM t RETURNING y")
+    result = first.commit()
+    assert (first.state, result.response_count) == ("finished", 0)
+    assert waiting.done.rows == [["ab"]], "the next transaction must see the commit in flight"
+    assert leader.rows("SELECT y FROM t") == [], "readers must not see it yet"
+    leader.settle()
+    assert result.done.changes == -1, "the response must not wait for the apply"
+    read = leader.read("SELECT y FROM t")
+    leader.settle()
+    assert read.rows == [["a"]], "the second transaction is not committed yet"
+    assert second.commit().response_count == 0
+    leader.settle()
+    assert leader.rows("SELECT y FROM t") == [["a"], ["ab"]]
+    assert leader.io.machine.applied == leader.node.log.last
+
+
+def test_reader_of_uncommitted_pipeline_is_not_confirmed(leader: ReplicaHarness) -> None:
+    session = leader.session()
+    first, second = leader.begin(), leader.begin(immediate=True)
+    first.execute("INSERT INTO t (y) VALUES ('a')")
+    first.commit()
+    assert second.execute("SELECT y FROM t").done.rows == [["a"]]
+    result = second.commit(session, 1)
+    assert result.response_count == 0
+    leader.lose_leadership()
+    assert result.error_code is ErrorCode.OUTCOME_UNKNOWN
+
+
+def test_pipeline_depth_is_limited(leader: ReplicaHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scheduler, "MAX_PIPELINE_DEPTH", 2)
+    clients = [leader.begin() for _ in range(3)]
+    reply = [client.execute("INSERT INTO t (y) VALUES (1)") for client in clients]
+    results = [clients[0].commit(), clients[1].commit()]
+    assert [one.response_count for one in reply] == [1, 1, 0]
+    leader.settle()
+    assert [result.done.changes for result in results] == [-1, -1]
+    assert [one.response_count for one in reply] == [1, 1, 1]
+
+
+def test_no_pipelining_on_large_transaction(
+    leader: ReplicaHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftsql.engine.transactions.ordinary.MAX_CHEAP_BYTES", 20)
+    first, second = leader.begin(), leader.begin()
+    first.execute("INSERT INTO t (y) VALUES ('a')")
+    waiting = second.execute("INSERT INTO t (y) VALUES ('b')")
+    first.commit()
+    assert waiting.response_count == 0
+    leader.settle()
+    assert waiting.done.changes == 1
+
+
+def test_queued_write_runs_before_next_transaction(leader: ReplicaHarness) -> None:
+    first, second = leader.begin(), leader.begin()
+    first.execute("INSERT INTO t (y) VALUES ('t1')")
+    single = leader.write("INSERT INTO t (y) VALUES ('s')")
+    waiting = second.execute("SELECT y FROM t", "INSERT INTO t (y) SELECT max(y) || '2' FROM t")
+    first.commit()
+    leader.pump()
+    assert (single.response_count, waiting.response_count) == (0, 0), (
+        "the commit must be applied first"
+    )
+    leader.settle()
+    assert single.done.changes == 1
+    assert waiting.response_count == 1
+    second.commit()
+    leader.settle()
+    assert leader.rows("SELECT y FROM t ORDER BY x") == [["t1"], ["s"], ["t12"]]
+
+
+def test_read_conflicts_with_commit_in_flight(leader: ReplicaHarness) -> None:
+    client = leader.begin()
+    client.select("SELECT count(*) FROM t")
+    leader.settle()
+    other = leader.begin()
+    other.execute("INSERT INTO t (y) VALUES ('other')")
+    waiting = client.execute("INSERT INTO t (y) VALUES ('a')")
+    other.commit()
+    leader.pump()
+    assert waiting.error_code is ErrorCode.SERIALIZATION
+
+
+def test_no_pipelining_with_different_settings(leader: ReplicaHarness) -> None:
+    first, second = leader.begin(), leader.begin()
+    second.transaction.settings = Settings.FOREIGN_KEYS ^ first.transaction.settings
+    first.execute("INSERT INTO t (y) VALUES ('a')")
+    waiting = second.execute("INSERT INTO t (y) VALUES ('b')")
+    first.commit()
+    assert waiting.response_count == 0
+    leader.settle()
+    assert waiting.done.changes == 1
+
+
+def test_leadership_loss_rolls_back_whole_pipeline(leader: ReplicaHarness) -> None:
+    first, second, third = (leader.begin() for _ in range(3))
+    session = leader.session()
+    for client in (first, second, third):
+        client.execute("INSERT INTO t (y) VALUES ('a')")
+        if client is not third:
+            reply = client.commit(session, 1 if client is first else 2)
+    leader.lose_leadership()
+    assert reply.error_code is ErrorCode.OUTCOME_UNKNOWN
+    assert third.execute("SELECT 1").error_code is ErrorCode.TRANSACTION_ABORTED
+    assert leader.rows("SELECT y FROM t") == []
+    leader.replicate(noop(leader.node.log.last.index + 1, leader.node.term))
+    assert leader.rows("SELECT y FROM t") == [["a"], ["a"]], "the new leader committed both"
+    assert leader.io.machine.applied == leader.node.log.last
+
+
+def test_stop_does_not_grant_lock_to_waiting_transaction(
+    leader: ReplicaHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(scheduler, "MAX_PIPELINE_DEPTH", 2)
+    first, second, third = (leader.begin() for _ in range(3))
+    first.execute("INSERT INTO t (y) VALUES ('a')")
+    second.execute("UPDATE t SET y = 'b'")
+    waiting = third.execute("SELECT y FROM t")
+    first.commit()
+    second.commit()
+    leader.replica.stop()
+    assert waiting.error_code is ErrorCode.NOT_LEADER
+
+
+INSERT = "INSERT INTO t (y) VALUES (1)"
+
+LONG = (
+    "WITH RECURSIVE x (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM x LIMIT 9000)"
+    " INSERT INTO t (y) SELECT sum(i) FROM x"
+)
+
+
+def test_slow_statement_does_not_delay_earlier_commit(leader: ReplicaHarness) -> None:
+    first, second = leader.begin(), leader.begin()
+    first.execute("INSERT INTO t (y) VALUES ('a')")
+    long = second.execute(LONG)
+    result = first.commit()
+    assert long.response_count == 0, "the slow statement must wait for the earlier commit"
+    leader.settle()
+    assert result.done.changes == -1
+    assert long.done.changes == 1
+    second.commit()
+    leader.settle()
+    assert leader.rows("SELECT count(*) FROM t") == [[2]]
+
+
+@pytest.mark.parametrize("ends", ["leadership lost", "rolled back", "shutdown"])
+def test_draining_statement_is_rejected_when_transaction_ends(
+    leader: ReplicaHarness, ends: str
+) -> None:
+    first, second = leader.begin(), leader.begin()
+    first.execute("INSERT INTO t (y) VALUES ('a')")
+    long = second.execute(LONG)
+    first.commit()
+    match ends:
+        case "leadership lost":
+            leader.lose_leadership()
+        case "rolled back":
+            second.rollback()
+        case _:
+            leader.replica.stop()
+    assert long.error_code is ErrorCode.TRANSACTION_ABORTED
+    leader.settle()
+    assert long.response_count == 1
+
+
+def test_read_does_not_wait_for_pipelined_transaction(leader: ReplicaHarness) -> None:
+    first, second = leader.begin(), leader.begin()
+    first.execute("INSERT INTO t (y) VALUES ('a')")
+    second.execute("INSERT INTO t (y) VALUES ('b')")
+    result = first.commit()
+    leader.settle()
+    assert result.done.changes == -1
+    assert leader.rows("SELECT y FROM t") == [], "the apply is deferred until a read needs it"
+    linearizable = leader.read("SELECT y FROM t")
+    leader.settle()
+    assert linearizable.rows == [["a"]]
+    assert second.state == "idle"
+
+
+def test_session_read_sees_deferred_commit_immediately(leader: ReplicaHarness) -> None:
+    first, second = leader.begin(), leader.begin()
+    first.execute("INSERT INTO t (y) VALUES ('a')")
+    second.execute("INSERT INTO t (y) VALUES ('b')")
+    result = first.commit()
+    leader.settle()
+    read = leader.read("SELECT y FROM t", Consistency.SESSION, token=result.indexes[0])
+    leader.pump()
+    assert read.rows == [["a"]]
+
+
+def test_pipeline_is_applied_without_replay(
+    leader: ReplicaHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clients = [leader.begin() for _ in range(4)]
+    reply = [client.execute("INSERT INTO t (y) VALUES (random())") for client in clients]
+    monkeypatch.delattr("raftsql.engine.apply.replay")  # Any replay would now fail.
+    for client in clients:
+        result = client.commit()
+        leader.settle()
+        assert result.done.changes == -1
+    assert [one.response_count for one in reply] == [1, 1, 1, 1]
+    assert leader.rows("SELECT count(*) FROM t") == [[4]]
+    assert leader.io.machine.applied == leader.node.log.last
+
+
+def test_commits_are_batched_under_contention(leader: ReplicaHarness) -> None:
+    leader.replica.scheduler.commit_batch_size = 2
+    clients = [leader.begin() for _ in range(4)]
+    for client in clients:
+        client.execute("INSERT INTO t (y) VALUES (1)")
+    first = clients[0].commit()
+    leader.pump()
+    assert not leader.io.sent, "the commit waits, because two transactions are queued"
+    second = clients[1].commit()
+    leader.pump()
+    (append,) = [e.message for e in leader.io.sent if e.target == 2]
+    assert isinstance(append, Append)
+    assert len(append.entries) == 2
+    leader.settle()
+    assert first.done == second.done
+
+
+def test_commit_batching_has_time_limit(leader: ReplicaHarness) -> None:
+    leader.replica.scheduler.commit_batch_size = 3
+    clients = [leader.begin() for _ in range(6)]
+    for client in clients:
+        client.execute(INSERT)
+    clients[0].commit()
+    leader.now += scheduler.COMMIT_BATCH_MS
+    leader.node.step(
+        Envelope(7, 2, 1, HeartbeatResponse(leader.node.term, read_sequence=0)), leader.now
+    )
+    clients[1].commit()
+    assert any(isinstance(envelope.message, Append) for envelope in leader.io.sent)
+
+
+def test_autocommit_write_ends_commit_batching(leader: ReplicaHarness) -> None:
+    """The leader must not wait for more commits to batch, because no transaction can start until
+    the autocommit write is applied.
+    """
+    leader.replica.scheduler.commit_batch_size = 2
+    clients = [leader.begin() for _ in range(4)]
+    for client in clients:
+        client.execute("INSERT INTO t (y) VALUES (1)")
+    single = leader.write("INSERT INTO t (y) VALUES (2)")
+    commit = clients[0].commit()
+    leader.settle()
+    assert single.done.changes == 1
+    assert commit.done.changes == -1
+    assert clients[1].state == "idle"
+
+
+def test_slow_statement_ends_commit_batching(leader: ReplicaHarness) -> None:
+    leader.replica.scheduler.commit_batch_size = 2
+    clients = [leader.begin() for _ in range(4)]
+    reply = [
+        client.execute(sql)
+        for client, sql in zip(clients, [INSERT, LONG, INSERT, INSERT], strict=True)
+    ]
+    clients[0].commit()
+    leader.settle()
+    assert [one.response_count for one in reply] == [1, 1, 0, 0]
+
+
+def test_commit_queued_behind_read_is_sent_immediately(leader: ReplicaHarness) -> None:
+    """The client pipelines a read, a write and a COMMIT.
+
+    The read finishes only at the end of an iteration of the replica loop. The COMMIT must still be
+    sent to the followers without delay.
+    """
+    client, reply = leader.begin(), RecordingReply()
+    read = Read("SELECT y FROM t", None, reply, Consistency.LINEARIZABLE)
+    client.transaction.execute(TransactionRequest([Statement(read.sql)], 10, reply), read)
+    client.execute("INSERT INTO t (y) VALUES (1)")
+    result = client.commit()
+    assert reply.rows == []
+    assert any(isinstance(envelope.message, Append) for envelope in leader.io.sent)
+    leader.settle()
+    assert result.done.changes == -1
+
+
+def test_deferred_apply_has_time_limit(leader: ReplicaHarness) -> None:
+    first, second, third = (leader.begin() for _ in range(3))
+    for client in (first, second, third):
+        client.execute("INSERT INTO t (y) VALUES (1)")
+    first.commit()
+    leader.settle()
+    leader.advance(scheduler.DRAIN_AFTER_MS)
+    assert leader.rows("SELECT count(*) FROM t") == [[0]]
+    second.commit()
+    assert third.state == "waiting", "the pipeline must drain first"
+    leader.settle()
+    assert leader.rows("SELECT count(*) FROM t") == [[2]]
+    assert third.state == "idle"
+    third.commit()
+    fourth = leader.begin()
+    fourth.execute("INSERT INTO t (y) VALUES (1)")
+    leader.settle()
+    leader.advance(scheduler.MAX_DEFER_MS)
+    assert leader.rows("SELECT count(*) FROM t") == [[3]]
+    assert fourth.state == "idle"
+
+
+def test_follower_replay_matches_leader(
+    leader: ReplicaHarness, single_node: ReplicaHarness
+) -> None:
+    client = leader.begin()
+    client.execute("INSERT INTO t (y) VALUES (random())", "INSERT INTO t (y) VALUES (datetime())")
+    client.execute("UPDATE t SET y = y || '!'")
+    client.commit()
+    leader.settle()
+    index = leader.node.log.last.index
+    entries = leader.node.log.slice(4, index, max_bytes=1 << 20, max_entries=10)
+    shift = single_node.node.log.last.index + 1 - entries[0].index
+    entries = [msgspec.structs.replace(entry, index=entry.index + shift) for entry in entries]
+    single_node.io.machine.apply(entries)
+    assert single_node.rows("SELECT * FROM t") == leader.rows("SELECT * FROM t")
+
+
+def test_membership_change_commits_during_transaction(leader: ReplicaHarness) -> None:
+    outcomes: list[str | None] = []
+    client = leader.begin()
+    client.execute("INSERT INTO t (y) VALUES ('a')")
+    leader.replica.change(AddMember(4, "n4:1", "d4"), outcomes.append)
+    leader.settle()
+    assert outcomes == [None]
+    assert client.execute("SELECT y FROM t").done.rows == [["a"]], "the write must be replayed"
+    result = client.commit()
+    leader.settle()
+    assert result.done.changes == -1
+    assert leader.rows("SELECT y FROM t") == [["a"]]
+    assert leader.io.machine.applied == leader.node.log.last
+
+
+def test_membership_change_is_applied_with_preceding_commit(leader: ReplicaHarness) -> None:
+    """A transaction and a later membership change both succeed if committed in one batch."""
+    outcomes: list[str | None] = []
+    client = leader.begin()
+    client.execute("INSERT INTO t (y) VALUES ('a')")
+    result = client.commit()
+    leader.replica.change(AddMember(4, "n4:1", "d4"), outcomes.append)
+    leader.pump()
+    leader.acknowledge_all(2)
+    assert result.done.changes == -1
+    assert outcomes == [None]
+    assert leader.rows("SELECT y FROM t") == [["a"]]
+    assert leader.io.machine.applied == leader.node.log.last
+    assert leader.wrote("INSERT INTO t (y) VALUES ('b')").changes == 1
+
+
+def test_membership_change_survives_rollback_of_open_transaction(
+    leader: ReplicaHarness,
+) -> None:
+    outcomes: list[str | None] = []
+    client = leader.begin()
+    client.execute("INSERT INTO t (y) VALUES ('a')")
+    leader.replica.change(AddMember(4, "n4:1", "d4"), outcomes.append)
+    leader.settle()
+    client.rollback()
+    assert outcomes == [None]
+    assert leader.io.machine.applied == leader.node.log.last
+
+
+def test_leadership_loss_aborts_transaction_and_follows_new_leader(leader: ReplicaHarness) -> None:
+    client = leader.begin()
+    client.execute("INSERT INTO t (y) VALUES ('a')")
+    leader.lose_leadership()
+    late = client.execute("INSERT INTO t (y) VALUES ('b')")
+    assert late.error_code is ErrorCode.TRANSACTION_ABORTED
+    index = leader.node.log.last.index
+    leader.replicate(
+        noop(index + 1, leader.node.term),
+        command(index + 2, leader.node.term, "INSERT INTO t DEFAULT VALUES"),
+    )
+    assert leader.rows("SELECT y FROM t") == [[None]]
+
+
+def test_commit_in_flight_can_survive_leadership_loss(leader: ReplicaHarness) -> None:
+    session = leader.session()
+    client = leader.begin()
+    client.execute("INSERT INTO t (y) VALUES ('a')")
+    result = client.commit(session, 1)
+    leader.lose_leadership()
+    assert result.error_code is ErrorCode.OUTCOME_UNKNOWN
+    assert leader.rows("SELECT y FROM t") == []
+    leader.replicate(noop(leader.node.log.last.index + 1, leader.node.term))
+    assert leader.rows("SELECT y FROM t") == [["a"]]
+
+
+def test_commit_in_flight_can_be_overwritten_after_leadership_loss(leader: ReplicaHarness) -> None:
+    client = leader.begin()
+    client.execute("INSERT INTO t (y) VALUES ('a')")
+    result = client.commit()
+    index = leader.node.log.last.index
+    leader.lose_leadership()
+    leader.replicate(noop(index, leader.node.term))
+    assert result.error_code is ErrorCode.NOT_LEADER
+    assert leader.rows("SELECT y FROM t") == []
+
+
+def test_waiting_transaction_is_redirected_after_leadership_loss(leader: ReplicaHarness) -> None:
+    """The client has not received any result yet, so the driver can retry the transaction
+    transparently.
+    """
+    first, second = leader.begin(), leader.begin()
+    first.execute("INSERT INTO t (y) VALUES ('a')")
+    waiting = second.execute("INSERT INTO t (y) VALUES ('b')")
+    leader.lose_leadership()
+    assert waiting.error_code is ErrorCode.NOT_LEADER
+
+
+def test_leadership_loss_while_opening_transaction(leader: ReplicaHarness) -> None:
+    leader.io.database_paused = True
+    client = leader.begin()
+    reply = client.execute("INSERT INTO t (y) VALUES ('a')")
+    leader.lose_leadership()
+    leader.io.finish_jobs()
+    assert reply.response_count == 1
+    leader.io.database_paused = False
+    index = leader.node.log.last.index
+    leader.replicate(noop(index + 1, leader.node.term))
+    assert leader.io.machine.applied.index == index + 1
+
+
+def test_leadership_loss_while_statement_runs(leader: ReplicaHarness) -> None:
+    client = leader.begin()
+    client.execute("INSERT INTO t (y) VALUES ('a')")
+    leader.io.database_paused = True
+    running = client.execute("INSERT INTO t (y) VALUES ('b')")
+    leader.lose_leadership()
+    leader.replicate(noop(leader.node.log.last.index + 1, leader.node.term))
+    leader.io.finish_jobs()
+    assert running.response_count == 1
+    assert leader.rows("SELECT y FROM t") == []
+    assert leader.io.machine.applied == leader.node.log.last
+
+
+def test_interrupted_statement_reports_leadership_loss(leader: ReplicaHarness) -> None:
+    """The error must report an aborted transaction, which the driver may retry.
+
+    The driver would not retry a canceled statement.
+    """
+    client = leader.begin()
+    client.execute("INSERT INTO t (y) VALUES ('a')")
+    leader.io.database_paused = True
+    running = client.execute(LONG)
+    leader.lose_leadership()
+    leader.io.finish_jobs()
+    assert running.error_code is ErrorCode.TRANSACTION_ABORTED
+    assert "lost leadership" in running.messages[0]
+
+
+def test_leadership_loss_while_commit_is_applied(leader: ReplicaHarness) -> None:
+    client = leader.begin()
+    client.execute("INSERT INTO t (y) VALUES ('a')")
+    result = client.commit()
+    leader.io.database_paused = True
+    leader.settle()
+    leader.lose_leadership()
+    leader.io.finish_jobs()
+    leader.io.database_paused = False
+    leader.replicate(noop(leader.node.log.last.index + 1, leader.node.term))
+    assert result.response_count == 1
+    assert leader.rows("SELECT y FROM t") == [["a"]]
+    assert leader.io.machine.applied == leader.node.log.last
+
+
+def test_idle_lock_holder_times_out(single_node: ReplicaHarness) -> None:
+    client, next_one = single_node.begin(), single_node.begin()
+    client.execute("INSERT INTO t (y) VALUES ('a')")
+    waiting = next_one.execute("INSERT INTO t (y) VALUES ('b')")
+    single_node.advance(DEFAULT_TIMEOUTS.idle_ms)
+    assert waiting.response_count == 0
+    single_node.advance(1)
+    assert waiting.done.changes == 1
+    late = client.execute("SELECT 1")
+    assert late.error_code is ErrorCode.TRANSACTION_TIMEOUT
+    assert "idle_transaction_timeout_ms" in late.messages[0]
+
+
+def test_idle_timeout_is_longer_without_contention(single_node: ReplicaHarness) -> None:
+    client, other = single_node.begin(), single_node.begin()
+    client.execute("INSERT INTO t (y) VALUES ('a')")
+    single_node.advance(scheduler.UNCONTENDED_IDLE_MS)
+    assert client.state == "idle"
+    single_node.advance(1)
+    assert client.state == "aborted"
+    other.execute("INSERT INTO t (y) VALUES ('a')")
+    single_node.advance(9_000)
+    single_node.write("INSERT INTO t (y) VALUES ('single')")
+    single_node.advance(DEFAULT_TIMEOUTS.idle_ms)
+    assert other.state == "idle", "idle time before the contention must not count"
+    single_node.advance(1)
+    assert other.state == "aborted"
+
+
+def test_transaction_timeout_limits_time_blocking_others(single_node: ReplicaHarness) -> None:
+    """The timeout applies even if the client is active, but counts only the time during which other
+    writers wait.
+    """
+    client = single_node.begin()
+    client.transaction.timeouts = replace(DEFAULT_TIMEOUTS, transaction_ms=4_000)
+    for _ in range(9):
+        assert client.execute("INSERT INTO t (y) VALUES ('a')").done.changes == 1
+        single_node.advance(1_000)
+    single = single_node.write("INSERT INTO t (y) VALUES ('single')")
+    for _ in range(4):
+        single_node.advance(1_000)
+        assert client.execute("INSERT INTO t (y) VALUES ('a')").done.changes == 1
+        assert single.response_count == 0
+    single_node.advance(1)
+    assert single.done.changes == 1, "an autocommit write counts as a blocked writer"
+    late = client.execute("INSERT INTO t (y) VALUES ('a')")
+    assert late.error_code is ErrorCode.TRANSACTION_TIMEOUT
+    assert "setting transaction_timeout_ms" in late.messages[0]
+    assert single_node.rows("SELECT y FROM t") == [["single"]]
+    assert single_node.replica.scheduler.timed_out == 1
+
+
+@pytest.mark.parametrize(
+    ("kind", "body"),
+    [
+        (CommandKind.EXPIRE_SESSIONS, encode(60_000)),
+        (CommandKind.CLOSE_SESSION, encode(1)),
+        (CommandKind.WATCH, encode(None)),
+        (CommandKind.VERIFY, b""),
+    ],
+)
+def test_background_command_does_not_abort_long_transaction(
+    single_node: ReplicaHarness, kind: CommandKind, body: bytes
+) -> None:
+    client = single_node.begin()
+    client.transaction.timeouts = replace(DEFAULT_TIMEOUTS, transaction_ms=4_000)
+    client.execute("INSERT INTO t (y) VALUES ('a')")
+    reply = RecordingReply()
+    single_node.replica.write(Write(kind, body, reply))
+    for _ in range(9):
+        single_node.advance(1_000)
+        assert client.execute("INSERT INTO t (y) VALUES ('a')").done.changes == 1
+    assert single_node.replica.scheduler.blocked_writers == 0
+    assert client.commit().response_count == 1
+    assert reply.response_count == 1
+
+
+def test_transaction_timeout_restarts_for_each_holder(single_node: ReplicaHarness) -> None:
+    clients = [single_node.begin() for _ in range(3)]
+    for client in clients:
+        client.transaction.timeouts = replace(DEFAULT_TIMEOUTS, transaction_ms=4_000)
+        client.execute("INSERT INTO t (y) VALUES ('a')")
+    for client in clients:
+        single_node.advance(3_000)
+        assert client.commit().response_count == 1
+    assert single_node.replica.scheduler.timed_out == 0
+
+
+def test_proposed_commit_does_not_time_out(leader: ReplicaHarness) -> None:
+    client = leader.begin()
+    client.transaction.timeouts = replace(DEFAULT_TIMEOUTS, transaction_ms=1_000)
+    client.execute("INSERT INTO t (y) VALUES ('a')")
+    single = leader.write("INSERT INTO t (y) VALUES ('single')")
+    result = client.commit()
+    for _ in range(3):
+        leader.advance(50)  # Advancing much further would make the leader step down.
+    leader.replica.scheduler.expire(leader.now + 1_001)
+    assert client.state == "finished"
+    leader.settle()
+    assert (result.response_count, single.response_count) == (1, 1)
+    assert leader.rows("SELECT y FROM t ORDER BY y") == [["a"], ["single"]]
+
+
+def test_reports_lock_holder(single_node: ReplicaHarness) -> None:
+    lock_scheduler = single_node.replica.scheduler
+    assert lock_scheduler.holder is None
+    user = of_user(Settings.FOREIGN_KEYS, 7)
+    client = Client(single_node, lock_scheduler.begin(user, mode=Mode.DEFERRED, client="my-app"))
+    client.execute("INSERT INTO t (y) VALUES ('a')", "DELETE FROM t WHERE y = 'b'")
+    single_node.advance(1_000)
+    single_node.write("INSERT INTO t (y) VALUES ('single')")
+    single_node.begin().execute("INSERT INTO t (y) VALUES ('b')")
+    single_node.advance(2_000)
+    held = lock_scheduler.holder
+    assert held is not None
+    transaction, hold = held
+    assert (hold.number, single_node.now - hold.since_ms, hold.waited_ms) == (1, 3_000, 2_000)
+    assert (transaction.settings, transaction.client) == (user, "my-app")
+    assert transaction.statement == "DELETE FROM t WHERE y = 'b'"
+    assert lock_scheduler.blocked_writers == 2
+    assert lock_scheduler.abort_open_transaction("wrong holder", number=2) is None
+    assert client.state == "idle"
+    assert lock_scheduler.abort_open_transaction("right holder", number=1) == held
+    assert lock_scheduler.holder is None or lock_scheduler.holder[1].number == 2
+
+
+def test_lock_holder_can_be_aborted(leader: ReplicaHarness) -> None:
+    leader.replica.scheduler.abort_open_transaction("no effect without a holder")
+    first, second = leader.begin(), leader.begin()
+    first.execute("INSERT INTO t (y) VALUES ('a')")
+    waiting = second.execute("INSERT INTO t (y) VALUES ('b')")
+    leader.replica.scheduler.abort_open_transaction("permissions are changing")
+    leader.settle()
+    rejected = first.execute("INSERT INTO t (y) VALUES ('c')")
+    assert rejected.error_code is ErrorCode.TRANSACTION_ABORTED
+    assert "permissions are changing" in rejected.messages[0]
+    assert waiting.response_count == 1, "the lock must pass to the next transaction"
+    second.commit()
+    leader.settle()
+    assert leader.rows("SELECT y FROM t") == [["b"]]
+
+
+def test_each_statement_resets_idle_timeout(single_node: ReplicaHarness) -> None:
+    client = single_node.begin()
+    for _ in range(4):
+        assert client.execute("INSERT INTO t (y) VALUES ('a')").done.changes == 1
+        single_node.advance(scheduler.UNCONTENDED_IDLE_MS - 1)
+    assert client.state == "idle"
+
+
+def test_idle_reader_releases_snapshot(single_node: ReplicaHarness) -> None:
+    """An idle read transaction times out and releases its snapshot.
+
+    An open read snapshot prevents the WAL from restarting.
+    """
+    client = single_node.begin()
+    client.select("SELECT count(*) FROM t")
+    assert single_node.io.readers.holds == 1
+    single_node.advance(scheduler.UNCONTENDED_IDLE_MS + 1)
+    assert single_node.io.readers.holds == 0
+    assert client.select("SELECT 1").error_code is ErrorCode.TRANSACTION_TIMEOUT
+
+
+def test_waiting_transaction_times_out(single_node: ReplicaHarness) -> None:
+    client, impatient = single_node.begin(), single_node.begin()
+    client.execute("INSERT INTO t (y) VALUES ('a')")
+    reply = impatient.execute("INSERT INTO t (y) VALUES ('b')", deadline_ms=single_node.now + 100)
+    single_node.advance(99)
+    assert reply.response_count == 0
+    single_node.advance(1)
+    assert reply.error_code is ErrorCode.TIMEOUT
+    assert client.state == "idle"
+
+
+def test_rollback_removes_transaction_from_queue(single_node: ReplicaHarness) -> None:
+    first, second, third = (single_node.begin() for _ in range(3))
+    for client in (first, second, third):
+        client.execute("INSERT INTO t (y) VALUES (1)")
+    second.rollback()
+    first.commit()
+    assert third.state == "idle"
+    third.commit()
+    assert single_node.rows("SELECT count(*) FROM t") == [[2]]
+
+
+@pytest.mark.parametrize("when", ["fresh", "reading", "waiting", "open", "committing", "ended"])
+def test_disconnect_in_any_state_releases_everything(leader: ReplicaHarness, when: str) -> None:
+    blocker = leader.begin()
+    if when == "waiting":
+        blocker.execute("INSERT INTO t (y) VALUES ('blocker')")
+    client = leader.begin()
+    if when == "reading":
+        client.select("SELECT 1")
+    if when not in ("fresh", "reading"):
+        client.execute("INSERT INTO t (y) VALUES ('client')")
+    if when in ("committing", "ended"):
+        client.commit()
+    if when == "ended":
+        leader.settle()
+    states = {"fresh": "reading", "open": "idle", "committing": "finished", "ended": "finished"}
+    assert client.state == states.get(when, when)
+    client.rollback()
+    leader.settle()
+    blocker.rollback()
+    kept = when in ("committing", "ended")
+    assert leader.rows("SELECT y FROM t") == ([["client"]] if kept else [])
+    assert not leader.replica.scheduler.transactions
+    assert leader.io.readers.holds == 0
+    assert leader.wrote("INSERT INTO t (y) VALUES ('next')").changes == 1
+
+
+def test_no_transaction_starts_during_leadership_transfer(leader: ReplicaHarness) -> None:
+    leader.replica.scheduler.close()
+    client = leader.begin()
+    reply = client.execute("INSERT INTO t (y) VALUES ('a')")
+    assert reply.error_code is ErrorCode.NOT_LEADER
+
+
+def test_transfer_waits_only_for_transactions_with_results(leader: ReplicaHarness) -> None:
+    reading, client, waiting = leader.begin(), leader.begin(), leader.begin()
+    client.execute("INSERT INTO t (y) VALUES ('a')")
+    reading.select("SELECT 1")
+    rejected = waiting.execute("INSERT INTO t (y) VALUES ('b')")
+    leader.replica.scheduler.close()
+    assert rejected.error_code is ErrorCode.NOT_LEADER
+    assert leader.replica.scheduler.is_busy
+    result = client.commit()
+    leader.settle()
+    assert result.done.changes == -1
+    assert leader.replica.scheduler.is_busy
+    assert reading.commit().done.changes == 0
+    assert not leader.replica.scheduler.is_busy
+
+
+def test_reading_transaction_can_write_during_transfer(
+    leader: ReplicaHarness,
+) -> None:
+    client = leader.begin()
+    client.select("SELECT 1")
+    leader.replica.scheduler.close()
+    assert client.execute("INSERT INTO t (y) VALUES ('a')").done.changes == 1
+    result = client.commit()
+    leader.settle()
+    assert result.done.changes == -1
+
+
+def test_transactions_resume_after_aborted_transfer(leader: ReplicaHarness) -> None:
+    leader.replica.scheduler.close()
+    leader.replica.scheduler.reopen()
+    assert leader.begin().execute("INSERT INTO t (y) VALUES ('a')").done.changes == 1
+
+
+def test_dropped_proposal_rolls_back_transaction(make_harness) -> None:  # type: ignore[no-untyped-def]
+    harness = make_harness(3, max_uncommitted_entries=1).lead()
+    harness.wrote("CREATE TABLE t (x INTEGER PRIMARY KEY, y)")
+    client = harness.begin()
+    client.execute("INSERT INTO t (y) VALUES ('a')")
+    harness.replica.change(AddMember(4, "n4:1", "d4"), lambda _: None)
+    result = client.commit()
+    assert result.error_code is ErrorCode.TRANSACTION_ABORTED
+    harness.settle()
+    assert harness.rows("SELECT y FROM t") == []
+    assert harness.wrote("INSERT INTO t (y) VALUES ('b')").changes == 1
+
+
+def test_write_waits_for_leaders_own_disk(leader: ReplicaHarness) -> None:
+    """The leader responds to a write only after saving the entry to its own disk.
+
+    The rule applies even if the followers' acknowledgments have already committed the entry.
+    """
+    for _ in range(4):
+        leader.advance(80)
+        leader.acknowledge(3)
+    leader.io.disk_paused = True
+    reply = leader.write("INSERT INTO t (y) VALUES ('a')")
+    leader.pump()
+    for peer in (2, 3):
+        leader.acknowledge_all(peer)
+    assert reply.response_count == 0
+    leader.io.finish_saves()
+    leader.pump()
+    assert reply.done.changes == 1
