@@ -29,6 +29,7 @@ from raftsql.session.forwarding import (
     is_unresponsive,
 )
 from raftsql.session.metrics import Client, RequestMetrics
+from raftsql.session.quota import Quotas
 from raftsql.session.responses import ResponseQueue
 from raftsql.sql.admission import StatementCache
 from raftsql.sql.classify import Mode
@@ -53,6 +54,7 @@ class ClientService:
         self.authenticator = authenticator
         self._replica_loop: ReplicaLoop | None = None
         self.admission = Admission(StatementCache(Mode(mode)))
+        self.quotas = Quotas()
         self.request_metrics = RequestMetrics()
         self.tracing: Tracing | None = None
         """The tracer, if tracing is enabled. The tracer must be set before the first client
@@ -227,6 +229,7 @@ class ClientService:
         for connection in list(self.connections):
             connection.abort()
         self.admission.close()
+        self.quotas.close()
 
     # Opening and closing streams.
 

@@ -1,0 +1,171 @@
+"""The quota that limits what one user can use on a node, through all APIs together.
+
+**Requests and memory.** Everything that a node keeps for a user is charged in bytes: a connection,
+a request, a transaction, a watch, and the data that has been received or not yet sent. Each item
+costs at least `REQUEST_BYTES`, so the same number also limits how many items there are. A user may
+use as much of `NODE_BYTES` as remains free (`share_left`). Work that doesn't fit is rejected with
+an error that clients retry.
+
+**Time.** Slow parsing runs in a thread, and each user has at most one job there, so a user's jobs
+only wait for each other. Encoding results may take a fixed share of the event loop's time.
+
+A forwarded request is charged to its user on both the follower and the leader.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from time import perf_counter
+from typing import Final, TypeVar
+
+import grpc
+
+from raftsql.auth.authenticator import Caller, CallRejected
+from raftsql.sql.access import share_left
+
+T = TypeVar("T")
+
+NODE_BYTES: Final = 512 << 20
+"""The memory that a node provides for the work of all its users."""
+
+OVERDRAFT_BYTES: Final = 256 << 20
+"""Additional memory for work that has already begun, such as the next statement of a transaction.
+
+Without an overdraft, the writes that wait for the write lock could keep its holder from finishing.
+"""
+
+REQUEST_BYTES: Final = 8 << 10
+"""The fixed charge for a request, a transaction or a watch."""
+
+CONNECTION_BYTES: Final = 24 << 10
+"""The fixed charge for a client's connection."""
+
+MAX_WAIT_MS: Final = 60_000
+"""Maximum time that a read waits for a bookmark that is beyond the end of the node's log."""
+
+PARSER_THREADS: Final = 2
+"""The number of threads that parse long requests. More threads would compete with the event loop
+for the GIL."""
+
+LOOP_SHARE: Final = 0.5
+"""Maximum fraction of the event loop's time for work that calls `Quota.pause`."""
+
+BURST_SECONDS: Final = 0.02
+"""The amount of such work that runs without a delay. Most responses take less time to encode."""
+
+
+class QuotaExceeded(CallRejected):
+    default_status = grpc.StatusCode.RESOURCE_EXHAUSTED
+
+    def __init__(self) -> None:
+        super().__init__(
+            "quota exceeded: this user has too many connections, requests or unread responses on"
+            " this node; try again later"
+        )
+
+
+@dataclass(slots=True)
+class _Node:
+    """The resources that all users share."""
+
+    used: int = 0
+    busy_until: float = 0.0
+    threads: ThreadPoolExecutor = field(
+        default_factory=partial(ThreadPoolExecutor, PARSER_THREADS, "admission")
+    )
+
+
+class Quota:
+    """One user's use of a node. Call the methods only from the event loop."""
+
+    __slots__ = ("_node", "_thread", "_user", "used")
+
+    def __init__(self, user: int, node: _Node) -> None:
+        self._user = user
+        self._node = node
+        self._thread = asyncio.Lock()
+        self.used = 0
+        """The number of bytes that are charged to this user."""
+
+    def fits(self, size: int, *, has_begun: bool = False) -> bool:
+        """Return whether `size` more bytes fit. Work that `has_begun` may use the overdraft."""
+        limit = NODE_BYTES + OVERDRAFT_BYTES if has_begun else NODE_BYTES
+        return size <= share_left(self._user, self.used, self._node.used, limit)
+
+    def charge(self, size: int) -> None:
+        """Charge `size` bytes, whether or not they fit. A negative size releases bytes."""
+        self.used += size
+        self._node.used += size
+
+    def acquire(self, size: int) -> None:
+        """Charge `size` bytes until `release` is called. Raises QuotaExceeded."""
+        if not self.fits(size):
+            raise QuotaExceeded
+        self.charge(size)
+
+    def release(self, size: int) -> None:
+        self.used -= size
+        self._node.used -= size
+
+    @contextmanager
+    def hold(self, size: int = 0) -> Iterator[None]:
+        """Charge a request of `size` bytes for the duration of a block. Raises QuotaExceeded."""
+        self.acquire(REQUEST_BYTES + size)
+        try:
+            yield
+        finally:
+            self.release(REQUEST_BYTES + size)
+
+    async def in_thread(self, job: Callable[[], T]) -> T:
+        """Run a slow job in a thread, after this user's earlier jobs, and return its result.
+
+        A job can't be interrupted, so it keeps the user's turn even if the caller is canceled.
+        """
+        loop = asyncio.get_running_loop()
+
+        def end_turn(_: object) -> None:
+            with suppress(RuntimeError):  # The event loop is closed.
+                loop.call_soon_threadsafe(self._thread.release)
+
+        await self._thread.acquire()
+        running = self._node.threads.submit(job)
+        running.add_done_callback(end_turn)
+        return await asyncio.wrap_future(running)
+
+    async def pause(self, began: float) -> None:
+        """Yield to the event loop for long enough to stay within `LOOP_SHARE`.
+
+        `began` is the `perf_counter` value at which the caller began to work without yielding.
+        """
+        node, now = self._node, perf_counter()
+        node.busy_until = max(node.busy_until, now) + (now - began) / LOOP_SHARE
+        await asyncio.sleep(max(0.0, node.busy_until - now - BURST_SECONDS))
+
+
+class Quotas(dict[int, Quota]):
+    """The quotas on one node, by user ID. The ID 0 is the anonymous user."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._node = _Node()
+
+    def __missing__(self, user: int) -> Quota:
+        quota = self[user] = Quota(user, self._node)
+        return quota
+
+    @property
+    def used(self) -> int:
+        """The number of bytes that are charged to all users."""
+        return self._node.used
+
+    def of(self, caller: Caller | None) -> Quota:
+        """Return a caller's quota. Other nodes share the quota of the anonymous user."""
+        return self[0 if caller is None else caller.number]
+
+    def close(self) -> None:
+        self._node.threads.shutdown(wait=False, cancel_futures=True)

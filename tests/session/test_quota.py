@@ -1,0 +1,91 @@
+"""Tests of the quota that limits each user's requests, memory and time on a node."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+
+import pytest
+
+from raftsql.session import quota
+from raftsql.session.quota import NODE_BYTES, REQUEST_BYTES, Quota, QuotaExceeded, Quotas
+
+
+@pytest.fixture
+def quotas() -> Iterator[Quotas]:
+    quotas = Quotas()
+    yield quotas
+    quotas.close()
+
+
+def fill(user: Quota) -> int:
+    """Charge as much as fits, and return the user's total."""
+    with suppress(QuotaExceeded):
+        while True:
+            user.acquire(1 << 20)
+    return user.used
+
+
+def test_each_user_gets_half_of_what_the_others_leave(quotas: Quotas) -> None:
+    assert [NODE_BYTES / fill(quotas[user]) for user in (1, 2, 3)] == [2, 4, 8]
+
+
+def test_anonymous_user_gets_the_whole_node(quotas: Quotas) -> None:
+    assert fill(quotas.of(None)) == NODE_BYTES
+
+
+def test_only_work_that_has_begun_may_use_the_overdraft(quotas: Quotas) -> None:
+    fill(quotas[1])
+    assert not quotas[1].fits(1)
+    assert quotas[1].fits(64 << 20, has_begun=True)
+    assert not quotas[1].fits(quota.OVERDRAFT_BYTES + 1, has_begun=True)
+
+
+def test_limits_the_number_of_empty_requests(
+    quotas: Quotas, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(quota, "NODE_BYTES", 4 * REQUEST_BYTES)
+    with ExitStack() as requests:
+        for _ in range(2):
+            requests.enter_context(quotas[1].hold())
+        with pytest.raises(QuotaExceeded):
+            requests.enter_context(quotas[1].hold())
+    assert quotas[1].used == quotas.used == 0
+
+
+async def test_slow_jobs_delay_only_their_own_user(quotas: Quotas) -> None:
+    """The user also cancels each job, as a client does by disconnecting."""
+    started, finish = threading.Event(), threading.Event()
+
+    def slow() -> None:
+        started.set()
+        finish.wait()
+
+    try:
+        for _ in range(quota.PARSER_THREADS + 1):
+            job = asyncio.create_task(quotas[1].in_thread(slow))
+            await asyncio.to_thread(started.wait)
+            assert await asyncio.wait_for(quotas[2].in_thread(lambda: "other"), 60) == "other"
+            job.cancel()
+    finally:
+        finish.set()
+    assert await quotas[1].in_thread(lambda: "own") == "own"
+
+
+async def test_all_users_together_get_a_share_of_the_event_loop(
+    quotas: Quotas, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pauses: list[float] = []
+
+    async def sleep(seconds: float) -> None:
+        pauses.append(seconds)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(quota, "perf_counter", lambda: 100.0)
+        patch.setattr(asyncio, "sleep", sleep)
+        for user, seconds in ((1, 0.001), (1, 0.499), (2, 0.5)):
+            await quotas[user].pause(100.0 - seconds)
+    expected = [seconds / quota.LOOP_SHARE - quota.BURST_SECONDS for seconds in (0.5, 1.0)]
+    assert pauses == pytest.approx([0, *expected])
