@@ -183,12 +183,12 @@ CONSTANTS = {
     ),
     "Size of the request headers": "raftsql.server.web.MAX_HEADER_BYTES",
     "Time to send the request headers": "raftsql.net.http_connections.HEADER_TIMEOUT_SECONDS",
-    "Time to send the request body": "raftsql.api.http.messages.BODY_SECONDS",
+    "Time to send the request body": "raftsql.api.web.messages.BODY_SECONDS",
     "Idle time between HTTP requests": "raftsql.server.web.KEEP_ALIVE_SECONDS",
     "Time that a client may leave a response unread": (
         "raftsql.net.http_connections.SEND_TIMEOUT_SECONDS"
     ),
-    "JSON values per request": "raftsql.api.http.messages.MAX_JSON_VALUES",
+    "JSON values per request": "raftsql.api.web.messages.MAX_JSON_VALUES",
     "Memory for SQL requests and responses": "raftsql.api.http.exchange.MAX_MEMORY_BYTES",
     "Open SQL streams per node": "raftsql.api.http.pipeline.MAX_STREAMS",
     "Open console tabs per node": "raftsql.api.console.events.MAX_LISTENERS",

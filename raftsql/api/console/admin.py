@@ -16,8 +16,8 @@ from starlette.responses import Response
 
 from raftsql.api.console.service import ConsoleRequest
 from raftsql.api.console.sessions import BrowserSession
-from raftsql.api.http.errors import HttpError
-from raftsql.api.http.messages import (
+from raftsql.api.web.errors import HttpError
+from raftsql.api.web.messages import (
     JsonResponse,
     ResponseAborted,
     StreamedResponse,

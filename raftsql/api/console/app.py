@@ -23,8 +23,8 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from raftsql.api.console import admin, events, login, schema, sql
 from raftsql.api.console.service import Console, ConsoleRequest
-from raftsql.api.http.errors import HttpError, as_http_error
-from raftsql.api.http.messages import (
+from raftsql.api.web.errors import HttpError, as_http_error
+from raftsql.api.web.messages import (
     BODY_SECONDS,
     JsonResponse,
     check_host,

@@ -9,8 +9,8 @@ from starlette.responses import Response
 
 from raftsql.api.console.service import ConsoleRequest
 from raftsql.api.console.sessions import MAX_SESSION_SECONDS, BrowserSession
-from raftsql.api.http.errors import HttpError, as_http_error
-from raftsql.api.http.messages import JsonResponse
+from raftsql.api.web.errors import HttpError, as_http_error
+from raftsql.api.web.messages import JsonResponse
 from raftsql.auth.authenticator import AuthError, Caller
 from raftsql.sql.allowlist import ALLOWED_FUNCTIONS, CLOCK_WORDS, INEXACT_FUNCTIONS
 from raftsql_common.tokens import KEYWORDS

@@ -28,7 +28,7 @@ import msgspec
 from raftsql.api.console.preview import live_table
 from raftsql.api.console.sessions import BrowserSession, BrowserSessions
 from raftsql.api.grpc.admin_service import redact_status
-from raftsql.api.http.errors import as_http_error
+from raftsql.api.web.errors import as_http_error
 from raftsql.auth.authenticator import Caller
 from raftsql.net.dialer import Dialer
 from raftsql.net.throttle import Throttle

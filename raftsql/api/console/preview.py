@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from raftsql.api.console import results
 from raftsql.api.console.sessions import BrowserSession
-from raftsql.api.http.errors import HttpError
+from raftsql.api.web.errors import HttpError
 from raftsql.net.throttle import Throttle
 from raftsql_common.tokens import quoted
 from raftsql_driver.connection.aio import AsyncConnection

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from types import NoneType
 from typing import Any, Final
 
-from raftsql.api.http.messages import json_line
+from raftsql.api.web.messages import json_line
 from raftsql_driver.connection.aio import AsyncCursor
 from raftsql_shell.formats import DisplayOptions, Row, formatted
 

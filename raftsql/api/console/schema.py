@@ -11,7 +11,7 @@ from raftsql.api.console import results
 from raftsql.api.console.preview import first_rows
 from raftsql.api.console.service import ConsoleRequest
 from raftsql.api.console.sql import read_recent
-from raftsql.api.http.messages import JsonResponse
+from raftsql.api.web.messages import JsonResponse
 from raftsql_driver.connection.aio import AsyncConnection
 from raftsql_driver.errors import (
     OperationalError,

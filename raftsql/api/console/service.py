@@ -15,8 +15,8 @@ from starlette.requests import Request
 from raftsql.api.console.admin_calls import AdminCalls
 from raftsql.api.console.monitor import Monitor
 from raftsql.api.console.sessions import BrowserSession, BrowserSessions
-from raftsql.api.http.errors import HttpError
-from raftsql.api.http.messages import client_address
+from raftsql.api.web.errors import HttpError
+from raftsql.api.web.messages import client_address
 from raftsql.net.throttle import Throttle
 from raftsql.replica.executor import JobThread
 from raftsql.server.node import NodeServer

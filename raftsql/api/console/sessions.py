@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from time import monotonic
 from typing import Final, Protocol
 
-from raftsql.api.http.errors import HttpError, busy
+from raftsql.api.web.errors import HttpError, busy
 from raftsql.auth.authenticator import Authenticator, Caller
 from raftsql.session.loopback import LoopbackCluster
 from raftsql.sql.access import Role

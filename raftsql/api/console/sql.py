@@ -21,8 +21,8 @@ from starlette.responses import Response
 from raftsql.api.console import results
 from raftsql.api.console.service import ConsoleRequest
 from raftsql.api.console.sessions import OpenTransaction
-from raftsql.api.http.errors import HttpError, as_http_error, bad_request, busy
-from raftsql.api.http.messages import (
+from raftsql.api.web.errors import HttpError, as_http_error, bad_request, busy
+from raftsql.api.web.messages import (
     JsonResponse,
     Parameters,
     ResponseAborted,

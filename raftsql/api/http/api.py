@@ -22,9 +22,9 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 import raftsql
 from raftsql.api.http import pipeline, query
-from raftsql.api.http.errors import ErrorResponse, HttpError, as_http_error, error_body
 from raftsql.api.http.exchange import Exchange
-from raftsql.api.http.messages import (
+from raftsql.api.web.errors import ErrorResponse, HttpError, as_http_error, error_body
+from raftsql.api.web.messages import (
     JsonResponse,
     check_host,
     client_address,

@@ -15,8 +15,8 @@ import msgspec
 from starlette.requests import ClientDisconnect
 from starlette.types import Receive, Scope
 
-from raftsql.api.http.errors import HttpError, bad_request
-from raftsql.api.http.messages import (
+from raftsql.api.web.errors import HttpError, bad_request
+from raftsql.api.web.messages import (
     BODY_SECONDS,
     decode_body,
     disconnected,

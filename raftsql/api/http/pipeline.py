@@ -20,9 +20,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, assert_never
 import msgspec
 from starlette.types import ASGIApp
 
-from raftsql.api.http.errors import HttpError, bad_request, busy, error_body
 from raftsql.api.http.exchange import Exchange, check_count, effects, single_statement_traits
-from raftsql.api.http.messages import JsonResponse, StreamedResponse, decode_blob, json_line
+from raftsql.api.web.errors import HttpError, bad_request, busy, error_body
+from raftsql.api.web.messages import JsonResponse, StreamedResponse, decode_blob, json_line
 from raftsql.auth.authenticator import Caller
 from raftsql.session.loopback import LoopbackConnection, release
 from raftsql_common.frames import Column

@@ -17,7 +17,6 @@ from urllib.parse import parse_qs
 import msgspec
 from starlette.types import ASGIApp
 
-from raftsql.api.http.errors import HttpError, bad_request, error_body
 from raftsql.api.http.exchange import (
     CHUNK_CELLS,
     Exchange,
@@ -25,7 +24,8 @@ from raftsql.api.http.exchange import (
     effects,
     single_statement_traits,
 )
-from raftsql.api.http.messages import JsonResponse, StreamedResponse, parameters
+from raftsql.api.web.errors import HttpError, bad_request, error_body
+from raftsql.api.web.messages import JsonResponse, StreamedResponse, parameters
 from raftsql.session.loopback import LoopbackConnection, encode_script, execute_encoded
 from raftsql_common.frames import Statement
 from raftsql_driver import embedded

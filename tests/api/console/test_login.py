@@ -10,7 +10,7 @@ import pytest
 
 from raftsql.api.console import sessions as module
 from raftsql.api.console.sessions import BrowserSessions
-from raftsql.api.http.errors import HttpError
+from raftsql.api.web.errors import HttpError
 from raftsql.auth.authenticator import Audit, Authenticator, Caller
 from raftsql.sql.access import Access, User
 from tests.support.console import Browser, served

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 
 from raftsql.api.console import results as cells
 from raftsql.api.console.results import ResultFile
-from raftsql.api.http.errors import HttpError
-from raftsql.api.http.messages import json_line, parameters
+from raftsql.api.web.errors import HttpError
+from raftsql.api.web.messages import json_line, parameters
 
 VALUES = st.one_of(
     st.none(),

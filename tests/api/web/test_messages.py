@@ -11,9 +11,9 @@ import grpc
 import pytest
 from starlette.requests import ClientDisconnect
 
-from raftsql.api.http import messages
-from raftsql.api.http.errors import ERROR_KINDS, as_http_error
-from raftsql.api.http.messages import StreamedResponse, while_connected
+from raftsql.api.web import messages
+from raftsql.api.web.errors import ERROR_KINDS, as_http_error
+from raftsql.api.web.messages import StreamedResponse, while_connected
 from raftsql.auth.authenticator import CallRejected
 from raftsql.net.throttle import Throttle
 from raftsql_driver import errors

@@ -21,7 +21,7 @@ from starlette.requests import ClientDisconnect
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
-from raftsql.api.http.errors import HttpError, bad_request
+from raftsql.api.web.errors import HttpError, bad_request
 from raftsql.server.node import NodeServer
 
 T = TypeVar("T")

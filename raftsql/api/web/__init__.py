@@ -1,0 +1,1 @@
+"""HTTP requests, responses and errors, shared by SQL over HTTP and the console."""
