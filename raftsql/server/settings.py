@@ -210,7 +210,7 @@ class ServeSettings:
     http_sql: bool = _setting(False, SWITCH, "Serve SQL over HTTP on the --http address")
     console: bool = _setting(False, SWITCH, "Serve the web console on the --http address")
     console_idle_timeout_seconds: int = _setting(
-        1_800, SECONDS, "Time after which an idle console session is logged out"
+        1_800, SECONDS, "Time after which an idle console login expires"
     )
     node_id: int | None = _setting(
         None, integer(), "ID of this node (default: assigned when the node joins)"

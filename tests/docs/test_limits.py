@@ -193,7 +193,7 @@ CONSTANTS = {
     "Open SQL streams per node": "raftsql.api.http.pipeline.MAX_STREAMS",
     "Open console tabs per node": "raftsql.api.console.events.MAX_LISTENERS",
     "Concurrent console queries": (
-        "raftsql.api.console.sql.MAX_QUERIES raftsql.api.console.sql.MAX_QUERIES_PER_SESSION"
+        "raftsql.api.console.sql.MAX_QUERIES raftsql.api.console.sql.MAX_QUERIES_PER_LOGIN"
     ),
     "Entries in the Raft log": f"{SETTINGS}.max_log_entries",
     "Size of the Raft log": f"{SETTINGS}.max_log_bytes",

@@ -14,8 +14,8 @@ from typing import Annotated, Any, Final
 import msgspec
 from starlette.responses import Response
 
+from raftsql.api.console.logins import Login
 from raftsql.api.console.service import ConsoleRequest
-from raftsql.api.console.sessions import BrowserSession
 from raftsql.api.web.errors import HttpError
 from raftsql.api.web.messages import (
     JsonResponse,
@@ -49,7 +49,7 @@ class UnlockBody(msgspec.Struct):
 
 
 async def _call(request: ConsoleRequest, name: str, message: Any) -> Any:
-    return await request.console.admin.call(name, message, request.session.caller, request.peer)
+    return await request.console.admin.call(name, message, request.login.caller, request.peer)
 
 
 async def transfer(request: ConsoleRequest) -> Response:
@@ -106,7 +106,7 @@ async def verify(request: ConsoleRequest) -> Response:
 async def backup(request: ConsoleRequest) -> Response:
     """Stream a backup of the database as a file download."""
     parts = request.console.admin.stream(
-        "Backup", admin_pb2.BackupRequest(), request.session.caller, request.peer
+        "Backup", admin_pb2.BackupRequest(), request.login.caller, request.peer
     )
     try:
         first = await while_connected(request.http.receive, _first_bytes(parts))
@@ -119,10 +119,10 @@ async def backup(request: ConsoleRequest) -> Response:
         "content-length": str(first.size_bytes),
     }
     return StreamedResponse(
-        _file(first, parts, request.session),
+        _file(first, parts, request.login),
         "application/vnd.sqlite3",
         headers,
-        until=request.session.ended,
+        until=request.login.ended,
         done=parts.aclose,
     )
 
@@ -140,12 +140,12 @@ async def _first_bytes(parts: AsyncGenerator[Any, None]) -> Any:
 
 
 async def _file(
-    first: Any, parts: AsyncGenerator[Any, None], session: BrowserSession
+    first: Any, parts: AsyncGenerator[Any, None], login: Login
 ) -> AsyncGenerator[bytes, None]:
     yield first.data
     try:
         async for part in parts:
-            session.touched = monotonic()  # Keep the session alive during a long download.
+            login.touched = monotonic()  # Keep the login alive during a long download.
             yield part.data
     except CallRejected as error:
         raise ResponseAborted from error

@@ -1,6 +1,6 @@
 """The console's routes, their access checks, and its static files.
 
-Each `Route` declares the role that it requires, and its handler runs only if the session's user has
+Each `Route` declares the role that it requires, and its handler runs only if the login's user has
 that role. To prevent cross-site request forgery (CSRF), every request other than a GET must carry a
 custom header that other sites cannot send. If the request has an Origin header, the origin must
 match this host.
@@ -21,7 +21,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from raftsql.api.console import admin, events, login, schema, sql
+from raftsql.api.console import account, admin, events, schema, sql
 from raftsql.api.console.service import Console, ConsoleRequest
 from raftsql.api.web.errors import HttpError, as_http_error
 from raftsql.api.web.messages import (
@@ -87,9 +87,9 @@ PUBLIC, USER, ADMIN = None, Role.NONE, Role.ADMIN
 ROUTES: Final = (
     Route("GET", "/", PUBLIC, static),
     Route("GET", "/static/{name}", PUBLIC, static),
-    Route("POST", "/api/login", PUBLIC, login.login, login.Credentials, MAX_LOGIN_BYTES),
-    Route("GET", "/api/me", PUBLIC, login.me),
-    Route("POST", "/api/logout", USER, login.logout),
+    Route("POST", "/api/login", PUBLIC, account.log_in, account.Credentials, MAX_LOGIN_BYTES),
+    Route("GET", "/api/me", PUBLIC, account.me),
+    Route("POST", "/api/logout", USER, account.log_out),
     Route("GET", "/api/events", USER, events.events),
     Route("GET", "/api/timeline", USER, events.timeline),
     Route("POST", "/api/query", USER, sql.run, sql.QueryOptions),
@@ -137,9 +137,9 @@ def endpoint(console: Console, route: Route) -> Callable[[Request], Awaitable[Re
             if is_mutation:
                 _check_csrf_headers(http)
             cookie = http.cookies.get(console.cookie_name, "")
-            request = ConsoleRequest(console, http, cookie, console.sessions.find(cookie))
+            request = ConsoleRequest(console, http, cookie, console.logins.find(cookie))
             if route.role is not None:
-                console.host.authenticator.check_role(request.session.caller, route.role)
+                console.host.authenticator.check_role(request.login.caller, route.role)
             if is_mutation:
                 request.body = await _body(http.receive, route)
             return await route.serve(request)

@@ -25,8 +25,8 @@ import grpc
 import grpc.aio
 import msgspec
 
+from raftsql.api.console.logins import Login, Logins
 from raftsql.api.console.preview import live_table
-from raftsql.api.console.sessions import BrowserSession, BrowserSessions
 from raftsql.api.grpc.admin_service import redact_status
 from raftsql.api.web.errors import as_http_error
 from raftsql.auth.authenticator import Caller
@@ -279,9 +279,9 @@ class Listener:
 class Monitor:
     """Polls the cluster, keeps a timeline of recent events, and publishes both to listeners."""
 
-    def __init__(self, host: NodeServer, sessions: BrowserSessions, throttle: Throttle) -> None:
+    def __init__(self, host: NodeServer, logins: Logins, throttle: Throttle) -> None:
         self._host = host
-        self._sessions = sessions
+        self._logins = logins
         self._throttle = throttle
         self._poller = StatusPoller(host)
         self.events: deque[dict[str, Any]] = deque(maxlen=MAX_EVENTS)
@@ -401,7 +401,7 @@ class Monitor:
                 self.record("alert", f"resolved: {text}")
         self._alerts = active
 
-    async def _follow_table(self, listener: Listener, session: BrowserSession, table: str) -> None:
+    async def _follow_table(self, listener: Listener, login: Login, table: str) -> None:
         """Send a table's first rows to a listener whenever the table changes."""
 
         def send(content: dict[str, Any]) -> None:
@@ -409,23 +409,23 @@ class Monitor:
             listener.changed.set()
 
         try:
-            async for rows in live_table(self._throttle, session, table):
+            async for rows in live_table(self._throttle, login, table):
                 send(rows)
         except Exception as error:
             send({"error": as_http_error(error).as_json()})
 
-    async def listen(self, session: BrowserSession, table: str = "") -> AsyncGenerator[bytes, None]:
-        """Yield server-sent events until the session closes, including rows of `table` if given."""
-        listener = Listener(session.caller)
+    async def listen(self, login: Login, table: str = "") -> AsyncGenerator[bytes, None]:
+        """Yield server-sent events until the login closes, including rows of `table` if given."""
+        listener = Listener(login.caller)
         self.listeners.add(listener)
         self._has_listener.set()
-        session.listeners.add(listener.changed)
+        login.listeners.add(listener.changed)
         table_task = None
         if table:
-            table_task = asyncio.create_task(self._follow_table(listener, session, table))
+            table_task = asyncio.create_task(self._follow_table(listener, login, table))
         try:
             yield b": connected\nretry: 1000\n\n"
-            while not session.ended.is_set():
+            while not login.ended.is_set():
                 try:
                     async with asyncio.timeout(HEARTBEAT_SECONDS):
                         await listener.changed.wait()
@@ -433,7 +433,7 @@ class Monitor:
                     yield b": keepalive\n\n"
                     continue
                 listener.changed.clear()
-                if session.ended.is_set() or not self._sessions.has_user(session):
+                if login.ended.is_set() or not self._logins.has_user(login):
                     break
                 payload = b"".join(listener.pending_events) + listener.cluster + listener.table
                 listener.pending_events.clear()
@@ -444,7 +444,7 @@ class Monitor:
             if table_task is not None:
                 table_task.cancel()
             self.listeners.discard(listener)
-            session.listeners.discard(listener.changed)
+            login.listeners.discard(listener.changed)
 
 
 def _alert_key(alert: str) -> str:

@@ -12,7 +12,7 @@ from time import perf_counter
 from typing import Any, Final
 
 from raftsql.api.console import results
-from raftsql.api.console.sessions import BrowserSession
+from raftsql.api.console.logins import Login
 from raftsql.api.web.errors import HttpError
 from raftsql.net.throttle import Throttle
 from raftsql_common.tokens import quoted
@@ -35,10 +35,10 @@ TIMEOUT_SECONDS: Final = 10.0
 
 
 async def live_table(
-    throttle: Throttle, session: BrowserSession, name: str
+    throttle: Throttle, login: Login, name: str
 ) -> AsyncGenerator[dict[str, Any], None]:
     """Yield a preview of a table immediately, and again after every change to the table."""
-    async with session.lend() as connection:
+    async with login.lend() as connection:
         await connection.watch(name).begin()
         while True:
             started = perf_counter()

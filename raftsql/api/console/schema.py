@@ -48,7 +48,7 @@ INDEXES: Final = (
 
 
 async def schema(request: ConsoleRequest) -> Response:
-    async with request.session.lend() as connection:
+    async with request.login.lend() as connection:
         tables = await _read(connection, TABLES)
         objects = await _read(connection, OBJECTS)
         columns = await _columns(connection, tables)
@@ -121,5 +121,5 @@ def _assemble(
 async def table(request: ConsoleRequest) -> Response:
     # The name is a query parameter, because a name such as ".." would be misread in a URL path.
     name = request.http.query_params.get("name", "")
-    async with request.session.lend() as connection:
+    async with request.login.lend() as connection:
         return JsonResponse(await first_rows(request.console.throttle, connection, name))

@@ -13,8 +13,8 @@ from typing import Any, Final, TypeVar
 from starlette.requests import Request
 
 from raftsql.api.console.admin_calls import AdminCalls
+from raftsql.api.console.logins import Login, Logins
 from raftsql.api.console.monitor import Monitor
-from raftsql.api.console.sessions import BrowserSession, BrowserSessions
 from raftsql.api.web.errors import HttpError
 from raftsql.api.web.messages import client_address
 from raftsql.net.throttle import Throttle
@@ -42,20 +42,20 @@ class Console:
         self.host = host
         self.throttle = Throttle(MAX_LOOP_SHARE)
         self.queries = 0
-        """The number of running queries across all sessions."""
+        """The number of running queries across all logins."""
         self.held_results = 0
         """The number of queries that hold a cursor open for a partially read result."""
         # Cookies are not scoped by port, so nodes on the same host need different cookie names.
         self.cookie_name = f"raftsql_console_{settings.http.rpartition(':')[2]}"
         self.admin = AdminCalls(host.admin, host.authenticator)
         self.clusters = LoopbackClusters(host.clients, "console")
-        self.sessions = BrowserSessions(
+        self.logins = Logins(
             host.authenticator,
             self.clusters,
             idle_seconds=settings.console_idle_timeout_seconds,
             clock=monotonic,
         )
-        self.monitor = Monitor(host, self.sessions, self.throttle)
+        self.monitor = Monitor(host, self.logins, self.throttle)
         self._thread = JobThread("console")
         self._sweeper: asyncio.Task[None] | None = None
 
@@ -78,38 +78,38 @@ class Console:
         while True:
             await asyncio.sleep(SWEEP_SECONDS)
             try:
-                await self.sessions.sweep()
-                await self.clusters.keep(self.sessions.callers)
+                await self.logins.sweep()
+                await self.clusters.keep(self.logins.callers)
             except Exception:
-                log.exception("failed to clean up expired console sessions")
+                log.exception("failed to clean up expired console logins")
 
     async def close(self) -> None:
         if self._sweeper is not None:
             self._sweeper.cancel()
         await self.monitor.close()
-        await self.sessions.close()
+        await self.logins.close()
         await self.clusters.keep(frozenset)
         self._thread.shutdown(wait=False, cancel_futures=True)
 
 
 @dataclass(slots=True)
 class ConsoleRequest:
-    """An HTTP request to the console, with its session and decoded body."""
+    """An HTTP request to the console, with its login and decoded body."""
 
     console: Console
     http: Request
     cookie: str
-    optional_session: BrowserSession | None
-    """The session that the cookie identifies, or None if the cookie is missing or invalid."""
+    optional_login: Login | None
+    """The login that the cookie identifies, or None if the cookie is missing or invalid."""
     body: Any = None
 
     @property
-    def session(self) -> BrowserSession:
-        """The request's session. Raises an HttpError with status 401 if there is none."""
-        if self.optional_session is not None:
-            return self.optional_session
+    def login(self) -> Login:
+        """The request's login. Raises an HttpError with status 401 if there is none."""
+        if self.optional_login is not None:
+            return self.optional_login
         if self.cookie:
-            raise HttpError(401, "expired", "the session has expired; log in again")
+            raise HttpError(401, "expired", "the login has expired; log in again")
         raise HttpError(401, "login", "authentication required; log in first")
 
     @property

@@ -19,8 +19,8 @@ import msgspec
 from starlette.responses import Response
 
 from raftsql.api.console import results
+from raftsql.api.console.logins import OpenTransaction
 from raftsql.api.console.service import ConsoleRequest
-from raftsql.api.console.sessions import OpenTransaction
 from raftsql.api.web.errors import HttpError, as_http_error, bad_request, busy
 from raftsql.api.web.messages import (
     JsonResponse,
@@ -55,12 +55,12 @@ T = TypeVar("T")
 TIMEOUT_SECONDS: Final = 60.0
 """Default timeout for executing a statement, and for fetching each further page of its rows."""
 MAX_TIMEOUT_SECONDS: Final = 3600.0
-MAX_QUERIES_PER_SESSION: Final = 16
-"""Maximum number of running queries per session."""
+MAX_QUERIES_PER_LOGIN: Final = 16
+"""Maximum number of running queries per login."""
 MAX_QUERIES: Final = 64
 """Maximum number of running queries per node."""
 MAX_HELD_RESULTS: Final = 6
-"""Maximum number of partially read results across all sessions. A node allows 64 open cursors for
+"""Maximum number of partially read results across all logins. A node allows 64 open cursors for
 all of its clients, and slow browsers must not use them up."""
 
 
@@ -80,13 +80,13 @@ class QueryOptions(msgspec.Struct):
 
 async def run(request: ConsoleRequest) -> Response:
     query = await RunningQuery.begin(request)
-    ended = query.session.ended
+    ended = query.login.ended
     return StreamedResponse(query.lines(), "application/x-ndjson", until=ended, done=query.close)
 
 
 async def cancel(request: ConsoleRequest) -> Response:
     query_id = request.http.path_params["id"]
-    query = request.session.queries.get(query_id)
+    query = request.login.queries.get(query_id)
     if query is None:
         raise HttpError(
             404, "not_found", f"cannot cancel query {query_id!r}: it has finished or does not exist"
@@ -99,7 +99,7 @@ class RunningQuery:
     """The statements of one request, and the connection that they run on."""
 
     def __init__(self, request: ConsoleRequest, statements: list[ScriptStatement]) -> None:
-        self.console, self.session = request.console, request.session
+        self.console, self.login = request.console, request.login
         self.options: QueryOptions = request.body
         self.statements = statements
         self._name = self.options.id or f"unnamed-{id(self)}"
@@ -115,14 +115,14 @@ class RunningQuery:
         """The row count, change count and duration of the last statement."""
         self._transaction: OpenTransaction | None = None
         if self.options.transaction is not None:
-            self._transaction = self.session.transaction(self.options.transaction)
+            self._transaction = self.login.transaction(self.options.transaction)
             self._transaction.busy += 1
             self.connection = self._transaction.connection
         else:
-            self.connection = self.session.connection()
+            self.connection = self.login.connection()
         self.connection.timeout = self._timeout = min(self.options.timeout, MAX_TIMEOUT_SECONDS)
         self.connection.max_staleness = self.options.max_staleness or 0.0
-        self.session.queries[self._name] = self
+        self.login.queries[self._name] = self
         self.console.queries += 1
 
     @classmethod
@@ -130,8 +130,8 @@ class RunningQuery:
         """Create a query for a request. Raises HttpError if it is invalid or exceeds a limit."""
         options = request.body
         statements = await request.console.run_if_long(options.sql, _split_script)
-        running = request.session.queries
-        if len(running) >= MAX_QUERIES_PER_SESSION or request.console.queries >= MAX_QUERIES:
+        running = request.login.queries
+        if len(running) >= MAX_QUERIES_PER_LOGIN or request.console.queries >= MAX_QUERIES:
             raise busy("too many queries are running; wait for one to finish, or cancel one")
         if options.parameters and len(statements) > 1:
             raise bad_request("parameters can be used only with a single statement")
@@ -248,19 +248,19 @@ class RunningQuery:
     async def _open_transaction(self) -> str | None:
         """Return the ID of the open transaction.
 
-        If this query began the transaction, register the transaction with the session first.
+        If this query began the transaction, register the transaction with the login first.
         """
         connection = self.connection
         if connection.transaction_lost or not connection.in_transaction:
             if self._transaction is not None:
-                self.session.transactions.pop(self._transaction.name, None)
+                self.login.transactions.pop(self._transaction.name, None)
                 if connection.transaction_lost:
                     with suppress(Error):
                         await connection.rollback()
             return None
         if self._transaction is None:
             try:
-                self._transaction = self.session.adopt(connection)
+                self._transaction = self.login.adopt(connection)
             except HttpError:
                 await connection.rollback()
                 raise
@@ -274,8 +274,8 @@ class RunningQuery:
         self._is_closed = True
         self.console.queries -= 1
         self.console.held_results -= self._holds_result
-        self.session.queries.pop(self._name, None)
-        self.session.keep_bookmark(self.connection)
+        self.login.queries.pop(self._name, None)
+        self.login.keep_bookmark(self.connection)
         if self._transaction is not None:
             self._transaction.busy -= 1
             self._transaction.touched = monotonic()
@@ -283,7 +283,7 @@ class RunningQuery:
             if self._cursor is not None:
                 await release(self._cursor)
         finally:
-            if self._transaction is None or self._transaction.name not in self.session.transactions:
+            if self._transaction is None or self._transaction.name not in self.login.transactions:
                 await self.connection.close()
 
 
@@ -388,7 +388,7 @@ async def explain(request: ConsoleRequest) -> Response:
     if not values:  # A query plan doesn't need real values.
         values = [None] * len(await console.run_if_long(statement.text, numbered_parameters))
     try:
-        async with request.session.lend(options.transaction) as connection:
+        async with request.login.lend(options.transaction) as connection:
             cursor = await read_recent(connection, prefix + statement.text, values, PLAN_SECONDS)
             rows = await cursor.fetchmany(MAX_PLAN_ROWS)
     except Error as error:
@@ -423,10 +423,10 @@ async def read_recent(
 
 async def begin(request: ConsoleRequest) -> Response:
     """Begin a transaction. Nothing is sent to the cluster until its first statement."""
-    connection = request.session.connection()
+    connection = request.login.connection()
     try:
         await connection.execute("BEGIN")
-        transaction = request.session.adopt(connection)
+        transaction = request.login.adopt(connection)
     except BaseException:
         await connection.close()
         raise
@@ -435,21 +435,21 @@ async def begin(request: ConsoleRequest) -> Response:
 
 async def commit(request: ConsoleRequest) -> Response:
     """Commit a transaction. If a deferred constraint fails, the transaction stays open."""
-    session, name = request.session, request.http.path_params["id"]
-    async with session.lend(name) as connection:
+    login, name = request.login, request.http.path_params["id"]
+    async with login.lend(name) as connection:
         connection.timeout = TIMEOUT_SECONDS  # The last statement may have set a far longer one.
         try:
             await connection.commit()
         finally:
-            session.keep_bookmark(connection)
+            login.keep_bookmark(connection)
             if connection.transaction_lost or not connection.in_transaction:
-                await session.close_transaction(name)
+                await login.close_transaction(name)
     return JsonResponse({"transaction": None})
 
 
 async def rollback(request: ConsoleRequest) -> Response:
-    transaction = request.session.transaction(request.http.path_params["id"])
-    await request.session.close_transaction(transaction.name)
+    transaction = request.login.transaction(request.http.path_params["id"])
+    await request.login.close_transaction(transaction.name)
     return JsonResponse({"transaction": None})
 
 
@@ -473,7 +473,7 @@ async def export(request: ConsoleRequest) -> Response:
     headers = {"content-disposition": f'attachment; filename="result.{kind}"'}
     content = _file(query, cursor, kind)
     return StreamedResponse(
-        content, EXPORT_MEDIA_TYPES[kind], headers, until=query.session.ended, done=query.close
+        content, EXPORT_MEDIA_TYPES[kind], headers, until=query.login.ended, done=query.close
     )
 
 

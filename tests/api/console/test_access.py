@@ -150,7 +150,7 @@ async def test_wrong_password_is_audited_and_throttled(
 
 
 @pytest.mark.slow
-async def test_session_expires_when_user_is_removed_or_password_changes(tmp_path: Path) -> None:
+async def test_login_expires_when_user_is_removed_or_password_changes(tmp_path: Path) -> None:
     async with with_users(tmp_path) as node:
         ann, rea = await node.browser("ann"), await node.browser("rea")
         root = await node.browser("root")
@@ -167,7 +167,7 @@ async def test_session_expires_when_user_is_removed_or_password_changes(tmp_path
             response = await browser.post("/api/query", {"sql": "SELECT 1"})
             assert (response.status, response.kind) == (401, "expired")
         assert await last == "expired"
-        await until(lambda: len(node.console.sessions) == 1)
+        await until(lambda: len(node.console.logins) == 1)
         writer = node.host.replica_loop.replica.scheduler
         await until(lambda: not writer.transactions)
         assert await root.rows("SELECT 1") == [[1]]
@@ -178,7 +178,7 @@ async def last_event(stream: Any) -> str:
         return [name async for name, _ in stream.events()][-1]
 
 
-async def test_login_as_other_user_closes_previous_session(tmp_path: Path) -> None:
+async def test_login_as_other_user_closes_previous_login(tmp_path: Path) -> None:
     async with with_users(tmp_path) as node:
         browser = await node.browser("ann")
         earlier = Browser(node.address, dict(browser.cookies))
@@ -186,18 +186,18 @@ async def test_login_as_other_user_closes_previous_session(tmp_path: Path) -> No
         last = asyncio.create_task(last_event(stream))
         await browser.login("rea")
         assert await last == "expired"
-        assert len(node.console.sessions) == 1
+        assert len(node.console.logins) == 1
         assert (await browser.get("/api/me")).json["user"] == "rea"
         assert (await earlier.get("/api/me")).kind == "expired"
 
 
-async def test_second_login_as_same_user_keeps_session(tmp_path: Path) -> None:
+async def test_second_login_as_same_user_keeps_login(tmp_path: Path) -> None:
     async with with_users(tmp_path) as node:
         browser = await node.browser("ann")
         name = (await browser.post("/api/transactions")).json["transaction"]
         await browser.login("ann")
         assert await browser.rows("SELECT 1", transaction=name) == [[1]]
-        assert len(node.console.sessions) == 1
+        assert len(node.console.logins) == 1
         wrong = await browser.post("/api/login", {"user": "ann", "password": "a guess"})
         assert (wrong.status, wrong.kind) == (401, "login")
 
@@ -212,14 +212,14 @@ async def test_cookie_is_secure_behind_tls_proxy(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_idle_session_expires_and_rolls_back(tmp_path: Path) -> None:
+async def test_idle_login_expires_and_rolls_back(tmp_path: Path) -> None:
     async with with_users(tmp_path, "--console-idle-timeout-seconds", "600") as node:
         root = await node.browser("root")
         await root.query("CREATE TABLE t(a)")
         name = (await root.post("/api/transactions")).json["transaction"]
         await root.query("INSERT INTO t VALUES (1)", transaction=name)
-        node.console.sessions._clock = lambda: time.monotonic() + 601
-        await until(lambda: not len(node.console.sessions))
+        node.console.logins._clock = lambda: time.monotonic() + 601
+        await until(lambda: not len(node.console.logins))
         response = await root.post("/api/query", {"sql": "SELECT 1"})
         assert (response.status, response.kind) == (401, "expired")
         await root.login("root")
@@ -227,7 +227,7 @@ async def test_idle_session_expires_and_rolls_back(tmp_path: Path) -> None:
         assert (await root.query("INSERT INTO t VALUES (2)"))[-1]["end"]["changes"] == 1
 
 
-async def test_first_user_expires_anonymous_sessions(tmp_path: Path) -> None:
+async def test_first_user_expires_anonymous_logins(tmp_path: Path) -> None:
     async with served(tmp_path) as node:
         anonymous = await node.browser()
         assert await anonymous.rows("SELECT 1") == [[1]]
@@ -273,7 +273,7 @@ async def test_rejects_cross_site_fetches(tmp_path: Path) -> None:
                     path, body = path_of(entry.path), BODIES.get(entry.path)
                     response = await stranger.ask(entry.method, path, body, headers)
                     assert (response.status, response.kind) == (403, "csrf"), entry.path
-        assert not node.console.sessions, "a cross-site request created a session"
+        assert not node.console.logins, "a cross-site request created a login"
 
 
 async def test_rejects_dns_rebinding_while_authentication_is_disabled(

@@ -36,15 +36,15 @@ async def test_backup_downloads_database(tmp_path: Path) -> None:
         assert (cross.status, cross.kind) == (403, "csrf")
 
 
-async def test_backup_download_keeps_session_alive() -> None:
-    session: Any = SimpleNamespace(touched=0.0)
+async def test_backup_download_keeps_login_alive() -> None:
+    login: Any = SimpleNamespace(touched=0.0)
 
     async def parts() -> AsyncGenerator[Any, None]:
         yield SimpleNamespace(data=b"and the rest")
 
-    file = admin._file(SimpleNamespace(data=b"the beginning "), parts(), session)
+    file = admin._file(SimpleNamespace(data=b"the beginning "), parts(), login)
     assert b"".join([chunk async for chunk in file]) == b"the beginning and the rest"
-    assert session.touched > 0
+    assert login.touched > 0
 
 
 async def test_actions_report_results_and_errors(tmp_path: Path) -> None:

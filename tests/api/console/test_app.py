@@ -215,7 +215,7 @@ async def test_login_during_sweep_keeps_its_cluster(
     async with served(tmp_path) as node:
         ann, eva = Caller("ann", 1, 1), Caller("eva", 2, 1)
         callers: set[Caller | None] = set()
-        monkeypatch.setattr(node.console.sessions, "callers", lambda: callers)
+        monkeypatch.setattr(node.console.logins, "callers", lambda: callers)
         clusters: Any = {
             ann: FakeCluster(lambda: callers.add(eva)),
             eva: FakeCluster(lambda: callers.add(ann)),

@@ -1,4 +1,4 @@
-"""Tests for the console's login, logout and sessions."""
+"""Tests for the console's logins, and for logging in and out."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from typing import Any
 
 import pytest
 
-from raftsql.api.console import sessions as module
-from raftsql.api.console.sessions import BrowserSessions
+from raftsql.api.console import logins as module
+from raftsql.api.console.logins import Logins
 from raftsql.api.web.errors import HttpError
 from raftsql.auth.authenticator import Audit, Authenticator, Caller
 from raftsql.sql.access import Access, User
 from tests.support.console import Browser, served
 
 
-async def test_creates_anonymous_session_without_users(tmp_path: Path) -> None:
+async def test_creates_anonymous_login_without_users(tmp_path: Path) -> None:
     async with served(tmp_path) as node:
         browser = Browser(node.address)
         response = await browser.get("/api/me")
@@ -47,7 +47,7 @@ class Clock:
 
 
 class Harness:
-    """A session store with a fake clock and a user list that the test controls."""
+    """A login store with a fake clock and a user list that the test controls."""
 
     def __init__(self, *names: str, idle_seconds: float = 60.0) -> None:
         self.users = {name: User(n, name, b"", since=1) for n, name in enumerate(names, 1)}
@@ -55,7 +55,7 @@ class Harness:
         self.authenticator.attach(lambda: Access(users=self.users))
         self.clock = Clock()
         clusters: Any = defaultdict(lambda: None)
-        self.sessions = BrowserSessions(
+        self.logins = Logins(
             self.authenticator, clusters, idle_seconds=idle_seconds, clock=self.clock
         )
 
@@ -64,114 +64,112 @@ class Harness:
         return Caller(user.name, user.number, user.since)
 
 
-async def test_finds_session_by_cookie_and_stores_only_hash() -> None:
+async def test_finds_login_by_cookie_and_stores_only_hash() -> None:
     harness = Harness("ann")
-    cookie, session = await harness.sessions.begin(harness.caller("ann"))
-    assert harness.sessions.find(cookie) is session
+    cookie, login = await harness.logins.begin(harness.caller("ann"))
+    assert harness.logins.find(cookie) is login
     assert len(cookie) >= 43
-    assert cookie.encode() not in session.key
-    assert len(session.key) == 32
+    assert cookie.encode() not in login.key
+    assert len(login.key) == 32
     for wrong in ("", cookie[:-1], cookie + "x", "\ud800", "x" * 10_000):
-        assert harness.sessions.find(wrong) is None
-    other, _ = await harness.sessions.begin(harness.caller("ann"))
+        assert harness.logins.find(wrong) is None
+    other, _ = await harness.logins.begin(harness.caller("ann"))
     assert other != cookie
 
 
-async def test_session_does_not_expire_while_query_runs() -> None:
+async def test_login_does_not_expire_while_query_runs() -> None:
     harness = Harness("ann", idle_seconds=60)
-    cookie, session = await harness.sessions.begin(harness.caller("ann"))
-    session.queries["long"] = None
+    cookie, login = await harness.logins.begin(harness.caller("ann"))
+    login.queries["long"] = None
     harness.clock.now += 3_000
-    await harness.sessions.sweep()
-    assert harness.sessions.find(cookie) is session
-    del session.queries["long"]
+    await harness.logins.sweep()
+    assert harness.logins.find(cookie) is login
+    del login.queries["long"]
     harness.clock.now += 61
-    assert harness.sessions.find(cookie) is None
+    assert harness.logins.find(cookie) is None
 
 
-async def test_session_expires_after_idle_timeout_or_maximum_age() -> None:
+async def test_login_expires_after_idle_timeout_or_maximum_age() -> None:
     harness = Harness("ann", idle_seconds=60)
-    cookie, session = await harness.sessions.begin(harness.caller("ann"))
+    cookie, login = await harness.logins.begin(harness.caller("ann"))
     for _ in range(10):
         harness.clock.now += 59
-        assert harness.sessions.find(cookie) is session
+        assert harness.logins.find(cookie) is login
     harness.clock.now += 61
-    assert harness.sessions.find(cookie) is None
-    await harness.sessions.sweep()
-    assert session.ended.is_set()
-    assert len(harness.sessions) == 0
-    cookie, session = await harness.sessions.begin(harness.caller("ann"))
-    for _ in range(int(module.MAX_SESSION_SECONDS / 50)):
+    assert harness.logins.find(cookie) is None
+    await harness.logins.sweep()
+    assert login.ended.is_set()
+    assert len(harness.logins) == 0
+    cookie, login = await harness.logins.begin(harness.caller("ann"))
+    for _ in range(int(module.MAX_LOGIN_SECONDS / 50)):
         harness.clock.now += 50
-        harness.sessions.find(cookie)
+        harness.logins.find(cookie)
     harness.clock.now += 50
-    assert harness.sessions.find(cookie) is None, "the maximum age applies to active sessions too"
+    assert harness.logins.find(cookie) is None, "the maximum age applies to active logins too"
 
 
-async def test_session_expires_when_user_changes() -> None:
+async def test_login_expires_when_user_changes() -> None:
     harness = Harness("ann", "eva")
-    _, session = await harness.sessions.begin(harness.caller("ann"))
-    _, other = await harness.sessions.begin(harness.caller("eva"))
-    assert harness.sessions.has_user(session)
+    _, login = await harness.logins.begin(harness.caller("ann"))
+    _, other = await harness.logins.begin(harness.caller("eva"))
+    assert harness.logins.has_user(login)
     harness.users["ann"] = User(1, "ann", b"", since=2)
-    assert not harness.sessions.has_user(session), "the password has changed"
-    await harness.sessions.sweep()
-    assert (session.ended.is_set(), other.ended.is_set()) == (True, False)
+    assert not harness.logins.has_user(login), "the password has changed"
+    await harness.logins.sweep()
+    assert (login.ended.is_set(), other.ended.is_set()) == (True, False)
     del harness.users["eva"]
-    assert not harness.sessions.has_user(other)
+    assert not harness.logins.has_user(other)
 
 
-async def test_anonymous_session_is_valid_only_without_users() -> None:
+async def test_anonymous_login_is_valid_only_without_users() -> None:
     harness = Harness()
-    _, session = await harness.sessions.begin(None)
-    assert harness.sessions.has_user(session)
+    _, login = await harness.logins.begin(None)
+    assert harness.logins.has_user(login)
     harness.users["root"] = User(1, "root", b"", since=1)
-    assert not harness.sessions.has_user(session)
+    assert not harness.logins.has_user(login)
 
 
-async def test_one_user_cannot_evict_all_other_sessions(
+async def test_one_user_cannot_evict_all_other_logins(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(module, "MAX_SESSIONS_PER_USER", 3)
-    monkeypatch.setattr(module, "MAX_SESSIONS", 5)
+    monkeypatch.setattr(module, "MAX_LOGINS_PER_USER", 3)
+    monkeypatch.setattr(module, "MAX_LOGINS", 5)
     harness = Harness("ann", "eva", "rea")
-    anns, _ = await harness.sessions.begin(harness.caller("ann"))
-    evas = [(await harness.sessions.begin(harness.caller("eva")))[0] for _ in range(10)]
-    assert harness.sessions.find(anns) is not None
-    assert [harness.sessions.find(cookie) is not None for cookie in evas] == [False] * 7 + [
-        True
-    ] * 3
+    anns, _ = await harness.logins.begin(harness.caller("ann"))
+    evas = [(await harness.logins.begin(harness.caller("eva")))[0] for _ in range(10)]
+    assert harness.logins.find(anns) is not None
+    assert [harness.logins.find(cookie) is not None for cookie in evas] == [False] * 7 + [True] * 3
     for _ in range(2):
-        await harness.sessions.begin(harness.caller("rea"))
-    assert len(harness.sessions) == 5
-    assert harness.sessions.find(anns) is None, "the least recently used session is evicted"
+        await harness.logins.begin(harness.caller("rea"))
+    assert len(harness.logins) == 5
+    assert harness.logins.find(anns) is None, "the least recently used login is evicted"
 
 
-async def test_transactions_are_limited_and_private_to_session() -> None:
+async def test_transactions_are_limited_and_private_to_login() -> None:
     harness = Harness()
-    _, session = await harness.sessions.begin(None)
+    _, login = await harness.logins.begin(None)
     connection: Any = None
-    opened = [session.adopt(connection) for _ in range(module.MAX_TRANSACTIONS)]
+    opened = [login.adopt(connection) for _ in range(module.MAX_TRANSACTIONS)]
     with pytest.raises(HttpError) as caught:
-        session.adopt(connection)
+        login.adopt(connection)
     assert caught.value.status == 429
-    assert session.transaction(opened[0].name) is opened[0]
-    _, other = await harness.sessions.begin(None)
+    assert login.transaction(opened[0].name) is opened[0]
+    _, other = await harness.logins.begin(None)
     with pytest.raises(HttpError) as caught:
         other.transaction(opened[0].name)
     assert caught.value.status == 404
 
 
-async def test_closed_session_rejects_new_work() -> None:
-    """A request may have been authorized just before its session closed.
+async def test_closed_login_rejects_new_work() -> None:
+    """A request may have been authorized just before its login closed.
 
     If the request still ran, its transaction would stay open forever.
     """
     harness = Harness()
-    _, session = await harness.sessions.begin(None)
-    await harness.sessions.end(session)
+    _, login = await harness.logins.begin(None)
+    await harness.logins.end(login)
     connection: Any = None
     with pytest.raises(HttpError, match="log in again"):
-        session.adopt(connection)
+        login.adopt(connection)
     with pytest.raises(HttpError, match="log in again"):
-        session.connection()
+        login.connection()

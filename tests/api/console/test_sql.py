@@ -204,15 +204,15 @@ async def test_transaction_can_be_controlled_with_sql(tmp_path: Path) -> None:
 
 
 async def test_commit_does_not_inherit_statement_timeout(tmp_path: Path) -> None:
-    """If COMMIT inherited the statement's long timeout, losing the majority would block the session
+    """If COMMIT inherited the statement's long timeout, losing the majority would block the login
     for an hour.
     """
     async with served(tmp_path) as node:
         browser = await node.browser()
         name = (await browser.post("/api/transactions")).json["transaction"]
         await browser.query("SELECT 1", transaction=name, timeout=3600)
-        (session,) = node.console.sessions._sessions.values()
-        connection = session.transactions[name].connection
+        (login,) = node.console.logins._logins.values()
+        connection = login.transactions[name].connection
         await browser.post(f"/api/transactions/{name}/commit")
         assert connection.timeout == TIMEOUT_SECONDS
 
@@ -230,7 +230,7 @@ async def test_constraint_violation_leaves_transaction_open(tmp_path: Path) -> N
         assert await browser.rows("SELECT * FROM t") == [[1]]
 
 
-async def test_limits_transactions_per_session(tmp_path: Path) -> None:
+async def test_limits_transactions_per_login(tmp_path: Path) -> None:
     async with served(tmp_path) as node:
         browser = await node.browser()
         replies = [await browser.post("/api/transactions") for _ in range(5)]

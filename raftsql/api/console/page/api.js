@@ -3,7 +3,7 @@
  * The client for the console's HTTP API and event stream.
  *
  * An error response throws an `ApiError` with the node's message, and a network failure throws a
- * `ConnectionLost`. If the session has expired, `events` also dispatches `expired`.
+ * `ConnectionLost`. If the login has expired, `events` also dispatches `expired`.
  */
 
 /** The node responded with an error. */
@@ -24,7 +24,7 @@ export class ApiError extends Error {
 /** The node did not respond. */
 export class ConnectionLost extends Error {}
 
-/** Dispatches `expired` when a request fails because the session has expired. */
+/** Dispatches `expired` when a request fails because the login has expired. */
 export const events = new EventTarget();
 
 /** The custom header prevents CSRF: the node doesn't enable CORS, so other origins cannot set it. */

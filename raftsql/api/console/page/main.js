@@ -118,7 +118,7 @@ async function logout() {
   location.reload();
 }
 
-/** Handle an expired session: log in again, and reload the page if the user has changed. */
+/** Handle an expired login: log in again, and reload the page if the user has changed. */
 async function expired() {
   if (renewing) return;
   renewing = true;
@@ -134,12 +134,12 @@ async function expired() {
   live.start();
 }
 
-/** Start a new session. If authentication is disabled, this needs no login dialog. */
+/** Start a new login. If authentication is disabled, this needs no login dialog. */
 async function renewLogin() {
   try {
     return await request('GET', 'me');
   } catch {
-    return login('Your session has expired. Log in again to continue where you left off.', me.user ?? '');
+    return login('Your login has expired. Log in again to continue where you left off.', me.user ?? '');
   }
 }
 
@@ -162,7 +162,7 @@ function onKeyDown(event) {
 
 void start();
 
-// Login, both on the first visit and after a session expires.
+// Login, both on the first visit and after a login expires.
 
 /**
  * @typedef {object} Me

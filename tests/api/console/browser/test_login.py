@@ -139,18 +139,18 @@ def test_node_rejects_action_from_manually_enabled_button(
 
 
 @pytest.mark.nightly
-def test_expired_session_prompts_for_login_and_keeps_draft(
+def test_expired_login_prompts_for_login_and_keeps_draft(
     browser: Browser, secured: Consoles
 ) -> None:
     page = log_in(browser.open(secured.pages[0], "#sql"), "ann")
     text = "SELECT what FROM orders -- half an hour of thought"
     page.write(text)
-    # Simulate an expired session, or a logout in another tab.
+    # Simulate an expired login, or a logout in another tab.
     page.run_async(
         "const done = arguments[0]; fetch('api/logout', {method: 'POST', body: '{}', headers: "
         "{'X-Raftsql-Console': '1', 'Content-Type': 'application/json'}}).then(() => done())"
     )
-    page.see("Your session has expired", "dialog.login")
+    page.see("Your login has expired", "dialog.login")
     log_in(page, "ann")
     page.until(lambda: page.shown("dialog.login") is None, "the login dialog to close")
     field = page.find("#sql")

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from selenium.webdriver.common.keys import Keys
 
-from raftsql.api.console.sessions import MAX_TRANSACTIONS
+from raftsql.api.console.logins import MAX_TRANSACTIONS
 from tests.api.console.browser.chromium import Browser
 from tests.api.console.browser.nodes import Consoles
 from tests.support.waiting import wait_until

@@ -7,8 +7,8 @@ from typing import Final
 import msgspec
 from starlette.responses import Response
 
+from raftsql.api.console.logins import MAX_LOGIN_SECONDS, Login
 from raftsql.api.console.service import ConsoleRequest
-from raftsql.api.console.sessions import MAX_SESSION_SECONDS, BrowserSession
 from raftsql.api.web.errors import HttpError, as_http_error
 from raftsql.api.web.messages import JsonResponse
 from raftsql.auth.authenticator import AuthError, Caller
@@ -34,31 +34,31 @@ class Credentials(msgspec.Struct):
         return "<credentials>"
 
 
-async def login(request: ConsoleRequest) -> Response:
-    """Verify a password and start a session. Failed attempts are throttled as for any client."""
+async def log_in(request: ConsoleRequest) -> Response:
+    """Verify a password and start a login. Failed attempts are throttled as for any client."""
     authenticator, credentials = request.console.host.authenticator, request.body
     try:
         if not authenticator.access().is_enabled:
             # This raises if the node rejects all clients until the first user is created.
             await authenticator.identify("", request.peer)
-            return await _begin_session(request, None)
+            return await _begin_login(request, None)
         user = await authenticator.login(credentials.user, credentials.password, request.peer)
     except AuthError as error:
         raise HttpError(as_http_error(error).status, "login", str(error)) from None
     caller = Caller(user.name, user.number, user.since)
-    previous = request.console.sessions.find(request.cookie)
+    previous = request.console.logins.find(request.cookie)
     if previous is not None and previous.caller == caller:
         return JsonResponse(_describe(request, previous))  # Another tab has already logged in.
     if previous is not None:
         # Other tabs of the previous user must not continue as the new user.
-        await request.console.sessions.end(previous)
-    return await _begin_session(request, caller)
+        await request.console.logins.end(previous)
+    return await _begin_login(request, caller)
 
 
-async def _begin_session(request: ConsoleRequest, caller: Caller | None) -> Response:
+async def _begin_login(request: ConsoleRequest, caller: Caller | None) -> Response:
     console = request.console
-    cookie, session = await console.sessions.begin(caller)
-    response = JsonResponse(_describe(request, session))
+    cookie, login = await console.logins.begin(caller)
+    response = JsonResponse(_describe(request, login))
     _set_cookie(request, response, cookie)
     return response
 
@@ -67,7 +67,7 @@ def _set_cookie(request: ConsoleRequest, response: Response, cookie: str) -> Non
     response.set_cookie(
         request.console.cookie_name,
         cookie,
-        max_age=int(MAX_SESSION_SECONDS) if cookie else 0,
+        max_age=int(MAX_LOGIN_SECONDS) if cookie else 0,
         path="/console",
         # Prefer the Origin header, because a proxy in front of the node may terminate TLS.
         secure=request.http.headers.get("origin", request.http.url.scheme).startswith("https"),
@@ -76,25 +76,25 @@ def _set_cookie(request: ConsoleRequest, response: Response, cookie: str) -> Non
     )
 
 
-async def logout(request: ConsoleRequest) -> Response:
-    session = request.session
-    request.console.host.audit.record("logout", user=session.user_name, peer=request.peer)
-    await request.console.sessions.end(session)
+async def log_out(request: ConsoleRequest) -> Response:
+    login = request.login
+    request.console.host.audit.record("logout", user=login.user_name, peer=request.peer)
+    await request.console.logins.end(login)
     response = JsonResponse({})
     _set_cookie(request, response, "")
     return response
 
 
 async def me(request: ConsoleRequest) -> Response:
-    """Describe the current user. If authentication is disabled, start an anonymous session."""
-    if request.optional_session is None and not request.console.host.authenticator.is_required:
-        return await _begin_session(request, None)
-    return JsonResponse(_describe(request, request.session))
+    """Describe the current user. If authentication is disabled, start an anonymous login."""
+    if request.optional_login is None and not request.console.host.authenticator.is_required:
+        return await _begin_login(request, None)
+    return JsonResponse(_describe(request, request.login))
 
 
-def _describe(request: ConsoleRequest, session: BrowserSession) -> dict[str, object]:
+def _describe(request: ConsoleRequest, login: Login) -> dict[str, object]:
     host = request.console.host
-    user = host.authenticator.user_of(session.caller)
+    user = host.authenticator.user_of(login.caller)
     return {
         "user": None if user is None else user.name,
         "role": None if user is None else user.role.name.lower(),

@@ -1,9 +1,9 @@
-"""Browser sessions, with their running queries and open transactions.
+"""Browser logins, with their running queries and open transactions.
 
-A session is identified by a cookie of 32 random bytes, and the node stores only the cookie's hash.
-A session holds no password or token. The session records its user, and every request checks that
-the user still exists. Queries and transactions always belong to a session, so a cluster without
-users creates anonymous sessions.
+A login is identified by a cookie of 32 random bytes, and the node stores only the cookie's hash.
+A login holds no password or token. The login records its user, and every request checks that
+the user still exists. Queries and transactions always belong to a login, so a cluster without
+users creates anonymous logins.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ from raftsql.session.loopback import LoopbackCluster
 from raftsql.sql.access import Role
 from raftsql_driver.connection.aio import AsyncConnection
 
-MAX_SESSIONS: Final = 512
-"""Maximum number of sessions on a node. At the limit, the least recently used session is closed."""
-MAX_SESSIONS_PER_USER: Final = 64
-"""Maximum number of sessions per user, so that one user cannot evict everyone else."""
-MAX_SESSION_SECONDS: Final = 12 * 3600.0
-"""Maximum lifetime of a session, even if it is in use."""
+MAX_LOGINS: Final = 512
+"""Maximum number of logins on a node. At the limit, the least recently used login is closed."""
+MAX_LOGINS_PER_USER: Final = 64
+"""Maximum number of logins per user, so that one user cannot evict everyone else."""
+MAX_LOGIN_SECONDS: Final = 12 * 3600.0
+"""Maximum lifetime of a login, even if it is in use."""
 MAX_TRANSACTIONS: Final = 4
-"""Maximum number of open transactions per session."""
+"""Maximum number of open transactions per login."""
 TRANSACTION_IDLE_SECONDS: Final = 60.0
 """Idle time after which the console rolls back a transaction. The leader rolls a transaction back
 sooner if the transaction holds the write lock and other writers are waiting."""
@@ -39,7 +39,7 @@ sooner if the transaction holds the write lock and other writers are waiting."""
 class Cancelable(Protocol):
     """A running query that can be canceled.
 
-    A session cancels its queries when the session closes.
+    A login cancels its queries when the login closes.
     """
 
     def cancel(self) -> None: ...
@@ -56,14 +56,14 @@ class OpenTransaction:
     """The number of statements that are running or waiting to run in the transaction."""
 
 
-class BrowserSession:
+class Login:
     """A logged-in browser, with its running queries and open transactions."""
 
     def __init__(
         self, key: bytes, caller: Caller | None, cluster: LoopbackCluster, now: float
     ) -> None:
         self.key = key
-        """The hash of the session cookie."""
+        """The hash of the login cookie."""
         self.caller = caller
         self.user_name = "" if caller is None else caller.name
         self.created = now
@@ -72,11 +72,11 @@ class BrowserSession:
         """The running queries, by the ID that the browser assigned."""
         self.transactions: dict[str, OpenTransaction] = {}
         self.bookmark = ""
-        """The session's latest bookmark, which ensures that a read never returns older data than an
+        """The login's latest bookmark, which ensures that a read never returns older data than an
         earlier read."""
         self.ended = asyncio.Event()
         self.listeners: set[asyncio.Event] = set()
-        """Events that are set when the session closes, to wake up its event streams."""
+        """Events that are set when the login closes, to wake up its event streams."""
         self._cluster = cluster
 
     def connection(self) -> AsyncConnection:
@@ -108,12 +108,12 @@ class BrowserSession:
             entry.touched = monotonic()
 
     def _check(self) -> None:
-        """Reject a request whose session was closed after the request was authorized."""
+        """Reject a request whose login was closed after the request was authorized."""
         if self.ended.is_set():
-            raise HttpError(401, "expired", "the session has expired; log in again")
+            raise HttpError(401, "expired", "the login has expired; log in again")
 
     def keep_bookmark(self, connection: AsyncConnection) -> None:
-        """Advance the session's bookmark to the connection's bookmark."""
+        """Advance the login's bookmark to the connection's bookmark."""
         if self.bookmark:
             connection.bookmark = self.bookmark  # The setter keeps the later of the two bookmarks.
         self.bookmark = connection.bookmark
@@ -155,8 +155,8 @@ class BrowserSession:
             await self.close_transaction(name)
 
 
-class BrowserSessions:
-    """The sessions of one node, with expiry and least-recently-used eviction."""
+class Logins:
+    """The logins of one node, with expiry and least-recently-used eviction."""
 
     def __init__(
         self,
@@ -170,77 +170,75 @@ class BrowserSessions:
         self._clusters = clusters
         self._clock = clock
         self._idle_seconds = idle_seconds
-        self._sessions: dict[bytes, BrowserSession] = {}
-        """The sessions by key, from least to most recently used."""
+        self._logins: dict[bytes, Login] = {}
+        """The logins by key, from least to most recently used."""
 
     def __len__(self) -> int:
-        return len(self._sessions)
+        return len(self._logins)
 
     def callers(self) -> set[Caller | None]:
-        return {session.caller for session in self._sessions.values()}
+        return {login.caller for login in self._logins.values()}
 
-    async def begin(self, caller: Caller | None) -> tuple[str, BrowserSession]:
-        """Create a session, and return it with its cookie. Only a hash of the cookie is stored."""
+    async def begin(self, caller: Caller | None) -> tuple[str, Login]:
+        """Create a login, and return it with its cookie. Only a hash of the cookie is stored."""
         name = "" if caller is None else caller.name
-        user_sessions = [
-            session for session in self._sessions.values() if session.user_name == name
-        ]
-        if len(user_sessions) >= MAX_SESSIONS_PER_USER:
-            await self.end(user_sessions[0])
-        if len(self._sessions) >= MAX_SESSIONS:
-            await self.end(next(iter(self._sessions.values())))
+        user_logins = [login for login in self._logins.values() if login.user_name == name]
+        if len(user_logins) >= MAX_LOGINS_PER_USER:
+            await self.end(user_logins[0])
+        if len(self._logins) >= MAX_LOGINS:
+            await self.end(next(iter(self._logins.values())))
         cookie = secrets.token_urlsafe(32)
-        session = BrowserSession(_hashed(cookie), caller, self._clusters[caller], self._clock())
-        self._sessions[session.key] = session
-        return cookie, session
+        login = Login(_hashed(cookie), caller, self._clusters[caller], self._clock())
+        self._logins[login.key] = login
+        return cookie, login
 
-    def find(self, cookie: str) -> BrowserSession | None:
-        """Return the session that `cookie` identifies, and mark the session as used.
+    def find(self, cookie: str) -> Login | None:
+        """Return the login that `cookie` identifies, and mark the login as used.
 
         Return None if the cookie is not valid.
         """
-        session = self._sessions.get(_hashed(cookie))
-        if session is None or self._has_expired(session):
+        login = self._logins.get(_hashed(cookie))
+        if login is None or self._has_expired(login):
             return None
-        session.touched = self._clock()
-        self._sessions[session.key] = self._sessions.pop(session.key)
-        return session
+        login.touched = self._clock()
+        self._logins[login.key] = self._logins.pop(login.key)
+        return login
 
-    def _has_expired(self, session: BrowserSession) -> bool:
+    def _has_expired(self, login: Login) -> bool:
         now = self._clock()
         return (
-            now - session.touched > self._idle_seconds
-            or now - session.created > MAX_SESSION_SECONDS
-            or not self.has_user(session)
+            now - login.touched > self._idle_seconds
+            or now - login.created > MAX_LOGIN_SECONDS
+            or not self.has_user(login)
         )
 
-    async def end(self, session: BrowserSession) -> None:
-        self._sessions.pop(session.key, None)
-        await session.end()
+    async def end(self, login: Login) -> None:
+        self._logins.pop(login.key, None)
+        await login.end()
 
     async def sweep(self) -> None:
-        """Close expired sessions and roll back idle transactions."""
-        for session in list(self._sessions.values()):
-            if session.queries:
-                session.touched = self._clock()  # A session with a running query is not idle.
-            if self._has_expired(session):
-                await self.end(session)
+        """Close expired logins and roll back idle transactions."""
+        for login in list(self._logins.values()):
+            if login.queries:
+                login.touched = self._clock()  # A login with a running query is not idle.
+            if self._has_expired(login):
+                await self.end(login)
                 continue
-            for transaction in list(session.transactions.values()):
+            for transaction in list(login.transactions.values()):
                 idle = self._clock() - transaction.touched
                 if not transaction.busy and idle > TRANSACTION_IDLE_SECONDS:
-                    await session.close_transaction(transaction.name)
+                    await login.close_transaction(transaction.name)
 
-    def has_user(self, session: BrowserSession) -> bool:
-        """Return whether the session's user still exists and has not changed their password."""
-        # An anonymous session is valid only while authentication is disabled, and vice versa.
-        is_user = session.caller is not None
-        has_caller = self._authenticator.has_role(session.caller, Role.NONE)
+    def has_user(self, login: Login) -> bool:
+        """Return whether the login's user still exists and has not changed their password."""
+        # An anonymous login is valid only while authentication is disabled, and vice versa.
+        is_user = login.caller is not None
+        has_caller = self._authenticator.has_role(login.caller, Role.NONE)
         return has_caller and is_user == self._authenticator.is_required
 
     async def close(self) -> None:
-        for session in list(self._sessions.values()):
-            await self.end(session)
+        for login in list(self._logins.values()):
+            await self.end(login)
 
 
 def _hashed(cookie: str) -> bytes:
