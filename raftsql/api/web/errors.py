@@ -16,7 +16,6 @@ from starlette.requests import ClientDisconnect
 
 from raftsql.auth.authenticator import CallRejected
 from raftsql_driver import errors
-from raftsql_driver.constants import NAMES
 
 log = logging.getLogger("raftsql.http")
 
@@ -125,12 +124,16 @@ class ErrorResponse(msgspec.Struct, omit_defaults=True):
 
 
 def error_body(error: errors.Error | HttpError) -> ErrorResponse:
-    """Return the JSON body for an error, with SQLite's error code if there is one."""
+    """Return the JSON body for an error.
+
+    For an error from SQLite, `code` is the extended code, such as SQLITE_CONSTRAINT_UNIQUE.
+    Applications that were written for libSQL test for it, and its clients expose only `code`.
+    """
     if isinstance(error, HttpError):
         code, extended = error.kind.upper(), ""
     elif number := getattr(error, "sqlite_errorcode", 0):
-        code, extended = NAMES.get(number & 0xFF, "SQLITE_ERROR"), NAMES.get(number, "")
+        code = error.sqlite_errorname
+        extended = code if number > 0xFF else ""
     else:
         *_, code, extended = next(row for row in ERROR_KINDS if isinstance(error, row[0]))
-    hint = as_http_error(error).hint
-    return ErrorResponse(str(error), code, extended if extended != code else "", hint)
+    return ErrorResponse(str(error), code, extended, as_http_error(error).hint)

@@ -78,7 +78,8 @@ def test_list_runs_as_one_transaction(client: Client) -> None:
     status, actual = run_list(
         "DROP TABLE u", "INSERT INTO t(x) VALUES (2)", "INSERT INTO t(x) VALUES (1)"
     )
-    assert (status, actual["extended_code"]) == (409, "SQLITE_CONSTRAINT_UNIQUE")
+    assert (status, actual["code"]) == (409, "SQLITE_CONSTRAINT_UNIQUE")
+    assert actual["extended_code"] == actual["code"]
     assert client.rows("SELECT (SELECT count(*) FROM t), (SELECT count(*) FROM u)") == [[1, 0]]
     client.query("DROP TABLE u")
 
@@ -216,7 +217,7 @@ def test_batch_runs_steps_whose_conditions_hold(client: Client) -> None:
     result = actual["result"]
     assert [item is not None for item in result["step_results"]] == [1, 1, 0, 0, 0, 1, 1]
     assert [item and item["code"] for item in result["step_errors"]] == [
-        None, None, "SQLITE_CONSTRAINT", None, None, None, None,
+        None, None, "SQLITE_CONSTRAINT_PRIMARYKEY", None, None, None, None,
     ]  # fmt: skip
     assert result["step_results"][6]["rows"] == [[{"type": "integer", "value": "0"}]]
 
@@ -403,7 +404,7 @@ def test_prisma_db_push_fails_instead_of_deleting_child_rows(blog: Client) -> No
             break
     assert blog.rows("SELECT * FROM Post") == [[1]]
     assert blog.rows("SELECT * FROM User") == [[1, "a"]]
-    assert errors == [('DROP TABLE "User"', "SQLITE_CONSTRAINT")]
+    assert errors == [('DROP TABLE "User"', "SQLITE_CONSTRAINT_FOREIGNKEY")]
 
 
 @pytest.mark.e2e
