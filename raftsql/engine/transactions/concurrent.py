@@ -24,7 +24,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from enum import Enum, auto
 from hashlib import blake2b
 from typing import Final
 
@@ -33,6 +32,7 @@ from msgspec.structs import replace
 
 from raftsql.engine.statements.compiler import Tables
 from raftsql.engine.statements.interrupt import ABANDONED, Check
+from raftsql.engine.transactions.interface import ReplayCost
 from raftsql.engine.transactions.ordinary import ABORTED, OpenTransaction, conflict
 from raftsql.engine.transactions.read_set import ReadSet, size_of
 from raftsql.engine.writes.pipeline import Executed, Pipeline, WriteRequest
@@ -81,18 +81,6 @@ DATABASE_RESTORED: Final = Failed(
 )
 
 
-class ReplayCost(Enum):
-    """The estimated cost of replaying earlier statements before a request can run."""
-
-    CHEAP = auto()
-    """There is nothing to replay, so the request may run in the event loop."""
-    LIMITED = auto()
-    """The statements are cheap, but need the writer thread. However fast they were, other clients
-    may have enlarged their rows since."""
-    UNLIMITED = auto()
-    """The replays may take any amount of time."""
-
-
 @dataclass
 class SnapshotReads:
     """The queries that a transaction ran on a snapshot before its first write."""
@@ -137,9 +125,9 @@ class _Step(Struct, eq=False):
 
 
 class ConcurrentTransaction:
-    """A concurrent transaction from its first write until its COMMIT or ROLLBACK.
+    """A concurrent `Transaction`, from its first write until its COMMIT or ROLLBACK.
 
-    The caller must hold the write lock during each call. Once `holds_lock` is true, the caller must
+    The caller must hold the write lock during each call. Once `keeps_lock` is true, the caller must
     also keep the lock between calls.
     """
 
@@ -169,7 +157,7 @@ class ConcurrentTransaction:
         self._partial: set[_Step] | None = None
         """The recorded statements that have run in the open attempt, if the attempt replayed only
         part of the transaction. None if the attempt replayed the whole transaction."""
-        self.holds_lock = False
+        self.keeps_lock = False
         """Whether the transaction has fallen back to keeping the write lock."""
         self.aborted = False
         """Whether the transaction was rolled back."""
@@ -182,10 +170,10 @@ class ConcurrentTransaction:
             return ABORTED
         result = None
         # Compiling a CREATE INDEX can cause a rollback, which an evictable attempt doesn't survive.
-        if not (self.holds_lock or may_create_index(statement.sql) or self._is_too_long(statement)):
+        if not (self.keeps_lock or may_create_index(statement.sql) or self._is_too_long(statement)):
             result = self._execute_optimistically(statement, clock_ms, seed, check)
         if result is None:
-            result = self.lock(check) or self._open_attempt.execute(
+            result = self.keep_lock(check) or self._open_attempt.execute(
                 statement, clock_ms=clock_ms, seed=seed, check=check
             )
         if self._attempt is None or self._attempt.aborted:
@@ -236,7 +224,7 @@ class ConcurrentTransaction:
             self._partial.add(step)
         state = writer.statements.state
         if state.needs_reload or state.wrote_virtual:
-            return self.lock(check) or result
+            return self.keep_lock(check) or result
         return result
 
     def validate(self, check: Check) -> Failed | None:
@@ -245,7 +233,7 @@ class ConcurrentTransaction:
 
         If a result has changed, roll the transaction back and return the conflict.
         """
-        return None if self.holds_lock else self._ensure_attempt(None, check)
+        return None if self.keeps_lock else self._ensure_attempt(None, check)
 
     def change_settings(self, settings: Settings, check: Check) -> Failed | None:
         """Apply `settings` to subsequent statements.
@@ -254,24 +242,24 @@ class ConcurrentTransaction:
         """
         if self.aborted:
             return ABORTED
-        if settings == self._settings and not self.holds_lock:
+        if settings == self._settings and not self.keeps_lock:
             return None
-        failed = self.lock(check) or self._open_attempt.change_settings(settings)
+        failed = self.keep_lock(check) or self._open_attempt.change_settings(settings, check)
         if failed is not None:
             self.roll_back()
         return failed
 
-    def lock(self, check: Check) -> Failed | None:
+    def keep_lock(self, check: Check) -> Failed | None:
         """Validate the transaction, and keep the write lock until the transaction ends.
 
         Return an error if validation fails.
         """
-        if self.holds_lock:
+        if self.keeps_lock:
             return None
         if failed := self.validate(check):
             return failed
-        self._open_attempt.is_evictable = False
-        self.holds_lock = True
+        self._open_attempt.keep_lock(check)
+        self.keeps_lock = True
         self._history, self._reads = [], None
         self._stats.fallbacks += 1
         return None
@@ -285,7 +273,7 @@ class ConcurrentTransaction:
             return ABORTED
         if failed := self.validate(check):
             return failed
-        command = self._open_attempt.commit(request, clock_ms=clock_ms)
+        command = self._open_attempt.commit(request, clock_ms=clock_ms, check=check)
         if isinstance(command, Executed):
             self._stats.commits += 1
             self._release_rowids()
@@ -294,7 +282,7 @@ class ConcurrentTransaction:
         else:
             # A deferred foreign key is violated, and the transaction stays open. The history does
             # not record this error, so a later replay could not validate it.
-            self.lock(check)
+            self.keep_lock(check)
         return command
 
     def roll_back(self) -> None:
@@ -347,7 +335,7 @@ class ConcurrentTransaction:
 
     def replay_cost(self, statement: Statement | None) -> ReplayCost:
         """Return the cost of the replays that `statement` needs. Pass None for COMMIT."""
-        if self.holds_lock:
+        if self.keeps_lock:
             return ReplayCost.CHEAP
         steps = None
         if statement is not None and not self._is_too_long(statement):

@@ -18,8 +18,9 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from raftsql.engine.statements.cost import MAX_CHEAP_BYTES, MAX_CHEAP_STATEMENTS
-from raftsql.engine.statements.interrupt import ABANDONED, Check
+from raftsql.engine.statements.interrupt import ABANDONED, Check, no_limit
 from raftsql.engine.statements.runner import COMMAND_ERRORS
+from raftsql.engine.transactions.interface import ReplayCost
 from raftsql.engine.transactions.read_set import (
     ReadSet,
     RecordedRead,
@@ -74,7 +75,7 @@ def conflict(sql: str) -> Failed:
 
 
 class OpenTransaction:
-    """A transaction from the moment it gets the write lock until its COMMIT or ROLLBACK."""
+    """A `Transaction` from the moment it gets the write lock until its COMMIT or ROLLBACK."""
 
     def __init__(
         self,
@@ -123,6 +124,20 @@ class OpenTransaction:
         logged = self.logged
         is_small = len(logged) <= MAX_CHEAP_STATEMENTS and logged.size <= MAX_CHEAP_BYTES
         return self._all_cheap and is_small and not logged.chunk_count
+
+    @property
+    def keeps_lock(self) -> bool:
+        return not self.is_evictable
+
+    def replay_cost(self, statement: Statement | None) -> ReplayCost:
+        return ReplayCost.CHEAP
+
+    def validate(self, check: Check) -> Failed | None:
+        return None  # No other write can run while the transaction is open.
+
+    def keep_lock(self, check: Check) -> Failed | None:
+        self.is_evictable = False
+        return None
 
     def restore(self) -> None:
         """Apply the transaction's settings to the connection, and replay its statements."""
@@ -176,7 +191,7 @@ class OpenTransaction:
                 self._pipeline.unwind()  # The next statement replays the transaction.
             return result
 
-    def change_settings(self, settings: Settings) -> Failed | None:
+    def change_settings(self, settings: Settings, check: Check = no_limit) -> Failed | None:
         """Apply new `STATEMENT_SETTINGS` to the remaining statements.
 
         An error aborts the transaction.
@@ -261,7 +276,9 @@ class OpenTransaction:
                 self._pipeline.unwind()
             return changed
 
-    def commit(self, request: WriteRequest, *, clock_ms: int) -> Executed | Failed:
+    def commit(
+        self, request: WriteRequest, *, clock_ms: int, check: Check = no_limit
+    ) -> Executed | Failed:
         """Return the command that commits the transaction, or an error if the COMMIT fails.
 
         The caller must propose the command.

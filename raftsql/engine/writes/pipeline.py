@@ -78,7 +78,7 @@ class Executed(Struct, eq=False):
     command's payload."""
 
 
-class Transaction(Protocol):
+class PipelinedTransaction(Protocol):
     """An open interactive transaction, which runs after the executed commands and sees their
     changes."""
 
@@ -105,7 +105,7 @@ class Pipeline:
         self.writer = writer
         self.executed: list[Executed] = []
         """The commands in the order in which they are proposed."""
-        self.transaction: Transaction | None = None
+        self.transaction: PipelinedTransaction | None = None
         self.is_open = False
         """Whether a SQLite transaction is open that contains `executed` and `transaction`."""
         self.reservations = RowidReservations(writer)

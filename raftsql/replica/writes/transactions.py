@@ -29,8 +29,9 @@ from msgspec.structs import replace
 
 from raftsql.engine.queries.reader import Page
 from raftsql.engine.statements.cost import MAX_CHEAP_BYTES
-from raftsql.engine.statements.interrupt import ABANDONED, Check, DiskCheck
-from raftsql.engine.transactions.concurrent import ConcurrentTransaction, ReplayCost, SnapshotReads
+from raftsql.engine.statements.interrupt import ABANDONED, DiskCheck
+from raftsql.engine.transactions.concurrent import ConcurrentTransaction, SnapshotReads
+from raftsql.engine.transactions.interface import ReplayCost, Transaction, execute_script
 from raftsql.engine.transactions.ordinary import OpenTransaction, conflict
 from raftsql.engine.writes.pipeline import Executed
 from raftsql.raft.log import Log
@@ -168,7 +169,7 @@ class ClientTransaction:
         self.state = State.READING
         self.seen = False
         """Whether the client has received a result, which rules out a transparent retry."""
-        self._open: OpenTransaction | ConcurrentTransaction | None = None
+        self._open: Transaction | None = None
         self._earlier_reads: tuple[SnapshotReads, int] | None = None
         """The snapshot reads of a concurrent transaction, and the log index of their snapshot."""
         self._snapshot: ReadSnapshot | None = None
@@ -293,7 +294,7 @@ class ClientTransaction:
     def _is_optimistic(self) -> bool:
         """Whether the transaction is concurrent and still releases the write lock between
         requests."""
-        return isinstance(self._open, ConcurrentTransaction) and not self._open.holds_lock
+        return self._open is not None and not self._open.keeps_lock
 
     def _submit(
         self, state: State, job: Callable[[], T], done: Callable[[T], None], *, is_cheap: bool
@@ -417,7 +418,7 @@ class ClientTransaction:
             # The request only asks for the write lock, which the transaction already keeps.
             self._executed(Done(0, 0))
             return
-        cost = self._cost(request)
+        cost = self._cost(self._open, request)
         if cost is ReplayCost.UNLIMITED and self._scheduler.committing:
             self._drain()
             return
@@ -426,9 +427,8 @@ class ClientTransaction:
         if request.observer is not None:
             request.observer.reached(RequestStage.RUNS)
         job = partial(self._execute, self._open, request, self._replica.next_clock(), cost)
-        self._submit(
-            State.EXECUTING, job, self._validate_if_failed, is_cheap=cost is ReplayCost.CHEAP
-        )
+        done = partial(self._validate_if_failed, self._open)
+        self._submit(State.EXECUTING, job, done, is_cheap=cost is ReplayCost.CHEAP)
 
     def _drain(self) -> None:
         self.state = State.DRAINING
@@ -440,9 +440,9 @@ class ClientTransaction:
             self.state = State.IDLE
             self._advance()
 
-    def _cost(self, request: TransactionRequest) -> ReplayCost:
+    def _cost(self, open_: Transaction, request: TransactionRequest) -> ReplayCost:
         if not request.statements:
-            return self._replay_cost(None)
+            return open_.replay_cost(None)
         statement, pipeline = request.statements[0], self._io.machine.pipeline
         if (
             len(request.statements) == 1
@@ -452,13 +452,8 @@ class ClientTransaction:
             and pipeline.is_cheap_statement(statement.sql, self.settings)
             and (pipeline.is_open or pipeline.is_cheap)  # Otherwise a long replay comes first.
         ):
-            return self._replay_cost(statement)
+            return open_.replay_cost(statement)
         return ReplayCost.UNLIMITED
-
-    def _replay_cost(self, statement: Statement | None) -> ReplayCost:
-        if isinstance(self._open, ConcurrentTransaction):
-            return self._open.replay_cost(statement)
-        return ReplayCost.CHEAP
 
     def _check_for(self, request: TransactionRequest | Write) -> StatementCheck:
         # An optimistic transaction needs a new check for each request, because its earlier writes
@@ -469,37 +464,37 @@ class ClientTransaction:
 
     def _execute(
         self,
-        open_: OpenTransaction | ConcurrentTransaction,
+        open_: Transaction,
         request: TransactionRequest,
         clock_ms: int,
         cost: ReplayCost,
     ) -> Done | Failed:
         check, seed, started_ms = self._check_for(request), self._io.seed, self._io.now_ms()
         statements = request.statements
-        if statements and (failed := self._use_settings(open_, request, check)):
+        settings = self.settings if request.settings is None else request.settings
+        if statements and (failed := open_.change_settings(settings, check)):
             return failed
         result: Done | Failed = Done(0, 0)
         if len(statements) == 1:
             result = open_.execute(statements[0], clock_ms=clock_ms, seed=seed(), check=check)
         elif statements:
-            result = _execute_script(open_, statements, clock_ms, seed, check)
-        if _is_open_and_concurrent(open_):
+            result = execute_script(open_, statements, clock_ms, seed, check)
+        if not (open_.keeps_lock or open_.aborted):
             # A cheap request can be slow only because of load. It may run in the event loop,
-            # where `lock` must not replay the whole history.
+            # where `keep_lock` must not replay the whole history.
             elapsed_ms = self._io.now_ms() - started_ms
             is_slow = cost is not ReplayCost.CHEAP and elapsed_ms > MAX_REPLAYABLE_MS
             if is_slow or not statements:
-                return open_.lock(self._check_for(request)) or result
+                return open_.keep_lock(self._check_for(request)) or result
         return result
 
-    def _validate_if_failed(self, result: Done | Failed) -> None:
+    def _validate_if_failed(self, open_: Transaction, result: Done | Failed) -> None:
         """If `result` is an error, validate a concurrent transaction before reporting the error.
 
         A stale read can cause an error, such as a duplicate key, that would not occur in a serial
         execution. The client must get a conflict instead, because clients retry only conflicts.
         """
-        open_ = self._open
-        if isinstance(result, Done) or not _is_open_and_concurrent(open_):
+        if isinstance(result, Done) or open_.keeps_lock or open_.aborted:
             self._executed(result)
             return
         request, is_cheap = self._requests[0], open_.replay_cost(None) is ReplayCost.CHEAP
@@ -508,17 +503,6 @@ class ClientTransaction:
             return open_.validate(self._check_for(request)) or result
 
         self._submit(State.EXECUTING, validate, self._executed, is_cheap=is_cheap)
-
-    def _use_settings(
-        self,
-        open_: OpenTransaction | ConcurrentTransaction,
-        request: TransactionRequest,
-        check: Check,
-    ) -> Failed | None:
-        settings = self.settings if request.settings is None else request.settings
-        if isinstance(open_, ConcurrentTransaction):
-            return open_.change_settings(settings, check)
-        return open_.change_settings(settings)
 
     def _executed(self, result: Done | Failed) -> None:
         if _is_conflict(result):
@@ -543,7 +527,7 @@ class ClientTransaction:
         assert self._open is not None, "the transaction must hold the write lock"
         # Even a transaction without writes needs a command: it may have read a commit that is still
         # in flight, and only a majority can confirm that this node was the leader.
-        cost = self._replay_cost(None)
+        cost = self._open.replay_cost(None)
         if cost is ReplayCost.UNLIMITED and self._scheduler.committing:
             self._drain()
             return
@@ -551,12 +535,8 @@ class ClientTransaction:
         is_cheap = cost is ReplayCost.CHEAP and self._io.machine.pipeline.is_cheap
         self._submit(State.COMMITTING, job, partial(self._prepared, write), is_cheap=is_cheap)
 
-    def _prepare(
-        self, open_: OpenTransaction | ConcurrentTransaction, write: Write, clock_ms: int
-    ) -> Executed | Failed:
-        if isinstance(open_, ConcurrentTransaction):
-            return open_.commit(write, clock_ms=clock_ms, check=self._check_for(write))
-        return open_.commit(write, clock_ms=clock_ms)
+    def _prepare(self, open_: Transaction, write: Write, clock_ms: int) -> Executed | Failed:
+        return open_.commit(write, clock_ms=clock_ms, check=self._check_for(write))
 
     def _prepared(self, write: Write, command: Executed | Failed) -> None:
         if _is_conflict(command):
@@ -620,10 +600,6 @@ class ClientTransaction:
             self._abandon_commit(self._commit, WRITE_LOCK_AVAILABLE)
 
 
-def _is_open_and_concurrent(transaction: object) -> TypeGuard[ConcurrentTransaction]:
-    return isinstance(transaction, ConcurrentTransaction) and not transaction.aborted
-
-
 def _is_conflict(result: object) -> TypeGuard[Failed]:
     return isinstance(result, Failed) and result.error_code is ErrorCode.SERIALIZATION
 
@@ -659,46 +635,3 @@ class _SnapshotReply(Struct):
     def rejected(self, error_code: ErrorCode, message: str) -> None:
         self.reply.rejected(error_code, message)
         self.transaction.snapshot_read_finished()
-
-
-def _execute_script(
-    open_: OpenTransaction | ConcurrentTransaction,
-    statements: Sequence[Statement | Batch],
-    clock_ms: int,
-    seed: Callable[[], int],
-    check: Check,
-) -> Done | Failed:
-    """Execute several statements atomically, and return the sum of their changes."""
-
-    def execute(statement: Statement | Batch) -> Done | Failed:
-        return open_.execute(statement, clock_ms=clock_ms, seed=seed(), check=check)
-
-    results: list[Done] = []
-    for statement in (_SAVEPOINT, *statements, _RELEASE):
-        result = execute(statement)
-        if isinstance(result, Done):
-            results.append(result)
-            continue
-        for undo in () if open_.aborted else (_ROLLBACK_TO, _RELEASE):
-            if isinstance(failed := execute(undo), Failed):
-                return failed
-        return result
-    return _sum(results[1:-1])
-
-
-def _sum(results: list[Done]) -> Done:
-    changes = latest = added = 0
-    for done in results:
-        if done.changes >= 0:
-            changes += done.changes
-            latest, more = done.counted or (done.changes, done.changes)
-            added += more
-    counted = None if latest == added == changes else (latest, added)
-    return Done(changes, results[-1].last_insert_rowid, counted=counted)
-
-
-_SAVEPOINT = Statement("SAVEPOINT raftsql_request")
-
-_ROLLBACK_TO = Statement("ROLLBACK TO raftsql_request")
-
-_RELEASE = Statement("RELEASE raftsql_request")
