@@ -605,7 +605,7 @@ async def checksum_at(replica_loop: ReplicaLoop, index: int) -> Checksum:
     checksums = replica_loop.installer.checksums
 
     def is_reached() -> bool:
-        return checksums.known(index) or replica_loop.node.log.applied >= index
+        return checksums.has(index) or replica_loop.node.log.applied >= index
 
     await until(lambda: is_reached() or replica_loop.node.is_stuck, math.inf)
     if not is_reached():

@@ -63,8 +63,8 @@ class ClusterClock:
 
     def _compare(self) -> None:
         # Use the lower median, because timestamps in the log can only move forward.
-        known = sorted([self._own, *self._others.values()])
-        self._median = known[(len(known) - 1) // 2]
+        offsets = sorted([self._own, *self._others.values()])
+        self._median = offsets[(len(offsets) - 1) // 2]
         was_wrong, self.is_wrong = self.is_wrong, abs(self._own - self._median) > TOLERANCE_MS
         if self.is_wrong and not was_wrong:
             log.error(

@@ -209,10 +209,10 @@ class StreamTransactions:
             acknowledged=commit.acknowledged, deadline_ms=requests.deadline_ms(commit.timeout_ms),
         )  # fmt: skip
         transaction = self._local.get(number)
-        if transaction is not None and not (transaction.is_over and commit.session):
+        if transaction is not None and not (transaction.is_commit_accepted and commit.session):
             requests.track(commit.id, write, Kind.COMMIT)
             transaction.commit(write)
-            if transaction.is_over:
+            if transaction.is_commit_accepted:
                 self._local.pop(number, None)
         elif not commit.session:
             reply.rejected(ErrorCode.TRANSACTION_ABORTED, _NO_SUCH_TRANSACTION)
@@ -242,7 +242,7 @@ class StreamTransactions:
         self._local = {
             number: transaction
             for number, transaction in self._local.items()
-            if not transaction.is_over
+            if not transaction.is_commit_accepted
         }
 
     def close(self) -> None:

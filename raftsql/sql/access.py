@@ -133,28 +133,28 @@ class Permissions(NamedTuple):
     role: Role
     tables: dict[str, Role]
 
-    def denial_reason(self, uses: Iterable[Use], known: Mapping[str, str]) -> str | None:
+    def denial_reason(self, uses: Iterable[Use], grant_tables: Mapping[str, str]) -> str | None:
         """Return the reason to deny a statement that needs the permissions in `uses`, or None.
 
-        `known` maps each table and view to the table whose grants apply (`Schema.grant_tables`).
+        `grant_tables` maps each table and view to the table whose grants apply.
         Any other name is a common table expression or a table-valued function.
         """
         for operation, table in sorted(uses):
-            if not self._allows(operation, table, known):
+            if not self._allows(operation, table, grant_tables):
                 return f"user {self.name} may not {_VERB[operation]} {table or 'the schema'}"
         return None
 
-    def _allows(self, operation: int, table: str, known: Mapping[str, str]) -> bool:
+    def _allows(self, operation: int, table: str, grant_tables: Mapping[str, str]) -> bool:
         if operation == CHANGES_SCHEMA:
             return False
         if operation == READS and (self.role >= Role.READ or table in CATALOG_TABLES):
             return True
-        grant_tables = known.get(table)
-        if grant_tables is None:
+        grant_table = grant_tables.get(table)
+        if grant_table is None:
             return operation == READS and not (
                 table.startswith("sqlite_") or table in _CROSS_TABLE_SOURCES
             )
-        return self.tables.get(grant_tables, Role.NONE) >= operation
+        return self.tables.get(grant_table, Role.NONE) >= operation
 
 
 _VERB: Final = {READS: "read", WRITES: "write to", CHANGES_SCHEMA: "change"}
@@ -308,8 +308,10 @@ def _add_user(access: Access, change: AddUser, index: int) -> Access:
 
 
 def is_valid_name(text: str) -> bool:
-    plain = "".join(letter for letter in text if letter not in "._-@+")
-    return bool(plain) and len(text) <= MAX_NAME_LENGTH and plain.isascii() and plain.isalnum()
+    letters = "".join(letter for letter in text if letter not in "._-@+")
+    return (
+        bool(letters) and len(text) <= MAX_NAME_LENGTH and letters.isascii() and letters.isalnum()
+    )
 
 
 def _free_number(access: Access) -> int:

@@ -153,23 +153,25 @@ _VALUE_TYPES: Final = frozenset({int, str, bytes, float, bool, type(None)})
 # msgspec checks these constraints while it decodes, at no extra cost. It cannot decode a union of
 # str and bytes, so blobs take the slower path. So do invalid values, which get a better error
 # there.
-_Plain = Annotated[int, msgspec.Meta(ge=MIN_INTEGER, le=MAX_INTEGER)] | float | str | bool | None
+_CheckedValue = (
+    Annotated[int, msgspec.Meta(ge=MIN_INTEGER, le=MAX_INTEGER)] | float | str | bool | None
+)
 
-_PlainList = Annotated[list[_Plain], msgspec.Meta(max_length=MAX_PARAMETERS)]
+_CheckedList = Annotated[list[_CheckedValue], msgspec.Meta(max_length=MAX_PARAMETERS)]
 
-_PlainMap = Annotated[dict[str, _Plain], msgspec.Meta(max_length=MAX_PARAMETERS)]
+_CheckedMap = Annotated[dict[str, _CheckedValue], msgspec.Meta(max_length=MAX_PARAMETERS)]
 
 
-class _PlainStatement(Statement, array_like=True, frozen=True):
+class _CheckedStatement(Statement, array_like=True, frozen=True):
     """A statement whose parameters are validated by the decoder."""
 
-    parameters: _PlainList | _PlainMap | None = None
+    parameters: _CheckedList | _CheckedMap | None = None
 
 
-class _PlainMany(Many, array_like=True, frozen=True):
+class _CheckedMany(Many, array_like=True, frozen=True):
     """A batch whose parameter rows are validated by the decoder."""
 
-    rows: Annotated[list[_PlainList | _PlainMap], msgspec.Meta(max_length=MAX_STATEMENTS)]
+    rows: Annotated[list[_CheckedList | _CheckedMap], msgspec.Meta(max_length=MAX_STATEMENTS)]
 
 
 class InvalidValue(Exception):
@@ -270,16 +272,16 @@ _DECODE_ERRORS: Final = (msgspec.MsgspecError, ValueError, OverflowError, Recurs
 
 
 def _validating_decoder(
-    plain: Any,
+    constrained: Any,
     exact: Callable[[bytes], T],
     rows_of: Callable[[T], Iterable[tuple[str, Parameters]]],
 ) -> Callable[[bytes], T]:
     """Return a function that decodes and validates a body.
 
-    The function first tries the constrained type `plain`. If decoding fails, the function decodes
+    The function first tries the type `constrained`. If decoding fails, the function decodes
     the body with the type `exact`, and checks each parameter in the rows that `rows_of` returns.
     """
-    decode: Callable[[bytes], T] = msgspec.msgpack.Decoder(plain).decode
+    decode: Callable[[bytes], T] = msgspec.msgpack.Decoder(constrained).decode
 
     def checked(body: bytes) -> T:
         if len(body) <= MAX_VALUES:  # Every value takes at least one byte.
@@ -300,17 +302,17 @@ def _validating_decoder(
 
 
 check_statement: Final = _validating_decoder(
-    _PlainStatement, decode_statement, lambda statement: [("", statement.parameters)]
+    _CheckedStatement, decode_statement, lambda statement: [("", statement.parameters)]
 )
 
 check_many: Final = _validating_decoder(
-    _PlainMany,
+    _CheckedMany,
     decode_many,
     lambda many: ((f"row {n}: ", row) for n, row in enumerate(many.rows)),
 )
 
 check_script: Final = _validating_decoder(
-    Annotated[list[_PlainStatement], msgspec.Meta(max_length=MAX_STATEMENTS)],
+    Annotated[list[_CheckedStatement], msgspec.Meta(max_length=MAX_STATEMENTS)],
     decode_script,
     lambda script: [("", statement.parameters) for statement in script],
 )

@@ -353,7 +353,7 @@ def default_tokens(tokens: list[Token]) -> set[int]:
     }
 
 
-def explained(tokens: list[Token]) -> list[Token]:
+def without_explain(tokens: list[Token]) -> list[Token]:
     """Return the tokens of a statement without its EXPLAIN or EXPLAIN QUERY PLAN prefix."""
     if word(tokens, 0) != "EXPLAIN":
         return tokens
@@ -361,7 +361,7 @@ def explained(tokens: list[Token]) -> list[Token]:
 
 
 def _explain(tokens: list[Token]) -> Classification:
-    rest = explained(tokens)
+    rest = without_explain(tokens)
     if not rest or word(rest, 0) == "EXPLAIN":
         reject(tokens, 0, "EXPLAIN", Explanation("no statement follows it", "add one to explain"))
     if word(rest, 0) == "ANALYZE":  # Its bytecode would also show memory addresses.

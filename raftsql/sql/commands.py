@@ -103,7 +103,7 @@ class ClusterState(msgspec.Struct, array_like=True, frozen=True):
     """The cluster version, which every member supports. The version never decreases."""
 
 
-THROTTLED: Final = b"gently"
+THROTTLED: Final = b"throttled"
 """The body of a VERIFY command for a background check. During a background check, nodes pause
 between steps to limit the load."""
 
@@ -176,7 +176,7 @@ class Effects(msgspec.Struct, array_like=True, frozen=True):
         return self.changes_rows and not needs_work
 
 
-class LoggedStatement(msgspec.Struct, array_like=True, frozen=True):
+class LoggedRequest(msgspec.Struct, array_like=True, frozen=True):
     """A request as the leader executed it, with everything that a replay needs."""
 
     work: Work
@@ -194,7 +194,7 @@ class LoggedStatement(msgspec.Struct, array_like=True, frozen=True):
     """Whether the request failed on the leader. A failed request is logged if it may have changed
     data, which is possible with INSERT OR FAIL."""
     settings: int | None = None
-    """The new settings for the rest of the transaction, or None for an ordinary statement. If this
+    """The new settings for the rest of the transaction, or None for an ordinary request. If this
     field is set, `body` is not executed. The body then contains the equivalent PRAGMAs, for display
     to operators."""
 
@@ -202,7 +202,7 @@ class LoggedStatement(msgspec.Struct, array_like=True, frozen=True):
 class WriteBody(msgspec.Struct, array_like=True, frozen=True):
     """The body of a WRITE command. Its statements take effect atomically."""
 
-    statements: list[LoggedStatement]
+    requests: list[LoggedRequest]
     """The requests to replay. An autocommit write has one, and a transaction has any number. The
     list is empty for a write that was rolled back."""
     result: bytes
@@ -264,7 +264,7 @@ decode_script = msgspec.msgpack.Decoder(
 
 decode_write = msgspec.msgpack.Decoder(WriteBody).decode
 
-decode_logged_statement = msgspec.msgpack.Decoder(LoggedStatement).decode
+decode_logged_request = msgspec.msgpack.Decoder(LoggedRequest).decode
 
 decode_chunked_write = msgspec.msgpack.Decoder(ChunkedWrite).decode
 
@@ -339,8 +339,8 @@ def texts_of(kind: int, body: bytes | memoryview) -> list[tuple[str, int]]:
         return texts_in(Work.EXECUTE, body)
     if kind == CommandKind.CHUNKED_WRITE:
         return decode_chunked_write(body).summary
-    statements = decode_write(body).statements if kind == CommandKind.WRITE else ()
-    return [text for statement in statements for text in texts_in(statement.work, statement.body)]
+    requests = decode_write(body).requests if kind == CommandKind.WRITE else ()
+    return [text for request in requests for text in texts_in(request.work, request.body)]
 
 
 def build_of(payload: bytes) -> int | None:
@@ -348,7 +348,7 @@ def build_of(payload: bytes) -> int | None:
     kind, body = payload[1], memoryview(payload)[HEADER.size :]
     if kind == CommandKind.CHUNKED_WRITE:
         return decode_chunked_write(body).write.build
-    if kind == CommandKind.WRITE and (write := decode_write(body)).statements:
+    if kind == CommandKind.WRITE and (write := decode_write(body)).requests:
         return write.build
     return None
 

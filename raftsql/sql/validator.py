@@ -43,9 +43,9 @@ from raftsql.sql.classify import (
     StatementKind,
     classify,
     default_tokens,
-    explained,
     reject,
     single_statement,
+    without_explain,
 )
 from raftsql.sql.nesting import MAX_DEPTH, TOO_DEEP, depth_of
 from raftsql.sql.references import joined_tables
@@ -107,7 +107,7 @@ def validate(text: str, mode: Mode) -> tuple[Classification, Deterministic | Pin
     if _DATABASE_LIST in text.upper() and _DATABASE_LIST in joined_tables(text):
         reject(tokens, 0, "a NATURAL or USING join with pragma_database_list", _REVEALS_PATH)
     if classification.kind is StatementKind.READ and _is_notable(tokens):
-        return classification, _validate_query(explained(tokens))
+        return classification, _validate_query(without_explain(tokens))
     is_pragma = word(tokens, 0) == "PRAGMA"
     if classification.kind in (StatementKind.WRITE, StatementKind.DDL) and not is_pragma:
         return classification, _validate_write(tokens, mode)

@@ -131,7 +131,7 @@ async def test_install_discards_checksums_of_old_database(pair: LeaderAndFollowe
     await checksums.of(0)
     pair.sender.send_snapshot(2)
     await pair.installed()
-    assert not checksums.known(0)
+    assert not checksums.has(0)
 
 
 async def test_stuck_node_rejects_snapshot_from_leader(

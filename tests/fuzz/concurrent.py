@@ -303,7 +303,7 @@ def _logged_parameters(entries: list[Entry]) -> Iterator[Any]:
     for entry in entries:
         if entry.kind != COMMAND or kind_of(entry.payload) is not CommandKind.WRITE:
             continue
-        for logged in decode_write(entry.payload[HEADER_BYTES:]).statements:
+        for logged in decode_write(entry.payload[HEADER_BYTES:]).requests:
             if logged.work is Work.MANY:
                 yield decode_many(logged.body).rows[0]
             elif logged.work is Work.SCRIPT:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from raftsql.engine.queries.read_worker import Request, WorkerSession
+from raftsql.engine.queries.read_worker import QueryWorker, Request
 from raftsql.engine.queries.reader import (
     NO_COUNTERS,
     ConnectionCounters,
@@ -31,14 +31,14 @@ from raftsql.sql.commands import ErrorCode, Failed, Parameters
 class InProcessWorker:
     def __init__(self, pool: WorkerPool, path: Path, vfs: str = "") -> None:
         self.pool = pool
-        self.session = WorkerSession(path, lambda: False, vfs=vfs)
+        self.query_worker = QueryWorker(path, lambda: False, vfs=vfs)
 
     def send(self, request: Request) -> None:
-        if response := self.session.handle(request):
+        if response := self.query_worker.handle(request):
             self.pool.responded(self, response)
 
     def kill(self) -> None:
-        self.session.close()
+        self.query_worker.close()
 
 
 class Rejected(Exception):

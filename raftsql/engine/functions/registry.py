@@ -223,11 +223,11 @@ class Functions:
     def _padded(self, text: Value, length: Value, fill: Value) -> tuple[str, str]:
         """Return the padding that extends the text to `length`, and the text truncated to
         `length`."""
-        plain, size, filling = self._text(text), integer_of(length), self._text(fill)
-        missing = size - len(plain)
+        unpadded, size, filling = self._text(text), integer_of(length), self._text(fill)
+        missing = size - len(unpadded)
         if missing <= 0 or not filling:
-            return "", plain[: max(0, size)]
-        return self._repeated(filling, -(-missing // len(filling)))[:missing], plain
+            return "", unpadded[: max(0, size)]
+        return self._repeated(filling, -(-missing // len(filling)))[:missing], unpadded
 
     def repeat(self, text: Value, count: Value) -> str:
         return self._repeated(self._text(text), integer_of(count))
@@ -534,8 +534,8 @@ def _zone(name: str) -> ZoneInfo:
 def _lookup(table: dict[str, T], name: Value) -> T:
     parsed = table.get(name) if isinstance(name, str) else None
     if parsed is None:
-        known = ", ".join(table)
-        raise _error(f"invalid date or time part: {str(name)[:100]!r}; use one of {known}")
+        choices = ", ".join(table)
+        raise _error(f"invalid date or time part: {str(name)[:100]!r}; use one of {choices}")
     return parsed
 
 

@@ -5,7 +5,7 @@ Killing a worker therefore affects only one client. A worker exchanges length-pr
 messages with its node over a socket pair. `Query` and `Fetch` get a `Response`. The other requests
 have no response.
 
-`WorkerSession` handles the requests without depending on a separate process, so the simulator can
+`QueryWorker` handles the requests without depending on a separate process, so the simulator can
 use the class directly.
 """
 
@@ -143,11 +143,11 @@ _ROW_TOO_LARGE: Final = Failed(
 )
 
 
-class WorkerSession:
+class QueryWorker:
     """A worker's connection, with its read snapshot and its cursors."""
 
     def __init__(self, path: Path, interrupted: Expired, *, vfs: str = "") -> None:
-        """Create a session. `interrupted` returns whether the node wants the query stopped."""
+        """Create a worker. `interrupted` returns whether the node wants the query stopped."""
         self._path = path
         self._interrupted = interrupted
         self._vfs = vfs
@@ -263,11 +263,11 @@ def serve(node: socket.socket, path: Path, max_memory_bytes: int, reserve_bytes:
     incoming.register(node.fileno(), platform.POLLIN)
     use_directory(path.parent)
     vfs = ReserveVFS(path.parent, reserve_bytes)
-    session = WorkerSession(path, lambda: bool(incoming.poll(0)), vfs=vfs.name)
+    worker = QueryWorker(path, lambda: bool(incoming.poll(0)), vfs=vfs.name)
     with suppress(EOFError, ConnectionError):
         while True:
             (length,) = HEADER.unpack(receive(node, HEADER.size))
-            if response := session.handle(decode_request(receive(node, length))):
+            if response := worker.handle(decode_request(receive(node, length))):
                 node.sendall(pack(response))
                 del response  # An idle worker should not keep a large page.
 

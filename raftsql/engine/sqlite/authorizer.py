@@ -23,6 +23,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
+from enum import Enum, auto
 from typing import Final
 
 import apsw
@@ -105,6 +106,17 @@ CHECK constraint runs quick_check on the existing rows."""
 _MAY_JOIN_ROOTPAGE: Final = re.compile("natural|rootpage", re.IGNORECASE)
 
 
+class AuthorizerMode(Enum):
+    """The origin of the statements that the writer connection is running."""
+
+    INTERNAL = auto()
+    """raftsql's own statements, which may do anything."""
+    CLIENT = auto()
+    """A client's statements, which the leader checks and observes."""
+    REPLAY = auto()
+    """Statements from the log, which the leader has already checked."""
+
+
 class Authorizer:
     """The writer connection's authorizer, which also records what the last statement accessed."""
 
@@ -112,10 +124,7 @@ class Authorizer:
         listed = connection.execute("PRAGMA function_list")
         self._functions = {ascii_upper(name) for name, *_ in listed}
         """The uppercase names of the functions that exist on the connection."""
-        self.internal = True
-        """Whether raftsql is running an internal statement instead of a client's statement."""
-        self.replaying = False
-        """Whether a statement from the log is running. The leader has already checked it."""
+        self.mode = AuthorizerMode.INTERNAL
         self.savepoints = False
         """Whether the client may use savepoints, which is the case in an interactive
         transaction."""
@@ -171,11 +180,11 @@ class Authorizer:
     @contextmanager
     def disabled(self) -> Iterator[None]:
         """Allow every action within the block, without recording it."""
-        internal, self.internal = self.internal, True
+        mode, self.mode = self.mode, AuthorizerMode.INTERNAL
         try:
             yield
         finally:
-            self.internal = internal
+            self.mode = mode
 
     def writing(
         self,
@@ -186,12 +195,12 @@ class Authorizer:
         source: str | None,
     ) -> int:
         """Authorize one action of a client's statement, on the leader or in a replay."""
-        if self.internal:
+        if self.mode is AuthorizerMode.INTERNAL:
             return OK
         name, through = fold_name(first or ""), None if source is None else fold_name(source)
         if action == apsw.SQLITE_ANALYZE and name in self.schema.segments:
             return IGNORE  # Statistics of full-text segments would differ between nodes.
-        if self.replaying:
+        if self.mode is AuthorizerMode.REPLAY:
             return OK
         for table in sorted(self._unreported.pop(through, ())) if self.compiling else ():
             text = "\n".join(self.schema.definitions(through)) or self._text

@@ -36,7 +36,7 @@ from raftsql.engine.errors import (
     rejected,
     result_for_error,
 )
-from raftsql.engine.sqlite.authorizer import Authorizer
+from raftsql.engine.sqlite.authorizer import Authorizer, AuthorizerMode
 from raftsql.engine.sqlite.connection import PinnedEnvironment
 from raftsql.engine.sqlite.schema import FAIL, Schema
 from raftsql.engine.statements.changed_rows import ROWID_TOO_HIGH, ChangedRows
@@ -55,7 +55,7 @@ from raftsql.sql.commands import (
     Effects,
     ErrorCode,
     Failed,
-    LoggedStatement,
+    LoggedRequest,
     Parameters,
     Statement,
     Value,
@@ -168,12 +168,12 @@ class Statements:
         self, sql: str, bindings: Parameters = None, *, can_cache: bool = True
     ) -> list[Any]:
         """Run an internal statement, bypassing the authorizer and the interrupter."""
-        internal, self._authorizer.internal = self._authorizer.internal, True
+        mode, self._authorizer.mode = self._authorizer.mode, AuthorizerMode.INTERNAL
         was_paused = self._interrupter.pause()
         try:
             return self.connection.execute(sql, bindings, can_cache=can_cache).fetchall()
         finally:
-            self._authorizer.internal, self._interrupter.is_paused = internal, was_paused
+            self._authorizer.mode, self._interrupter.is_paused = mode, was_paused
 
     # Requests. Each starts from its client's counters.
 
@@ -237,7 +237,7 @@ class Statements:
         self._authorizer.run(is_query=True)
         return self.connection.execute(sql, parameters, can_cache=not statement.effects.is_large)
 
-    def logged(self, work: Work, body: bytes, *, failed: bool) -> LoggedStatement:
+    def logged(self, work: Work, body: bytes, *, failed: bool) -> LoggedRequest:
         """Describe the last request for a replay."""
         effects = self._effects
         if work is Work.MANY:  # The first row stands for all of them.
@@ -245,7 +245,7 @@ class Statements:
             effects = [replace(effects[0], changes_schema=changes_schema)]
         counters = self._first_counters if self._uses_counters else None
         clock_ms, digest = self._pinned.vfs.clock_ms, self.rows.digest
-        return LoggedStatement(
+        return LoggedRequest(
             work, Raw(body), clock_ms, self._first_seed, digest, effects, counters, failed
         )
 
@@ -334,8 +334,8 @@ class Statements:
             statement = self._run(sql, parameters, result)
             if not keep_rows:
                 result.discard_rows()
-            is_plain = statement.effects.is_repeatable and statement.columns is None
-            if is_plain and sql in self.compiler.cache and length_hint(rows):
+            can_repeat = statement.effects.is_repeatable and statement.columns is None
+            if can_repeat and sql in self.compiler.cache and length_hint(rows):
                 self._run_remaining(sql, rows, statement, result)  # This exhausts `rows`.
         return statement
 

@@ -27,9 +27,9 @@ from raftsql.engine.transactions.read_set import (
     find_changed_read,
     tables_written,
 )
-from raftsql.engine.writes.chunks import StatementLog
+from raftsql.engine.writes.chunks import RequestLog
 from raftsql.engine.writes.pipeline import Executed, Pipeline, WriteRequest
-from raftsql.engine.writes.replay import replay_statements
+from raftsql.engine.writes.replay import replay_requests
 from raftsql.engine.writes.writer import setting_pragmas
 from raftsql.raft.messages import Entry
 from raftsql.sql.commands import (
@@ -38,7 +38,7 @@ from raftsql.sql.commands import (
     Done,
     ErrorCode,
     Failed,
-    LoggedStatement,
+    LoggedRequest,
     Settings,
     Statement,
     Work,
@@ -94,7 +94,7 @@ class OpenTransaction:
         self._current_settings = settings
         self.counters = counters
         """The client's counters after its last statement."""
-        self.logged = StatementLog(writer.path.parent)
+        self.logged = RequestLog(writer.path.parent)
         """The statements that followers have to replay."""
         self._all_cheap = True
         self._clock_ms = writer.clock_ms
@@ -143,7 +143,7 @@ class OpenTransaction:
         """Apply the transaction's settings to the connection, and replay its statements."""
         self._has_savepoint = False
         self._writer.start_write(self.settings, allows_savepoints=True)
-        replay_statements(self._writer, self.logged)
+        replay_requests(self._writer, self.logged)
 
     def abort(self) -> None:
         self.aborted = True
@@ -208,7 +208,7 @@ class OpenTransaction:
             if self.aborted:
                 return ABORTED
             self._release_savepoint()
-            change = LoggedStatement(Work.EXECUTE, Raw(body), settings=settings)
+            change = LoggedRequest(Work.EXECUTE, Raw(body), settings=settings)
             if failed := self.logged.append(change):
                 self.roll_back()
                 return replace(failed, ended=True)
@@ -300,9 +300,9 @@ class OpenTransaction:
                 self.roll_back()
                 return replace(failed, ended=True)
             clock_ms = max(self._clock_ms, writer.clock_ms, clock_ms)
-            if known := pipeline.known_result(request):
+            if stored := pipeline.session_result(request):
                 self.roll_back()
-                body, result, count, chunks = WriteBody([], result=known), known, None, None
+                body, result, count, chunks = WriteBody([], result=stored), stored, None, None
             else:
                 self._release_savepoint()
                 pipeline.transaction = None

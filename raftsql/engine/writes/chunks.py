@@ -5,7 +5,7 @@ storing that entry would delay heartbeats. Instead, the write is logged as a ser
 
     CHUNK  CHUNK  ...  CHUNK  CHUNKED_WRITE
 
-The leader collects the statements in a spool (`StatementLog`). The chunks are slices of the spool,
+The leader collects the statements in a spool (`RequestLog`). The chunks are slices of the spool,
 so a chunk boundary may fall inside a value. A replica appends the chunks to its own spool
 (`StagedChunks`). At the CHUNKED_WRITE entry, the replica replays the statements in one SQLite
 transaction. Membership entries may occur between the chunks. Any other entry, such as the first
@@ -40,9 +40,9 @@ from raftsql.sql.commands import (
     CommandKind,
     ErrorCode,
     Failed,
-    LoggedStatement,
+    LoggedRequest,
     WriteBody,
-    decode_logged_statement,
+    decode_logged_request,
     encode,
     texts_in,
 )
@@ -63,13 +63,13 @@ the number of distinct statements."""
 _DISK_HINT: Final = "Free disk space, or split the work into several transactions"
 
 _LENGTH: Final = struct.Struct("<I")
-"""The start of a statement in a spool: the length of its packed fields. The fields and the body
+"""The start of a request in a spool: the length of its packed fields. The fields and the body
 follow. The body is kept apart, because it may be too large to copy."""
 
 _NO_BODY: Final = Raw(encode(None))
 
 _FIELDS_BYTES: Final = 48
-"""An estimate of the size of a `LoggedStatement` without its body."""
+"""An estimate of the size of a `LoggedRequest` without its body."""
 
 
 def needs_chunks(body: bytes) -> bool:
@@ -77,36 +77,36 @@ def needs_chunks(body: bytes) -> bool:
     return len(body) > CHUNK_BYTES
 
 
-class StatementLog:
-    """The statements that the leader has executed for one write."""
+class RequestLog:
+    """The requests that the leader has executed for one write."""
 
     def __init__(self, directory: Path) -> None:
         """Create an empty log. `directory` must be on the same disk as the database."""
         self._directory = directory
         self._count = 0
         self.size = 0
-        """The size of the statements in bytes."""
-        self.inline: list[LoggedStatement] = []
-        """The statements in memory, while they are small enough for one log entry."""
+        """The size of the requests in bytes."""
+        self.inline: list[LoggedRequest] = []
+        """The requests in memory, while they are small enough for one log entry."""
         self.spool: Spool | None = None
-        """The statements in a temporary file, once they are too large for one log entry."""
+        """The requests in a temporary file, once they are too large for one log entry."""
         self._summary: dict[str, int] = {}
 
     def __len__(self) -> int:
         return self._count
 
-    def __iter__(self) -> Iterator[LoggedStatement]:
-        return iter(self.inline) if self.spool is None else _statements_in(self.spool)
+    def __iter__(self) -> Iterator[LoggedRequest]:
+        return iter(self.inline) if self.spool is None else _requests_in(self.spool)
 
-    def append(self, statement: LoggedStatement) -> Failed | None:
-        """Add a statement.
+    def append(self, request: LoggedRequest) -> Failed | None:
+        """Add a request.
 
-        If the statement can't be added, return an error that must fail the write.
+        If the request can't be added, return an error that must fail the write.
         """
         before = self.size
-        self.size += _FIELDS_BYTES + len(statement.body)
+        self.size += _FIELDS_BYTES + len(request.body)
         self._count += 1
-        self.inline.append(statement)
+        self.inline.append(request)
         if self.size <= CHUNK_BYTES:
             return None
         if self.size > MAX_TRANSACTION_BYTES:
@@ -129,10 +129,10 @@ class StatementLog:
         if self.spool is None:
             self.spool = Spool(self._directory)
         summary = self._summary
-        for statement in self.inline:
-            fields = encode(replace(statement, body=_NO_BODY))
-            self.spool.append(_LENGTH.pack(len(fields)) + fields, memoryview(statement.body))
-            for sql, times in texts_in(statement.work, statement.body):
+        for request in self.inline:
+            fields = encode(replace(request, body=_NO_BODY))
+            self.spool.append(_LENGTH.pack(len(fields)) + fields, memoryview(request.body))
+            for sql, times in texts_in(request.work, request.body):
                 text = sql[:MAX_SUMMARY_CHARACTERS]
                 if text in summary or len(summary) < MAX_SUMMARY_TEXTS:
                     summary[text] = summary.get(text, 0) + times
@@ -144,7 +144,7 @@ class StatementLog:
         return 0 if self.spool is None else -(-self.spool.size // CHUNK_BYTES)
 
     def chunk(self, number: int) -> bytes:
-        """Return chunk `number` of the statements, as the body of a CHUNK entry. Thread-safe."""
+        """Return chunk `number` of the requests, as the body of a CHUNK entry. Thread-safe."""
         assert self.spool is not None, "the write has chunks"
         return self.spool.read(number * CHUNK_BYTES, CHUNK_BYTES)
 
@@ -169,8 +169,8 @@ class StagedChunks:
         """The latest membership entry among the chunks. The membership is stored when the chunks
         are applied or discarded."""
 
-    def __iter__(self) -> Iterator[LoggedStatement]:
-        return _statements_in(self._spool)
+    def __iter__(self) -> Iterator[LoggedRequest]:
+        return _requests_in(self._spool)
 
     def add(self, entry: Entry) -> None:
         """Stage a CHUNK entry or a membership entry.
@@ -200,11 +200,11 @@ def is_chunk(entry: Entry) -> bool:
     return entry.kind == COMMAND and kind_of(entry.payload) is CommandKind.CHUNK
 
 
-def _statements_in(spool: Spool) -> Iterator[LoggedStatement]:
+def _requests_in(spool: Spool) -> Iterator[LoggedRequest]:
     for record in spool:
         view = memoryview(record)
         body_start = _LENGTH.size + _LENGTH.unpack_from(record)[0]
-        fields = decode_logged_statement(view[_LENGTH.size : body_start])
+        fields = decode_logged_request(view[_LENGTH.size : body_start])
         yield replace(fields, body=Raw(view[body_start:]))
 
 

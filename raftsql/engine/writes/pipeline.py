@@ -27,7 +27,7 @@ from raftsql.engine.statements.cost import MAX_CHEAP_BYTES, MAX_CHEAP_SECONDS, M
 from raftsql.engine.statements.headers import COMMAND, HEADER_BYTES, decode_pair, header_of
 from raftsql.engine.statements.interrupt import ABANDONED, Check
 from raftsql.engine.statements.runner import COMMAND_ERRORS
-from raftsql.engine.writes.chunks import StatementLog, needs_chunks
+from raftsql.engine.writes.chunks import RequestLog, needs_chunks
 from raftsql.engine.writes.replay import replay
 from raftsql.engine.writes.reservations import AutocommitWrite, RowidReservations
 from raftsql.engine.writes.sessions import storable
@@ -39,7 +39,7 @@ from raftsql.sql.commands import (
     Counters,
     Done,
     Failed,
-    LoggedStatement,
+    LoggedRequest,
     Settings,
     Work,
     WriteBody,
@@ -73,7 +73,7 @@ class Executed(Struct, eq=False):
     cheap_statements: int | None
     """The number of statements in the command, or None if any statement is not cheap enough for the
     event loop (see `cost.py`)."""
-    chunks: StatementLog | None = None
+    chunks: RequestLog | None = None
     """The statements of a large write, or None. The caller must propose the chunks before the
     command's payload."""
 
@@ -82,7 +82,7 @@ class PipelinedTransaction(Protocol):
     """An open interactive transaction, which runs after the executed commands and sees their
     changes."""
 
-    logged: StatementLog
+    logged: RequestLog
     is_evictable: bool
 
     @property
@@ -153,8 +153,8 @@ class Pipeline:
         clock_ms = max(clock_ms, writer.clock_ms)
         with writer.guard:
             self.open()
-            if known := self.known_result(write):
-                return self.append(write, WriteBody([], result=known), known, clock_ms, 0)
+            if stored := self.session_result(write):
+                return self.append(write, WriteBody([], result=stored), stored, clock_ms, 0)
             writer.start_write(write.settings)
             writer.pinned.set(clock_ms, seed)
             is_cheap = self.is_cheap_request(write.work, write.body, write.settings)
@@ -174,12 +174,10 @@ class Pipeline:
             body = WriteBody([logged], storable(packed), build=writer.build)
             return self.append(write, body, packed, clock_ms, count)
 
-    def _append_large(
-        self, write: WriteRequest, logged: LoggedStatement, result: bytes
-    ) -> Executed:
+    def _append_large(self, write: WriteRequest, logged: LoggedRequest, result: bytes) -> Executed:
         """Add the command of an autocommit write that is too large for one log entry."""
         assert not self.executed, "a large write is a batch of its own"
-        chunks, clock_ms = StatementLog(self.writer.path.parent), logged.clock_ms
+        chunks, clock_ms = RequestLog(self.writer.path.parent), logged.clock_ms
         if failed := chunks.append(logged):
             chunks.close()
             self.unwind()
@@ -237,7 +235,7 @@ class Pipeline:
         # Only the end of a transaction resets the schema and the state of virtual tables.
         return not statements.state.needs_reload
 
-    def known_result(self, write: WriteRequest) -> bytes | None:
+    def session_result(self, write: WriteRequest) -> bytes | None:
         """Return the result of a write that must not execute, or None for a new write.
 
         A write must not execute if its session rejects the write, or if the write is a retry. A
@@ -254,7 +252,7 @@ class Pipeline:
         result: bytes,
         clock_ms: int,
         cheap_statements: int | None,
-        chunks: StatementLog | None = None,
+        chunks: RequestLog | None = None,
     ) -> Executed:
         """Create the command for a finished write, add it to `executed`, and return it.
 
@@ -276,7 +274,7 @@ class Pipeline:
             writer.advance_clock(clock_ms)
             if writer.recorder is not None:
                 writer.recorder.set_index(index)
-            if session and (body.statements or self.known_result(write) is None):
+            if session and (body.requests or self.session_result(write) is None):
                 writer.sessions.record(index, session, sequence, acknowledged, body.result)
         self._result_bytes = len(result) + (self._result_bytes if self.executed else 0)
         self.executed.append(Executed(payload, result, cheap_statements, chunks))

@@ -21,13 +21,14 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from raftsql.engine.errors import Diverged, stop_if_local
+from raftsql.engine.sqlite.authorizer import AuthorizerMode
 from raftsql.engine.statements.headers import Header, decode_large, decode_pair
 from raftsql.engine.statements.interrupt import no_limit
 from raftsql.engine.statements.runner import COMMAND_ERRORS, Statements
 from raftsql.engine.writes.writer import Writer
 from raftsql.sql.commands import (
     Effects,
-    LoggedStatement,
+    LoggedRequest,
     Work,
     WriteBody,
     decode_many,
@@ -47,31 +48,31 @@ def replay(
     header: Header,
     body: WriteBody,
     *,
-    staged: Iterable[LoggedStatement] | None = None,
+    staged: Iterable[LoggedRequest] | None = None,
     compare_rows: bool = True,
 ) -> bytes:
     """Replay a WRITE command in the open SQLite transaction, and return its packed result.
 
     Args:
-        staged: The statements of a chunked write, which are not in `body`.
+        staged: The requests of a chunked write, which are not in `body`.
         compare_rows: If false, only the success or failure of each request is compared.
 
     Raises:
         Diverged: The command has a different outcome than on the leader.
     """
     sessions, session, sequence = writer.sessions, header.session, header.sequence
-    logged = body.statements if staged is None else staged
+    logged = body.requests if staged is None else staged
     writer.advance_clock(header.clock_ms)
-    if session and (known := sessions.lookup(session, sequence, header.acknowledged)):
+    if session and (stored := sessions.lookup(session, sequence, header.acknowledged)):
         if logged:
             raise Diverged(
                 f"the leader executed the write in entry {index}, but on this node the client's"
                 " session rejects the write or already has a result for it"
             )
-        return known
+        return stored
     if logged:
         writer.start_write(header.settings, index=index)
-        replay_statements(writer, logged, compare_rows=compare_rows)
+        replay_requests(writer, logged, compare_rows=compare_rows)
         if writer.statements.deferred_key_error() is not None:
             raise Diverged(
                 f"the write in entry {index} succeeded on the leader, but violates a deferred"
@@ -84,8 +85,8 @@ def replay(
     return body.result
 
 
-def replay_statements(
-    writer: Writer, logged: Iterable[LoggedStatement], *, compare_rows: bool = True
+def replay_requests(
+    writer: Writer, logged: Iterable[LoggedRequest], *, compare_rows: bool = True
 ) -> None:
     """Replay requests, and raise Diverged if one has a different effect than on the leader."""
     statements = writer.statements
@@ -98,7 +99,7 @@ def replay_statements(
             statements.counters.load(request.counters)
         statements.rows.reset()
         writer.authorizer.run(is_query=False)
-        writer.authorizer.replaying = True
+        mode, writer.authorizer.mode = writer.authorizer.mode, AuthorizerMode.REPLAY
         writer.interrupter.start(no_limit)
         problem = None
         try:
@@ -107,7 +108,7 @@ def replay_statements(
             stop_if_local(error)
             problem = statements.failure(error, "").message
         finally:
-            writer.authorizer.replaying = False
+            writer.authorizer.mode = mode
         writer.interrupter.finish()
         if problem is not None and not (request.failed and writer.connection.in_transaction):
             raise _diverged(request, "fails on this node, unlike on the leader", problem)
@@ -117,7 +118,7 @@ def replay_statements(
             raise _diverged(request, "changes different rows on this node than on the leader")
 
 
-def _run_request(writer: Writer, request: LoggedStatement) -> None:
+def _run_request(writer: Writer, request: LoggedRequest) -> None:
     statements = writer.statements
     if request.work is Work.EXECUTE:
         sql, parameters = decode_large(decode_pair, request.body)
@@ -149,7 +150,7 @@ def _run(statements: Statements, sql: str, rows: Sequence[Any], effects: Effects
         statements.finish_statement(effects)
 
 
-def _diverged(request: LoggedStatement, difference: str, detail: str = "") -> Diverged:
+def _diverged(request: LoggedRequest, difference: str, detail: str = "") -> Diverged:
     """Return the error for a difference. Any client may see it, so the SQL is only logged."""
     sql = "; ".join(text for text, _ in texts_in(request.work, request.body))[:SHOWN_CHARACTERS]
     log.error("a statement %s: %s%s", difference, sql, detail and f" ({detail})")

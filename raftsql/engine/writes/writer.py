@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from raftsql.engine.changes import JOIN, Recorder, begin_history, watched
 from raftsql.engine.errors import DatabaseLocked, Interrupted, StateMachineStopped, fatal_error_for
 from raftsql.engine.sqlite import system_tables
+from raftsql.engine.sqlite.authorizer import AuthorizerMode
 from raftsql.engine.sqlite.connection import open_writer
 from raftsql.engine.sqlite.fingerprint import build_id
 from raftsql.engine.statements.interrupt import PROGRESS_STEPS, Interrupter, no_limit
@@ -144,13 +145,14 @@ class Writer:
 
     def close(self) -> None:
         """Close the connection, which rolls back the open transaction."""
-        self.is_stopped = self.authorizer.internal = True
+        self.is_stopped = True
+        self.authorizer.mode = AuthorizerMode.INTERNAL
         self.interrupter.start(no_limit)  # An error may have skipped `finish`.
         self.connection.close(force=True)
 
     def begin(self) -> None:
         """Begin SQLite's transaction."""
-        self.authorizer.internal = True
+        self.authorizer.mode = AuthorizerMode.INTERNAL
         self.statements.had_unexpected_error = False
         self._control.execute("BEGIN IMMEDIATE")
         if self.recorder is not None:
@@ -168,7 +170,7 @@ class Writer:
         if settings != self.settings:
             self.use_settings(settings)
         self.pinned.index = index
-        self.authorizer.internal, self.authorizer.savepoints = False, allows_savepoints
+        self.authorizer.mode, self.authorizer.savepoints = AuthorizerMode.CLIENT, allows_savepoints
 
     def use_settings(self, settings: int) -> None:
         """Switch to the settings and the user of a command.
@@ -265,7 +267,7 @@ class Writer:
 
     def commit(self, last: Entry | Position) -> None:
         """Commit the open transaction, and record `last` as the applied position."""
-        self.authorizer.internal = True
+        self.authorizer.mode = AuthorizerMode.INTERNAL
         if self.recorder is not None:
             self.recorder.save()
         self.sessions.save(last.index, last.term, self.clock_ms)
@@ -295,7 +297,7 @@ class Writer:
 
     def roll_back(self) -> None:
         """Roll back the transaction if it is still open, and restore the state in memory."""
-        self.authorizer.internal = True
+        self.authorizer.mode = AuthorizerMode.INTERNAL
         if self.connection.in_transaction and self.connection.is_interrupted:
             # SQLite interrupts every statement, even ROLLBACK, until no statement is active. An
             # R-tree keeps a statement active until the transaction ends.

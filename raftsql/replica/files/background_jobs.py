@@ -187,7 +187,7 @@ class Checksums:
         self._checksums.clear()
         self.corruption = None
 
-    def known(self, index: int) -> bool:
+    def has(self, index: int) -> bool:
         """Return whether the checksum at entry `index` has been computed or is being computed."""
         return index in self._checksums
 

@@ -193,10 +193,10 @@ class FileStore:
         """Sync a locally created file, and add it to the store under its digest."""
         actual = Restore(self.digest_of(path).digest(), _size(path))
         self.disk.sync_file(path)
-        self.settle(path, actual)
+        self.add(path, actual)
         return actual
 
-    def settle(self, path: Path, restore: Restore) -> None:
+    def add(self, path: Path, restore: Restore) -> None:
         """Add the already synced file at `path` to the store, using its digest as the file name.
 
         If the store then has more than MAX_FILES files, delete the oldest files.
@@ -316,7 +316,7 @@ class PartialFile:
         except OSError:
             self.path.unlink()  # A retry would report success although the data is lost.
             raise
-        self._file_store.settle(self.path, actual)
+        self._file_store.add(self.path, actual)
         return actual
 
     def pause(self) -> None:

@@ -159,14 +159,14 @@ class DatabaseInstaller:
         Return None if a later snapshot was installed instead.
         """
         wanted = restore_file_of(entry)
-        known = (
+        recorded = (
             encode(MALFORMED)
             if wanted is None
             else restore.recorded_result(self._stores.database, entry)
         )
-        if wanted is None or known is not None:
+        if wanted is None or recorded is not None:
             await self._database.run(lambda: self._stores.machine.skip(entry))
-            return known
+            return recorded
         while self._stores.machine.applied.index < entry.index:
             taken = _taken(self._stores.database, wanted)
             # Verification may read the whole file, so it runs in a thread.

@@ -68,7 +68,7 @@ def open_stores(datadir: DataDir, files: Files, shared: SharedDatabase | None = 
     must_exist = files.exists(datadir.database)
     journal = Journal.open(datadir.journal, files, must_exist=must_exist)
     machine = open_machine(datadir.database)
-    settle(journal, machine, installed=installed)
+    reconcile_journal(journal, machine, installed=installed)
     if installed is not None:
         datadir.remove_install_marker(installed)
     if shared is not None:
@@ -88,7 +88,9 @@ def keep_utc() -> None:
     time.tzset()
 
 
-def settle(journal: Journal, machine: StateMachine, *, installed: Position | None = None) -> None:
+def reconcile_journal(
+    journal: Journal, machine: StateMachine, *, installed: Position | None = None
+) -> None:
     """Check that the journal contains the database's last applied entry.
 
     If the entry is missing but equals `installed`, the position in the install marker, a snapshot

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec import Struct
 
 from raftsql.engine.statements.headers import header_of
-from raftsql.engine.writes.chunks import StatementLog
+from raftsql.engine.writes.chunks import RequestLog
 from raftsql.engine.writes.pipeline import Executed
 from raftsql.raft.ready import ProposalDropped
 from raftsql.sql.commands import CommandKind, encode_command
@@ -37,7 +37,7 @@ The limit is low because a follower must receive all of these chunks before the 
 
 
 class _Series(Struct):
-    statements: StatementLog
+    requests: RequestLog
     is_wanted: Callable[[], bool]
     finish: Callable[[], None]
     term: int
@@ -89,10 +89,10 @@ class ChunkProposer:
         if not self._replica.leads or node.term != series.term:
             self.end()
             return
-        while series.is_wanted() and series.proposed < series.statements.chunk_count:
+        while series.is_wanted() and series.proposed < series.requests.chunk_count:
             if node.log.last.index - node.log.applied >= MAX_CHUNKS_IN_FLIGHT:
                 return
-            body = series.statements.chunk(series.proposed)
+            body = series.requests.chunk(series.proposed)
             try:
                 node.batch_for(0)
                 node.propose([_command(CommandKind.CHUNK, body, series)])
@@ -108,7 +108,7 @@ class ChunkProposer:
         """Stop proposing the current write, if any, and release its chunks."""
         series, self._series = self._series, None
         if series is not None:
-            self._replica.io.on_database(series.statements.close, short=False)
+            self._replica.io.on_database(series.requests.close, short=False)
 
 
 def _command(kind: CommandKind, body: bytes, series: _Series) -> bytes:

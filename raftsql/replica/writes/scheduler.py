@@ -193,7 +193,7 @@ class TransactionScheduler:
     @property
     def is_busy(self) -> bool:
         """Whether any open transaction has returned a result to its client."""
-        return any(transaction.seen for transaction in self.transactions)
+        return any(transaction.has_responded for transaction in self.transactions)
 
     def close(self) -> None:
         """Stop starting transactions, so that leadership can be transferred without aborting one.
@@ -201,7 +201,7 @@ class TransactionScheduler:
         A transaction that has already returned a result to its client may finish.
         """
         self._closed = True
-        for transaction in [waiting for waiting in self.waiting if not waiting.seen]:
+        for transaction in [waiting for waiting in self.waiting if not waiting.has_responded]:
             _abort(transaction, "leadership is being transferred")
 
     def reopen(self) -> None:
@@ -266,7 +266,7 @@ class TransactionScheduler:
 
     def wait(self, transaction: ClientTransaction) -> None:
         """Queue a transaction for the write lock, or abort it if it can't be queued."""
-        if self._closed and not transaction.seen:
+        if self._closed and not transaction.has_responded:
             _abort(transaction, "leadership is being transferred")
         elif len(self.waiting) >= MAX_WAITING_TRANSACTIONS:
             reason = "too many transactions are waiting for the write lock; try again later"
@@ -441,7 +441,7 @@ class TransactionScheduler:
         for reading in [
             transaction
             for transaction in self.transactions
-            if transaction.state in (State.READING, State.UNLOCKED) and transaction.seen
+            if transaction.state in (State.READING, State.UNLOCKED) and transaction.has_responded
         ]:
             limit_ms = max(reading.timeouts.idle_ms, UNCONTENDED_IDLE_MS)
             if reading.is_idle_unlocked(now_ms, limit_ms):
@@ -485,7 +485,7 @@ class TransactionScheduler:
 
 def _abort(transaction: ClientTransaction, reason: str) -> None:
     """Abort a transaction. If its client has seen no result, the driver retries on another node."""
-    if transaction.state in (State.WAITING, State.OPENING) and not transaction.seen:
+    if transaction.state in (State.WAITING, State.OPENING) and not transaction.has_responded:
         transaction.end(ErrorCode.NOT_LEADER, reason)
     else:
         transaction.end(ErrorCode.TRANSACTION_ABORTED, f"the transaction was rolled back: {reason}")

@@ -167,7 +167,7 @@ class ClientTransaction:
         self.statement = ""
         """The SQL of the last statement that ran on the writer connection."""
         self.state = State.READING
-        self.seen = False
+        self.has_responded = False
         """Whether the client has received a result, which rules out a transparent retry."""
         self._open: Transaction | None = None
         self._earlier_reads: tuple[SnapshotReads, int] | None = None
@@ -184,8 +184,8 @@ class ClientTransaction:
         self._ended_by = ErrorCode.TRANSACTION_ABORTED, "the transaction has already ended"
 
     @property
-    def is_over(self) -> bool:
-        """Whether the transaction's COMMIT was accepted."""
+    def is_commit_accepted(self) -> bool:
+        """Whether the client's COMMIT was accepted. Raft may not have decided its outcome yet."""
         return self.state is State.FINISHED
 
     @property
@@ -342,7 +342,7 @@ class ClientTransaction:
     def snapshot_read_finished(self) -> None:
         """Count a read from the snapshot as finished, so that a queued write can continue."""
         self._snapshot_reads -= 1
-        self.seen = True
+        self.has_responded = True
         self.touch()
         self._advance()
 
@@ -509,7 +509,7 @@ class ClientTransaction:
             self.end(ErrorCode.SERIALIZATION, result.message)
             return
         request = self._requests.popleft()
-        self.seen = True
+        self.has_responded = True
         if result is ABANDONED:
             self._abandon(request, "the statement finished")
         else:

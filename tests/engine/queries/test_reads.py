@@ -18,6 +18,7 @@ from raftsql.engine.queries.reader import (
     ServerCursor,
 )
 from raftsql.engine.sqlite import system_tables
+from raftsql.engine.sqlite.authorizer import AuthorizerMode
 from raftsql.engine.sqlite.connection import open_writer
 from raftsql.raft.messages import Position
 from raftsql.replica.reads import worker_pool
@@ -43,7 +44,7 @@ def path(tmp_path: Path) -> Path:
 @pytest.fixture
 def writer(path: Path) -> apsw.Connection:
     connection, _, authorizer = open_writer(path)
-    authorizer.internal = True
+    authorizer.mode = AuthorizerMode.INTERNAL
     connection.execute("CREATE TABLE t (id INTEGER PRIMARY KEY, a TEXT, b, c REAL)")
     connection.execute("INSERT INTO t VALUES (1, 'x', x'00', 1.5), (2, NULL, 9e999, 2.0)")
     system_tables.create(connection)
@@ -473,7 +474,7 @@ def test_explain_is_not_cached_across_schema_changes(tmp_path: Path) -> None:
         writer.execute("DROP TABLE t; CREATE TABLE t (a, b, c DEFAULT 'z')")
     writer.close()
     (worker,) = readers.pool._idle
-    reader = worker.session._reader
+    reader = worker.query_worker._reader
     hits = reader.connection.cache_stats(True)["entries"]
     assert not [one for one in hits if one["query"].lstrip("/* c").lower().startswith("explain")]
     readers.close()

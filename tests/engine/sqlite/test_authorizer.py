@@ -7,7 +7,7 @@ from typing import Any
 import apsw
 import pytest
 
-from raftsql.engine.sqlite.authorizer import Authorizer, authorize_query
+from raftsql.engine.sqlite.authorizer import Authorizer, AuthorizerMode, authorize_query
 from raftsql.sql.allowlist import REJECTED_FUNCTIONS
 from raftsql.sql.commands import Done, ErrorCode, Failed, Settings
 from tests.support.engine import Harness
@@ -25,7 +25,7 @@ def observe(sql: str) -> Authorizer:
     for text in SCHEMA:
         connection.execute(text)
     authorizer = Authorizer(connection)
-    authorizer.internal = False
+    authorizer.mode = AuthorizerMode.CLIENT
     connection.authorizer = authorizer.writing
     connection.execute(sql)
     return authorizer
@@ -96,10 +96,12 @@ def test_start_resets_observations() -> None:
 
 def test_allows_internal_statements() -> None:
     authorizer = Authorizer(apsw.Connection(":memory:"))
-    assert authorizer.internal, "internal statements run first, to create the system tables"
+    assert authorizer.mode is AuthorizerMode.INTERNAL, (
+        "internal statements run first, to create the system tables"
+    )
     attach = (apsw.SQLITE_ATTACH, "other.db", None, None, None)
     assert authorizer.writing(*attach) == apsw.SQLITE_OK
-    authorizer.internal = False
+    authorizer.mode = AuthorizerMode.CLIENT
     assert authorizer.writing(*attach) == apsw.SQLITE_DENY
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from raftsql.engine.queries.read_worker import Query, Reset, Rows, WorkerSession
+from raftsql.engine.queries.read_worker import Query, QueryWorker, Reset, Rows
 from raftsql.engine.queries.reader import NO_COUNTERS
 from raftsql.engine.statements.like import LIKE_IS_STORED
 from raftsql.sql.commands import Done, Failed, Settings
@@ -33,7 +33,7 @@ def leader(harness: Harness, tmp_path: Path) -> Iterator[Harness]:
     assert dump(follower.path) == dump(harness.path)
 
 
-def query(worker: WorkerSession, sql: str, *, case_sensitive: bool) -> Any:
+def query(worker: QueryWorker, sql: str, *, case_sensitive: bool) -> Any:
     response = worker.handle(Query(sql, None, NO_COUNTERS, None, 10, True, case_sensitive))
     worker.handle(Reset())
     assert response is not None
@@ -91,14 +91,14 @@ def test_case_sensitive_like_keeps_guard_against_cascading_drop(leader: Harness)
 def test_case_sensitive_like_is_rejected_with_stored_like(leader: Harness, definition: str) -> None:
     leader.sql("CREATE TABLE t(a)")
     select = "SELECT count(*) FROM t WHERE a LIKE 'x%'"
-    with closing(WorkerSession(leader.path, lambda: False)) as worker:
+    with closing(QueryWorker(leader.path, lambda: False)) as worker:
         assert query(worker, select, case_sensitive=True) == [[0]]
         assert isinstance(leader.sql(definition, settings=SENSITIVE), Failed)
         assert isinstance(leader.sql(definition), Done)
         assert leader.sql("INSERT INTO t(a) VALUES ('X')", settings=SENSITIVE) == LIKE_IS_STORED
         assert query(worker, select, case_sensitive=True) == LIKE_IS_STORED
         assert query(worker, select, case_sensitive=False) == [[0]]
-    with closing(WorkerSession(leader.path, lambda: False)) as worker:
+    with closing(QueryWorker(leader.path, lambda: False)) as worker:
         assert query(worker, select, case_sensitive=True) == LIKE_IS_STORED
 
 
@@ -109,7 +109,7 @@ def test_name_like_is_not_a_stored_like(leader: Harness) -> None:
 
 def test_worker_serves_both_like_settings(leader: Harness) -> None:
     leader.sql("CREATE VIEW v AS SELECT 'a' LIKE 'A'")
-    with closing(WorkerSession(leader.path, lambda: False)) as worker:
+    with closing(QueryWorker(leader.path, lambda: False)) as worker:
         results = [query(worker, "SELECT * FROM v", case_sensitive=on) for on in (True, False) * 2]
     assert results == [[[0]], [[1]]] * 2
 

@@ -8,6 +8,7 @@ import pytest
 
 from raftsql.engine.queries.reader import ConnectionCounters, Page
 from raftsql.engine.sqlite import system_tables
+from raftsql.engine.sqlite.authorizer import AuthorizerMode
 from raftsql.engine.sqlite.connection import open_writer
 from raftsql.sql.access import Access, AddUser, Grant, Role, User
 from raftsql.sql.commands import CommandKind, Done, ErrorCode, Failed, Settings, of_user
@@ -19,7 +20,7 @@ from tests.support.readers import Readers
 def test_grants_follow_schema_changes(tmp_path: Path) -> None:
     """A reader's cached schema information must be refreshed after each schema change."""
     writer, _, authorizer = open_writer(tmp_path / "database")
-    authorizer.internal = True
+    authorizer.mode = AuthorizerMode.INTERNAL
     system_tables.create(writer)
     store_position(writer, 1, 1, 1000)
     ann = User(1, "ann", b"", 1, Role.NONE, {"words": Role.READ, "more": Role.READ})

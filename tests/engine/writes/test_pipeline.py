@@ -133,7 +133,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 
 
 def statements_in(entry: Entry) -> int:
-    return len(decode_write(entry.payload[HEADER_BYTES:]).statements)
+    return len(decode_write(entry.payload[HEADER_BYTES:]).requests)
 
 
 # Autocommit writes.

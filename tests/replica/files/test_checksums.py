@@ -43,7 +43,7 @@ async def test_oldest_checksums_are_discarded(database: Path) -> None:
     assert (await checksums.of(1)).tables["t"].rows == 0
     for index in range(2, MAX_CACHED_CHECKSUMS + 2):
         checksums.begin(database, index)
-    assert not checksums.known(1)
+    assert not checksums.has(1)
     with pytest.raises(NoChecksum):
         await checksums.of(1)
     checksums.stop()

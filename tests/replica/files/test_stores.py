@@ -9,7 +9,7 @@ import pytest
 
 from raftsql.engine.apply import StateMachine
 from raftsql.raft.messages import ORIGIN, Entry, EntryKind, HardState, Position
-from raftsql.replica.files.stores import DatabaseBehind, Stores, open_stores, settle
+from raftsql.replica.files.stores import DatabaseBehind, Stores, open_stores, reconcile_journal
 from raftsql.storage.datadir import DataDir, Identity, is_data_dir
 from raftsql.storage.errors import JournalLost
 from raftsql.storage.files import Files
@@ -37,7 +37,7 @@ def machine(tmp_path: Path) -> StateMachine:
 def test_accepts_database_behind_journal(journal: Journal, machine: StateMachine) -> None:
     journal.save(HardState(1, 0), entries(1, 9))
     machine.apply(entries(1, 4))
-    settle(journal, machine)
+    reconcile_journal(journal, machine)
     assert (journal.base.index, journal.last.index) == (0, 9)
 
 
@@ -45,7 +45,7 @@ def test_resets_journal_to_installed_snapshot(journal: Journal, machine: StateMa
     """Startup resets the journal if a crash interrupted a snapshot install before the reset."""
     journal.save(HardState(1, 3), entries(1, 3))
     machine.apply(entries(1, 9))
-    settle(journal, machine, installed=Position(9, 1))
+    reconcile_journal(journal, machine, installed=Position(9, 1))
     assert journal.base == journal.last == Position(9, 1)
     assert journal.state == HardState(1, 3)
 
@@ -55,14 +55,14 @@ def test_resets_conflicting_journal_to_installed_snapshot(
 ) -> None:
     journal.save(HardState(2, 0), entries(1, 9, term=1))
     machine.apply([*entries(1, 3, term=1), *entries(4, 5, term=2)])
-    settle(journal, machine, installed=Position(5, 2))
+    reconcile_journal(journal, machine, installed=Position(5, 2))
     assert journal.base == Position(5, 2)
 
 
 def test_reset_raises_term_to_that_of_snapshot(journal: Journal, machine: StateMachine) -> None:
     journal.save(HardState(1, 3), entries(1, 3))
     machine.apply(entries(1, 9, term=4))
-    settle(journal, machine, installed=Position(9, 4))
+    reconcile_journal(journal, machine, installed=Position(9, 4))
     assert journal.state == HardState(4, 0)
     journal.save(HardState(5, 1), entries(10, 10, term=5))
 
@@ -75,7 +75,7 @@ def test_rejects_journal_that_lost_entries(
     journal.save(HardState(1, 3), entries(1, held))
     machine.apply(entries(1, 9))
     with pytest.raises(JournalLost, match=r"entry 9 .*--join"):
-        settle(journal, machine, installed=installed)
+        reconcile_journal(journal, machine, installed=installed)
     assert (journal.last.index, journal.state.vote) == (held, 3)
 
 
@@ -85,7 +85,7 @@ def test_rejects_conflicting_journal_without_install_marker(
     journal.save(HardState(2, 0), entries(1, 9, term=1))
     machine.apply([*entries(1, 3, term=1), *entries(4, 5, term=2)])
     with pytest.raises(JournalLost):
-        settle(journal, machine)
+        reconcile_journal(journal, machine)
 
 
 def start_node(directory: Path) -> Stores:
@@ -186,11 +186,11 @@ def test_rejects_database_behind_compacted_journal(journal: Journal, machine: St
     journal.compact(Position(5, 1))
     machine.apply(entries(1, 2))
     with pytest.raises(DatabaseBehind, match="--join"):
-        settle(journal, machine)
+        reconcile_journal(journal, machine)
 
 
 def test_command_stores_applied_position(journal: Journal, machine: StateMachine) -> None:
     journal.save(HardState(1, 0), [command(1, 1, "CREATE TABLE t (x)")])
     machine.apply([command(1, 1, "CREATE TABLE t (x)")])
-    settle(journal, machine)
+    reconcile_journal(journal, machine)
     assert journal.last == machine.applied

@@ -11,7 +11,7 @@ import apsw
 import pytest
 
 from raftsql.engine.apply import StateMachine
-from raftsql.engine.queries.read_worker import Interrupt, Request, WorkerSession
+from raftsql.engine.queries.read_worker import Interrupt, QueryWorker, Request
 from raftsql.engine.queries.reader import ConnectionCounters, Page
 from raftsql.replica.reads.worker_pool import GRACE_MS, IDLE_MS, MAX_HELD, WorkerPool
 from raftsql.replica.requests import Read
@@ -27,7 +27,7 @@ class PausedWorker:
     def __init__(self, pool: WorkerPool, path: Path) -> None:
         self.pool = pool
         self.requests: deque[Request] = deque()
-        self.session = WorkerSession(path, lambda: Interrupt() in self.requests)
+        self.query_worker = QueryWorker(path, lambda: Interrupt() in self.requests)
         self.is_killed = False
 
     def send(self, request: Request) -> None:
@@ -35,13 +35,13 @@ class PausedWorker:
 
     def resume(self) -> None:
         while self.requests:
-            if response := self.session.handle(self.requests.popleft()):
+            if response := self.query_worker.handle(self.requests.popleft()):
                 self.pool.responded(self, response)
 
     def kill(self) -> None:
         self.is_killed = True
         self.requests.clear()
-        self.session.close()
+        self.query_worker.close()
 
 
 class Harness:
@@ -121,7 +121,7 @@ def test_users_take_turns(harness: Harness) -> None:
     second = harness.submit(user=2)
     worker = harness.workers[0]
     while outcome(second) is None:
-        response = worker.session.handle(worker.requests.popleft())
+        response = worker.query_worker.handle(worker.requests.popleft())
         assert response is not None
         harness.pool.responded(worker, response)
     assert sum(outcome(read) is not None for read in first) == 2
@@ -174,7 +174,7 @@ def test_late_response_leaves_no_cursor_open(harness: Harness) -> None:
     harness.advance(10)
     harness.workers[0].resume()
     assert harness.pool.holds == 0
-    assert not harness.workers[0].session._cursors
+    assert not harness.workers[0].query_worker._cursors
 
 
 def test_partly_read_results_share_memory_limit(harness: Harness) -> None:
@@ -182,7 +182,7 @@ def test_partly_read_results_share_memory_limit(harness: Harness) -> None:
     for user in (2, 1, 1):
         harness.submit("VALUES (1), (2)", user=user, page_rows=1)
         worker = harness.workers[-1]
-        response = worker.session.handle(worker.requests.popleft())
+        response = worker.query_worker.handle(worker.requests.popleft())
         assert response is not None
         response.memory_bytes = 100 << 20
         harness.pool.responded(worker, response)

@@ -19,7 +19,7 @@ from raftsql.engine.transactions.concurrent import ConcurrentTransaction
 from raftsql.engine.transactions.ordinary import OpenTransaction
 from raftsql.engine.transactions.read_set import ReadSet
 from raftsql.engine.writes.pipeline import Executed, Pipeline
-from raftsql.engine.writes.replay import replay, replay_statements
+from raftsql.engine.writes.replay import replay, replay_requests
 from raftsql.engine.writes.reservations import RowidReservations
 from raftsql.engine.writes.sessions import Sessions
 from raftsql.raft.leader import Leader
@@ -118,7 +118,7 @@ def _starts_unless_own_batch_is_open(self: WriteBatcher) -> bool:
 
 
 def _forgets_failures(self: Pipeline, write: Write, body: WriteBody, *rest: Any) -> Executed:
-    is_failure = not body.statements and isinstance(decode_result(body.result), Failed)
+    is_failure = not body.requests and isinstance(decode_result(body.result), Failed)
     return _append(self, replace(write, session=0) if is_failure else write, body, *rest)
 
 
@@ -158,7 +158,7 @@ def _applies_discarded_chunks(self: StateMachine) -> None:
         self.start_write(Settings.FOREIGN_KEYS)
         # The last statement is incomplete.
         with suppress(Diverged, msgspec.DecodeError, struct.error):
-            replay_statements(self, staged)
+            replay_requests(self, staged)
         self.commit(staged.last)
 
 

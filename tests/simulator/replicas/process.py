@@ -29,7 +29,7 @@ from raftsql.raft.membership import Membership
 from raftsql.raft.messages import Entry, Envelope, InstallSnapshot, NodeId, Position, SnapshotMeta
 from raftsql.raft.node import Node
 from raftsql.raft.ready import RoleChange, Save
-from raftsql.replica.files.stores import bootstrap_cluster, open_node, settle
+from raftsql.replica.files.stores import bootstrap_cluster, open_node, reconcile_journal
 from raftsql.replica.repair.rules import Fault as RepairFault
 from raftsql.replica.repair.rules import Fetch, Reopen, Repair, Report, Wait
 from raftsql.replica.replica import Health, Replica
@@ -111,7 +111,7 @@ class Process:
         finish_install(self.database, Disk())
         self._open()
         self.journal = Journal.open(Path("/journal"), self.files, segment_bytes=SEGMENT_BYTES)
-        settle(self.journal, self.machine, installed=self._installed_position)
+        reconcile_journal(self.journal, self.machine, installed=self._installed_position)
         self._installed_position = None
         stores: Any = SimpleNamespace(journal=self.journal, machine=self.machine)
         if self.initial_membership is not None and self.journal.last.index == 0:
