@@ -209,13 +209,7 @@ class ReplicaLoop:
 
     def wake_if_due(self) -> None:
         """Schedule a turn if work is pending, or if Raft needs a tick before the timer fires."""
-        node, replica = self.node, self.replica
-        if (
-            node.has_ready
-            or node.tick_at < self._tick_at
-            or replica.writes.queued
-            or replica.reads.has_new
-        ):
+        if self.replica.has_work or self.node.tick_at < self._tick_at:
             self.wake()
 
     def after_turn(self, call: Callable[[], None]) -> None:

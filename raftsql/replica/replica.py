@@ -13,14 +13,13 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from enum import Enum
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Protocol
 
-from raftsql.engine.apply import StateMachine
-from raftsql.engine.statements.interrupt import DiskCheck
+from raftsql.engine.transactions.concurrent import ConcurrencyStats
 from raftsql.raft.membership import Change, InvalidMembershipChange
-from raftsql.raft.messages import NO_NODE, Entry, EntryKind, Envelope, NodeId, SnapshotMeta
+from raftsql.raft.messages import NO_NODE, Entry, Envelope, NodeId, SnapshotMeta
 from raftsql.raft.node import Node
-from raftsql.raft.ready import DropReason, ProposalDropped, Proposed, RoleChange, Save
+from raftsql.raft.ready import DropReason, ProposalDropped, RoleChange, Save
 from raftsql.replica.requests import (
     PendingReads,
     PendingWrites,
@@ -30,11 +29,13 @@ from raftsql.replica.requests import (
     not_leader,
 )
 from raftsql.replica.writes.batches import WriteBatcher
-from raftsql.replica.writes.chunks import ChunkProposer
+from raftsql.replica.writes.commits import PendingCommits
+from raftsql.replica.writes.io import WriterIO
+from raftsql.replica.writes.lock import WriteLock
+from raftsql.replica.writes.proposer import Proposer
 from raftsql.replica.writes.scheduler import TransactionScheduler
-from raftsql.sql.commands import CommandKind, ErrorCode, changes_data
-
-T = TypeVar("T")
+from raftsql.replica.writes.transactions import TransactionContext
+from raftsql.sql.commands import CommandKind, ErrorCode
 
 REMOVED = "this node was removed from the cluster"
 
@@ -73,7 +74,7 @@ class Health(Enum):
     """The data is known to be wrong, so no other node may copy it."""
 
 
-class ReplicaIO(Protocol):
+class ReplicaIO(WriterIO, Protocol):
     """The I/O that a replica needs.
 
     An operation that completes immediately returns its result. Any other operation reports its
@@ -100,42 +101,14 @@ class ReplicaIO(Protocol):
 
     def send_snapshot(self, peer: NodeId) -> None: ...
 
-    @property
-    def machine(self) -> StateMachine:
-        """The state machine that owns the writer connection. Use `on_database` to run SQL on it."""
-
-    def on_database(
-        self, job: Callable[[], T], done: Callable[[T], None] = ..., *, short: bool
-    ) -> T | None:
-        """Run a database job, and return its result if the job finishes immediately.
-
-        Otherwise return None, and pass the result to `done` later. Jobs and calls to `apply` run in
-        the order in which they were submitted.
-        """
-
-    def watch_disk(self) -> DiskCheck:
-        """Return a disk space check for a write or transaction that starts executing now."""
-
     def query(self, reads: list[Read]) -> None:
         """Run reads on the applied state, now or later, and respond to their clients."""
 
     def read_early(self, read: Read) -> None:
         """Run a cheap read speculatively, and store its result in `read.early` for `query`."""
 
-    def now_ms(self) -> int:
-        """Return the Raft core's monotonic time in milliseconds."""
-
-    def clock_ms(self) -> int:
-        """Return the wall-clock time for commands."""
-
-    def seed(self) -> int:
-        """Return 64 random bits for a command."""
-
     def role_changed(self, change: RoleChange) -> None:
         """Report a new role, term or leader."""
-
-    def fail(self, error: BaseException) -> None:
-        """Stop the node after a fatal error that must not propagate to a client's stream."""
 
 
 class Replica:
@@ -146,18 +119,20 @@ class Replica:
         self.io = io
         self.writes = PendingWrites()
         self.reads = PendingReads(node, io.query, io.now_ms)
-        self.batcher = WriteBatcher(self)
-        self.chunks = ChunkProposer(self)
-        self.scheduler = TransactionScheduler(self)
+        lock = self.lock = WriteLock(io.now_ms)
+        proposer = self.proposer = Proposer(node, io, self.writes)
+        commits = self.commits = PendingCommits(node, io, proposer, self.writes)
+        self.batcher = WriteBatcher(node, io, lock, proposer, self.writes)
+        context = TransactionContext(
+            node, io, lock, proposer, commits, ConcurrencyStats(), self.read, io.query
+        )
+        self.scheduler = TransactionScheduler(context, self.writes, self._unavailable)
         self._saving = False
         self._applying = False
         self._applied_at = 0
         """The time at which entries were last submitted to the database."""
         self.changes: list[tuple[int, int, Callable[[RequestError | None], None]]] = []
         """The index, term and callback of each pending membership change."""
-        self._clock_ms = 0
-        self.last_seen = 0
-        """The index of the last applied entry whose changes are visible to SQL statements."""
         self.known_leader = NO_NODE
         self.leads = False
         """Whether this node is the leader, as far as it knows."""
@@ -184,6 +159,19 @@ class Replica:
             return False
         return self.node.now - self._applied_at >= LONG_REPLAY_MS
 
+    @property
+    def has_work(self) -> bool:
+        """Whether `advance` may be able to make progress."""
+        if self.node.has_ready or self.reads.has_new or self.proposer.has_chunks:
+            return True
+        lock = self.lock
+        return lock.holder is None and bool(
+            self.writes.queued or lock.waiting_transactions or self.commits
+        )
+
+    def _unavailable(self) -> str:
+        return "the node is shutting down" if self.stopped else self.suspended
+
     # Requests.
 
     def write(self, write: Write) -> None:
@@ -208,11 +196,11 @@ class Replica:
 
     def change(self, change: Change, done: Callable[[RequestError | None], None]) -> None:
         """Propose a membership change. `done` receives None on success, or else the error."""
+        self.batcher.between_batches(partial(self._change, change, done))
+
+    def _change(self, change: Change, done: Callable[[RequestError | None], None]) -> None:
         if self.stopped:
             done(SHUTTING_DOWN_ERROR)
-            return
-        if self.batcher.executing:  # The batch has already been assigned the next log indexes.
-            self.batcher.after_batch(partial(self.change, change, done))
             return
         try:
             proposal = self.node.change(change)
@@ -233,12 +221,9 @@ class Replica:
 
     def advance(self) -> None:
         """Do all work that is possible without waiting."""
-        node, writes, reads = self.node, self.writes, self.reads
-        while (
-            node.has_ready or writes.queued or reads.has_new or self.chunks.is_busy
-        ) and self._round():
+        while self.has_work and self._round():
             pass
-        if reads.lone is not None and (read := reads.take_lone()) is not None:
+        if self.reads.lone is not None and (read := self.reads.take_lone()) is not None:
             self.io.read_early(read)  # Overlap the query with the ReadIndex round trip.
 
     def _round(self) -> bool:
@@ -247,14 +232,16 @@ class Replica:
         Messages are sent before the save, so that replication overlaps the leader's disk write.
         This is safe because the Raft core holds back any message that depends on the save.
         """
-        if self.writes.queued and self.scheduler.admits_batch() and self.batcher.can_start:
-            self.batcher.start()
-        self.chunks.advance()
+        if self.leads:
+            self.lock.grant()
+            if self.lock.holder is None:
+                self.commits.flush()
+        self.proposer.advance_chunks()
         if self.reads.has_new:
             self.reads.begin()
         defers_apply = (
-            self.scheduler.defers_apply()
-            if self.scheduler.committing
+            self.scheduler.defers_apply(is_awaited=bool(self.reads.waiting or self.changes))
+            if self.commits
             else self.batcher.awaits_commit
         )
         applies = not (
@@ -292,9 +279,10 @@ class Replica:
         if ready.role_change is not None:
             self._role_changed(ready.role_change)
         is_applied = bool(ready.committed) and not self._applying
-        # A new read may need a deferred apply, and a finished read may unblock a transaction.
+        # A new read may need a deferred apply.
         has_read = bool(ready.reads or ready.reads_rejected)
-        return is_saved or is_applied or has_read or ready.role_change is not None
+        can_grant = self.leads and self.lock.can_grant
+        return is_saved or is_applied or has_read or can_grant or ready.role_change is not None
 
     def _defers_follower_apply(self) -> bool:
         """Return whether a follower should defer its next apply, and set a timer if so.
@@ -311,28 +299,6 @@ class Replica:
         if node.now < due:
             node.tick_at = min(node.tick_at, due)
         return node.now < due
-
-    def propose(self, writes: list[Write], commands: list[bytes]) -> Proposed | ProposalDropped:
-        """Propose `commands`, which belong to `writes`.
-
-        Return the log position of the proposal, or the `ProposalDropped` error if Raft rejects it.
-        """
-        try:
-            proposal = self.node.propose(commands)
-        except ProposalDropped as dropped:
-            return dropped
-        self.writes.proposed(writes, proposal)
-        self.chunks.end()
-        return proposal
-
-    def next_clock(self) -> int:
-        """Return the timestamp for new commands, which never decreases while this node leads."""
-        self._clock_ms = max(self._clock_ms, self.io.clock_ms())
-        return self._clock_ms
-
-    def reset_clock(self) -> None:
-        """Allow the next timestamp to go backward, after a clock correction or a leader change."""
-        self._clock_ms = 0
 
     # I/O callbacks.
 
@@ -355,10 +321,8 @@ class Replica:
         if not entries:
             return
         self.node.applied(entries[-1].index)
-        for entry in reversed(entries):
-            if entry.kind is EntryKind.COMMAND and changes_data(entry.payload):
-                self.last_seen = entry.index
-                break
+        self.commits.applied(entries)
+        self.batcher.applied()
         self.writes.respond(entries, results)
         if self.changes:
             terms = {entry.index: entry.term for entry in entries}
@@ -367,12 +331,11 @@ class Replica:
                 change[2](None if terms[change[0]] == change[1] else LEADERSHIP_LOST)
         if self.reads.follows_apply:
             self.reads.applied()
-        if self.scheduler.transactions:
-            self.scheduler.applied()
+        self.scheduler.applied()
 
     def installed(self, snapshot: SnapshotMeta) -> None:
         self.node.installed(snapshot)
-        self.last_seen = snapshot.last.index
+        self.commits.installed(snapshot.last.index)
         self.writes.skipped(snapshot.last.index)
         self._fail_changes(behind=snapshot.last.index)
         self.reads.applied()
@@ -382,8 +345,9 @@ class Replica:
         is_new_term = self.leads_term != change.term
         self.known_leader, self.leads_term = change.leader, change.term
         self.leads = change.leader == self.node.id
+        self.proposer.term = change.term if self.leads else 0
         if was_leader and (is_new_term or not self.leads):
-            self.reset_clock()
+            self.proposer.reset_clock()
             self.scheduler.leadership_lost()
             self.batcher.abort(ErrorCode.NOT_LEADER, not_leader(change.leader))
             self.writes.leadership_lost(change.leader)

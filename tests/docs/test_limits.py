@@ -134,7 +134,7 @@ CONSTANTS = {
     "Reserved ids per request": "raftsql.engine.writes.reservations.MAX_REWRITTEN_ROWS",
     "Transactions holding the write lock": "",
     "Transactions waiting for the write lock": (
-        "raftsql.replica.writes.scheduler.MAX_WAITING_TRANSACTIONS"
+        "raftsql.replica.writes.lock.MAX_WAITING_TRANSACTIONS"
     ),
     "Writes queued on the leader": (
         "raftsql.replica.requests.MAX_QUEUED_WRITES raftsql.replica.requests.MAX_QUEUED_WRITE_BYTES"

@@ -197,6 +197,7 @@ async def test_cancelled_batch_aborts_transaction(tmp_path: Path) -> None:
         reply = RecordingReply()
         request = TransactionRequest([Batch(many, encode(many))], 100, reply)
         transaction.execute(request, None)
+        solo.replica_loop.wake()
         interrupter = solo.replica_loop.machine.interrupter
         await turns_until(lambda: interrupter.check is not None)
         request.cancelled = True
@@ -218,6 +219,7 @@ async def test_read_in_write_transaction_can_be_cancelled(
         reply = RecordingReply()
         request = TransactionRequest([Statement(sql)], 100, reply)
         transaction.execute(request, Read(sql, None, reply))
+        solo.replica_loop.wake()
         interrupter = solo.replica_loop.machine.interrupter
         await turns_until(lambda: interrupter.check is not None)
         request.cancelled = True

@@ -239,9 +239,10 @@ async def test_error_in_inline_transaction_job_stops_node(
         await node.write("INSERT INTO t VALUES (1)")
         monkeypatch.setattr(Log, "slice", broken)
         transaction.execute(TransactionRequest([Statement("DELETE FROM t")], 30, inserted))
-        assert str(node.replica_loop.failure) == "the journal can't be read"
+        node.replica_loop.wake()
         with pytest.raises(RequestError):
             await inserted.future
+        assert str(node.replica_loop.failure) == "the journal can't be read"
 
 
 def received(node: RunningReplica) -> FetchedSnapshot:

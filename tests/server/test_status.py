@@ -13,8 +13,7 @@ from raftsql.api.grpc.admin_service import redact_status
 from raftsql.net.messages import to_message
 from raftsql.raft.progress import StateProbe, StateReplicate, StateSnapshot
 from raftsql.raft.ready import RoleName
-from raftsql.replica.writes.scheduler import Hold
-from raftsql.replica.writes.transactions import Mode
+from raftsql.replica.writes.transactions import Hold, Mode
 from raftsql.server.status import (
     MAX_STATUS_CHARACTERS,
     MemberStatus,

@@ -417,6 +417,7 @@ class Client:
         reply = RecordingReply()
         statements = [Statement(sql) for sql in texts]
         self.transaction.execute(TransactionRequest(statements, size, reply, deadline_ms), None)
+        self.harness.replica.advance()
         if self.harness.io.has_jobs:
             self.harness.io.finish_jobs()
         return reply

@@ -203,7 +203,7 @@ class AdminService(LeaderService):
         replica_loop = self.running
         now = replica_loop.clock.now_ms()
         if request.set:
-            replica_loop.replica.reset_clock()
+            replica_loop.replica.proposer.reset_clock()
             await propose(replica_loop, CommandKind.SET_CLOCK, encode(now), MAX_CHANGE_SECONDS)
         return admin_pb2.ClockResponse(log_ms=replica_loop.machine.clock_ms, now_ms=now)
 

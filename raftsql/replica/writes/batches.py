@@ -18,18 +18,28 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+from msgspec import Struct
 
 from raftsql.engine.apply import MAX_BATCH_ENTRIES
 from raftsql.engine.statements.cost import MAX_CHEAP_BYTES, MAX_CHEAP_STATEMENTS
 from raftsql.engine.writes import chunks
 from raftsql.engine.writes.pipeline import Executed
+from raftsql.raft.node import Node
 from raftsql.raft.ready import DropReason, ProposalDropped
-from raftsql.replica.requests import StatementCheck, Write, is_abandoned, not_leader, out_of_time
+from raftsql.replica.requests import (
+    PendingWrites,
+    StatementCheck,
+    Write,
+    is_abandoned,
+    not_leader,
+    out_of_time,
+)
+from raftsql.replica.writes.io import WriterIO
+from raftsql.replica.writes.lock import Turn, WriteLock
+from raftsql.replica.writes.proposer import Proposer
 from raftsql.sql.commands import REQUIRED_CLUSTER_VERSION, CommandKind, ErrorCode, encode_command
-
-if TYPE_CHECKING:
-    from raftsql.replica.replica import Replica
 
 MAX_BATCH_MS: Final = 50
 """Time budget for executing one batch, in milliseconds.
@@ -51,25 +61,45 @@ A command of any other kind ends its batch.
 """
 
 
-class WriteBatcher:
-    """Executes and proposes one batch of writes at a time."""
+class _Executing(Struct, eq=False):
+    """A batch that is not in the log yet."""
 
-    def __init__(self, replica: Replica) -> None:
-        self._replica = replica
-        self._node, self._io = replica.node, replica.io
-        self.executing: list[Write] = []
-        """The batch that is being executed and is not in the log yet."""
-        self._last_index = 0
-        """The log index of the last write that was executed and proposed in this term."""
-        self._after_batch: list[Callable[[], None]] = []
+    writes: list[Write]
+    followups: list[Callable[[], None]] = []
+    """The calls to make after the batch has been proposed or rejected."""
+
+
+class _Replicating(Struct, frozen=True):
+    """A batch that is in the log, but not applied yet."""
+
+    last_executed: int
+    """The index of the last command that was executed before it was proposed."""
+    last: int
+
+
+class WriteBatcher:
+    """Executes and proposes one batch of writes at a time, while it holds the write lock."""
+
+    turn = Turn.BATCH
+
+    def __init__(
+        self, node: Node, io: WriterIO, lock: WriteLock, proposer: Proposer, writes: PendingWrites
+    ) -> None:
+        self._node = node
+        self._io = io
+        self._lock = lock
+        self._proposer = proposer
+        self._writes = writes
+        self._batch: _Executing | _Replicating | None = None
+        lock.request(self)
 
     @property
-    def can_start(self) -> bool:
-        """Whether the database is up to date with the log, and no batch is executing."""
-        log = self._node.log
-        return log.applied == log.last.index and not (
-            self.executing or self._replica.chunks.is_busy
-        )
+    def has_work(self) -> bool:
+        return bool(self._writes.queued)
+
+    @property
+    def can_execute(self) -> bool:
+        return self._proposer.is_drained
 
     @property
     def awaits_commit(self) -> bool:
@@ -78,28 +108,35 @@ class WriteBatcher:
         The batch must be applied as a whole. Applying only the committed entries would roll back
         the writes that were executed for the remaining entries.
         """
-        log = self._node.log
-        return min(log.committed, log.stored) < self._last_index
+        batch, log = self._batch, self._node.log
+        return (
+            isinstance(batch, _Replicating) and min(log.committed, log.stored) < batch.last_executed
+        )
 
-    def after_batch(self, call: Callable[[], None]) -> None:
-        """Schedule `call` to run after the executing batch has been proposed or rejected."""
-        self._after_batch.append(call)
+    def between_batches(self, call: Callable[[], None]) -> None:
+        """Run `call` now, or else after the executing batch has been proposed or rejected.
 
-    def start(self) -> None:
+        An executing batch has already been assigned the next log indexes.
+        """
+        if isinstance(self._batch, _Executing):
+            self._batch.followups.append(call)
+        else:
+            call()
+
+    def lock_granted(self, _inline_until_ms: int) -> None:
         """Execute the next batch of queued writes, and then propose it."""
-        replica = self._replica
-        batch = replica.writes.take(max_entries=MAX_BATCH_ENTRIES, max_bytes=chunks.CHUNK_BYTES)
-        for count, write in enumerate(batch, start=1):
+        taken = self._writes.take(max_entries=MAX_BATCH_ENTRIES, max_bytes=chunks.CHUNK_BYTES)
+        for count, write in enumerate(taken, start=1):
             if write.kind not in _CAN_SHARE:
-                replica.writes.put_back(batch[count:])
-                del batch[count:]
+                self._writes.put_back(taken[count:])
+                del taken[count:]
                 break
-        self.executing = batch
-        writes = [write for write in batch if write.kind is CommandKind.WRITE]
+        batch = self._batch = _Executing(taken)
+        writes = [write for write in taken if write.kind is CommandKind.WRITE]
         if not writes:
             self._executed(batch, [])
             return
-        execute = partial(self._execute, writes, replica.next_clock())
+        execute = partial(self._execute, writes, self._proposer.next_clock())
         done = partial(self._executed, batch)
         commands = self._io.on_database(execute, done, short=self._is_cheap(writes))
         if commands is not None:
@@ -107,7 +144,7 @@ class WriteBatcher:
 
     def propose_directly(self, write: Write) -> None:
         """Propose a command without waiting for the log to be applied, on a stuck leader."""
-        proposal = self._replica.propose([write], [self._command(write)])
+        proposal = self._proposer.propose([write], [self._command(write)])
         if isinstance(proposal, ProposalDropped):
             write.reply.rejected(*_rejection(proposal))
 
@@ -139,27 +176,27 @@ class WriteBatcher:
             commands.append(pipeline.execute(write, clock_ms=clock_ms, seed=io.seed(), check=check))
         return commands
 
-    def _executed(self, batch: list[Write], commands: list[Executed | None]) -> None:
-        if batch is not self.executing:
+    def _executed(self, batch: _Executing, commands: list[Executed | None]) -> None:
+        if batch is not self._batch:
             return  # `abort` has already rejected the batch.
         propose = partial(self._propose_batch, batch, commands)
         if commands and (first := commands[0]) is not None and first.chunks is not None:
-            self._replica.chunks.start(first, lambda: batch is self.executing, propose)
+            self._proposer.start_chunks(first, lambda: batch is self._batch, propose)
         else:
             propose()
 
-    def _propose_batch(self, batch: list[Write], commands: list[Executed | None]) -> None:
-        self.executing = []
+    def _propose_batch(self, batch: _Executing, commands: list[Executed | None]) -> None:
+        self._batch = None
         writes: list[Write] = []
         payloads: list[bytes] = []
         others: list[Write] = []
         remaining = commands[::-1]
-        for number, write in enumerate(batch):
+        for number, write in enumerate(batch.writes):
             if write.kind is not CommandKind.WRITE:
                 if self._is_enabled(write):
                     others.append(write)
             elif not remaining:
-                self._replica.writes.put_back(batch[number:])
+                self._writes.put_back(batch.writes[number:])
                 break
             elif (command := remaining.pop()) is not None:
                 writes.append(write)
@@ -169,7 +206,10 @@ class WriteBatcher:
                 write.reply.rejected(error_code, f"{reason}, so it was rolled back")
         if writes or others:
             self._propose(writes, others, payloads + [self._command(other) for other in others])
-        self._finish()
+        if self._batch is None:
+            self._release()
+        for call in batch.followups:
+            call()
 
     def _is_enabled(self, write: Write) -> bool:
         """Return whether every member can apply a command. Otherwise, reject the command."""
@@ -184,19 +224,26 @@ class WriteBatcher:
 
     def _command(self, write: Write) -> bytes:
         return encode_command(
-            write.kind, write.body, clock_ms=self._replica.next_clock(), seed=self._io.seed(),
+            write.kind, write.body, clock_ms=self._proposer.next_clock(), seed=self._io.seed(),
             settings=write.settings, session=write.session, sequence=write.sequence,
             acknowledged=write.acknowledged,
         )  # fmt: skip
 
     def _propose(self, writes: list[Write], others: list[Write], payloads: list[bytes]) -> None:
-        proposal = self._replica.propose(writes + others, payloads)
+        proposal = self._proposer.propose(writes + others, payloads)
         if isinstance(proposal, ProposalDropped):
             self._roll_back()
             for write in writes + others:
                 write.reply.rejected(*_rejection(proposal))
         else:
-            self._last_index = proposal.first + len(writes) - 1
+            before = proposal.first - 1
+            self._batch = _Replicating(before + len(writes), before + len(payloads))
+
+    def applied(self) -> None:
+        """Release the write lock if the proposed batch has been applied."""
+        if isinstance(self._batch, _Replicating) and self._batch.last <= self._node.log.applied:
+            self._batch = None
+            self._release()
 
     def abort(self, error_code: ErrorCode, reason: str) -> None:
         """Roll back the batch in flight, because this node can no longer lead.
@@ -204,23 +251,26 @@ class WriteBatcher:
         An executing batch is interrupted and rejected. A proposed batch may still be committed by
         the next leader, and this node then replays it like any other entry.
         """
-        batch, self.executing = self.executing, []
-        for write in batch:
-            write.cancelled = True
-            write.reply.rejected(error_code, reason)
-        if batch or self._last_index > self._node.log.applied:
+        batch, self._batch = self._batch, None
+        self._release()
+        if isinstance(batch, _Executing):
+            for write in batch.writes:
+                write.cancelled = True
+                write.reply.rejected(error_code, reason)
             self._roll_back()
-        self._last_index = 0
-        self._finish()
+            for call in batch.followups:
+                call()
+        elif batch is not None and batch.last_executed > self._node.log.applied:
+            self._roll_back()
 
     def _roll_back(self) -> None:
         self._io.on_database(lambda: self._io.machine.pipeline.discard(), short=False)
 
-    def _finish(self) -> None:
-        calls, self._after_batch = self._after_batch, []
-        for call in calls:
-            call()
-        self._replica.scheduler.batch_finished()
+    def _release(self) -> None:
+        """Release the write lock if a batch holds it, and take a place for the next batch."""
+        if self._lock.holder is self:
+            self._lock.release(self)
+            self._lock.request(self)
 
 
 def _rejection(dropped: ProposalDropped) -> tuple[ErrorCode, str]:

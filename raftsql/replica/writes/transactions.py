@@ -22,7 +22,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from enum import Enum, auto
 from functools import partial
-from typing import TYPE_CHECKING, TypeGuard, TypeVar
+from typing import TypeGuard, TypeVar
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -30,12 +30,17 @@ from msgspec.structs import replace
 from raftsql.engine.queries.reader import Page
 from raftsql.engine.statements.cost import MAX_CHEAP_BYTES
 from raftsql.engine.statements.interrupt import ABANDONED, DiskCheck
-from raftsql.engine.transactions.concurrent import ConcurrentTransaction, SnapshotReads
+from raftsql.engine.transactions.concurrent import (
+    ConcurrencyStats,
+    ConcurrentTransaction,
+    SnapshotReads,
+)
 from raftsql.engine.transactions.interface import ReplayCost, Transaction, execute_script
 from raftsql.engine.transactions.ordinary import OpenTransaction, conflict
 from raftsql.engine.writes.pipeline import Executed
 from raftsql.raft.log import Log
 from raftsql.raft.messages import Entry
+from raftsql.raft.node import Node
 from raftsql.replica.reads.worker_pool import ReadSnapshot
 from raftsql.replica.requests import (
     NO_LIMITS,
@@ -51,6 +56,10 @@ from raftsql.replica.requests import (
     out_of_time,
 )
 from raftsql.replica.timeouts import DEFAULT_TIMEOUTS
+from raftsql.replica.writes.commits import PendingCommits
+from raftsql.replica.writes.io import WriterIO
+from raftsql.replica.writes.lock import Turn, WriteLock
+from raftsql.replica.writes.proposer import Proposer
 from raftsql.sql.commands import (
     ZERO_COUNTERS,
     Batch,
@@ -62,9 +71,6 @@ from raftsql.sql.commands import (
     Statement,
     encode,
 )
-
-if TYPE_CHECKING:
-    from raftsql.replica.writes.scheduler import TransactionScheduler
 
 T = TypeVar("T")
 
@@ -84,6 +90,8 @@ After a slower request, the transaction keeps the write lock, so that the work i
 """
 
 NOTHING_DONE = encode(Done(0, 0))
+
+TRANSFERRING = "leadership is being transferred"
 
 
 class Mode(Enum):
@@ -141,23 +149,67 @@ class TransactionRequest(Struct, eq=False):
     observer: RequestObserver | None = None
 
 
+class Hold(Struct):
+    """Statistics about one transaction's hold on the write lock."""
+
+    number: int = 0
+    """A serial number that increases each time this node grants the write lock to a transaction."""
+    since_ms: int = 0
+    counted_ms: int = 0
+    waited_ms: int = 0
+    idle_ms: int = 0
+    """The time for which other writers have waited since the holder's client became idle."""
+
+    def count(self, now_ms: int, *, idle_ms: int, others_wait: bool) -> None:
+        """Add the time since the last call to the totals, if other writers are waiting."""
+        passed_ms = now_ms - self.counted_ms if others_wait else 0
+        self.counted_ms = now_ms
+        self.waited_ms += passed_ms
+        self.idle_ms = min(self.idle_ms + passed_ms, idle_ms)
+
+
+class TransactionContext(Struct, frozen=True):
+    """The parts of a replica that its transactions use."""
+
+    node: Node
+    io: WriterIO
+    lock: WriteLock
+    proposer: Proposer
+    commits: PendingCommits
+    concurrency: ConcurrencyStats
+    read: Callable[[Read], None]
+    """Runs a read when its consistency level allows."""
+    query: Callable[[list[Read]], None]
+    """Runs reads without waiting for a read index."""
+
+
 class ClientTransaction:
     """The server-side state of a client's interactive transaction."""
 
+    has_work = True
+    """A transaction is queued for the write lock only while it has a request."""
+
     def __init__(
         self,
-        scheduler: TransactionScheduler,
+        context: TransactionContext,
         settings: Settings,
         *,
+        on_end: Callable[[ClientTransaction], None],
         mode: Mode,
         client: str = "",
         counters: Counters = ZERO_COUNTERS,
     ) -> None:
-        self._scheduler = scheduler
-        self._replica = scheduler.replica
-        self._node, self._io = self._replica.node, self._replica.io
+        self._context = context
+        self._node, self._io = context.node, context.io
+        self._lock, self._proposer, self._commits = context.lock, context.proposer, context.commits
+        self._on_end = on_end
         self.settings = settings
         self.mode = mode
+        self.turn = Turn.REQUEST if mode is Mode.CONCURRENT else Turn.TRANSACTION
+        self.hold = Hold()
+        """The statistics of the current or most recent turn with the write lock."""
+        self._inline_until_ms: int | None = None
+        """During `lock_granted`, the time after which jobs must run in the writer thread."""
         self.client = client
         self.counters = counters
         self.timeouts = DEFAULT_TIMEOUTS
@@ -243,10 +295,22 @@ class ClientTransaction:
         self._finish_reading()
         self.end(ErrorCode.TRANSACTION_ABORTED, "the transaction was rolled back")
 
+    def abort(self, reason: str) -> None:
+        """Roll back because this node can't continue the transaction.
+
+        If the client has seen no result, the driver retries on another node.
+        """
+        if self.state in (State.WAITING, State.OPENING) and not self.has_responded:
+            self.end(ErrorCode.NOT_LEADER, reason)
+        else:
+            self.end(ErrorCode.TRANSACTION_ABORTED, f"the transaction was rolled back: {reason}")
+
     def end(self, error_code: ErrorCode, reason: str) -> None:
         """Roll back unless COMMIT was accepted, and reject all requests with this reason."""
         if self.has_ended:
             return
+        if self.state is State.WAITING:
+            self._lock.withdraw(self)
         self.state, self._ended_by = State.ABORTED, (error_code, reason)
         if self._snapshot is not None:
             self._snapshot.close()
@@ -258,14 +322,15 @@ class ClientTransaction:
         if self._commit is not None:
             self._commit.reply.rejected(error_code, reason)
             self._commit = None
-        self._release()
-
-    def _release(self) -> None:
-        """Queue a rollback on the writer connection, and release the write lock."""
-        holder = self._scheduler.holder
-        if self._open is not None or (holder is not None and holder[0] is self):
+        if self._open is not None or self._lock.holder is self:
             self._io.on_database(self._roll_back, short=self._io.machine.pipeline.is_cheap)
-        self._scheduler.ended(self)
+        self._leave()
+
+    def _leave(self) -> None:
+        """Release the write lock if this transaction holds it, and report the transaction's end."""
+        if self._lock.holder is self:
+            self._lock.release(self)
+        self._on_end(self)
 
     def _roll_back(self) -> None:
         if self._open is not None:
@@ -275,20 +340,18 @@ class ClientTransaction:
         """Take the next steps that the state allows."""
         if self.state is State.READING and not self._snapshot_reads:
             if self._requests:
-                self.state = State.WAITING
-                self._scheduler.wait(self)
+                self._request_lock()
             elif self._commit is not None:
                 self._finish_without_command(self._commit)
         elif self.state is State.UNLOCKED and (self._requests or self._commit is not None):
-            self.state = State.WAITING
-            self._scheduler.wait(self)
+            self._request_lock()
         while self.state is State.IDLE and self._requests:
             self._start(self._requests[0])
         if self.state is State.IDLE and self._commit is not None:
             self._start_commit(self._commit)
         if self.state is State.IDLE and self._is_optimistic:
             self.state = State.UNLOCKED
-            self._scheduler.unlock(self)
+            self._lock.release(self)
 
     @property
     def _is_optimistic(self) -> bool:
@@ -312,7 +375,8 @@ class ClientTransaction:
             self._advance()
 
         self.state = state
-        is_short = is_cheap and not self._scheduler.must_yield
+        until_ms = self._inline_until_ms
+        is_short = is_cheap and (until_ms is None or self._io.now_ms() <= until_ms)
         if (result := self._io.on_database(job, finish_later, short=is_short)) is not None:
             try:
                 finish(result)
@@ -327,12 +391,12 @@ class ClientTransaction:
         read.reply = _SnapshotReply(self, read.reply)
         if self._snapshot is not None:
             read.snapshot = self._snapshot
-            self._io.query([read])
+            self._context.query([read])
         else:
-            read.hold = self._hold
-            self._replica.read(read)
+            read.hold = self._keep_snapshot
+            self._context.read(read)
 
-    def _hold(self, snapshot: ReadSnapshot) -> ReadSnapshot:
+    def _keep_snapshot(self, snapshot: ReadSnapshot) -> ReadSnapshot:
         if self.state is not State.READING or self._snapshot is not None:
             snapshot.close()
             return self._snapshot or snapshot
@@ -354,19 +418,40 @@ class ClientTransaction:
 
     # Taking the write lock.
 
-    def lock_granted(self) -> None:
-        """Begin the transaction on the writer connection. The scheduler calls this."""
+    def _request_lock(self) -> None:
+        if self._lock.is_closed and not self.has_responded:
+            self.end(ErrorCode.NOT_LEADER, TRANSFERRING)
+        elif self._lock.is_full:
+            reason = "too many transactions are waiting for the write lock; try again later"
+            self.end(ErrorCode.OVERLOADED, reason)
+        else:
+            self.state = State.WAITING
+            self._lock.request(self)
+
+    @property
+    def can_execute(self) -> bool:
+        return self._commits.admits(self.settings)
+
+    def lock_granted(self, inline_until_ms: int) -> None:
+        """Begin or continue the transaction on the writer connection, and run its requests."""
+        now_ms = self._node.now
+        self.hold = Hold(self._lock.transaction_turns, since_ms=now_ms, counted_ms=now_ms)
+        self.state, self._inline_until_ms = State.OPENING, inline_until_ms
+        self._enter()
+        self._advance()
+        self._inline_until_ms = None
+
+    def _enter(self) -> None:
         snapshot = self._snapshot
         if self.mode is Mode.CONCURRENT:
             self._resume()
-        elif snapshot is None or snapshot.position.index >= self._scheduler.last_seen:
+        elif snapshot is None or snapshot.position.index >= self._commits.last_change:
             self._submit(State.OPENING, self._begin, self._opened, is_cheap=True)
         else:
             entries = _since(self._node.log, snapshot.position.index)
-            request, clock_ms = self._requests[0], self._replica.next_clock()
+            request, clock_ms = self._requests[0], self._proposer.next_clock()
             job = partial(self._begin_after_reads, snapshot, entries, request, clock_ms)
             self._submit(State.OPENING, job, self._opened, is_cheap=False)
-        self._advance()
 
     def _resume(self) -> None:
         """Continue a concurrent transaction, which has just acquired the write lock."""
@@ -376,11 +461,11 @@ class ClientTransaction:
                 reads = SnapshotReads(self._snapshot.read_set)
                 self._earlier_reads = reads, self._snapshot.position.index
             self._finish_reading()
-            pipeline, stats = self._io.machine.pipeline, self._scheduler.concurrency
+            pipeline, stats = self._io.machine.pipeline, self._context.concurrency
             self._open = ConcurrentTransaction(pipeline, self.settings, self.counters, reads, stats)
         if self._earlier_reads is not None:
             reads, index = self._earlier_reads
-            is_current = index >= self._scheduler.last_seen
+            is_current = index >= self._commits.last_change
             reads.newer_entries = [] if is_current else _since(self._node.log, index)
         self.state = State.IDLE
 
@@ -419,20 +504,20 @@ class ClientTransaction:
             self._executed(Done(0, 0))
             return
         cost = self._cost(self._open, request)
-        if cost is ReplayCost.UNLIMITED and self._scheduler.committing:
+        if cost is ReplayCost.UNLIMITED and self._commits:
             self._drain()
             return
         if request.statements:
             self.statement = request.statements[-1].sql
         if request.observer is not None:
             request.observer.reached(RequestStage.RUNS)
-        job = partial(self._execute, self._open, request, self._replica.next_clock(), cost)
+        job = partial(self._execute, self._open, request, self._proposer.next_clock(), cost)
         done = partial(self._validate_if_failed, self._open)
         self._submit(State.EXECUTING, job, done, is_cheap=cost is ReplayCost.CHEAP)
 
     def _drain(self) -> None:
         self.state = State.DRAINING
-        self._node.batch_for(0)
+        self._commits.flush()
 
     def drained(self) -> None:
         """Continue after the earlier transactions in the pipeline have been applied."""
@@ -528,10 +613,10 @@ class ClientTransaction:
         # Even a transaction without writes needs a command: it may have read a commit that is still
         # in flight, and only a majority can confirm that this node was the leader.
         cost = self._open.replay_cost(None)
-        if cost is ReplayCost.UNLIMITED and self._scheduler.committing:
+        if cost is ReplayCost.UNLIMITED and self._commits:
             self._drain()
             return
-        job = partial(self._prepare, self._open, write, self._replica.next_clock())
+        job = partial(self._prepare, self._open, write, self._proposer.next_clock())
         is_cheap = cost is ReplayCost.CHEAP and self._io.machine.pipeline.is_cheap
         self._submit(State.COMMITTING, job, partial(self._prepared, write), is_cheap=is_cheap)
 
@@ -551,7 +636,9 @@ class ClientTransaction:
         else:
             self.state = State.SENDING_CHUNKS
             propose = partial(self._propose, write, command)
-            self._replica.chunks.start(command, lambda: self.state is State.SENDING_CHUNKS, propose)
+            self._proposer.start_chunks(
+                command, lambda: self.state is State.SENDING_CHUNKS, propose
+            )
 
     def _abandon_commit(self, write: Write, before: str) -> None:
         _, reason = out_of_time(before, cancelled=write.cancelled)
@@ -559,16 +646,19 @@ class ClientTransaction:
 
     def _propose(self, write: Write, command: Executed) -> None:
         self._commit = None
-        self._scheduler.propose(self, write, command)
-
-    def proposed(self) -> None:
-        """Record that the command is in the log. The scheduler calls this."""
-        self.state = State.FINISHED
+        dropped = self._commits.propose(write, command, waiting=self._lock.waiting_transactions)
+        if dropped is None:
+            self.state = State.FINISHED
+            self._leave()
+        else:
+            reason = f"the transaction was rolled back: {dropped}"
+            self.end(ErrorCode.TRANSACTION_ABORTED, reason)
+            write.reply.rejected(ErrorCode.TRANSACTION_ABORTED, reason)
 
     def _finish_without_command(self, write: Write) -> None:
         self.state, self._commit = State.FINISHED, None
         self._finish_reading()
-        self._scheduler.ended(self)
+        self._leave()
         write.reply.result(NOTHING_DONE, 0)
 
     # Timeouts.

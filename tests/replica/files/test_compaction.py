@@ -200,6 +200,7 @@ async def test_wal_restarts_between_back_to_back_transactions(tmp_path: Path) ->
         )
         inserted = FutureResponder()
         first.execute(TransactionRequest(insert, 10, inserted))
+        loop.wake()
         await inserted.future
         checkpoints._held_until = 0.0
         # A restart is skipped while the checkpoint thread syncs or copies pages.

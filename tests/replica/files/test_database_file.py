@@ -31,6 +31,7 @@ async def test_commit_waits_for_write_lock_outside_event_loop(
         inserted, committed = FutureResponder(), FutureResponder()
         insert = Statement("INSERT INTO t VALUES (1)", None)
         transaction.execute(TransactionRequest([insert], 10, inserted))
+        loop.wake()
         await inserted.future
         commit = Write(CommandKind.WRITE, b"", committed)
         with closing(open_connection(loop.stores.database, ConnectionKind.SERVICE)) as other:

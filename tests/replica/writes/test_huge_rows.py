@@ -35,6 +35,7 @@ class Node(SingleNode):
         for _ in range(count):
             reply = FutureResponder()
             transaction.execute(TransactionRequest([Statement(UPDATE)], 100, reply))
+            self.replica_loop.wake()
             await reply.future
         return transaction
 

@@ -10,7 +10,7 @@ from raftsql.raft.membership import AddMember
 from raftsql.raft.messages import Append, Envelope, HeartbeatResponse
 from raftsql.replica.requests import Read, Write
 from raftsql.replica.timeouts import DEFAULT_TIMEOUTS
-from raftsql.replica.writes import scheduler
+from raftsql.replica.writes import commits, lock, scheduler
 from raftsql.replica.writes.transactions import Mode, TransactionRequest
 from raftsql.sql.commands import (
     CommandKind,
@@ -93,7 +93,7 @@ def test_transaction_sees_earlier_proposals(leader: ReplicaHarness) -> None:
 def test_lock_queue_is_limited(
     single_node: ReplicaHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(scheduler, "MAX_WAITING_TRANSACTIONS", 2)
+    monkeypatch.setattr(lock, "MAX_WAITING_TRANSACTIONS", 2)
     clients = [single_node.begin() for _ in range(4)]
     reply = [client.execute("INSERT INTO t (y) VALUES (1)") for client in clients]
     assert [h.error_codes for h in reply] == [[], [], [], [ErrorCode.OVERLOADED]]
@@ -142,7 +142,7 @@ def test_reader_of_uncommitted_pipeline_is_not_confirmed(leader: ReplicaHarness)
 
 
 def test_pipeline_depth_is_limited(leader: ReplicaHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scheduler, "MAX_PIPELINE_DEPTH", 2)
+    monkeypatch.setattr(commits, "MAX_PIPELINE_DEPTH", 2)
     clients = [leader.begin() for _ in range(3)]
     reply = [client.execute("INSERT INTO t (y) VALUES (1)") for client in clients]
     results = [clients[0].commit(), clients[1].commit()]
@@ -225,7 +225,7 @@ def test_leadership_loss_rolls_back_whole_pipeline(leader: ReplicaHarness) -> No
 def test_stop_does_not_grant_lock_to_waiting_transaction(
     leader: ReplicaHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(scheduler, "MAX_PIPELINE_DEPTH", 2)
+    monkeypatch.setattr(commits, "MAX_PIPELINE_DEPTH", 2)
     first, second, third = (leader.begin() for _ in range(3))
     first.execute("INSERT INTO t (y) VALUES ('a')")
     second.execute("UPDATE t SET y = 'b'")
@@ -319,7 +319,7 @@ def test_pipeline_is_applied_without_replay(
 
 
 def test_commits_are_batched_under_contention(leader: ReplicaHarness) -> None:
-    leader.replica.scheduler.commit_batch_size = 2
+    leader.replica.commits.batch_size = 2
     clients = [leader.begin() for _ in range(4)]
     for client in clients:
         client.execute("INSERT INTO t (y) VALUES (1)")
@@ -336,12 +336,12 @@ def test_commits_are_batched_under_contention(leader: ReplicaHarness) -> None:
 
 
 def test_commit_batching_has_time_limit(leader: ReplicaHarness) -> None:
-    leader.replica.scheduler.commit_batch_size = 3
+    leader.replica.commits.batch_size = 3
     clients = [leader.begin() for _ in range(6)]
     for client in clients:
         client.execute(INSERT)
     clients[0].commit()
-    leader.now += scheduler.COMMIT_BATCH_MS
+    leader.now += commits.COMMIT_BATCH_MS
     leader.node.step(
         Envelope(7, 2, 1, HeartbeatResponse(leader.node.term, read_sequence=0)), leader.now
     )
@@ -353,7 +353,7 @@ def test_autocommit_write_ends_commit_batching(leader: ReplicaHarness) -> None:
     """The leader must not wait for more commits to batch, because no transaction can start until
     the autocommit write is applied.
     """
-    leader.replica.scheduler.commit_batch_size = 2
+    leader.replica.commits.batch_size = 2
     clients = [leader.begin() for _ in range(4)]
     for client in clients:
         client.execute("INSERT INTO t (y) VALUES (1)")
@@ -366,7 +366,7 @@ def test_autocommit_write_ends_commit_batching(leader: ReplicaHarness) -> None:
 
 
 def test_slow_statement_ends_commit_batching(leader: ReplicaHarness) -> None:
-    leader.replica.scheduler.commit_batch_size = 2
+    leader.replica.commits.batch_size = 2
     clients = [leader.begin() for _ in range(4)]
     reply = [
         client.execute(sql)
@@ -400,7 +400,7 @@ def test_deferred_apply_has_time_limit(leader: ReplicaHarness) -> None:
         client.execute("INSERT INTO t (y) VALUES (1)")
     first.commit()
     leader.settle()
-    leader.advance(scheduler.DRAIN_AFTER_MS)
+    leader.advance(commits.DRAIN_AFTER_MS)
     assert leader.rows("SELECT count(*) FROM t") == [[0]]
     second.commit()
     assert third.state == "waiting", "the pipeline must drain first"
@@ -411,7 +411,7 @@ def test_deferred_apply_has_time_limit(leader: ReplicaHarness) -> None:
     fourth = leader.begin()
     fourth.execute("INSERT INTO t (y) VALUES (1)")
     leader.settle()
-    leader.advance(scheduler.MAX_DEFER_MS)
+    leader.advance(commits.MAX_DEFER_MS)
     assert leader.rows("SELECT count(*) FROM t") == [[3]]
     assert fourth.state == "idle"
 

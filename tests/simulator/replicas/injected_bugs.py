@@ -27,8 +27,9 @@ from raftsql.raft.messages import Entry
 from raftsql.raft.node import Node
 from raftsql.replica.repair.rules import Repair, RepairStatus
 from raftsql.replica.requests import CommandReply, PendingReads, PendingWrites, Read, Write
-from raftsql.replica.writes.batches import WriteBatcher
-from raftsql.replica.writes.scheduler import TransactionScheduler
+from raftsql.replica.writes.batches import WriteBatcher, _Executing
+from raftsql.replica.writes.commits import PendingCommits
+from raftsql.replica.writes.lock import Contender, WriteLock
 from raftsql.sql.commands import (
     CommandKind,
     ErrorCode,
@@ -78,8 +79,14 @@ def _finds_no_session_result(
     return None
 
 
-def _admits_always(self: TransactionScheduler) -> bool:
-    return True
+def _ignores_holder(self: WriteLock) -> Contender | None:
+    batch = self._next_batch
+    if batch is not None and batch.has_work and batch.can_execute:
+        return batch
+    return _next_holder(self)
+
+
+_next_holder = WriteLock._next_holder
 
 
 def _reports_unknown_as_failed(self: PendingWrites, leader: int) -> None:
@@ -88,18 +95,18 @@ def _reports_unknown_as_failed(self: PendingWrites, leader: int) -> None:
         self._by_index.pop(index).reply.result(encode(failed), 0)
 
 
-def _responds_before_commit(self: TransactionScheduler, committed: int) -> None:
-    _respond_committed(self, self.replica.node.log.last.index)
+def _responds_before_commit(self: PendingCommits, committed: int) -> None:
+    _respond_committed(self, self._node.log.last.index)
 
 
-_respond_committed = TransactionScheduler._respond_committed
+_respond_committed = PendingCommits._respond_committed
 
 
 def _responds_after_executing(
-    self: WriteBatcher, batch: list[Write], commands: list[Executed | None]
+    self: WriteBatcher, batch: _Executing, commands: list[Executed | None]
 ) -> None:
-    writes = [write for write in self.executing if write.kind is CommandKind.WRITE]
-    for write, command in zip(writes if batch is self.executing else (), commands, strict=False):
+    writes = [write for write in batch.writes if write.kind is CommandKind.WRITE]
+    for write, command in zip(writes if batch is self._batch else (), commands, strict=False):
         if command is not None:
             write.reply.result(command.result, 0)
             write.reply = CommandReply()
@@ -111,10 +118,6 @@ _executed = WriteBatcher._executed
 
 def _does_nothing(*_: object) -> None:
     return None
-
-
-def _starts_unless_own_batch_is_open(self: WriteBatcher) -> bool:
-    return not self.executing and self._last_index <= self._node.log.applied
 
 
 def _forgets_failures(self: Pipeline, write: Write, body: WriteBody, *rest: Any) -> Executed:
@@ -227,20 +230,20 @@ BUGS: dict[str, Patch] = {
     "a write takes a reserved rowid": (RowidReservations, "avoid", _ignores_reservations),
     "a retried write is applied again": (Sessions, "lookup", _finds_no_session_result),
     "autocommit writes bypass an open transaction": (
-        TransactionScheduler, "admits_batch", _admits_always,
+        WriteLock, "_next_holder", _ignores_holder,
     ),
     "a write with an unknown outcome is reported as failed": (
         PendingWrites, "leadership_lost", _reports_unknown_as_failed,
     ),
     "a COMMIT is acknowledged before a majority has it": (
-        TransactionScheduler, "_respond_committed", _responds_before_commit,
+        PendingCommits, "_respond_committed", _responds_before_commit,
     ),
     "a write is acknowledged before it is committed": (
         WriteBatcher, "_executed", _responds_after_executing,
     ),
     "a deposed leader does not roll back": (WriteBatcher, "_roll_back", _does_nothing),
     "a new leader executes before it has applied its log": (
-        WriteBatcher, "can_start", property(_starts_unless_own_batch_is_open),
+        WriteBatcher, "can_execute", property(lambda _: True),
     ),
     "a failure is not logged for its session": (Pipeline, "append", _forgets_failures),
     "a stale read reports the wrong age": (PendingReads, "age_ms", _is_always_fresh),
@@ -262,13 +265,13 @@ def injected(name: str) -> Iterator[None]:
 KNOWN_SEEDS: dict[str, int] = {
     "an outdated speculative read result is returned": 19,
     "a retried write is applied again": 5,
-    "a write with an unknown outcome is reported as failed": 79,
-    "a COMMIT is acknowledged before a majority has it": 96,
+    "a write with an unknown outcome is reported as failed": 12,
+    "a COMMIT is acknowledged before a majority has it": 50,
     "a write is acknowledged before it is committed": 1,
     "a deposed leader does not roll back": 15,
-    "a new leader executes before it has applied its log": 26,
+    "a new leader executes before it has applied its log": 7,
     "the stored position advances over staged chunks": 1,
-    "the chunks of a deposed leader are applied": 33,
+    "the chunks of a deposed leader are applied": 3,
     "a node that copied an entry counts toward the majority": 2,
     "a snapshot from the leader overwrites a stuck node": 33,
     "a stuck node with a longer log never campaigns": 95,

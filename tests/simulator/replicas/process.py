@@ -120,7 +120,7 @@ class Process:
         self.node = open_node(config, stores, now=self.clock.now(), random_below=self.rng.randrange)
         self.replica = Replica(self.node, self)
         self.repair = Repair(self.replica, self.record)
-        self.replica.scheduler.commit_batch_size = 2  # There are few clients.
+        self.replica.commits.batch_size = 2  # There are few clients.
         self.sim.record("start", self.id, self.machine.applied.index)
         self._later(SWEEP_US, self._sweep)
         self.pump()

@@ -1,9 +1,9 @@
-"""Proposes the chunks of a large write, a few at a time.
+"""Appends the leader's commands to the log, and gives them their timestamps.
 
-The write has been executed and still holds the write lock, so no other command enters the log until
-its series of entries ends (`engine/writes/chunks.py` describes the format). A chunk is proposed
-only when the earlier ones are nearly all applied. This limits the log's memory use, and the amount
-of data that a heartbeat can be queued behind.
+A large write is proposed as a series of chunks (see `engine/writes/chunks.py`). The write has
+been executed and still holds the write lock, so no other command enters the log until the
+series ends. A chunk is proposed only when the earlier ones are nearly all applied. This limits the
+log's memory use, and the amount of data that a heartbeat can be queued behind.
 
 A series ends in one of three ways:
 
@@ -16,18 +16,18 @@ A series ends in one of three ways:
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec import Struct
 
 from raftsql.engine.statements.headers import header_of
 from raftsql.engine.writes.chunks import RequestLog
 from raftsql.engine.writes.pipeline import Executed
-from raftsql.raft.ready import ProposalDropped
+from raftsql.raft.node import Node
+from raftsql.raft.ready import ProposalDropped, Proposed
+from raftsql.replica.requests import PendingWrites, Write
+from raftsql.replica.writes.io import WriterIO
 from raftsql.sql.commands import CommandKind, encode_command
-
-if TYPE_CHECKING:
-    from raftsql.replica.replica import Replica
 
 MAX_CHUNKS_IN_FLIGHT: Final = 2
 """Maximum number of chunks that are proposed but not yet applied on the leader.
@@ -46,23 +46,52 @@ class _Series(Struct):
     """The number of chunks that are in the log."""
 
 
-class ChunkProposer:
-    """Proposes the chunks of one write at a time."""
+class Proposer:
+    """Proposes commands, and the chunks of one large write at a time."""
 
-    def __init__(self, replica: Replica) -> None:
-        self._replica = replica
-        self._node = replica.node
+    def __init__(self, node: Node, io: WriterIO, writes: PendingWrites) -> None:
+        self._node = node
+        self._io = io
+        self._writes = writes
+        self.term = 0
+        """The term in which this node leads, or 0. The replica keeps it up to date."""
+        self._clock_ms = 0
         self._series: _Series | None = None
 
     @property
-    def is_busy(self) -> bool:
-        """Whether a write's chunks are being proposed.
-
-        No other write may execute in the meantime.
-        """
+    def has_chunks(self) -> bool:
+        """Whether a series of chunks has begun and not ended."""
         return self._series is not None
 
-    def start(
+    @property
+    def is_drained(self) -> bool:
+        """Whether the whole log is applied, and no series of chunks is open."""
+        log = self._node.log
+        return self._series is None and log.applied == log.last.index
+
+    def next_clock(self) -> int:
+        """Return the timestamp for new commands, which never decreases while this node leads."""
+        self._clock_ms = max(self._clock_ms, self._io.clock_ms())
+        return self._clock_ms
+
+    def reset_clock(self) -> None:
+        """Allow the next timestamp to go backward, after a clock correction or a leader change."""
+        self._clock_ms = 0
+
+    def propose(self, writes: list[Write], commands: list[bytes]) -> Proposed | ProposalDropped:
+        """Propose `commands`, which belong to `writes`. This ends an open series of chunks.
+
+        Return the log position of the proposal, or the `ProposalDropped` error if Raft rejects it.
+        """
+        try:
+            proposal = self._node.propose(commands)
+        except ProposalDropped as dropped:
+            return dropped
+        self._writes.proposed(writes, proposal)
+        self._end_series()
+        return proposal
+
+    def start_chunks(
         self, command: Executed, is_wanted: Callable[[], bool], finish: Callable[[], None]
     ) -> None:
         """Begin to propose the chunks of a write.
@@ -74,11 +103,11 @@ class ChunkProposer:
         """
         assert self._series is None, "cannot interleave the chunks of two writes"
         assert command.chunks is not None, "the write must have chunks"
-        term, clock_ms = self._replica.leads_term, header_of(command.payload).clock_ms
-        self._series = _Series(command.chunks, is_wanted, finish, term, clock_ms)
-        self.advance()
+        clock_ms = header_of(command.payload).clock_ms
+        self._series = _Series(command.chunks, is_wanted, finish, self.term, clock_ms)
+        self.advance_chunks()
 
-    def advance(self) -> None:
+    def advance_chunks(self) -> None:
         """Propose as many chunks as the limit allows.
 
         If Raft drops a chunk, the next call retries it.
@@ -86,8 +115,8 @@ class ChunkProposer:
         series, node = self._series, self._node
         if series is None:
             return
-        if not self._replica.leads or node.term != series.term:
-            self.end()
+        if not series.term == self.term == node.term:
+            self._end_series()
             return
         while series.is_wanted() and series.proposed < series.requests.chunk_count:
             if node.log.last.index - node.log.applied >= MAX_CHUNKS_IN_FLIGHT:
@@ -102,13 +131,12 @@ class ChunkProposer:
         if series.is_wanted():
             series.finish()
         if self._series is series:
-            self._replica.propose([], [_command(CommandKind.DISCARD_CHUNKS, b"", series)])
+            self.propose([], [_command(CommandKind.DISCARD_CHUNKS, b"", series)])
 
-    def end(self) -> None:
-        """Stop proposing the current write, if any, and release its chunks."""
+    def _end_series(self) -> None:
         series, self._series = self._series, None
         if series is not None:
-            self._replica.io.on_database(series.requests.close, short=False)
+            self._io.on_database(series.requests.close, short=False)
 
 
 def _command(kind: CommandKind, body: bytes, series: _Series) -> bytes:

@@ -1,0 +1,43 @@
+"""The I/O that the leader needs to execute writes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Protocol, TypeVar
+
+from raftsql.engine.apply import StateMachine
+from raftsql.engine.statements.interrupt import DiskCheck
+
+T = TypeVar("T")
+
+
+class WriterIO(Protocol):
+    """The writer connection, the clocks and the random source. This is part of `ReplicaIO`."""
+
+    @property
+    def machine(self) -> StateMachine:
+        """The state machine that owns the writer connection. Use `on_database` to run SQL on it."""
+
+    def on_database(
+        self, job: Callable[[], T], done: Callable[[T], None] = ..., *, short: bool
+    ) -> T | None:
+        """Run a database job, and return its result if the job finishes immediately.
+
+        Otherwise return None, and pass the result to `done` later. Jobs and calls to
+        `ReplicaIO.apply` run in the order in which they were submitted.
+        """
+
+    def watch_disk(self) -> DiskCheck:
+        """Return a disk space check for a write or transaction that starts executing now."""
+
+    def now_ms(self) -> int:
+        """Return the Raft core's monotonic time in milliseconds."""
+
+    def clock_ms(self) -> int:
+        """Return the wall-clock time for commands."""
+
+    def seed(self) -> int:
+        """Return 64 random bits for a command."""
+
+    def fail(self, error: BaseException) -> None:
+        """Stop the node after a fatal error that must not propagate to a client's stream."""
