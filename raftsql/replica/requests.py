@@ -28,6 +28,7 @@ from raftsql.sql.commands import (
     Failed,
     Parameters,
     Settings,
+    Statement,
     Work,
 )
 
@@ -137,6 +138,8 @@ class Write(Struct, eq=False):
     term: int = 0
     """The term in which the write was proposed."""
     observer: RequestObserver | None = None
+    statement: Statement | None = None
+    """The decoded `body` of a single statement, or None if the engine has to decode the body."""
 
 
 class Read(Struct, eq=False):

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from raftsql.engine.queries.reader import ConnectionCounters
 from raftsql.engine.statements.changed_rows import MAX_ROWID
+from raftsql.engine.statements.cost import MAX_CHEAP_BYTES
 from raftsql.engine.writes.sessions import MAX_KEEP_MS, UNKNOWN, user_nonce
 from raftsql.replica.files.disk_space import frees_space
 from raftsql.replica.requests import Read, StatementLimits, Write
@@ -46,6 +47,9 @@ if TYPE_CHECKING:
 
 NOTHING = Done(0, 0)
 """The result of a statement that has no effect."""
+
+MAX_DECODED_PARAMETERS = 100
+"""Maximum number of parameters that a queued write keeps in decoded form."""
 
 _CONSISTENCIES = {consistency.value: consistency for consistency in Consistency}
 
@@ -123,6 +127,7 @@ class Autocommit:
             run.acknowledged, requests.deadline_ms(run.timeout_ms), admitted.work,
             counters_of(run) if uses_counters else ZERO_COUNTERS,
             StatementLimits(identity.timeouts(run).statement_ms, frees_space(admitted.statements)),
+            statement=_small_statement(admitted),
         )  # fmt: skip
         requests.track(run.id, write, WRITE)
         self._replica.write(write)
@@ -228,6 +233,18 @@ def _no_transaction_error(control: Control) -> Failed:
 def counters_of(run: frames.Run) -> Counters:
     """Return the connection's last_insert_rowid(), changes() and total_changes() from a request."""
     return Counters(min(run.last_insert_rowid, MAX_ROWID), run.changes, run.total_changes)
+
+
+def _small_statement(admitted: AdmittedRequest) -> Statement | None:
+    """Return a request's only statement, if it is small enough to be queued in decoded form.
+
+    Decoded values can take twenty times as much memory as the body, which the queue's limit counts.
+    """
+    statement = admitted.statements[0]
+    if admitted.work is not Work.EXECUTE or not isinstance(statement, Statement):
+        return None
+    has_few_values = len(statement.parameters or ()) <= MAX_DECODED_PARAMETERS
+    return statement if has_few_values and len(admitted.body) <= MAX_CHEAP_BYTES else None
 
 
 def _command_kind(admitted: AdmittedRequest) -> CommandKind:

@@ -48,6 +48,8 @@ def request(body: object = None, **fields: Any) -> Write:
     if isinstance(body, Many | list):
         work = Work.MANY if isinstance(body, Many) else Work.SCRIPT
     fields.setdefault("work", work)
+    if isinstance(body, Statement) and fields["work"] is Work.EXECUTE:
+        fields.setdefault("statement", body)
     return Write(CommandKind.WRITE, commands.encode(body), CommandReply(), **fields)
 
 

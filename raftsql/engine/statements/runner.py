@@ -177,8 +177,10 @@ class Statements:
 
     # Requests. Each starts from its client's counters.
 
-    def run(self, work: Work, body: bytes, counters: Counters) -> Done:
-        """Run an autocommit write.
+    def run(
+        self, work: Work, body: bytes, counters: Counters, decoded: Statement | None = None
+    ) -> Done:
+        """Run an autocommit write. `decoded` is the statement in `body`, if the caller has it.
 
         Raises:
             msgspec.MsgspecError: The body is malformed.
@@ -187,7 +189,9 @@ class Statements:
             return self.script(decode_large(decode_script, body), counters)
         self._start_request(counters)
         result = _Result()
-        if work is Work.EXECUTE:
+        if decoded is not None:
+            statement = self._run(decoded.sql, decoded.parameters, result)
+        elif work is Work.EXECUTE:
             statement = self._run(*decode_large(decode_pair, body), result)
         elif (many := decode_large(decode_many, body)).rows:
             statement = self._run_many(many.sql, iter(many.rows), result, keep_rows=True)

@@ -41,6 +41,7 @@ from raftsql.sql.commands import (
     Failed,
     LoggedRequest,
     Settings,
+    Statement,
     Work,
     WriteBody,
     decode_write,
@@ -58,6 +59,7 @@ class WriteRequest(Protocol):
 
     work: Work
     body: bytes
+    statement: Statement | None
     settings: Settings
     counters: Counters
     session: int
@@ -157,8 +159,8 @@ class Pipeline:
                 return self.append(write, WriteBody([], result=stored), stored, clock_ms, 0)
             writer.start_write(write.settings)
             writer.pinned.set(clock_ms, seed)
-            is_cheap = self.is_cheap_request(write.work, write.body, write.settings)
-            request = AutocommitWrite(write.work, write.body)
+            is_cheap = self.is_cheap_request(write)
+            request = AutocommitWrite(write.work, write.body, write.statement)
             result, is_kept = self._run(request, write.counters, check, is_cheap=is_cheap)
             if result is ABANDONED:
                 return None
@@ -202,7 +204,11 @@ class Pipeline:
             statements.execute_internal("SAVEPOINT raftsql")
         writer.interrupter.start(check)
         try:
-            result, keep = self.reservations.run(write, counters), True
+            if self.reservations.is_empty:
+                result = statements.run(write.work, write.body, counters, write.statement)
+            else:
+                result = self.reservations.run(write, counters)
+            keep = True
         except msgspec.MsgspecError:
             result, keep = MALFORMED, False
         except COMMAND_ERRORS as error:
@@ -393,12 +399,13 @@ class Pipeline:
             return False
         return count <= MAX_CHEAP_STATEMENTS and size <= MAX_CHEAP_BYTES
 
-    def is_cheap_request(self, work: Work, body: bytes, settings: int) -> bool:
+    def is_cheap_request(self, write: WriteRequest) -> bool:
         """Return whether a request is one cheap statement."""
-        if work is not Work.EXECUTE or len(body) > MAX_CHEAP_BYTES:
+        if write.work is not Work.EXECUTE or len(write.body) > MAX_CHEAP_BYTES:
             return False
         try:
-            return self.is_cheap_statement(decode_pair(body)[0], settings)
+            sql = decode_pair(write.body)[0] if write.statement is None else write.statement.sql
+            return self.is_cheap_statement(sql, write.settings)
         except msgspec.MsgspecError:
             return False
 

@@ -98,6 +98,8 @@ class AutocommitWrite:
 
     work: Work
     body: bytes
+    statement: Statement | None
+    """The original `body`, if it is a single statement that is already decoded."""
 
 
 class Rewritten(NamedTuple):
@@ -120,6 +122,11 @@ class RowidReservations:
         self._cached_characters = 0
         self._schema = writer.statements.schema
         """The schema against which the cached INSERT statements were analyzed."""
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no rowid is reserved, so that other writes need no rewriting."""
+        return not self._tables
 
     def reserve(self, statement: Statement | Batch) -> Rewritten | None:
         """Reserve rowids for a statement of a concurrent transaction.
@@ -192,10 +199,10 @@ class RowidReservations:
             COMMAND_ERRORS: The write failed.
         """
         statements, body = self._writer.statements, write.body
-        if self._tables and len(body) > MAX_REWRITTEN_REQUEST_BYTES:
+        if len(body) > MAX_REWRITTEN_REQUEST_BYTES:
             # Decoding the request twice would be slow, so assume that it inserts into every table.
             self.contest(self._tables)
-        elif self._tables:
+        else:
             # The rewrite must not make a request too large for one log entry. The request may be
             # in a batch with other writes, and a write that needs chunks must be alone.
             max_bytes = MAX_REWRITTEN_REQUEST_BYTES if needs_chunks(body) else CHUNK_BYTES
@@ -205,7 +212,9 @@ class RowidReservations:
                 write.body = encode(script)
                 return done
             is_batch = write.work is Work.MANY
-            original = Batch(decode_many(body), body) if is_batch else decode_statement(body)
+            original = write.statement or (
+                Batch(decode_many(body), body) if is_batch else decode_statement(body)
+            )
             statement = self.avoid(original)
             if statement is not original and len(packed := packed_form(statement)) <= max_bytes:
                 write.body = packed

@@ -153,8 +153,7 @@ class WriteBatcher:
             return False
         if sum(len(write.body) for write in writes) > MAX_CHEAP_BYTES:
             return False
-        is_cheap = self._io.machine.pipeline.is_cheap_request
-        return all(is_cheap(write.work, write.body, write.settings) for write in writes)
+        return all(map(self._io.machine.pipeline.is_cheap_request, writes))
 
     def _execute(self, writes: list[Write], clock_ms: int) -> list[Executed | None]:
         """Execute `writes` in order until the batch is full, and return the resulting commands.
