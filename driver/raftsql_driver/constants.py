@@ -211,8 +211,8 @@ BUILT_IN_FUNCTIONS: Final = words(
     json_remove json_replace json_set json_type json_valid jsonb jsonb_array jsonb_array_insert
     jsonb_extract jsonb_group_array jsonb_group_object jsonb_insert jsonb_object jsonb_patch
     jsonb_remove jsonb_replace jsonb_set julianday lag last_insert_rowid last_value lead length
-    libsql_vector_idx like likelihood likely ln log log10 log2 lower lpad ltrim match matchinfo max
-    md5 median min mod nth_value ntile nullif octet_length offsets percent_rank percentile
+    libsql_vector_idx like likelihood likely ln log log10 log2 lower lpad ltrim match max
+    md5 median min mod nth_value ntile nullif octet_length percent_rank percentile
     percentile_cont percentile_disc pi pow power printf quote radians raftsql_position rand random
     randomblob rank regexp repeat replace reverse round row_number rpad rtreedepth
     rtreenode rtrim sha1 sha224 sha256 sha384 sha512 sign sin sinh snippet sqlite_compileoption_get

@@ -236,7 +236,6 @@ def find_file_corruption(path: Path) -> str:
     not be able to prevent backups.
     """
     with closing(open_immutable(path)) as connection:
-        connection.config(apsw.SQLITE_DBCONFIG_ENABLE_VIEW, 0)  # FTS4 would read its content.
         connection.limit(apsw.SQLITE_LIMIT_VDBE_OP, MAX_INSTRUCTIONS)
         try:
             messages = _quick_check(connection)

@@ -70,8 +70,8 @@ DETERMINISTIC_FUNCTIONS: Final = (
     json_remove json_replace json_set json_type json_valid jsonb jsonb_array jsonb_array_insert
     jsonb_extract jsonb_group_array jsonb_group_object jsonb_insert jsonb_object jsonb_patch
     jsonb_remove jsonb_replace jsonb_set lag last_insert_rowid last_value lead length like
-    likelihood likely ln log log10 log2 lower ltrim match matchinfo max median min mod nth_value
-    ntile nullif octet_length offsets percent_rank percentile percentile_cont percentile_disc pi
+    likelihood likely ln log log10 log2 lower ltrim match max median min mod nth_value
+    ntile nullif octet_length percent_rank percentile percentile_cont percentile_disc pi
     pow power printf quote radians rank replace round row_number rtreedepth rtreenode
     rtrim sign sin sinh snippet sqrt string_agg substr substring subtype sum tan tanh total
     total_changes trim trunc typeof unhex unicode unistr unistr_quote unlikely upper vec_bit
@@ -141,6 +141,13 @@ INEXACT: Final = Explanation(
     "run a separate SELECT, and pass its result to the write as a parameter",
 )
 
+_FTS3: Final = Explanation(
+    "FTS3 and FTS4 are not supported, because they can't be replicated safely",
+    "use an FTS5 table",
+)
+
+FTS3_MODULES: Final = words("fts3 fts3tokenize fts4 fts4aux")
+
 BUILD_FUNCTIONS: Final = {
     **dict.fromkeys(words("fts5_source_id sqlite_source_id sqlite_version vec_debug"), 0),
     **dict.fromkeys(words("sqlite_compileoption_get sqlite_compileoption_used"), 1),
@@ -164,17 +171,13 @@ FORBIDDEN_FUNCTIONS: Final = {
     "LOAD_EXTENSION": Explanation(
         "it runs code that other nodes may not have", "use the built-in functions and modules"
     ),
-    "FTS3_TOKENIZER": _DEBUGGING,
     "FTS5": _DEBUGGING,
     "GEOPOLY_DEBUG": _DEBUGGING,
     "SQLITE_LOG": _DEBUGGING,
     "RTREECHECK": Explanation(
         "a view can make it call itself, which crashes SQLite", "use PRAGMA integrity_check"
     ),
-    "OPTIMIZE": Explanation(
-        "it writes from inside a SELECT, which is not replicated",
-        "use INSERT INTO docs(docs) VALUES ('optimize')",
-    ),
+    **dict.fromkeys(words("fts3_tokenizer matchinfo offsets optimize"), _FTS3),
 }
 """Functions that are allowed in neither queries nor writes."""
 
@@ -188,11 +191,7 @@ ORDER_DEPENDENT_AGGREGATES: Final = words(
 )
 """Functions whose results depend on row order. Strict mode requires an ORDER BY for them."""
 
-REPLICATED_MODULES: Final = words(
-    """
-    fts3 fts3tokenize fts4 fts4aux fts5 fts5vocab geopoly rtree rtree_i32
-    """
-)
+REPLICATED_MODULES: Final = words("fts5 fts5vocab geopoly rtree rtree_i32")
 """The modules that are allowed in CREATE VIRTUAL TABLE. These modules store their data in ordinary
 tables."""
 
@@ -220,6 +219,7 @@ LOCAL_MODULES: Final = {
 }
 
 FORBIDDEN_MODULES: Final = {
+    **dict.fromkeys(FTS3_MODULES, _FTS3),
     "CARRAY": Explanation(
         "it reads the memory of the node's process",
         "pass the values as JSON text and read them with json_each(?)",
@@ -355,9 +355,9 @@ READ_ONLY_PRAGMAS: Final = {
 GET_PRAGMAS: Final = WRITE_PRAGMAS | frozenset(READ_ONLY_PRAGMAS)
 """PRAGMAs that are queries when they have no value."""
 
-TABLE_FUNCTIONS: Final = words(
-    "dbstat fts3tokenize fts4aux json_each json_tree jsonb_each jsonb_tree"
-) | {f"PRAGMA_{name}" for name in (*SCHEMA_PRAGMAS, *LOCAL_PRAGMAS, *GET_PRAGMAS, *SETTING_PRAGMAS)}
+TABLE_FUNCTIONS: Final = words("dbstat json_each json_tree jsonb_each jsonb_tree") | {
+    f"PRAGMA_{name}" for name in (*SCHEMA_PRAGMAS, *LOCAL_PRAGMAS, *GET_PRAGMAS, *SETTING_PRAGMAS)
+}
 """SQLite's table-valued functions. A table or view must not have one of these names."""
 
 

@@ -37,7 +37,9 @@ from raftsql.sql.allowlist import (
 from raftsql.sql.commands import TIMEOUT_PRAGMAS, Settings
 from raftsql_common.tokens import (
     MAX_TOKENS,
+    QUOTED,
     STRING,
+    WORD,
     Control,
     Token,
     TokenKind,
@@ -254,12 +256,8 @@ _TEMPORARY: Final = Explanation(
 
 
 def find_inexact_function(tokens: list[Token]) -> int | None:
-    """Return the index of the first token that names one of the `INEXACT_FUNCTIONS`.
-
-    String literals are also checked, because an FTS4 table calls the function that its `compress`
-    option names.
-    """
-    names = (ascii_upper(token.key) for token in tokens)
+    """Return the index of the first token that names one of the `INEXACT_FUNCTIONS`."""
+    names = (token.key if token.kind in (WORD, QUOTED) else "" for token in tokens)
     return next((index for index, name in enumerate(names) if name in INEXACT_FUNCTIONS), None)
 
 
@@ -282,12 +280,6 @@ def _check_definition(tokens: list[Token]) -> None:
         _check_module(tokens)
 
 
-_COMPRESSION: Final = Explanation(
-    "it needs a user-defined function, and FTS4 keeps a copy of its name for every column",
-    "remove the compress and uncompress options",
-)
-
-
 def _check_module(tokens: list[Token]) -> None:
     """Check the module of CREATE VIRTUAL TABLE, and the tables that its arguments name."""
     index = next((i for i in range(4, len(tokens)) if word(tokens, i - 1) == "USING"), None)
@@ -299,9 +291,6 @@ def _check_module(tokens: list[Token]) -> None:
     for argument in range(index + 1, len(tokens)):
         if INTERNAL_PREFIX in ascii_upper(tokens[argument].key):
             reject(tokens, argument, "this argument", SYSTEM_TABLE)
-        is_value = module == "FTS4" and tokens[argument].key.startswith("=")
-        if is_value and word(tokens, argument - 1) == "COMPRESS":
-            reject(tokens, argument - 1, "FTS4 compression", _COMPRESSION)
 
 
 def alter_action_index(tokens: list[Token]) -> int:

@@ -15,10 +15,8 @@ from dataclasses import dataclass
 from graphlib import CycleError, TopologicalSorter
 from typing import Final
 
-from raftsql.sql.access import fold_name
 from raftsql.sql.allowlist import Explanation
-from raftsql.sql.references import tables_read
-from raftsql_common.tokens import OPERATOR, Token, tokenize
+from raftsql_common.tokens import OPERATOR, Token
 
 MAX_DEPTH: Final = 10_000
 """Maximum depth of a statement, a table definition or a chain of views. One statement can combine
@@ -76,21 +74,14 @@ def depth_of(tokens: list[Token]) -> int:
     return groups[0].depth()
 
 
-def is_too_deep(sql: str) -> bool:
-    return len(sql) > MAX_DEPTH and depth_of(tokenize(sql)) > MAX_DEPTH
-
-
-def find_deep_view(views: Mapping[str, str]) -> str | None:
+def find_deep_view(own: Mapping[str, int], tables: Mapping[str, set[str]]) -> str | None:
     """Return a view that is too deep together with the views that it reads, or None.
 
-    `views` maps lowercase names to SQL.
+    `own` maps each view to its own depth, and `tables` maps it to the names that it reads.
     """
-    if sum(map(len, views.values())) <= MAX_DEPTH:
-        return None
-    own = {name: depth_of(tokenize(sql)) for name, sql in views.items()}
     reads = {
-        name: {read for read in map(fold_name, tables_read(sql)) if read in views and read != name}
-        for name, sql in views.items()
+        name: {read for read in names if read in own and read != name}
+        for name, names in tables.items()
     }
     sorter = TopologicalSorter(reads)
     with suppress(CycleError):
@@ -101,7 +92,7 @@ def find_deep_view(views: Mapping[str, str]) -> str | None:
             depths[name] = own[name] + max((depths[read] for read in reads[name]), default=0)
         sorter.done(*ready)
     # The other views lead to a cycle. SQLite may expand all of them before it notices the cycle.
-    cyclic = views.keys() - depths.keys()
+    cyclic = own.keys() - depths.keys()
     worst = max(depths.values(), default=0) + sum(own[name] for name in cyclic)
     depths.update(dict.fromkeys(cyclic, worst))
     return min((name for name, depth in depths.items() if depth > MAX_DEPTH), default=None)

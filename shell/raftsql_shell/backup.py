@@ -201,7 +201,7 @@ _CONTENTLESS: Final = re.compile(
 """A pattern that matches the definition of a contentless full-text table. Such a table stores an
 index of the text, but not the text itself."""
 _READ_ONLY: Final = re.compile(
-    r"\s*CREATE\s+VIRTUAL\b.*\bUSING\s+(?:fts5vocab|fts4aux|fts3tokenize)\b",
+    r"\s*CREATE\s+VIRTUAL\b.*\bUSING\s+fts5vocab\b",
     re.IGNORECASE | re.DOTALL,
 )
 """A pattern that matches the definition of a read-only virtual table, which has no rows of its

@@ -68,8 +68,8 @@ CONSTANTS = {
     "Columns and functions used by a write": "raftsql.engine.sqlite.authorizer.MAX_ACTIONS",
     "Memory that SQLite allocates": "raftsql.engine.statements.interrupt.MAX_MEMORY_BYTES",
     "Size of the schema": (
-        "raftsql.engine.statements.schema_state.MAX_SCHEMA_CHARACTERS"
-        " raftsql.engine.statements.schema_state.MAX_SCHEMA_BYTES"
+        "raftsql.engine.statements.schema_rules.MAX_SCHEMA_CHARACTERS"
+        " raftsql.engine.statements.schema_rules.MAX_SCHEMA_BYTES"
     ),
     "Memory for compiling the external": "raftsql.engine.statements.schema_state.MAX_CONTENT_BYTES",
     "Dimensions of a vector": "raftsql.engine.functions.vectors.MAX_DIMENSIONS",

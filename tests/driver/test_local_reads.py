@@ -151,8 +151,6 @@ CREATE VIEW counters AS SELECT changes(), last_insert_rowid(), total_changes();
 CREATE VIEW columns AS SELECT name FROM pragma_table_info('v');
 CREATE VIRTUAL TABLE docs USING fts5(body);
 INSERT INTO docs VALUES ('one two'), ('two three');
-CREATE VIRTUAL TABLE old_docs USING fts4(body);
-INSERT INTO old_docs VALUES ('one two');
 CREATE VIRTUAL TABLE boxes USING rtree(id, low, high);
 INSERT INTO boxes VALUES (1, 0, 5);
 """
@@ -171,7 +169,7 @@ LOCAL_QUERIES = [
     ("SELECT key, value FROM json_each(?)", ('{"a": [1.0]}',)),
     ("SELECT datetime('2024-06-01 12:00', 'localtime')", ()),
     ("SELECT highlight(docs, 0, '[', ']'), bm25(docs) FROM docs WHERE docs MATCH 'two'", ()),
-    ("SELECT snippet(old_docs) FROM old_docs WHERE old_docs MATCH 'two'", ()),
+    ("SELECT snippet(docs, 0, '<', '>', '', 2) FROM docs WHERE docs MATCH 'two'", ()),
     ("SELECT * FROM boxes WHERE low < 3", ()),
 ]
 
@@ -191,7 +189,8 @@ REMOTE_QUERIES = [
     ("SELECT * FROM carray(1)", ()),
     ("SELECT load_extension('x')", ()),
     ("SELECT fts3_tokenizer('simple')", ()),
-    ("SELECT optimize(old_docs) FROM old_docs", ()),
+    ("SELECT offsets(docs) FROM docs", ()),
+    ("SELECT * FROM fts3tokenize('x')", ()),
     ("PRAGMA table_info(v)", ()),
     ("EXPLAIN QUERY PLAN SELECT * FROM v", ()),
     ("SELECT * FROM missing", ()),

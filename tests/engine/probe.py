@@ -30,14 +30,10 @@ DATES = ("'2024-03-31 01:30:00'", "'week'", "'hour'", "'Europe/Berlin'", "'+'", 
 MAX_CALLS = 24
 """Approximate maximum number of calls for each function and argument count."""
 MODULES = {
-    "FTS3": ("fts3(a)", "INSERT INTO {}(a) VALUES ('x y'), ('y')"),
-    "FTS4": ("fts4(a)", "INSERT INTO {}(a) VALUES ('x y'), ('y')"),
     "FTS5": ("fts5(a, b)", "INSERT INTO {}(a, b) VALUES ('x y', 'z'), ('y', 'x')"),
     "RTREE": ("rtree(id, x, y)", "INSERT INTO {} VALUES (1, 1, 2), (2, 3, 4)"),
     "RTREE_I32": ("rtree_i32(id, x, y)", "INSERT INTO {} VALUES (1, 1, 2), (2, 3, 4)"),
     "GEOPOLY": ("geopoly(l)", "INSERT INTO {}(_shape) VALUES ('[[0,0],[1,0],[1,1],[0,0]]')"),
-    "FTS3TOKENIZE": ("fts3tokenize(porter)", ""),
-    "FTS4AUX": ("fts4aux(m_fts4)", ""),
     "FTS5VOCAB": ("fts5vocab(m_fts5, instance)", ""),
 }
 """For each virtual table module, a table definition and a statement that fills the table."""
@@ -45,9 +41,6 @@ SEARCHES = (
     "SELECT rank FROM m_fts5('x')",
     "SELECT bm25(m_fts5) || highlight(m_fts5, 0, '<', '>') FROM m_fts5 WHERE m_fts5 MATCH 'x'",
     "SELECT snippet(m_fts5, 0, '', '', '', 3) FROM m_fts5('x')",
-    "SELECT hex(matchinfo(m_fts4)) || offsets(m_fts4) FROM m_fts4 WHERE m_fts4 MATCH 'y'",
-    "SELECT quote(m_fts4) FROM m_fts4",
-    "SELECT token FROM m_fts3tokenize WHERE input = 'some words'",
     "SELECT m_fts5 FROM m_fts5",
 )
 

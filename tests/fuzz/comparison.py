@@ -252,8 +252,6 @@ class Comparison:
         if _is_explain(request):
             return
         expected = reference.run(request)
-        if admitted.info.control is Control.ROLLBACK_TO and expected.message == "SQL logic error":
-            reference.is_undefined = True  # FTS3 can fail here, unless it has been flushed.
         if reference.is_undefined:
             return
         if reference.has_undefined_counters and isinstance(actual, Done):

@@ -78,8 +78,7 @@ _WRITES: Final = {
         UPDATE {full} SET a = {word} WHERE rowid = {n}
     """,
     "command": """
-        'optimize' | 'rebuild' | 'integrity-check' | 'delete-all' | 'flush' | 'merge=4,2'
-        'automerge=2' | 'automerge=0'
+        'optimize' | 'rebuild' | 'integrity-check' | 'delete-all' | 'flush'
     """,
     "option": """
         'merge', {n} | 'merge', -2 | 'automerge', {n} | 'crisismerge', 2 | 'usermerge', 2
@@ -150,13 +149,8 @@ _DEFINITIONS: Final = {
         fts5(a, b, c, content = '', contentless_delete = 1)
         fts5(a, b, c, content = '')
         fts5(a, b, c, content = {other})
-        2* fts3(a, b, c)
-        2* fts4(a, b, c)
-        fts4(a, b, c, prefix="1", order=DESC, tokenize=porter)
-        fts4(a, b, c, content="")
-        fts4(a, b, c, content={other})
         3* rtree(a, b, c) | rtree_i32(a, b, c, +d) | geopoly(a, b, c)
-        fts5vocab({full}, {vocabulary}) | fts4aux({full})
+        fts5vocab({full}, {vocabulary})
     """,
     "detail": "full | column | none",
     "tokenizer": "porter | trigram | ascii",
@@ -241,8 +235,7 @@ _QUERIES: Final = {
         SELECT rowid, bm25({full}) FROM {again}({terms})
         SELECT rowid, bm25(f.{full}) FROM {again} AS f WHERE a MATCH {terms}
         SELECT rowid, highlight({full}, 0, '[', ']') FROM {again} WHERE {again} = {terms}
-        SELECT rowid, snippet({full}) FROM {again} WHERE {again} MATCH {terms}
-        SELECT offsets({full}), matchinfo({again}, 'pcx') FROM {again} WHERE a MATCH {terms}
+        SELECT rowid, snippet({full}, 0, '[', ']', '', 3) FROM {again} WHERE {again} MATCH {terms}
     """,
     "terms": "3* 'x' | 'x*' | 'x OR y' | 'x NOT y' | '\"x y\"' | 'run' | 'w1*' | '('",
     "catalog": """

@@ -69,24 +69,28 @@ with raftsql, and does not come from the operating system.
 """
 
 VIRTUAL = """\
-A virtual table stores its data in shadow tables, such as `docs_data` and `docs_content`. Queries may read them. An
-index, foreign key, trigger, view or other virtual table may not refer to a shadow table, because that can crash SQLite.
-Indexes and foreign keys may not refer to SQLite's internal `sqlite_` tables either. A table or view may not have the
-name of a PRAGMA function that reads the schema, such as `pragma_table_info`. The external content of a full-text table
-(its `content` option) may not come from a full-text table, `sqlite_schema` or a table that writes cannot read, directly
-or through a view. Do not name it like a shadow table, such as `docs_content` for `docs`, because SQLite would make it
-read-only. An `fts5vocab` table may not name a view as its FTS5 table.
+FTS3 and FTS4 are not supported, and a file or dump that contains such a table is rejected. To convert the table, use
+`sqlite3` to create an FTS5 table, copy the rows with `INSERT INTO … SELECT`, and drop the old table.
+
+A virtual table stores its data in shadow tables, and reserves their names even if it doesn't need them all. No other
+table, view, index or trigger may have such a name, whichever is created or renamed first:
+
+- An FTS5 table `docs` reserves `docs_config`, `docs_content`, `docs_data`, `docs_docsize` and `docs_idx`.
+- An R-tree or Geopoly table `boxes` reserves `boxes_node`, `boxes_parent` and `boxes_rowid`.
+
+FTS5's `contentless_unindexed` option is rejected if it needs a shadow table, because SQLite doesn't rename that table.
+
+Queries may read shadow tables. An index, foreign key, trigger, view or other virtual table may not refer to one, because
+that can crash SQLite. Indexes and foreign keys may not refer to SQLite's internal `sqlite_` tables either. A table or
+view may not have the name of a PRAGMA function that reads the schema, such as `pragma_table_info`.
+
+The external content of a full-text table (its `content` option) may not come from a full-text table, `sqlite_schema` or
+a table that writes cannot read, directly or through a view. An `fts5vocab` table may not name a view as its FTS5 table.
 
 An FTS5 table has a hidden column with the same name as the table. Its value is a cursor ID, which differs between nodes.
 A write can search with `MATCH`, read `rank`, and run a command such as `INSERT INTO docs(docs) VALUES ('optimize')`. It
 cannot read the hidden column, or call `bm25`, `highlight`, `snippet` or `fts5_get_locale` on an FTS5 table, even through
 a view or trigger. Queries and the views that they read have no such restriction.
-
-FTS4 tables do not support the `compress` option.
-
-FTS3 and FTS4 tables do not support `automerge`, because nodes would merge at different times. Their other commands must
-be written as one string literal, as in `INSERT INTO docs(docs) VALUES ('merge=200,8')`.
-If such a table is named `docs`, no table or view of your own may be named `docs_stat`.
 
 If the database has virtual tables, a write cannot call `total_changes()`. Use a separate SELECT.
 """

@@ -291,8 +291,7 @@ CREATE TRIGGER g AFTER UPDATE OF a, b ON t WHEN new.a > 1 BEGIN UPDATE u SET b =
 CREATE TRIGGER g INSTEAD OF DELETE ON v BEGIN SELECT RAISE(ABORT, 'no'); END;
 CREATE VIRTUAL TABLE x USING fts5(a, b, tokenize = 'porter ascii')
 CREATE VIRTUAL TABLE x USING fts5(a, content='', random UNINDEXED)
-CREATE VIRTUAL TABLE x USING fts4(a)
-CREATE VIRTUAL TABLE x USING fts3
+CREATE TABLE offsets(matchinfo)
 CREATE VIRTUAL TABLE x USING rtree(id, a, b, +note TEXT)
 CREATE VIRTUAL TABLE x USING rtree_i32(id, a, b)
 CREATE VIRTUAL TABLE x USING geopoly(a)
@@ -382,11 +381,17 @@ REJECTED = {
     "SELECT load_extension('x')": "runs code",
     "SELECT \"load_extension\"('x')": "runs code",
     "INSERT INTO t(b) VALUES (LOAD_EXTENSION /* */ ('x'))": "runs code",
-    "SELECT fts3_tokenizer('simple')": "node's process",
     "SELECT fts5(?)": "node's process",
     "SELECT sqlite_log(1, 'x')": "node's process",
     "SELECT geopoly_debug(1)": "node's process",
-    "SELECT optimize(docs) FROM docs": "inside a SELECT",
+    "SELECT fts3_tokenizer('simple')": "FTS4 are not supported",
+    "SELECT optimize(docs) FROM docs": "FTS4 are not supported",
+    "SELECT matchinfo(docs) FROM docs": "FTS4 are not supported",
+    "SELECT offsets(docs) FROM docs": "FTS4 are not supported",
+    "SELECT * FROM fts3tokenize('x')": "FTS4 are not supported",
+    "CREATE VIRTUAL TABLE x USING fts3": "FTS4 are not supported",
+    "CREATE VIRTUAL TABLE x USING 'Fts4'(a)": "FTS4 are not supported",
+    "CREATE VIRTUAL TABLE x USING fts4aux(docs)": "FTS4 are not supported",
     "INSERT INTO t(b) VALUES (sqlite_version())": "build of SQLite",
     "INSERT INTO t(b) SELECT sqlite_source_id()": "build of SQLite",
     "UPDATE t SET b = sqlite_compileoption_used('X')": "build of SQLite",

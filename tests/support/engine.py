@@ -222,7 +222,7 @@ def dump(path: Path) -> dict[str, list[Any]]:
         connection.close()
 
 
-SEGMENT_SUFFIXES = ("_data", "_idx", "_segments", "_segdir", "_stat")
+SEGMENT_SUFFIXES = ("_data", "_idx")
 """Suffixes of the full-text shadow tables whose layout depends on transaction boundaries."""
 
 

@@ -108,7 +108,7 @@ _INTERNAL_NAME: Final = re.compile(r"(?<![a-z0-9_])(sqlite|pragma)_", re.IGNOREC
 _NODE_FUNCTIONS: Final = words(
     """
     changes last_insert_rowid total_changes
-    fts3_tokenizer fts5 geopoly_debug load_extension optimize rtreecheck
+    fts3_tokenizer fts5 geopoly_debug load_extension matchinfo offsets optimize rtreecheck
     """
 )
 """The SQLite functions that nodes override or forbid. The functions that nodes add are not listed,
@@ -117,7 +117,7 @@ because a query that calls them fails to compile locally."""
 _TIME_ZONE_FUNCTIONS: Final = words("date datetime julianday strftime time timediff unixepoch")
 """The functions that accept the `localtime` and `utc` modifiers. Nodes always run in UTC."""
 
-_NODE_TABLES: Final = words("bytecode carray dbstat tables_used")
+_NODE_TABLES: Final = words("bytecode carray dbstat fts3tokenize fts4aux tables_used")
 """The built-in virtual tables that nodes restrict or forbid."""
 
 _QUERY_ERRORS: Final = (

@@ -22,19 +22,16 @@ from typing import Any, Final
 from raftsql_common.tokens import STRING, Token, ascii_upper, iter_tokens, quoted, tokenize, word
 from raftsql_driver.errors import NotSupportedError
 
-_FTS3_SHADOWS: Final = ("content", "segments", "segdir", "docsize", "stat")
 _RTREE_SHADOWS: Final = ("node", "parent", "rowid")
 
 _SHADOWS: Final = {
-    "FTS3": _FTS3_SHADOWS,
-    "FTS4": _FTS3_SHADOWS,
     "FTS5": ("content", "data", "idx", "docsize", "config"),
     "GEOPOLY": _RTREE_SHADOWS,
     "RTREE": _RTREE_SHADOWS,
     "RTREE_I32": _RTREE_SHADOWS,
 }
 """The name suffixes of the shadow tables of each virtual table module. Modules that are not listed
-store no data."""
+store no data, or are rejected by the nodes."""
 
 _WRITABLE_SCHEMA: Final = re.compile(r"\s*PRAGMA\s+writable_schema\s*=\s*(\w+)[\s;]*", re.I)
 
@@ -69,14 +66,11 @@ class VirtualTable:
                 options[ascii_upper(first.key)] = rest[1].key if rest[1:] else ""
             elif first.key == "+" and rest:  # An auxiliary column of an R-tree.
                 columns.append(rest[0].key)
-            elif first.key != "TOKENIZE" or not rest:  # FTS3 also accepts `tokenize porter`.
+            else:
                 columns.append(first.key)
         module = ascii_upper(tokens[start].key)
         if module == "GEOPOLY":
             columns.insert(0, "_shape")
-        columns = columns or ["content"]  # This is the default column of FTS3 and FTS4.
-        if "LANGUAGEID" in options:
-            columns.append(options["LANGUAGEID"])
         return cls(name, sql, module, columns, options.get("CONTENT"))
 
     @property

@@ -29,24 +29,16 @@ from raftsql.engine.sqlite import system_tables
 from raftsql.engine.sqlite.authorizer import DENY, INTERNAL_PREFIX, OK, SAMPLES
 from raftsql.engine.sqlite.bytecode import inspect_bytecode
 from raftsql.engine.sqlite.connection import CHECKSUM_BYTES, ConnectionKind, open_connection
+from raftsql.engine.sqlite.definitions import generated_expressions
 from raftsql.engine.sqlite.schema import (
-    FOREIGN_SETTINGS,
-    HIDES_FUNCTION,
-    INVALID_CONTENT,
-    MISPLACED,
-    NESTED_TOO_DEEPLY,
     OBJECTS_SQL,
-    VOCABULARY_OF_VIEW,
     Schema,
-    generated_expressions,
     rowid_name,
     tables_with_prefix,
 )
-from raftsql.engine.statements.automerge import AUTOMERGE, has_automerge, may_set_automerge
 from raftsql.engine.statements.changed_rows import max_rowid
 from raftsql.engine.statements.headers import header_of
-from raftsql.engine.statements.schema_state import size_problem
-from raftsql.engine.statements.subtypes import INDEXES_SUBTYPE, find_subtype_index
+from raftsql.engine.statements.schema_rules import MAX_SHOWN_CHARACTERS, violations
 from raftsql.engine.transactions.ordinary import DONE
 from raftsql.engine.writes.sessions import Sessions
 from raftsql.raft.messages import Entry, Position
@@ -87,8 +79,8 @@ HARMLESS_INTEGRITY_ERRORS: Final = (
     "malformed inverted index",
     "unable to validate the inverted index",
 )
-"""Prefixes of integrity errors that do not indicate corruption. FTS4 reports these errors if its
-index doesn't match an external content table, which users are free to change or drop."""
+"""Prefixes of integrity errors that do not indicate corruption. FTS5 reports these errors after a
+`delete` command with the wrong values, which any writer may run."""
 
 _SQLITE_TABLES: Final = {
     "sqlite_sequence": "CREATE TABLE sqlite_sequence(name,seq)",
@@ -243,37 +235,8 @@ def _schema_problems(connection: apsw.Connection, mode: Mode) -> Iterator[Restor
             yield RestoreProblem(f"{_truncate(kind)} {_truncate(name)}", reason)
     if is_readable:
         schema = Schema(connection.execute(OBJECTS_SQL).fetchall())
-        if problem := size_problem(connection, schema):
-            yield RestoreProblem("file", problem)
-        if (deep := schema.too_deep) is not None:
-            yield RestoreProblem(_truncate(deep), NESTED_TOO_DEEPLY.format(_truncate(deep)))
-        if name := schema.hidden_function:
-            yield RestoreProblem(name, HIDES_FUNCTION.format(name))
-        for names, message in (
-            (schema.misplaced, MISPLACED),
-            (schema.foreign_settings, FOREIGN_SETTINGS),
-            (schema.invalid_content, INVALID_CONTENT),
-            (schema.vocabulary_of_view, VOCABULARY_OF_VIEW),
-        ):
-            if names:
-                yield RestoreProblem(_truncate(names[0]), message.format(*map(_truncate, names)))
-        if index := find_subtype_index(connection, schema):
-            yield RestoreProblem(
-                _truncate(index[0]), INDEXES_SUBTYPE.format(*map(_truncate, index))
-            )
-        yield from _automerge_problems(connection, schema)
-
-
-def _automerge_problems(connection: apsw.Connection, schema: Schema) -> Iterator[RestoreProblem]:
-    for name, sql in schema.triggers.items():
-        if may_set_automerge(sql, schema.fts3):
-            yield RestoreProblem(f"trigger {_truncate(name)}", AUTOMERGE)
-    for name in () if schema.foreign_settings else schema.fts3:
-        if has_automerge(connection, name):
-            reason = (
-                "FTS3 and FTS4 tables cannot use automerge; run the command 'automerge=0' on it"
-            )
-            yield RestoreProblem(f"table {_truncate(name)}", reason)
+        for name, message in violations(connection, schema):
+            yield RestoreProblem(name or "file", message)
 
 
 def _problem_of(kind: Any, name: Any, table: Any, sql: Any, mode: Mode) -> str | None:
@@ -344,7 +307,7 @@ _QUOTING_HINT: Final = "Recreate it with the string in single quotes"
 
 
 def _truncate(value: Any) -> str:
-    return str(value)[:80]
+    return str(value)[:MAX_SHOWN_CHARACTERS]
 
 
 def _rowid_problems(connection: apsw.Connection) -> Iterator[RestoreProblem]:

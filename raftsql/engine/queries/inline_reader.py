@@ -169,7 +169,7 @@ class InlineReader(Reader):
         # Lift the limit on the size of values, because CREATE statements may exceed it.
         self.connection.limit(apsw.SQLITE_LIMIT_LENGTH, MAX_LENGTH)
         rows = self.control(OBJECTS_SQL, can_cache=False)
-        self._has_large_schema = sum(len(sql) for _, _, _, sql, _ in rows) > MAX_SCHEMA_CHARACTERS
+        self._has_large_schema = sum(len(sql) for *_, sql in rows) > MAX_SCHEMA_CHARACTERS
         self._schema = Schema(() if self._has_large_schema else rows)
         self.connection.limit(apsw.SQLITE_LIMIT_LENGTH, MAX_VALUE_BYTES)
         self._computed_tables = set(map(ascii_upper, self._schema.computed))

@@ -21,7 +21,7 @@ SQLite does not call the authorizer everywhere:
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from enum import Enum, auto
 from typing import Final
@@ -128,6 +128,8 @@ class Authorizer:
         self.savepoints = False
         """Whether the client may use savepoints, which is the case in an interactive
         transaction."""
+        self.is_interrupted: Callable[[], bool] = lambda: False
+        """A callback that returns whether the client's statement must stop."""
         self.schema = Schema()
         self.start()
 
@@ -174,7 +176,7 @@ class Authorizer:
         """Prepare for the first step of a statement that has been compiled and checked."""
         if not self.compiling:  # The observations belong to another statement.
             self.restructures = False
-        self.compiling = self.changes_schema = self.indexes_table = False
+        self.compiling = self.indexes_table = False
         self.runs_query, self.rejection = is_query, None
 
     @contextmanager
@@ -202,6 +204,9 @@ class Authorizer:
             return IGNORE  # Statistics of full-text segments would differ between nodes.
         if self.mode is AuthorizerMode.REPLAY:
             return OK
+        if action == apsw.SQLITE_SELECT and self.is_interrupted():
+            # SQLite ignores interrupts while it compiles, and PRAGMA table_list compiles all views.
+            return DENY
         for table in sorted(self._unreported.pop(through, ())) if self.compiling else ():
             text = "\n".join(self.schema.definitions(through)) or self._text
             column = (

@@ -32,7 +32,7 @@ from raftsql.engine.functions.registry import (
 )
 from raftsql.engine.sqlite.authorizer import Authorizer
 from raftsql.sql.admission import MAX_LENGTH
-from raftsql.sql.allowlist import BUILD_FUNCTIONS, LOCAL_FUNCTIONS
+from raftsql.sql.allowlist import BUILD_FUNCTIONS, FTS3_MODULES, LOCAL_FUNCTIONS
 from raftsql.sql.classify import leading_word
 from raftsql_common.sqlite_config import CHECKSUM_VFS, DB_CONFIG, LIMITS, PRAGMAS, load_checksum_vfs
 
@@ -205,6 +205,8 @@ def open_connection(path: Path, kind: ConnectionKind, *, vfs: str = "") -> apsw.
         connection.limit(limit, maximum)
     for option, setting in DB_CONFIG.items():
         connection.config(option, setting)
+    for module in FTS3_MODULES:
+        connection.create_module(module, None)  # This removes the module.
     # On macOS, a plain fsync does not flush the drive's cache. Other systems ignore this pragma.
     connection.execute("PRAGMA fullfsync = ON")
     if writes:

@@ -22,7 +22,6 @@ from raftsql.engine.errors import SQL_ERRORS, StatementFailure, rejected
 from raftsql.engine.sqlite.authorizer import Authorizer
 from raftsql.engine.sqlite.connection import InternalQuery, hide_local_details
 from raftsql.engine.sqlite.schema import added_column_query, defines_indexable_expression
-from raftsql.engine.statements.automerge import AUTOMERGE, may_set_automerge
 from raftsql.engine.statements.cost import is_cheap
 from raftsql.engine.statements.cursor_ids import check_cursor_ids
 from raftsql.sql.access import NO_USERS, WRITES, Access, Use
@@ -265,17 +264,10 @@ class Compiler:
         if is_query and authorizer.indexes_table:
             raise StatementFailure(rejected(_EXPLAINS_INDEX), ran=False)
         self.check_permissions(statement)
-        if not is_query and not cursor.is_readonly:
-            self._check_full_text(text, statement.effects)
+        if not is_query and not cursor.is_readonly and authorizer.schema.fts5:
+            with authorizer.disabled():
+                check_cursor_ids(self._connection, text, authorizer.schema.fts5)
         return statement
-
-    def _check_full_text(self, sql: str, effects: Effects) -> None:
-        schema = self._authorizer.schema
-        if effects.writes_virtual and may_set_automerge(sql, schema.fts3):
-            raise StatementFailure(Failed(ErrorCode.NONDETERMINISTIC, 0, AUTOMERGE), ran=False)
-        if schema.fts5:
-            with self._authorizer.disabled():
-                check_cursor_ids(self._connection, sql, schema.fts5)
 
     def _observe(self, cursor: apsw.Cursor, text: str) -> CompiledStatement:
         word, authorizer = leading_word(text), self._authorizer

@@ -7,8 +7,6 @@ functions such as bm25() look up a search by that number.
 The check reads the statement's bytecode, in which SQLite has resolved every name and expanded every
 view and trigger. SQLite passes MATCH to the virtual table without reading the hidden column. Any
 other use of the column compiles to a VColumn instruction.
-
-FTS3 and FTS4 need no check, because their hidden column contains a pointer, which SQL sees as NULL.
 """
 
 from __future__ import annotations

@@ -16,6 +16,7 @@ plain SQLite, such statements would corrupt the index, or fail when the schema i
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import Final
 
@@ -23,10 +24,13 @@ import apsw
 
 from raftsql.engine.errors import StatementFailure
 from raftsql.engine.sqlite.connection import InternalQuery
-from raftsql.engine.sqlite.schema import LIKE, Schema
+from raftsql.engine.sqlite.schema import Schema
 from raftsql.sql.commands import ErrorCode, Failed
 
 ENABLE_SQL: Final = "PRAGMA case_sensitive_like = ON"
+
+_LIKE: Final = re.compile(r"LIKE\b", re.IGNORECASE)
+"""Matches every use of LIKE. The keyword need not start at a word boundary, as in `?1LIKE ?2`."""
 
 LIKE_IS_STORED: Final = Failed(
     ErrorCode.SQL,
@@ -54,7 +58,7 @@ class WriterLike:
 
     def prepare(self, sql: str, schema: Schema) -> None:
         """Apply the client's setting before a statement, or raise StatementFailure."""
-        if not self.is_case_sensitive or not (schema.uses_like or LIKE.search(sql)):
+        if not self.is_case_sensitive or not (schema.uses_like or _LIKE.search(sql)):
             return
         if schema.stores_like:
             raise StatementFailure(LIKE_IS_STORED, ran=False)

@@ -18,6 +18,7 @@ statement's result. The caller owns the SQLite transaction and rolls back.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from operator import length_hint
@@ -38,7 +39,7 @@ from raftsql.engine.errors import (
 )
 from raftsql.engine.sqlite.authorizer import Authorizer, AuthorizerMode
 from raftsql.engine.sqlite.connection import PinnedEnvironment
-from raftsql.engine.sqlite.schema import FAIL, Schema
+from raftsql.engine.sqlite.schema import Schema
 from raftsql.engine.statements.changed_rows import ROWID_TOO_HIGH, ChangedRows
 from raftsql.engine.statements.compiler import CompiledStatement, Compiler, may_clear_table
 from raftsql.engine.statements.counters import ClientCounters
@@ -71,6 +72,8 @@ MAX_ROWS_BYTES: Final = 8 * 1024 * 1024
 
 NO_COUNT: Final = -1
 """The `rowcount` of a statement that is not an INSERT, UPDATE or DELETE, as in Python's sqlite3."""
+
+_FAIL: Final = re.compile(r"\bFAIL\b", re.IGNORECASE)
 
 WRITE_RESULT_TOO_LARGE: Final = Failed(
     ErrorCode.SQL,
@@ -133,13 +136,14 @@ class Statements:
         self.connection = connection
         self._authorizer = authorizer
         self._interrupter = interrupter
+        authorizer.is_interrupted = interrupter
         self._pinned = pinned
         self.cursor = connection.cursor()
         self.rows = ChangedRows(connection)
         self.compiler = Compiler(connection, authorizer, self.execute_internal)
         self.counters = ClientCounters(connection, authorizer)
         self.foreign_keys = ForeignKeys(connection, self.execute_internal)
-        self.state = SchemaState(connection, authorizer, self.execute_internal)
+        self.state = SchemaState(connection, authorizer, interrupter, self.execute_internal)
         self.like = WriterLike(self.execute_internal, self.state.flush)
         self.state.listeners += self.compiler.clear_cache, lambda: self.rows.use_schema(self.schema)
         self.rows.use_schema(self.schema)
@@ -243,10 +247,8 @@ class Statements:
 
     def logged(self, work: Work, body: bytes, *, failed: bool) -> LoggedRequest:
         """Describe the last request for a replay."""
-        effects = self._effects
-        if work is Work.MANY:  # The first row stands for all of them.
-            changes_schema = any(each.changes_schema for each in effects)
-            effects = [replace(effects[0], changes_schema=changes_schema)]
+        # The first row of an `executemany` stands for all of them.
+        effects = self._effects[:1] if work is Work.MANY else self._effects
         counters = self._first_counters if self._uses_counters else None
         clock_ms, digest = self._pinned.vfs.clock_ms, self.rows.digest
         return LoggedRequest(
@@ -320,8 +322,6 @@ class Statements:
 
     def _finish(self) -> Effects:
         """Finish a client's statement that has succeeded in SQLite, and return its effects."""
-        if self._authorizer.changes_schema:  # An FTS3 table has created a shadow table.
-            self._effects[-1] = replace(self._effects[-1], changes_schema=True)
         effects = self._effects[-1]
         self.finish_statement(effects)
         # A virtual table may have ignored a denial, which a replay would not reproduce.
@@ -383,11 +383,20 @@ class Statements:
         may_defer = self.schema.defers or self.state.needs_reload
         return self.foreign_keys.deferred_error(schema_may_defer=may_defer)
 
-    def flush_error(self) -> Failed | None:
-        """Flush the virtual tables, and return an error if one cannot write its buffered rows.
+    def commit_error(self) -> Failed | None:
+        """Return the error that COMMIT or the next schema reload would raise, if any.
 
-        Such a write must not enter the log, because no follower could replay it.
+        Call this method after a write's last statement. After an error, the caller must roll the
+        write back instead of logging it.
         """
+        try:
+            self.state.prepare_commit()
+        except COMMAND_ERRORS as error:
+            return self.failure(error, "")
+        return None
+
+    def flush_error(self) -> Failed | None:
+        """Flush the virtual tables, and return an error if one cannot write its buffered rows."""
         try:
             self.state.flush()
         except COMMAND_ERRORS as error:
@@ -440,7 +449,7 @@ class Statements:
         """
         if not self._has_conflict_resolution(error):
             return False
-        return self.schema.uses_fail or FAIL.search(sql) is not None
+        return self.schema.uses_fail or _FAIL.search(sql) is not None
 
     def was_undone(self, error: Exception) -> bool:
         """Return whether SQLite has rolled back exactly the failed statement, assuming no OR FAIL.

@@ -4,6 +4,9 @@ SQLite caches the schema and its statistics, and virtual tables buffer rows and 
 in-memory state can differ between nodes, because nodes restart and end their transactions at
 different times. To keep the differences from affecting results, virtual tables are flushed after
 every write, and the schema is reloaded after every transaction that changed the schema.
+
+An error in a flush or a reload must not first occur after a write is logged, because it would stop
+every node. The leader therefore performs both before it accepts a write (`prepare_commit`).
 """
 
 from __future__ import annotations
@@ -17,27 +20,11 @@ import apsw
 from raftsql.engine.errors import BINDING_ERRORS, StatementFailure
 from raftsql.engine.sqlite.authorizer import Authorizer
 from raftsql.engine.sqlite.connection import InternalQuery
-from raftsql.engine.sqlite.schema import (
-    FOREIGN_SETTINGS,
-    HIDES_FUNCTION,
-    INVALID_CONTENT,
-    MISPLACED,
-    NESTED_TOO_DEEPLY,
-    OBJECTS_SQL,
-    VOCABULARY_OF_VIEW,
-    Schema,
-)
-from raftsql.engine.statements.automerge import AUTOMERGE, has_automerge, may_set_automerge
-from raftsql.engine.statements.subtypes import INDEXES_SUBTYPE, find_subtype_index
+from raftsql.engine.sqlite.schema import OBJECTS_SQL, Schema
+from raftsql.engine.statements.interrupt import Interrupter
+from raftsql.engine.statements.schema_rules import hidden_functions, violations
 from raftsql.sql.commands import Effects, ErrorCode, Failed
 from raftsql_common.tokens import quoted
-
-MAX_SCHEMA_BYTES: Final = 64 << 20
-"""Maximum memory for the parsed schema. Every connection on every node holds a copy, and a short
-definition can take hundreds of megabytes."""
-
-MAX_SCHEMA_CHARACTERS: Final = 8 << 20
-"""Maximum total length of all definitions, which a node analyzes after every schema change."""
 
 MAX_CONTENT_BYTES: Final = 128 << 20
 """Maximum total memory for compiling the external content of all full-text tables."""
@@ -52,10 +39,15 @@ class SchemaState:
     """Tracks the schema and the virtual tables across the writer connection's transactions."""
 
     def __init__(
-        self, connection: apsw.Connection, authorizer: Authorizer, query: InternalQuery
+        self,
+        connection: apsw.Connection,
+        authorizer: Authorizer,
+        interrupter: Interrupter,
+        query: InternalQuery,
     ) -> None:
         self._connection = connection
         self._authorizer = authorizer
+        self._interrupter = interrupter
         self._query = query
         self.listeners: list[Callable[[], None]] = []
         """Callbacks that run after the schema is loaded."""
@@ -102,52 +94,38 @@ class SchemaState:
             self.flush()
 
     def follow_statement(self, effects: Effects) -> None:
-        """Reload the schema after a statement that may have changed it.
-
-        ROLLBACK TO can change the schema, and so can an FTS3 table that creates a shadow table.
+        """Reload the schema after a statement that may have changed it, such as ROLLBACK TO.
 
         Raises:
             StatementFailure: The new schema hides a function that the listeners need.
         """
         if effects.moves_savepoints:
             self.after_undo()
-        if effects.changes_schema:
-            self.needs_reload = self.readers_are_stale = True
         if self.needs_reload:
-            schema = Schema(self._query(OBJECTS_SQL))
-            if name := schema.hidden_function:
-                raise _rejection(HIDES_FUNCTION.format(name))
+            schema = Schema(self._query(OBJECTS_SQL), self._stop_if_interrupted)
+            if violation := next(hidden_functions(schema), None):
+                raise _rejection(violation.message)
             self._use(schema)
 
     def check_schema(self) -> None:
         """Raise StatementFailure if the last statement has created a schema that is not allowed."""
         schema = self._authorizer.schema
-        if problem := size_problem(self._connection, schema):
-            raise _rejection(problem)
-        if (name := schema.too_deep) is not None:
-            raise _rejection(NESTED_TOO_DEEPLY.format(name))
-        if misplaced := schema.misplaced:
-            raise _rejection(MISPLACED.format(*misplaced))
-        if tables := schema.foreign_settings:
-            raise _rejection(FOREIGN_SETTINGS.format(*tables))
-        if tables := schema.invalid_content:
-            raise _rejection(INVALID_CONTENT.format(*tables))
-        if tables := schema.vocabulary_of_view:
-            raise _rejection(VOCABULARY_OF_VIEW.format(*tables))
-        if any(may_set_automerge(sql, schema.fts3) for sql in schema.triggers.values()):
-            raise _rejection(AUTOMERGE)
         with self._authorizer.disabled():
-            if any(has_automerge(self._connection, table) for table in schema.fts3):
-                raise _rejection(AUTOMERGE)
-            if index := find_subtype_index(self._connection, schema):
-                raise _rejection(INDEXES_SUBTYPE.format(*index))
+            found = violations(self._connection, schema, self._stop_if_interrupted)
+            if violation := next(found, None):
+                raise _rejection(violation.message)
             self._check_contents(schema)
+
+    def _stop_if_interrupted(self) -> None:
+        if self._interrupter():
+            assert self._interrupter.error is not None
+            raise StatementFailure(self._interrupter.error, ran=True)
 
     def _check_contents(self, schema: Schema) -> None:
         """Compile the external content of the full-text tables within the statement's limits.
 
-        Every node compiles such queries without limits, in FTS4 even at startup, and keeps them in
-        memory. If that takes too much time or memory, the statement must fail before it is logged.
+        Every node compiles such queries without limits, and keeps them in memory. If that takes too
+        much time or memory, the statement must fail before it is logged.
         """
         total = 0
         for content in schema.full_text_contents:
@@ -167,17 +145,31 @@ class SchemaState:
         """
         self.needs_reload = self.needs_reload or self.wrote_virtual
 
+    def prepare_commit(self) -> None:
+        """Do the work of COMMIT and `end_transaction` that SQL could make fail.
+
+        No statement may follow in the same transaction if the schema has changed, because other
+        nodes have not reloaded it yet. A write to ordinary tables needs no work.
+        """
+        self.needs_flush |= self.needs_reload
+        self.flush()
+        if self.needs_reload:
+            self._reload()
+
     def end_transaction(self) -> None:
         """Reload a changed schema after COMMIT or ROLLBACK, as a restarted node would.
 
         Until the reload, SQLite keeps the old statistics and remembers the order in which tables
-        were created. Both affect ANALYZE and query plans. Reloading inside the transaction would
-        separate full-text tables from their buffered rows.
+        were created. Both affect ANALYZE and query plans.
         """
         self.needs_flush = self.wrote_virtual = self.has_savepoints = False
         if not self.needs_reload:
             return
         self.needs_reload = self.has_local_estimates = False
+        self._reload()
+
+    def _reload(self) -> None:
+        """Make SQLite parse the stored schema again. Virtual tables must have no buffered rows."""
         self._query("PRAGMA writable_schema = RESET")
         self.load()
 
@@ -189,22 +181,8 @@ class SchemaState:
         """
         if self.needs_flush:
             self.needs_flush = False
-            rowid = self._connection.last_insert_rowid()  # FTS3 and FTS4 overwrite it.
             self._query("SAVEPOINT raftsql_flush")
             self._query("RELEASE raftsql_flush")
-            self._connection.set_last_insert_rowid(rowid)
-
-
-def size_problem(connection: apsw.Connection, schema: Schema) -> str | None:
-    """Return an error message if the schema that `connection` has loaded is too large."""
-    used, _ = connection.status(apsw.SQLITE_DBSTATUS_SCHEMA_USED)
-    if schema.characters > MAX_SCHEMA_CHARACTERS:
-        problem = f"its definitions have more than {MAX_SCHEMA_CHARACTERS} characters"
-    elif not 0 <= used <= MAX_SCHEMA_BYTES:  # SQLite's 32-bit count can overflow.
-        problem = f"it needs more than {MAX_SCHEMA_BYTES >> 20} MiB of memory"
-    else:
-        return None
-    return f"the schema is too large: {problem}; drop or simplify tables, views or triggers"
 
 
 def _rejection(message: str) -> StatementFailure:

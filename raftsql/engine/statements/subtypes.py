@@ -7,7 +7,6 @@ stored. The entry then doesn't match its row, and SQLite later reports the index
 
 from __future__ import annotations
 
-import re
 from typing import Final
 
 import apsw
@@ -23,8 +22,6 @@ INDEXES_SUBTYPE: Final = (
     " stored row, which corrupts the index; index a STORED generated column instead"
 )
 
-_FUNCTION_NAME: Final = re.compile("|".join(sorted(SUBTYPE_FUNCTIONS)), re.IGNORECASE)
-
 
 def find_subtype_index(connection: apsw.Connection, schema: Schema) -> tuple[str, str] | None:
     """Return the first index that calls one of `SUBTYPE_FUNCTIONS`, and that function.
@@ -32,7 +29,11 @@ def find_subtype_index(connection: apsw.Connection, schema: Schema) -> tuple[str
     The call may be in an expression, in the WHERE clause, or in a VIRTUAL generated column that the
     index uses. The caller must disable the authorizer.
     """
-    tables = schema.tables_mentioning(_FUNCTION_NAME)
+    tables = {
+        each.table
+        for each in schema.objects
+        if each.may_read_subtypes and each.kind in ("table", "index")
+    }
     if not tables:
         return None
     sql = "SELECT name, tbl_name FROM sqlite_schema WHERE type = 'index' ORDER BY name"

@@ -296,7 +296,7 @@ class OpenTransaction:
             statements = writer.statements
             if failed := statements.deferred_key_error():
                 return failed
-            if failed := statements.flush_error():
+            if failed := statements.commit_error():
                 self.roll_back()
                 return replace(failed, ended=True)
             clock_ms = max(self._clock_ms, writer.clock_ms, clock_ms)

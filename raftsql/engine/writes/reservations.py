@@ -325,7 +325,9 @@ def _analyze_insert(statements: Statements, sql: str, compiled: CompiledStatemen
     is_supported = (
         len(sql) <= MAX_REWRITTEN_CHARACTERS
         and not name.startswith("sqlite_")
-        and not any(_inserts_into(trigger, name) for trigger in statements.schema.triggers.values())
+        and not any(
+            _inserts_into(trigger.sql, name) for trigger in statements.schema.triggers.values()
+        )
     )
     template = insert_template(sql, table) if is_supported else None
     return Insert(name, quoted(table.rowid_names[0]) if table.rowid_names else "NULL", template)

@@ -30,15 +30,12 @@ SOURCE = """
         INSERT INTO posts(rowid, body) VALUES (new.id, new.body);
     END;
     INSERT INTO post VALUES (3, 'brown fox');
-    CREATE VIRTUAL TABLE old USING fts4(a VARCHAR(1, 2), b, tokenize=porter);
-    INSERT INTO old(docid, a, b) VALUES (5, 'running', 'fox');
 """
 
 QUERIES = [
     """SELECT rowid, *, round(rank * 1e6, 3) FROM "my docs"('fox')""",
     "SELECT * FROM terms",
     "SELECT rowid, * FROM posts('fox')",
-    "SELECT rowid, * FROM old WHERE old MATCH 'run'",
     "SELECT name FROM sqlite_schema WHERE name NOT GLOB 'sqlite*' ORDER BY name",
 ]
 
@@ -59,7 +56,7 @@ def cluster(nodes: Nodes) -> Iterator[raftsql.Connection]:
     with closing(raftsql.connect(nodes.url)) as connection:
         yield connection
         connection.rollback()
-        for table in ("terms", '"my docs"', "posts", "post", "old", "boxes", "docs", "s"):
+        for table in ("terms", '"my docs"', "posts", "post", "boxes", "docs", "s"):
             connection.execute(f"DROP TABLE IF EXISTS {table}")
 
 
@@ -105,6 +102,17 @@ def test_rejects_dump_that_has_only_an_index(module: str) -> None:
         connection.execute(f"CREATE VIRTUAL TABLE t USING {module}")
         with pytest.raises(raftsql.NotSupportedError):
             translate_script(connection.iterdump())
+
+
+@pytest.mark.e2e
+def test_rejects_dump_with_fts4_table(cluster: raftsql.Connection) -> None:
+    with closing(sqlite3.connect(":memory:")) as connection:
+        connection.executescript("CREATE VIRTUAL TABLE f USING fts4; INSERT INTO f VALUES ('x')")
+        dump = "\n".join(connection.iterdump())
+    with pytest.raises(raftsql.NotSupportedError, match="FTS5"):
+        cluster.executescript(dump)
+    cluster.rollback()
+    assert cluster.execute("SELECT name FROM sqlite_schema WHERE name GLOB 'f_*'").fetchall() == []
 
 
 def test_rejects_truncated_dump(source: sqlite3.Connection) -> None:

@@ -26,7 +26,7 @@ CREATE UNIQUE INDEX shadowed_all ON shadowed (oid, rowid, _rowid_);
 CREATE VIEW seen AS SELECT name FROM keyed;
 CREATE TRIGGER added AFTER INSERT ON plain BEGIN INSERT INTO dense VALUES (new.a, 0, new.b); END;
 CREATE VIRTUAL TABLE words USING fts5(body);
-CREATE VIRTUAL TABLE older USING fts4(body);
+CREATE VIRTUAL TABLE older USING fts5(body, detail=none);
 CREATE VIRTUAL TABLE boxes USING rtree(id, low, high);
 """
 
@@ -77,7 +77,7 @@ def test_skips_virtual_table_named_like_shadow_table(tmp_path: Path) -> None:
     connection = database(
         tmp_path / "a",
         "CREATE VIRTUAL TABLE blind_content USING fts5vocab(nowhere, instance)",
-        'CREATE VIRTUAL TABLE blind USING fts4(a, content="other")',
+        'CREATE VIRTUAL TABLE blind USING fts5(a, content="other")',
     )
     assert "blind_content" not in compute_checksum(connection).tables
 

@@ -444,21 +444,33 @@ def test_valid_file_starts_new_cluster(path: Path) -> None:
     machine.close()
 
 
+def test_rejects_unstable_index(path: Path) -> None:
+    (found,) = restore.inspect(create_file(path, "CREATE INDEX i ON fine(json_quote(b))"))
+    assert "json_quote" in found.reason
+
+
+@pytest.mark.parametrize("module", ["fts3(a)", "FTS4(a)", "fts4aux(g)", "'fts3tokenize'(porter)"])
+def test_rejects_fts3_table(path: Path, module: str) -> None:
+    (found,) = restore.inspect(create_file(path, f"CREATE VIRTUAL TABLE f USING {module}"))
+    assert found.location == "table f"
+    assert "FTS5" in found.reason
+
+
 @pytest.mark.parametrize(
-    ("sql", "problem"),
+    "edit",
     [
-        ("CREATE INDEX i ON fine(json_quote(b))", "json_quote"),
-        ("CREATE VIRTUAL TABLE f USING fts3; INSERT INTO f(f) VALUES ('automerge=2')", "automerge"),
-        (
-            "CREATE VIRTUAL TABLE f USING fts4; CREATE TRIGGER r AFTER INSERT ON fine"
-            " BEGIN INSERT INTO f(f) VALUES (new.b); END",
-            "automerge",
-        ),
+        "CREATE TABLE f_docsize(id INTEGER PRIMARY KEY, sz BLOB)",
+        "CREATE VIEW F_DOCSIZE AS SELECT 1",
+        "CREATE TRIGGER f_data AFTER INSERT ON fine BEGIN SELECT 1; END",
+        "DROP TABLE f_content",
+        "DROP TABLE f_content; CREATE VIEW f_content(id, c0) AS SELECT 1, 2",
+        "DROP TABLE f_content; CREATE TABLE f_content(id INTEGER PRIMARY KEY, c0 UNIQUE)",
+        "ALTER TABLE f_data ADD COLUMN x CHECK (id < 100000)",
     ],
 )
-def test_rejects_unstable_index_and_automerge(path: Path, sql: str, problem: str) -> None:
-    (found,) = restore.inspect(create_file(path, sql))
-    assert problem in found.reason
+def test_rejects_false_shadow_table(path: Path, edit: str) -> None:
+    create_file(path, "CREATE VIRTUAL TABLE f USING fts5(a, columnsize=0)", edit)
+    assert "shadow table" in reasons(path)
 
 
 FAILING_COLUMN = "UPDATE fine SET b = 'text'; ALTER TABLE fine ADD name TEXT AS (b ->> 'name')"
@@ -475,7 +487,7 @@ FAILING_COLUMN = "UPDATE fine SET b = 'text'; ALTER TABLE fine ADD name TEXT AS 
         " INSERT INTO f(f, rowid, a) VALUES ('delete', 1, 'other')",
         "CREATE VIRTUAL TABLE f USING fts5(a); INSERT INTO f VALUES ('a'), ('b');"
         " CREATE VIEW v(rowid, a) AS WITH n(i) AS (SELECT 1 UNION ALL SELECT i FROM n)"
-        " SELECT i, i FROM n; CREATE VIRTUAL TABLE g USING fts4(a, content=v)",
+        " SELECT i, i FROM n; CREATE VIRTUAL TABLE g USING fts5(a, content=v)",
     ],
 )
 def test_valid_sql_cannot_prevent_backup_or_restore(path: Path, sql: str) -> None:
@@ -498,7 +510,7 @@ def test_checks_other_tables_after_expression_fails(path: Path) -> None:
 
 
 def test_rejects_schema_that_is_too_large(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftsql.engine.statements.schema_state.MAX_SCHEMA_CHARACTERS", 10)
+    monkeypatch.setattr("raftsql.engine.statements.schema_rules.MAX_SCHEMA_CHARACTERS", 10)
     assert "schema is too large" in reasons(create_file(path))
 
 

@@ -157,7 +157,7 @@ def test_validator_allows_inexact_function_only_in_query(name: str) -> None:
     assert not message(f"INSERT INTO t VALUES ('{name}')")
     assert message(f"UPDATE t SET a = {name}(a, b)")
     assert message(f"CREATE INDEX i ON t({name}(a, b))")
-    assert message(f"CREATE VIRTUAL TABLE f USING fts4(a, compress='{name}', uncompress=hex)")
+    assert message(f'CREATE TABLE u(a DEFAULT ("{name}"(1, 2)))')
 
 
 def test_query_in_write_transaction_is_not_replayed(pair: Pair) -> None:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import apsw
 import pytest
 
+from raftsql.engine.sqlite.definitions import generated_expressions
 from raftsql.engine.sqlite.schema import (
     OBJECTS_SQL,
     Schema,
     _hidden_rowid,
-    generated_expressions,
     quoted,
     tables_with_prefix,
 )
@@ -67,7 +67,8 @@ def test_table_kinds_match_pragma_table_list() -> None:
         CREATE VIRTUAL TABLE "five words" USING fts5(a);
         CREATE VIRTUAL TABLE bare USING fts5(a, content = '', columnsize = 0);
         CREATE VIRTUAL TABLE terms USING fts5vocab(bare, row);
-        CREATE VIRTUAL TABLE four USING fts4(a);
+        CREATE TABLE bare_node (a);
+        CREATE TABLE bare_parent (a);
         CREATE VIRTUAL TABLE boxes USING rtree(id, low, high);
         CREATE TABLE boxes_data (a);
         CREATE TABLE plain_idx (a);
@@ -205,8 +206,8 @@ def test_sqlite_sequence_gets_no_random_rowids(harness: Harness) -> None:
 def test_full_text_tables_are_recognized_by_their_module() -> None:
     schema = Schema(
         [
-            ("table", "a", "a", "CREATE VIRTUAL TABLE a USING 'FTS5vocab'(docs, row)", True),
-            ("table", "b", "b", "CREATE VIRTUAL TABLE b USING rtree(id, fts4, fts5)", True),
+            ("table", "a", "a", "CREATE VIRTUAL TABLE a USING 'FTS5vocab'(docs, row)"),
+            ("table", "b", "b", "CREATE VIRTUAL TABLE b USING rtree(id, fts5vocab, fts5)"),
         ]
     )
     assert schema.full_text == {"a"}

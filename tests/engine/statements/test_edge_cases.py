@@ -84,14 +84,6 @@ def test_rtree_write_by_statement_that_reads_it_does_not_stop_node(
     assert isinstance(harness.sql("INSERT INTO place VALUES (3, 1)"), Done)
 
 
-def test_spurious_out_of_memory_error_fails_only_statement(harness: Harness) -> None:
-    harness.script("CREATE TABLE t(a)", "CREATE VIRTUAL TABLE f USING fts4(a)")
-    harness.sql("INSERT INTO f VALUES ('x')")
-    sql = "INSERT INTO t SELECT snippet(f, ?) FROM f WHERE f MATCH 'x'"
-    assert isinstance(harness.sql(sql, [None]), Failed)
-    assert isinstance(harness.sql("INSERT INTO t VALUES (1)"), Done)
-
-
 def test_rejects_double_quoted_string_in_index(harness: Harness) -> None:
     harness.sql("CREATE TABLE t(a)")
     assert isinstance(harness.sql('CREATE INDEX i ON t(a) WHERE a <> "later"'), Failed)
@@ -170,10 +162,7 @@ def test_rank_setting_of_failed_statement_has_no_effect(tmp_path: Path) -> None:
     pair.check()
 
 
-@pytest.mark.parametrize("module", ["fts4", "fts5"])
-def test_commits_after_rolling_back_creation_of_full_text_table(
-    tmp_path: Path, module: str
-) -> None:
+def test_commits_after_rolling_back_creation_of_full_text_table(tmp_path: Path) -> None:
     """COMMIT succeeds after the creation of a full-text table is rolled back to a savepoint.
 
     At COMMIT, the full-text module still buffers terms for the table that no longer exists.
@@ -181,7 +170,7 @@ def test_commits_after_rolling_back_creation_of_full_text_table(
     pair = Pair(tmp_path)
     transaction = pair.leader.machine.begin_transaction(DEFAULT_SETTINGS)
     pair.run(transaction, "SAVEPOINT here")
-    pair.run(transaction, f"CREATE VIRTUAL TABLE f USING {module}(a)")
+    pair.run(transaction, "CREATE VIRTUAL TABLE f USING fts5(a)")
     pair.run(transaction, "INSERT INTO f VALUES ('x')")
     pair.run(transaction, "ROLLBACK TO here")
     pair.commit(transaction)
@@ -203,6 +192,49 @@ def test_flush_error_is_reported_before_logging(
     assert commit_error(transaction) == ABORTED
     transaction.roll_back()
     pair.check()
+
+
+@pytest.mark.parametrize("is_interactive", [False, True], ids=["autocommit", "transaction"])
+def test_schema_that_cannot_be_reloaded_is_not_logged(tmp_path: Path, is_interactive: bool) -> None:
+    """Simulates a bug in SQLite, which stores a definition that it can't parse again."""
+    pair, sql = Pair(tmp_path), "CREATE TABLE unreadable(a)"
+    machine = pair.leader.machine
+
+    def damage_definition() -> None:
+        machine.statements.state.listeners.remove(damage_definition)
+        machine.connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 0)
+        machine.statements.execute_internal(
+            "PRAGMA writable_schema = ON;"
+            " UPDATE sqlite_schema SET sql = 'CREATE TABLE unreadable(' WHERE name = 'unreadable';"
+            " PRAGMA writable_schema = OFF"
+        )
+        machine.connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)
+
+    machine.statements.state.listeners.append(damage_definition)
+    if is_interactive:
+        transaction = machine.begin_transaction(DEFAULT_SETTINGS)
+        pair.run(transaction, sql)
+        problem = commit_error(transaction)
+        assert problem.ended
+    else:
+        problem = pair.leader.sql(sql)
+        pair.follower.apply(pair.leader.log.entries[-1:])
+    assert "malformed database schema" in problem.message
+    assert not any(b"CREATE TABLE unreadable(a)" in e.payload for e in pair.leader.log.entries)
+    pair.both(pair.leader.log.sql(sql, on=machine))
+    pair.check()
+
+
+def test_write_to_ordinary_table_needs_no_flush_or_reload(harness: Harness) -> None:
+    harness.script("CREATE TABLE t(a)", "CREATE VIRTUAL TABLE f USING fts5(a)")
+    harness.sql("INSERT INTO t VALUES (1)")
+    executed: list[str] = []
+    harness.machine.connection.trace_v2(
+        apsw.SQLITE_TRACE_STMT, lambda event: executed.append(event["sql"]), id="statements"
+    )
+    harness.sql("INSERT INTO t VALUES (1)")
+    assert "COMMIT" in executed
+    assert not [sql for sql in executed if "SAVEPOINT" in sql or "schema" in sql]
 
 
 def test_failed_script_that_created_full_text_table_reports_original_error(
@@ -281,7 +313,7 @@ def test_missing_named_parameter_is_reported(harness: Harness) -> None:
 
 
 def test_backs_up_full_text_table_without_content_table(harness: Harness, tmp_path: Path) -> None:
-    harness.script("CREATE TABLE s(a)", "CREATE VIRTUAL TABLE f USING fts4(a, content=s)")
+    harness.script("CREATE TABLE s(a)", "CREATE VIRTUAL TABLE f USING fts5(a, content=s)")
     harness.sql("DROP TABLE s")
     take_snapshot(harness.path, tmp_path / "copy", Disk())
     assert find_file_corruption(tmp_path / "copy") == ""

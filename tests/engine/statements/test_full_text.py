@@ -7,7 +7,8 @@ node ends its transactions.
 
 from __future__ import annotations
 
-from contextlib import closing
+import re
+from itertools import product
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -16,10 +17,10 @@ import apsw
 import pytest
 
 from raftsql.engine.apply import StateMachine
-from raftsql.engine.files import checksum, restore
-from raftsql.engine.sqlite import system_tables
+from raftsql.engine.files import checksum
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
-from raftsql.engine.statements.automerge import AUTOMERGE
+from raftsql.engine.sqlite.shadow_tables import created_layouts, layout_of
+from raftsql.sql.allowlist import FTS3_MODULES
 from raftsql.sql.commands import Done, ErrorCode, Failed, Settings, decode_result
 from tests.engine.transactions.test_transaction import ON, Pair, pair
 from tests.support.engine import Harness, Log, execute, rows
@@ -32,7 +33,6 @@ MODULES = {
     "prefixes": "fts5(a, b, prefix = '2 3')",
     "contentless": "fts5(a, b, content = '')",
     "contentless, with deletes": "fts5(a, b, content = '', contentless_delete = 1)",
-    "contentless, unindexed": "fts5(a, b UNINDEXED, content = '', contentless_unindexed = 1)",
     "external content": "fts5(a, b, content = 'source', content_rowid = 'id')",
     "without sizes": "fts5(a, b, columnsize = 0)",
     "columns only": "fts5(a, b, detail = column)",
@@ -40,10 +40,6 @@ MODULES = {
     "trigrams": "fts5(a, b, tokenize = trigram)",
     "data in tokens": "fts5(a, b, tokendata = 1)",
     "locales": "fts5(a, b, locale = 1)",
-    "fts4": "fts4(a, b)",
-    "fts4, contentless": 'fts4(content="", a, b)',
-    "fts4, descending": 'fts4(a, b, order=desc, prefix="2,3")',
-    "fts3": "fts3(a, b)",
 }
 WORDS = ["alpha", "beta", "gamma", "delta", "epsilon", "zeta", "eta", "theta", "iota", "kappa"]
 SETTINGS = ("'automerge', 2", "'crisismerge', 4", "'usermerge', 2", "'pgsz', 64")
@@ -53,9 +49,7 @@ def words(rng: Random) -> str:
     return " ".join(rng.choice(WORDS) for _ in range(rng.randrange(1, 12)))
 
 
-def maintenance(rng: Random, *, is_fts5: bool) -> str:
-    if not is_fts5:
-        return f"INSERT INTO ft(ft) VALUES ('{rng.choice(['optimize', 'merge=5,2'])}')"
+def maintenance(rng: Random) -> str:
     return rng.choice(
         [
             "INSERT INTO ft(ft) VALUES ('optimize')",
@@ -70,17 +64,15 @@ def maintenance(rng: Random, *, is_fts5: bool) -> str:
 
 def history(module: str) -> Log:
     """Return a log of writes, searches, shadow table reads and occasional failures."""
-    log, rng, is_fts5 = Log(), Random(module), module.startswith("fts5")
-    vocabulary = "fts5vocab(ft, row)" if is_fts5 else "fts4aux(ft)"
+    log, rng = Log(), Random(module)
     log.script(
         "CREATE TABLE source(id INTEGER PRIMARY KEY, a, b)",
         "CREATE TABLE found(x, y)",
         f"CREATE VIRTUAL TABLE ft USING {module}",
-        f"CREATE VIRTUAL TABLE terms USING {vocabulary}",
+        "CREATE VIRTUAL TABLE terms USING fts5vocab(ft, row)",
     )
-    for setting in SETTINGS if is_fts5 else ():
+    for setting in SETTINGS:
         log.sql(f"INSERT INTO ft(ft, rank) VALUES ({setting})")
-    rank = "rank" if is_fts5 else "hex(matchinfo(ft, 'pcx'))"
     for number in range(1, 140):
         old = rng.randrange(1, number + 1)
         match rng.randrange(16):
@@ -96,10 +88,10 @@ def history(module: str) -> Log:
             case 3:
                 log.sql("INSERT INTO ft(rowid, a) VALUES (?, 'new'), (?, 'twice')", [number, old])
             case 4:
-                log.sql(maintenance(rng, is_fts5=is_fts5))
+                log.sql(maintenance(rng))
             case 5 | 6:
                 log.sql(
-                    f"INSERT INTO found SELECT rowid, {rank} FROM ft WHERE ft MATCH ?",
+                    "INSERT INTO found SELECT rowid, rank FROM ft WHERE ft MATCH ?",
                     [rng.choice(WORDS)],
                 )
             case 7:
@@ -134,13 +126,12 @@ def apply_log(path: Path, log: Log, size: int, *, restarts: bool) -> list[bytes 
     return results
 
 
-def search_results(path: Path, *, is_fts5: bool) -> list[Any]:
+def search_results(path: Path) -> list[Any]:
     """Return the results and ranks of several searches, both unsorted and sorted by rank."""
     connection = open_connection(path, ConnectionKind.READER)
-    rank = "rank" if is_fts5 else "hex(matchinfo(ft, 'pcx'))"
     queries = (
-        f"SELECT rowid, {rank} FROM ft WHERE ft MATCH ?",
-        f"SELECT rowid FROM ft WHERE ft MATCH ? ORDER BY {rank}, rowid DESC LIMIT 7",
+        "SELECT rowid, rank FROM ft WHERE ft MATCH ?",
+        "SELECT rowid FROM ft WHERE ft MATCH ? ORDER BY rank, rowid DESC LIMIT 7",
     )
     results: list[Any] = []
     for searched in (*WORDS, "alpha OR beta", "alpha gamma", "al*", "new"):
@@ -165,7 +156,7 @@ def compute_checksum(path: Path) -> checksum.Checksum:
 
 @pytest.mark.parametrize("module", sample(MODULES.values(), 2), ids=MODULES)
 def test_batching_and_restarts_do_not_affect_results(tmp_path: Path, module: str) -> None:
-    log, is_fts5 = history(module), module.startswith("fts5")
+    log = history(module)
     alone = tmp_path / "alone.db"
     results = apply_log(alone, log, 1, restarts=False)
     decoded = [decode_result(result) for result in results if result is not None]
@@ -174,7 +165,7 @@ def test_batching_and_restarts_do_not_affect_results(tmp_path: Path, module: str
     for size, restarts in ((7, True), (1000, False)):
         path = tmp_path / f"by {size}.db"
         assert apply_log(path, log, size, restarts=restarts) == results
-        assert search_results(path, is_fts5=is_fts5) == search_results(alone, is_fts5=is_fts5)
+        assert search_results(path) == search_results(alone)
         assert not checksum.compare(compute_checksum(path), compute_checksum(alone))
 
 
@@ -214,7 +205,7 @@ def test_search_in_transaction_is_replayed_if_it_may_flush(pair: Pair, read: str
 def test_analyze_ignores_segment_tables(tmp_path: Path) -> None:
     """Statistics about full-text segment tables would expose their internal layout."""
     log, rng = Log(), Random(1)
-    log.script("CREATE VIRTUAL TABLE ft USING fts4(a)", "CREATE TABLE found(stat)")
+    log.script("CREATE VIRTUAL TABLE ft USING fts5(a)", "CREATE TABLE found(stat)")
     for _ in range(40):
         log.sql("INSERT INTO ft VALUES (?)", [" ".join(f"w{rng.random()}" for _ in range(900))])
     log.sql("ANALYZE")
@@ -248,12 +239,97 @@ def test_rejects_object_that_depends_on_shadow_table(harness: Any, sql: str) -> 
     assert harness.sql("INSERT INTO f VALUES ('c')") == Done(1, 1)
 
 
-def test_table_named_like_shadow_table_cannot_depend_on_one(harness: Any) -> None:
-    harness.script(VIRTUAL, "CREATE TABLE f_node(a)")
-    result = harness.sql("CREATE TABLE f_parent(x REFERENCES f_data(id))")
-    assert isinstance(result, Failed)
-    assert "cannot refer to f_data" in result.message
-    assert harness.sql("INSERT INTO f VALUES ('c')") == Done(1, 1)
+def test_table_with_suffix_of_another_module_is_ordinary(harness: Any) -> None:
+    harness.script(VIRTUAL, "CREATE TABLE f_node(a)", "CREATE TABLE f_parent(a)")
+    assert isinstance(harness.sql("CREATE INDEX i ON f_node(a)"), Done)
+    assert "cannot refer" in harness.sql("ALTER TABLE f_parent ADD x REFERENCES f_data").message
+
+
+IMPOSTORS = (
+    "CREATE TABLE {}(id INTEGER PRIMARY KEY, sz BLOB)",
+    "CREATE TABLE {} AS SELECT 1",
+    "CREATE TABLE other(a); ALTER TABLE other RENAME TO {}",
+    "CREATE VIEW {} AS SELECT 1",
+    "CREATE INDEX {} ON t(a)",
+    "CREATE TRIGGER {} AFTER INSERT ON t BEGIN SELECT 1; END",
+    "CREATE VIRTUAL TABLE {} USING fts5vocab(g, row)",
+)
+
+
+@pytest.mark.parametrize(
+    ("module", "name"),
+    [
+        ("fts5(a, columnsize=0)", "F_docsize"),
+        ("fts5(a, content='')", "f_content"),
+        ("fts5(a)", "f_data"),
+        ("rtree(id, a, b)", "f_node"),
+        ("geopoly(a)", "f_rowid"),
+    ],
+)
+@pytest.mark.parametrize("order", [1, -1], ids=["virtual_first", "virtual_last"])
+def test_no_object_can_have_name_of_shadow_table(
+    harness: Any, module: str, name: str, order: int
+) -> None:
+    harness.script("CREATE TABLE t(a)", f"CREATE VIRTUAL TABLE g USING {module}")
+    schema = harness.rows("SELECT * FROM sqlite_schema")
+    owners = f"CREATE VIRTUAL TABLE f USING {module}", "ALTER TABLE g RENAME TO f"
+    for owner, impostor in product(owners, IMPOSTORS):
+        first, last = [[owner], re.split("; (?=ALTER)", impostor.format(name))][::order]
+        transaction = harness.machine.begin_transaction(ON)
+        for sql in *first, *last[:-1]:
+            assert isinstance(execute(transaction, sql), Done), sql
+        before = execute(transaction, "SELECT * FROM sqlite_schema")
+        failed = execute(transaction, last[-1])
+        assert isinstance(failed, Failed), (owner, impostor)
+        assert failed.ended or execute(transaction, "SELECT * FROM sqlite_schema") == before
+        transaction.roll_back()
+    assert harness.rows("SELECT * FROM sqlite_schema") == schema
+
+
+@pytest.mark.parametrize(
+    "module", ["fts5(a)", "fts5(a, content=t)", "rtree(id, a, b, +c)", "geopoly(a)"]
+)
+def test_reserved_names_follow_rename_and_drop(harness: Any, module: str) -> None:
+    created = harness.script(f"CREATE VIRTUAL TABLE f USING {module}", "ALTER TABLE f RENAME TO g")
+    assert isinstance(created, Done)
+    assert isinstance(harness.script("CREATE TABLE f_data(a)", "CREATE TABLE f_node(a)"), Done)
+    for (shadow,) in harness.rows("SELECT name FROM sqlite_schema WHERE name GLOB 'g_*'"):
+        assert isinstance(harness.sql(f"DROP TABLE {shadow}"), Failed)
+        assert isinstance(harness.sql(f"ALTER TABLE {shadow} RENAME TO other"), Failed)
+    freed = "DROP TABLE g", "CREATE TABLE g_data(a)", "CREATE TABLE g_node(a)"
+    assert isinstance(harness.script(*freed), Done)
+
+
+def test_rejects_table_whose_shadow_table_would_not_follow_rename(harness: Any) -> None:
+    module = "fts5(a, b UNINDEXED, content = '', contentless_unindexed = 1)"
+    assert "f_content" in harness.sql(f"CREATE VIRTUAL TABLE f USING {module}").message
+
+
+def test_definitions_of_shadow_tables_are_unchanged() -> None:
+    """If a new SQLite changes these, the rule for shadow tables would reject existing databases."""
+    fts5 = {
+        "config": "(k PRIMARY KEY, v) WITHOUT ROWID",
+        "content": "(id INTEGER PRIMARY KEY, c0)",
+        "data": "(id INTEGER PRIMARY KEY, block BLOB)",
+        "docsize": "(id INTEGER PRIMARY KEY, sz BLOB)",
+        "idx": "(segid, term, pgno, PRIMARY KEY(segid, term)) WITHOUT ROWID",
+    }
+    rtree = {
+        "node": "(nodeno INTEGER PRIMARY KEY, data)",
+        "parent": "(nodeno INTEGER PRIMARY KEY, parentnode)",
+        "rowid": "(rowid INTEGER PRIMARY KEY, nodeno, a0)",
+    }
+    for module, tables in ("fts5(a)", fts5), ("rtree(id, a, b, +c)", rtree):
+        assert created_layouts("f", f"CREATE VIRTUAL TABLE f USING {module}") == {
+            f"f_{suffix}": layout_of(f"CREATE TABLE x{columns}")
+            for suffix, columns in tables.items()
+        }
+
+
+@pytest.mark.parametrize("module", sorted(FTS3_MODULES))
+def test_fts3_modules_are_unavailable(harness: Any, module: str) -> None:
+    assert "FTS5" in harness.sql(f"CREATE VIRTUAL TABLE f USING {module}(a)").message
+    assert (module.lower(),) not in harness.rows("PRAGMA module_list")
 
 
 @pytest.mark.parametrize(
@@ -290,12 +366,12 @@ def test_rejects_external_content_from_full_text_table(harness: Any, last: str) 
     assert "table f cannot read its external content" in result.message
 
 
-@pytest.mark.parametrize("name", ["v-w", "v w", " v", "=v", "", "values (1)"])
+@pytest.mark.parametrize("name", ["values", "\ufeffv", "é"])
 def test_rejects_unquoted_external_content_that_reads_full_text_table(
     harness: Any, name: str
 ) -> None:
     harness.script(VIRTUAL, f'CREATE VIEW "{name}" AS SELECT rowid, f AS a FROM f')
-    result = harness.sql(f"CREATE VIRTUAL TABLE g USING fts4(a, content={name})")
+    result = harness.sql(f"CREATE VIRTUAL TABLE g USING fts5(a, content= {name})")
     assert isinstance(result, Failed)
     assert "cannot read its external content" in result.message
 
@@ -360,7 +436,6 @@ def searched(harness: Any) -> Any:
         "CREATE TRIGGER r AFTER INSERT ON u BEGIN INSERT INTO t SELECT f FROM f; END",
         'CREATE VIRTUAL TABLE oid USING "Fts5"(a)',
         "CREATE VIRTUAL TABLE terms USING fts5vocab(f, row)",
-        "CREATE VIRTUAL TABLE old USING fts4(a)",
         "CREATE VIEW found AS SELECT rank AS best FROM f('x')",
     )
     assert isinstance(created, Done)
@@ -401,8 +476,6 @@ def test_view_and_trigger_with_same_name_are_both_checked(
         "INSERT INTO t SELECT term FROM terms",
         "DELETE FROM f WHERE f = 'x'",
         "INSERT INTO t SELECT rank FROM f('x') ORDER BY rank",
-        "INSERT INTO t SELECT snippet(old) FROM old WHERE old MATCH 'x'",
-        "INSERT INTO t SELECT hex(matchinfo(old)) || offsets(old) FROM old WHERE old MATCH 'x'",
         "INSERT INTO t SELECT count(*) FROM f JOIN u USING (a)",
         "INSERT INTO t SELECT best FROM found",
         "INSERT INTO t SELECT 'f' FROM f WHERE f MATCH 'f' AND a <> 'f' AND a NOT IN ('f', 'F')",
@@ -450,7 +523,7 @@ def test_view_cannot_overflow_stack_with_rtreecheck(harness: Any) -> None:
 @pytest.mark.parametrize("table", ["pragma_integrity_check", "dbstat", "sqlite_master"])
 def test_rejects_external_content_that_differs_between_nodes(harness: Any, table: str) -> None:
     harness.sql(f"CREATE VIEW v(rowid, a) AS SELECT 1, count(*) FROM {table}")
-    result = harness.sql("CREATE VIRTUAL TABLE f USING fts4(a, content=v)")
+    result = harness.sql("CREATE VIRTUAL TABLE f USING fts5(a, content=v)")
     assert isinstance(result, Failed)
     assert "cannot read its external content" in result.message
 
@@ -459,7 +532,7 @@ def test_rejected_write_does_not_affect_counters(pair: Pair) -> None:
     pair.both(
         pair.leader.log.script(
             VIRTUAL,
-            "CREATE VIRTUAL TABLE old USING fts4(a)",
+            "CREATE VIRTUAL TABLE old USING fts5(a)",
             "CREATE TABLE seen(changes, id)",
             "CREATE VIEW v(a) AS SELECT 1",
             "CREATE TRIGGER r INSTEAD OF INSERT ON v"
@@ -492,98 +565,10 @@ def test_table_name_case_does_not_bypass_checks(harness: Any, name: str, query: 
     assert result.error_code is ErrorCode.NONDETERMINISTIC
 
 
-def test_restored_fts3_and_fts4_tables_stay_identical_on_replicas(tmp_path: Path) -> None:
-    foreign = tmp_path / "foreign.db"
-    with closing(apsw.Connection(str(foreign))) as connection:
-        connection.execute(
-            "CREATE VIRTUAL TABLE three USING fts3(a); CREATE VIRTUAL TABLE four USING fts4(a);"
-            " CREATE TABLE found(x); INSERT INTO three VALUES ('alpha');"
-            " INSERT INTO four VALUES ('alpha')"
-        )
-    assert restore.inspect(foreign) == []
-    for name in ("leader.db", "by 1.db", "by 13.db"):
-        restore.copy_with_checksums(foreign, tmp_path / name)
-        with closing(apsw.Connection(str(tmp_path / name))) as connection:
-            system_tables.create(connection)
+def test_segments_do_not_depend_on_batching(tmp_path: Path) -> None:
+    """After a delete, fts5vocab depends on the segments."""
     leader, rng = Harness(tmp_path / "leader.db"), Random(1)
-    for table in ("three", "four") * 20:
-        leader.sql(f"INSERT INTO {table} VALUES (?)", [words(rng)])
-        leader.sql(
-            f"INSERT INTO found SELECT matchinfo({table}) FROM {table} WHERE a MATCH 'alpha'"
-        )
-    leader.sql("INSERT INTO found SELECT count(*) FROM four_segdir")
-    leader.machine.close()
-    log, results = leader.log, {}
-    for size in (1, 13):
-        path = tmp_path / f"by {size}.db"
-        results[size] = [
-            decode_result(a or b"") for a in apply_log(path, log, size, restarts=size > 1)
-        ]
-    assert results[1] == results[13]
-    assert [type(result) for result in results[1]] == [Done] * 80 + [Failed]
-    assert not checksum.compare(
-        compute_checksum(tmp_path / "by 1.db"), compute_checksum(tmp_path / "by 13.db")
-    )
-
-
-@pytest.mark.parametrize("module", ["fts3", "FTS4"])
-@pytest.mark.parametrize(
-    "sql",
-    [
-        "INSERT INTO f(f) VALUES ('automerge=2')",
-        "; REPLACE INTO main.'F' AS x (a, [f]) VALUES (1, 'AutoMerge=2')",
-        "INSERT INTO f(f) VALUES ('automerge=02')",
-        "INSERT INTO f(f) VALUES ('auto' || 'merge=2')",
-        "INSERT INTO f(f) VALUES ('optimize'), ('automerge=2')",
-        "INSERT INTO f(f) VALUES ('optimize') UNION SELECT 'automerge=2'",
-        "INSERT INTO f(f) SELECT a FROM t",
-        "CREATE TRIGGER r AFTER INSERT ON t BEGIN INSERT INTO f(f) VALUES (new.a); END",
-    ],
-)
-def test_rejects_fts3_automerge(harness: Any, module: str, sql: str) -> None:
-    harness.script("CREATE TABLE t(a)", f"CREATE VIRTUAL TABLE f USING {module}(a)")
-    assert harness.sql(sql).message == AUTOMERGE
-    for command in "optimize", "rebuild", "merge=5,2", "automerge=0":
-        assert isinstance(harness.sql(f"INSERT INTO f(f) VALUES ('{command}'); -- ok"), Done)
-
-
-@pytest.mark.parametrize(
-    "last",
-    [
-        "CREATE VIRTUAL TABLE f USING fts3(a)",
-        "CREATE VIRTUAL TABLE f USING fts4(a)",
-        "ALTER TABLE g RENAME TO f",
-    ],
-)
-@pytest.mark.parametrize(
-    "first",
-    [
-        "CREATE TABLE f_stat(id INTEGER PRIMARY KEY, value BLOB); INSERT INTO f_stat VALUES (2, 2)",
-        "CREATE TABLE F_STAT(id INTEGER PRIMARY KEY, value BLOB CHECK (id != 1))",
-        "CREATE VIEW f_stat(id, value) AS SELECT 2, 2",
-    ],
-)
-def test_fts3_table_cannot_adopt_settings_of_user(harness: Any, first: str, last: str) -> None:
-    harness.script("CREATE VIRTUAL TABLE g USING fts3(a)", *first.split("; "))
-    assert isinstance(harness.sql(last), Failed)
-    assert harness.rows("SELECT * FROM sqlite_schema WHERE name = 'f'") == []
-
-
-def test_rejects_fts3_table_for_earlier_trigger_that_sets_automerge(harness: Any) -> None:
-    harness.script(
-        "CREATE TABLE t(a)",
-        "CREATE TRIGGER r AFTER INSERT ON t BEGIN INSERT INTO f(f) VALUES ('automerge=2'); END",
-    )
-    assert harness.sql("CREATE VIRTUAL TABLE f USING fts4(a)").message == AUTOMERGE
-
-
-@pytest.mark.parametrize(
-    ("module", "segments"), [("fts4(a)", "f_segdir"), ("fts5(a)", "f_data WHERE id > 10")]
-)
-def test_segments_do_not_depend_on_batching(tmp_path: Path, module: str, segments: str) -> None:
-    """FTS4's matchinfo() depends on the segments, and so does fts5vocab after a delete."""
-    leader, rng = Harness(tmp_path / "leader.db"), Random(1)
-    leader.sql(f"CREATE VIRTUAL TABLE f USING {module}")
+    leader.sql(VIRTUAL)
     unlogged = "SELECT 1", "SELECT * FROM f WHERE f MATCH 'eta'", "DELETE FROM x", "SELECT x LIKE 1"
     for _ in range(20):
         transaction = leader.machine.begin_transaction(ON | Settings.CASE_SENSITIVE_LIKE)
@@ -593,13 +578,13 @@ def test_segments_do_not_depend_on_batching(tmp_path: Path, module: str, segment
         leader.commit(transaction)
     leader.machine.close()
     apply_log(tmp_path / "follower.db", leader.log, 7, restarts=False)
-    query = f"SELECT * FROM {segments}"
+    query = "SELECT * FROM f_data WHERE id > 10"
     assert rows(tmp_path / "follower.db", query) == rows(leader.path, query)
 
 
 @pytest.mark.parametrize("sql", ["ANALYZE", "CREATE TABLE other(a)"])
-def test_schema_change_after_fts3_write_keeps_last_insert_rowid(pair: Pair, sql: str) -> None:
-    pair.both(pair.leader.log.script("ANALYZE", "CREATE VIRTUAL TABLE old USING fts3(a)"))
+def test_schema_change_after_full_text_write_keeps_last_insert_rowid(pair: Pair, sql: str) -> None:
+    pair.both(pair.leader.log.script("ANALYZE", "CREATE VIRTUAL TABLE old USING fts5(a)"))
     transaction = pair.leader.machine.begin_transaction(ON)
     pair.run(transaction, "INSERT INTO old(rowid, a) VALUES (7, 'alpha')")
     assert pair.run(transaction, sql).last_insert_rowid == 7

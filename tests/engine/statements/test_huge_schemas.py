@@ -12,11 +12,13 @@ from raftsql.engine import changes
 from raftsql.engine.files.checksum import checksum_file
 from raftsql.engine.queries.inline_reader import InlineReader
 from raftsql.engine.queries.reader import ConnectionCounters
+from raftsql.engine.sqlite import definitions
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
-from raftsql.engine.statements import interrupt, schema_state
+from raftsql.engine.statements import interrupt, schema_rules, schema_state
 from raftsql.sql.admission import statement_info
-from raftsql.sql.commands import CommandKind, Done, Failed
-from tests.support.engine import Harness
+from raftsql.sql.commands import CommandKind, Done, Failed, Settings
+from raftsql_common.tokens import Token, tokenize
+from tests.support.engine import TIMED_OUT, Harness, execute
 
 COLUMNS = ", ".join(f"c{n}" for n in range(2_000))
 
@@ -48,9 +50,8 @@ def test_rejects_deep_chain_of_generated_columns(harness: Harness) -> None:
     assert "nested too deeply" in harness.script("CREATE TABLE t(c0)", *columns).message
 
 
-def test_fts4_content_is_compiled_before_it_is_logged(harness: Harness) -> None:
-    """FTS4 compiles its content whenever a node loads the schema."""
-    tables = [f"CREATE VIRTUAL TABLE {name} USING fts4(content=v)" for name in "fg"]
+def test_full_text_content_is_compiled_before_it_is_logged(harness: Harness) -> None:
+    tables = [f"CREATE VIRTUAL TABLE {name} USING fts5(a, content=v)" for name in "fg"]
     harness.script("CREATE VIEW v AS SELECT 1 a", *tables)
     views = [f"CREATE VIEW v{n + 1} AS SELECT a + a AS a FROM v{n}" for n in range(3)]
     compiled: list[object] = []
@@ -151,11 +152,11 @@ def test_large_parameter_does_not_keep_statement_out_of_cache(harness: Harness) 
     assert not harness.machine.statements.compiler.cache[sql].effects.is_large
 
 
-def test_fts4_content_that_needs_too_much_memory_is_not_logged(
+def test_full_text_content_that_needs_too_much_memory_is_not_logged(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    fts4 = "CREATE VIRTUAL TABLE f USING fts4(content=v)"
-    harness.script("CREATE TABLE t(a)", "CREATE VIEW v AS SELECT 1 a", fts4)
+    fts5 = "CREATE VIRTUAL TABLE f USING fts5(a, content=v)"
+    harness.script("CREATE TABLE t(a)", "CREATE VIEW v AS SELECT 1 a", fts5)
     monkeypatch.setattr(interrupt, "MAX_MEMORY_BYTES", 4 << 20)
     result = harness.script("DROP VIEW v", f"CREATE VIEW v AS {doubling_query(16)}")
     assert result.code == apsw.SQLITE_NOMEM
@@ -204,18 +205,79 @@ def test_definitions_do_not_add_up_in_memory(harness: Harness) -> None:
 def test_text_of_definitions_does_not_add_up(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(schema_state, "MAX_SCHEMA_CHARACTERS", 50_000)
+    monkeypatch.setattr(schema_rules, "MAX_SCHEMA_CHARACTERS", 50_000)
     columns = f"(/*{'x' * 30_000}*/ x)"
     assert isinstance(harness.sql(f"CREATE TABLE a{columns}"), Done)
     assert "schema is too large" in harness.sql(f"CREATE TABLE b{columns}").message
 
 
-@pytest.mark.parametrize("option", ["compress=f", "Compress==f", "compress='f'"])
-def test_rejects_fts4_compression(option: str) -> None:
-    """FTS4 copies the function names for each column, outside the schema's measured memory."""
-    sql = f"CREATE VIRTUAL TABLE t USING fts4(a, {option}, uncompress=g)"
-    assert "FTS4 compression" in statement_info(sql).message
-    assert statement_info("CREATE VIRTUAL TABLE t USING fts4(compress)").message == ""
+def test_alter_table_cannot_extend_definition_without_limit(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(schema_rules, "MAX_TOKENS", 150)
+    long_type = "word " * 100
+    assert isinstance(harness.sql(f"CREATE TABLE t(a {long_type})"), Done)
+    assert "tokens" in harness.sql(f"ALTER TABLE t ADD b {long_type}").message
+
+
+@pytest.fixture
+def tokenized(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The definitions that have been analyzed."""
+    texts: list[str] = []
+
+    def record(sql: str) -> list[Token]:
+        texts.append(sql)
+        return tokenize(sql)
+
+    monkeypatch.setattr(definitions, "tokenize", record)
+    return texts
+
+
+def test_schema_change_analyzes_only_new_definitions(
+    harness: Harness, tokenized: list[str]
+) -> None:
+    texts = ["CREATE TABLE first(changes, b AS (1))", "CREATE VIEW second AS SELECT b FROM first"]
+    for sql in texts:
+        harness.sql(sql)
+    harness.machine.reconnect()
+    harness.sql("DROP VIEW second")
+    assert tokenized.count(texts[1]) == 1
+    before = len(tokenized)
+    harness.sql("CREATE VIEW third AS SELECT 3")
+    assert tokenized[before:] == ["CREATE VIEW third AS SELECT 3"]
+
+
+def test_timeout_interrupts_analysis_of_schema(harness: Harness, tokenized: list[str]) -> None:
+    harness.script("CREATE TABLE t(a)", *(f"CREATE VIEW v{n} AS SELECT a FROM t" for n in range(9)))
+    transaction = harness.machine.begin_transaction(Settings(0))
+
+    def renamed() -> int:
+        return sum('"renamed"' in sql for sql in tokenized)
+
+    sql = "ALTER TABLE t RENAME TO renamed"
+    result = execute(transaction, sql, check=lambda: TIMED_OUT if renamed() else None)
+    assert result.code == apsw.SQLITE_INTERRUPT
+    assert renamed() == 1
+    assert isinstance(harness.sql("INSERT INTO t VALUES (1)"), Done)
+
+
+@pytest.mark.parametrize("sql", ["PRAGMA table_list", "SELECT * FROM pragma_table_list"])
+def test_timeout_stops_table_list_from_compiling_views(harness: Harness, sql: str) -> None:
+    """Compiling one view can take a second, and SQLite doesn't check for interrupts meanwhile."""
+    views = [f"CREATE VIEW v{n} AS SELECT a FROM t" for n in range(9)]
+    harness.script("CREATE TABLE t(a)", *views)
+    transaction, compiled = harness.machine.begin_transaction(Settings(0)), set()
+    authorize = harness.machine.authorizer.writing
+
+    def record(action: int, *names: str | None) -> int:
+        if action == apsw.SQLITE_READ and names[0] == "t":
+            compiled.add(names[3])
+        return authorize(action, *names)
+
+    harness.machine.connection.authorizer = record
+    result = execute(transaction, sql, check=lambda: TIMED_OUT if compiled else None)
+    assert result.code == apsw.SQLITE_INTERRUPT
+    assert len(compiled) == 1
 
 
 @pytest.mark.parametrize("name", ["v", "'V'", ", , v", "v w"])

@@ -314,11 +314,8 @@ def test_query_in_transaction_cannot_fail_on_one_node_only(
 def test_total_changes_hides_internal_changes_of_dropped_virtual_table(
     harness: Harness, follower: Harness, interactive: bool
 ) -> None:
-    """FTS4 merges segments when a transaction commits, and nodes commit at different points. The
-    number of internal changes therefore differs between nodes."""
-    harness.script(
-        "CREATE VIRTUAL TABLE f USING fts4(a)", "INSERT INTO f(f) VALUES ('automerge=2')"
-    )
+    """The internal changes of a virtual table can depend on where a node commits."""
+    harness.sql("CREATE VIRTUAL TABLE f USING fts5(a)")
     for _ in range(40):
         harness.sql("INSERT INTO f VALUES (replace(hex(randomblob(12000)), '00', ' '))")
     texts = "INSERT INTO f(f) VALUES ('optimize')", "DROP TABLE f"
@@ -333,12 +330,12 @@ def test_total_changes_hides_internal_changes_of_dropped_virtual_table(
     assert dump(follower.path) == dump(harness.path)
 
 
-def test_last_insert_rowid_after_fts4_write_does_not_depend_on_statement_cache(
+def test_last_insert_rowid_after_full_text_write_does_not_depend_on_statement_cache(
     harness: Harness, follower: Harness
 ) -> None:
     update = "UPDATE other SET a = 1"
     harness.script(
-        "CREATE VIRTUAL TABLE f USING fts4(a)",
+        "CREATE VIRTUAL TABLE f USING fts5(a)",
         "CREATE TRIGGER fired AFTER UPDATE ON other BEGIN INSERT INTO child VALUES (NULL); END",
         "CREATE TRIGGER counts AFTER DELETE ON other BEGIN SELECT changes(); END",
     )

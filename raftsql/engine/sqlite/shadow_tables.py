@@ -1,0 +1,58 @@
+"""The names and definitions of the shadow tables in which virtual tables store their data.
+
+SQLite recognizes a shadow table only by its name, and a module trusts whatever has that name. One
+rule keeps other objects out: the objects with the names that a virtual table reserves must be
+exactly those that SQLite creates for the same virtual table in an empty database.
+
+The rule depends only on the schema, and not on the statements that led to it. It therefore covers
+every order of CREATE, ALTER and DROP, and also restored files. `schema_rules.py` enforces it.
+"""
+
+from __future__ import annotations
+
+from contextlib import closing
+from typing import Final
+
+import apsw
+
+from raftsql.sql.access import fold_name
+from raftsql_common.tokens import quoted, tokenize
+
+_RTREE_SUFFIXES: Final = ("node", "parent", "rowid")
+
+_SUFFIXES: Final = {
+    "FTS5": ("config", "content", "data", "docsize", "idx"),
+    "GEOPOLY": _RTREE_SUFFIXES,
+    "RTREE": _RTREE_SUFFIXES,
+    "RTREE_I32": _RTREE_SUFFIXES,
+}
+
+_TABLES_SQL: Final = "SELECT name, sql FROM sqlite_schema WHERE rootpage AND sql NOT NULL"
+
+Layout = list[str]
+"""The tokens of a definition without the object's name, whose quotes change in a rename."""
+
+
+def reserved_names(table: str, module: str) -> list[str]:
+    """Return the lowercase names that a virtual table reserves, even if it doesn't use them all."""
+    return [f"{fold_name(table)}_{suffix}" for suffix in _SUFFIXES.get(module, ())]
+
+
+def layout_of(sql: str) -> Layout:
+    return [token.key for index, token in enumerate(tokenize(sql)) if index != 2]
+
+
+def created_layouts(table: str, sql: str) -> dict[str, Layout]:
+    """Run one CREATE VIRTUAL TABLE in an empty database, and return its shadow tables by name.
+
+    Raises:
+        apsw.Error: SQLite can't create the table, or loses track of a shadow table.
+    """
+    with closing(apsw.Connection(":memory:")) as empty:
+        empty.execute(sql)
+        rows = empty.execute(_TABLES_SQL).fetchall()
+        empty.execute(f"DROP TABLE {quoted(table)}")
+        # A rename would leave such a table behind too, and adopt any table with the new name.
+        for name, _ in empty.execute(_TABLES_SQL):
+            raise apsw.SQLError(f"with these options, SQLite doesn't rename or drop {name}")
+    return {fold_name(str(name)): layout_of(str(created)) for name, created in rows}

@@ -1,0 +1,192 @@
+"""The rules that a whole schema must satisfy, after a client's statement and in a restored file."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Final, NamedTuple
+
+import apsw
+
+from raftsql.engine.sqlite.definitions import Definition
+from raftsql.engine.sqlite.schema import Schema
+from raftsql.engine.sqlite.shadow_tables import layout_of, reserved_names
+from raftsql.engine.statements.subtypes import INDEXES_SUBTYPE, find_subtype_index
+from raftsql.sql.access import CATALOG_TABLES, fold_name
+from raftsql.sql.allowlist import TABLE_FUNCTIONS, table_rejection
+from raftsql.sql.nesting import MAX_DEPTH, TOO_DEEP, find_deep_view
+from raftsql_common.tokens import MAX_TOKENS, ascii_upper
+
+MAX_SCHEMA_BYTES: Final = 64 << 20
+"""Maximum memory for the parsed schema. Every connection on every node holds a copy, and a short
+definition can take hundreds of megabytes."""
+
+MAX_SCHEMA_CHARACTERS: Final = 8 << 20
+"""Maximum total length of all definitions, which every process of a node analyzes."""
+
+MAX_SHOWN_CHARACTERS: Final = 80
+"""Maximum length of a name in an error message."""
+
+_TABLE_FUNCTIONS: Final = frozenset(map(fold_name, TABLE_FUNCTIONS))
+
+_TOO_LARGE: Final = "the schema is too large: {}; drop or simplify tables, views or triggers"
+
+_TOO_LONG: Final = f"the definition of {{}} has more than {MAX_TOKENS} tokens; simplify it"
+
+_TOO_DEEP: Final = f"{{}} is not allowed: {TOO_DEEP.reason}; {TOO_DEEP.alternative}"
+
+_HIDES_FUNCTION: Final = (
+    "the name {} is reserved, because it would hide SQLite's table-valued function of that name;"
+    " choose another name"
+)
+
+_RESERVED: Final = (
+    "the name {} is reserved for a shadow table of the virtual table {}; rename one of them"
+)
+
+_INVALID_SHADOW: Final = (
+    "the shadow table {} is missing or has an unexpected definition; create the virtual table {}"
+    " again, and copy its rows"
+)
+
+_UNUSABLE: Final = "the virtual table {} is not allowed: {}"
+
+_MISPLACED: Final = (
+    "{} cannot refer to {}, which is internal to SQLite or to a virtual table: indexes, foreign"
+    " keys, triggers and views on such tables can crash SQLite"
+)
+
+_INVALID_CONTENT: Final = (
+    "full-text table {} cannot read its external content from {}, not even through a view;"
+    " use an ordinary table as the content"
+)
+
+_VOCABULARY_OF_VIEW: Final = (
+    "fts5vocab table {} cannot refer to the view {}; name an FTS5 table instead"
+)
+
+
+class Violation(NamedTuple):
+    """A rule that a schema violates."""
+
+    name: str
+    """The object that violates the rule, or "" for the schema as a whole."""
+    message: str
+
+
+def _violation(message: str, *names: str) -> Violation:
+    shown = [name[:MAX_SHOWN_CHARACTERS] for name in names]
+    return Violation(shown[0], message.format(*shown))
+
+
+def violations(
+    connection: apsw.Connection, schema: Schema, on_step: Callable[[], None] = lambda: None
+) -> Iterator[Violation]:
+    """Yield the violations of the schema that `connection` has loaded.
+
+    The caller must disable the writer's authorizer. `on_step` is called between slow steps, and may
+    raise an exception to stop the work.
+    """
+    yield from _excessive_size(connection, schema)
+    yield from _excessive_depth(schema)
+    yield from hidden_functions(schema)
+    yield from _false_shadow_tables(schema, on_step)
+    yield from _uses_of_internal_tables(schema)
+    yield from _invalid_sources(schema)
+    if index := find_subtype_index(connection, schema):
+        yield _violation(INDEXES_SUBTYPE, *index)
+
+
+def _excessive_size(connection: apsw.Connection, schema: Schema) -> Iterator[Violation]:
+    used, _ = connection.status(apsw.SQLITE_DBSTATUS_SCHEMA_USED)
+    if sum(len(each.sql) for each in schema.objects) > MAX_SCHEMA_CHARACTERS:
+        problem = f"its definitions have more than {MAX_SCHEMA_CHARACTERS} characters"
+        yield Violation("", _TOO_LARGE.format(problem))
+    elif not 0 <= used <= MAX_SCHEMA_BYTES:  # SQLite's 32-bit count can overflow.
+        problem = f"it needs more than {MAX_SCHEMA_BYTES >> 20} MiB of memory"
+        yield Violation("", _TOO_LARGE.format(problem))
+    for each in schema.objects:
+        if each.token_count > MAX_TOKENS:  # ALTER TABLE can extend a definition.
+            yield _violation(_TOO_LONG, each.name)
+
+
+def _excessive_depth(schema: Schema) -> Iterator[Violation]:
+    """Find tables and views that could overflow SQLite's stack."""
+    for each in schema.objects:
+        if each.kind == "table" and each.depth > MAX_DEPTH:
+            yield _violation(_TOO_DEEP, each.name)
+    depths = {name: view.depth for name, view in schema.views.items()}
+    reads = {name: view.reads for name, view in schema.views.items()}
+    if (name := find_deep_view(depths, reads)) is not None:
+        yield _violation(_TOO_DEEP, name)
+
+
+def hidden_functions(schema: Schema) -> Iterator[Violation]:
+    """Find tables and views that have the name of a table-valued function.
+
+    The engine's internal queries depend on some of these functions. Also, a connection that has
+    used a view of such a function would keep the function's columns for the view.
+    """
+    for name in sorted(_TABLE_FUNCTIONS.intersection(map(fold_name, schema.kinds))):
+        yield _violation(_HIDES_FUNCTION, name)
+
+
+def _false_shadow_tables(schema: Schema, on_step: Callable[[], None]) -> Iterator[Violation]:
+    """Enforce the rule that `shadow_tables.py` describes."""
+    named: dict[str, list[Definition]] = {}  # A trigger can share its name with another object.
+    for each in schema.objects:
+        named.setdefault(fold_name(each.name), []).append(each)
+    for table in schema.virtual.values():
+        on_step()
+        try:
+            expected = table.shadow_layouts
+        except apsw.SQLError as error:
+            yield _violation(_UNUSABLE, table.name, str(error))
+            continue
+        for name in reserved_names(table.name, table.module):
+            found = named.get(name, [])
+            if len(found) > (name in expected):
+                yield _violation(_RESERVED, name, table.name)
+            elif name in expected and [layout_of(each.sql) for each in found] != [expected[name]]:
+                yield _violation(_INVALID_SHADOW, name, table.name)
+
+
+def _uses_of_internal_tables(schema: Schema) -> Iterator[Violation]:
+    """Find objects that depend on a shadow table, or on a table whose name starts with sqlite_.
+
+    SQLite writes to these tables without the usual checks. An index, foreign key or trigger on such
+    a table can therefore crash the process or cause false reports of corruption. Reading SQLite's
+    own tables is allowed.
+    """
+    for each in schema.objects:
+        attached = each.parents | ({each.table} if each.kind in ("index", "trigger") else set())
+        shadows = {name for name in attached | each.reads | each.contents if name in schema.shadows}
+        if internal := shadows | {name for name in attached if name.startswith("sqlite_")}:
+            yield _violation(_MISPLACED, each.name, min(internal))
+
+
+def _invalid_sources(schema: Schema) -> Iterator[Violation]:
+    """Find FTS5 and fts5vocab tables that read from a forbidden table.
+
+    These modules read with their own statements, which the checks for writes don't see. Content
+    from a full-text table or an integrity check could form a cycle, which would overflow SQLite's
+    stack. So would a long chain of views and fts5vocab tables. Content could also include cursor
+    IDs or page numbers, which differ between nodes.
+    """
+    forbidden = schema.full_text | CATALOG_TABLES
+    for table in schema.virtual.values():
+        content = _read_through(schema, table.contents)
+        local = {name for name in content if table_rejection(ascii_upper(name), in_write=True)}
+        if others := local | (content & forbidden):
+            yield _violation(_INVALID_CONTENT, table.name, min(others))
+        if views := table.indexed & schema.views.keys():
+            yield _violation(_VOCABULARY_OF_VIEW, table.name, min(views))
+
+
+def _read_through(schema: Schema, names: set[str]) -> set[str]:
+    """Return `names`, and all tables that the views among them read directly or indirectly."""
+    result: set[str] = set()
+    while names:
+        result |= names
+        views = (schema.views[name] for name in names if name in schema.views)
+        names = {name for view in views for name in view.reads} - result
+    return result
