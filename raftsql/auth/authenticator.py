@@ -25,7 +25,7 @@ import grpc
 import msgspec
 
 from raftsql.auth.log_limit import LogLimit
-from raftsql.auth.login_guards import LoginThrottle, Nonces
+from raftsql.auth.login_guards import LoginThrottle, Nonces, network_of
 from raftsql.auth.password_cache import PasswordCache
 from raftsql.auth.secret import ClusterSecret, DecryptionError, new_secret
 from raftsql.replica.executor import JobThread
@@ -114,6 +114,8 @@ class Authenticator:
         self.audit = audit
         self.secret = secret or new_secret()
         self.always_required = always_required
+        self.cluster = 0
+        """The cluster's ID, or 0 until the node belongs to a cluster."""
         self._clock = clock
         self.access: Callable[[], Access] = lambda: NO_USERS
         """A callback that returns an immutable view of the current users and grants."""
@@ -182,7 +184,7 @@ class Authenticator:
             return Caller(user.name, user.number, user.since)
 
         # The delay applies to cached passwords too. Otherwise they could be guessed at full speed.
-        attempt = (name[:256], _host_of(peer))
+        attempt = (name[:256], network_of(peer))
         self._check_backoff(attempt)
         caller = await self._passwords.get(credentials, login)
         self._throttle.succeeded(attempt)
@@ -207,7 +209,7 @@ class Authenticator:
     def _by_token(self, credentials: str) -> Caller:
         claim = read_token(self.secret, credentials, self._now_ms())
         user = None if claim is None else self.access().users.get(claim.user)
-        if claim is None or user is None or user.since != claim.since:
+        if not (claim and user) or (claim.cluster, claim.since) != (self.cluster, user.since):
             raise AuthError("invalid or expired token; log in again")
         return Caller(user.name, user.number, user.since, login_ms=claim.login_ms)
 
@@ -219,7 +221,7 @@ class Authenticator:
 
         Password verification is deliberately slow. Raises AuthError.
         """
-        attempt = (name[:256], _host_of(peer))
+        attempt = (name[:256], network_of(peer))
         self._check_backoff(attempt)
         if self._checks[attempt[1]] >= MAX_PASSWORD_CHECKS - self._checks.total():
             raise AuthError(
@@ -262,7 +264,7 @@ class Authenticator:
 
         Raises AuthError.
         """
-        self._check_backoff((name[:256], _host_of(peer)))
+        self._check_backoff((name[:256], network_of(peer)))
         await self._catch_up()
         user = self.access().users.get(name)
         verifier = self._verifier(user)
@@ -279,7 +281,7 @@ class Authenticator:
         Unlike verifying a password, verifying a proof is fast. Return the user and the server
         signature, which authenticates this node to the client. Raises AuthError.
         """
-        attempt = (name[:256], _host_of(peer))
+        attempt = (name[:256], network_of(peer))
         self._check_backoff(attempt)
         if not self._nonces.is_valid(nonce):
             raise AuthError("invalid or expired login challenge; log in again")
@@ -370,13 +372,9 @@ class Authenticator:
         now_ms = self._now_ms()
         login_ms = login_ms or now_ms
         expires_ms = min(now_ms + TOKEN_SECONDS * 1000, login_ms + MAX_LOGIN_SECONDS * 1000)
-        body = msgspec.msgpack.encode(Claim(expires_ms, user.name, user.since, login_ms))
+        claim = Claim(self.cluster, expires_ms, user.name, user.since, login_ms)
+        body = msgspec.msgpack.encode(claim)
         return f"{PREFIX}{_encode_base64(body)}.{_encode_base64(self.secret.signature(body))}"
-
-
-def _host_of(peer: str) -> str:
-    """Return a caller's address without the port, which differs for each connection."""
-    return peer.rpartition(":")[0]
 
 
 # Passwords and tokens.
@@ -409,6 +407,8 @@ def as_token(credentials: str) -> str:
 class Claim(msgspec.Struct, array_like=True, frozen=True):
     """The signed content of a token."""
 
+    cluster: int
+    """The ID of the cluster that issued the token. Several clusters may have the same secret."""
     expires_ms: int
     user: str
     since: int

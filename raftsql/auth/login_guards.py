@@ -13,6 +13,7 @@ import secrets
 import struct
 from collections.abc import Callable
 from dataclasses import dataclass
+from ipaddress import IPv6Address, IPv6Network
 from typing import Final, TypeAlias
 
 CHALLENGE_SECONDS: Final = 30.0
@@ -35,8 +36,25 @@ combination of user and client address."""
 UNKNOWN_NAME_SLOTS: Final = 65_536
 """Number of hash slots in which failed logins with unknown user names are counted."""
 
+IPV6_PREFIX_BITS: Final = 64
+"""Length of the prefix that identifies an IPv6 client. A host can use any address in its subnet."""
+
 _NONCE_BODY: Final = struct.Struct(">d16s")
 """The body of a nonce: an expiry time and random bytes. The body is followed by its HMAC."""
+
+
+def network_of(peer: str) -> str:
+    """Return what identifies a client for limits: its IPv4 address, or its IPv6 subnet.
+
+    `peer` is an address in gRPC's notation, such as `ipv6:[2001:db8::1]:5123`.
+    """
+    host = peer.rpartition(":")[0]
+    if not host.startswith("ipv6:"):
+        return host
+    address = IPv6Address(host.removeprefix("ipv6:").strip("[]"))
+    if address.ipv4_mapped is not None:
+        return f"ipv4:{address.ipv4_mapped}"
+    return f"ipv6:{IPv6Network((int(address), IPV6_PREFIX_BITS), strict=False)}"
 
 
 class Nonces:
@@ -99,7 +117,7 @@ class _Failures:
 
 
 Attempt: TypeAlias = tuple[str, str]
-"""A user name and the address from which the login is attempted."""
+"""A user name, and the result of `network_of` for the client that attempts the login."""
 
 
 class LoginThrottle:

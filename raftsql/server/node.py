@@ -190,6 +190,7 @@ class NodeServer:
         self.peers.start(replica_loop, self.file_transfer)
         self.admin.attach(replica_loop, self.file_transfer, Mode(settings.mode))
         self.audit.node = me.node
+        self.authenticator.cluster = me.cluster
         access = partial(attrgetter("access"), replica_loop.repair)
         self.authenticator.attach(
             access,

@@ -192,6 +192,13 @@ async def test_rejects_foreign_token_and_node_proofs(env: AuthEnv) -> None:
     assert await status_of(env, env.authenticator.secret.proof) is grpc.StatusCode.UNAUTHENTICATED
 
 
+async def test_rejects_token_of_another_cluster_with_the_same_secret(env: AuthEnv) -> None:
+    token = token_of(env, "ann")
+    env.authenticator.cluster += 1
+    assert await status_of(env, token) is grpc.StatusCode.UNAUTHENTICATED
+    assert await status_of(env, token_of(env, "ann")) is None
+
+
 async def test_token_renewal_stops_at_max_login_time(env: AuthEnv) -> None:
     """The maximum login time limits how long a stolen token is useful."""
     credentials, end = token_of(env, "ann"), env.now + auth.MAX_LOGIN_SECONDS
@@ -230,6 +237,25 @@ async def test_failed_logins_back_off_per_address(env: AuthEnv) -> None:
     assert sorted(waits) == waits
     assert waits[-1] >= 30
     assert await status_of(env, f"ann:{PASSWORD}", "ipv4:10.0.0.9:1") is None
+
+
+@pytest.mark.parametrize(
+    ("guessing", "same", "other"),
+    [
+        ("ipv6:[2001:db8::{}]:1", "ipv6:[2001:db8::f:f:f:f]:1", "ipv6:[2001:db8:0:1::1]:1"),
+        ("ipv6:[fe80::{}%eth0]:1", "ipv6:[fe80::f]:1", "ipv6:[::1]:1"),
+        ("ipv6:[::ffff:10.0.0.1]:{}", "ipv4:10.0.0.1:1", "ipv6:[::ffff:10.0.0.2]:1"),
+    ],
+)
+async def test_failed_logins_back_off_per_ipv6_subnet(
+    env: AuthEnv, guessing: str, same: str, other: str
+) -> None:
+    for number in range(1, 6):
+        challenge = await env.authenticator.challenge("ann", guessing.format(number))
+        with pytest.raises(AuthError, match=auth.WRONG):
+            env.authenticator.prove("ann", challenge.nonce, b"", bytes(32), guessing.format(number))
+    assert await status_of(env, f"ann:{PASSWORD}", same) is grpc.StatusCode.RESOURCE_EXHAUSTED
+    await env.authenticator.challenge("ann", other)
 
 
 async def test_cached_password_cannot_be_guessed_during_a_delay(env: AuthEnv) -> None:
