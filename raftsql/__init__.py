@@ -1,17 +1,21 @@
 """raftsql, a SQLite database that is replicated with Raft.
 
-This package exports the Python driver: start with `raftsql.connect`. `raftsql.sqlalchemy` and
-`raftsql.django` contain the framework integrations. The other subpackages implement the server, and
-are not a public API.
+This package exports the Python driver: start with `raftsql.connect`. The exceptions are also in
+`raftsql.errors`, and the row factories in `raftsql.rows`. `raftsql.sqlalchemy` and `raftsql.django`
+contain the framework integrations. The other subpackages implement the server, and are not a public
+API.
 
 The driver is imported on first use, so importing a server module doesn't load it. Importing this
 package never loads the server or its dependencies.
 """
 
+from importlib import import_module
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from raftsql import errors as errors
+    from raftsql import rows as rows
     from raftsql_driver import *  # noqa: F403
     from raftsql_driver.constants import *  # noqa: F403
 
@@ -23,6 +27,8 @@ if not TYPE_CHECKING:  # A type checker would accept every misspelled name as An
     def __getattr__(name: str) -> Any:
         if name.startswith("__") and name != "__all__":
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        if name in ("errors", "rows"):
+            return import_module(f"{__name__}.{name}")
         import raftsql_driver
 
         # Check the name first, so that an AttributeError raised by an import is not masked.

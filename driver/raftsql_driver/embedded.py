@@ -11,9 +11,10 @@ from typing import Any, NamedTuple
 
 from raftsql_common.frames import Column, Work
 from raftsql_driver.connection.aio import AsyncConnection, AsyncCursor
-from raftsql_driver.connection.state import DEFAULT_SETTINGS
+from raftsql_driver.connection.executor import Parser
 from raftsql_driver.errors import Error
 from raftsql_driver.sql.statements import StatementTraits
+from raftsql_driver.state import DEFAULT_SETTINGS
 
 
 class Counters(NamedTuple):
@@ -24,19 +25,26 @@ class Counters(NamedTuple):
     total_changes: int
 
 
+def set_parser(connection: AsyncConnection, parser: Parser) -> None:
+    """Make a connection use `parser` for the statements that don't take the fast path."""
+    connection._executor.parser = parser
+
+
 def counters(connection: AsyncConnection) -> Counters:
     """Return a connection's counters."""
-    return Counters(connection._last_rowid, connection._changes, connection._total_changes)
+    state = connection._state
+    return Counters(state.last_rowid, state.changes, state.total_changes)
 
 
 def restore_counters(connection: AsyncConnection, values: tuple[int, ...]) -> None:
     """Set a connection's counters to values that were saved from another connection."""
-    connection._last_rowid, connection._changes, connection._total_changes = values
+    state = connection._state
+    state.last_rowid, state.changes, state.total_changes = values
 
 
 def has_custom_settings(connection: AsyncConnection) -> bool:
     """Return whether a PRAGMA has changed a setting or a timeout that is sent with statements."""
-    return connection._settings != DEFAULT_SETTINGS or connection._timeouts is not None
+    return connection._state.settings != DEFAULT_SETTINGS or connection._state.timeouts is not None
 
 
 async def execute_body(
@@ -44,9 +52,9 @@ async def execute_body(
 ) -> AsyncCursor:
     """Execute an already encoded request with the usual retries, without beginning a
     transaction."""
-    cursor, run = connection.cursor(), connection._make_run(body, None, work)
-    steps = connection._send(run, traits, connection._deadline(None), alone=True)
-    await connection._run(connection._complete(traits, steps, cursor))
+    cursor, run = connection.cursor(), connection._state.make_run(body, None, work)
+    steps = connection._transactions.send(run, traits, connection._state.deadline(None), alone=True)
+    await connection._run(connection._executor.complete(traits, steps, cursor))
     return cursor
 
 

@@ -13,19 +13,17 @@ from __future__ import annotations
 import re
 import time
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
 from raftsql_common.frames import Commit, ErrorCode, ErrorResponse, OpenSession, Rollback, Run, Work
+from raftsql_driver.conninfo import ConnInfo
 from raftsql_driver.errors import InterfaceError, OutcomeUnknown
 from raftsql_driver.sql.statements import statement_traits
-from raftsql_driver.steps import Lost, Request, Send
-
-if TYPE_CHECKING:
-    from raftsql_driver.connection.state import ConnectionState
-    from raftsql_driver.steps import Steps
-    from raftsql_driver.transactions.transaction import RemoteTransaction
+from raftsql_driver.steps import Lost, Request, Send, Steps
+from raftsql_driver.transactions.control import TransactionControl
+from raftsql_driver.transactions.remote import RemoteTransaction
 
 try:
     from opentelemetry import trace
@@ -62,9 +60,9 @@ _decode_many: Final = msgspec.msgpack.Decoder(_Rows).decode
 _decode_script: Final = msgspec.msgpack.Decoder(list[_Sql]).decode
 
 
-def traced(connection: ConnectionState, steps: Steps[T]) -> Steps[T]:
+def traced(address: ConnInfo, transactions: TransactionControl, steps: Steps[T]) -> Steps[T]:
     """Yield a generator's steps, and record them in a span."""
-    call = _Call(connection)
+    call = _Call(address, transactions)
     try:
         step = next(steps)
         while True:
@@ -88,10 +86,10 @@ def traced(connection: ConnectionState, steps: Steps[T]) -> Steps[T]:
 class _Call:
     """Records one call to the driver, in at most one span."""
 
-    def __init__(self, connection: ConnectionState) -> None:
-        self._connection = connection
-        self._mode = connection._address.tracing
-        self._transaction_before = connection._transaction
+    def __init__(self, address: ConnInfo, transactions: TransactionControl) -> None:
+        self._transactions = transactions
+        self._mode = address.tracing
+        self._transaction_before = transactions.current
         self._transaction: RemoteTransaction | None = None
         self._began_ns = time.time_ns()
         self._span: Span | None = None
@@ -149,7 +147,7 @@ class _Call:
         The parent is the transaction's span, unless the application has started a span of its own
         since the transaction began. In that case, the new span links to the transaction instead.
         """
-        transaction = self._transaction = self._connection._transaction
+        transaction = self._transaction = self._transactions.current
         if transaction is None:
             return None, []
         current = trace.get_current_span()
@@ -180,7 +178,7 @@ class _Call:
             self._annotate(self._span, error)
             self._span.end()
         for transaction in {self._transaction_before, self._transaction}:
-            if transaction is not None and transaction is not self._connection._transaction:
+            if transaction is not None and transaction is not self._transactions.current:
                 self._end_transaction(transaction, error)
 
     def _annotate(self, span: Span, error: BaseException | None) -> None:

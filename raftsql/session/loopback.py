@@ -26,6 +26,7 @@ from raftsql.sql.access import Role
 from raftsql_common.frames import ServerFrame, Statement, Work, encode
 from raftsql_driver import embedded
 from raftsql_driver.connection.aio import AsyncConnection, AsyncCursor, Closing
+from raftsql_driver.connection.executor import Parser
 from raftsql_driver.conninfo import ConnInfo
 from raftsql_driver.errors import AuthenticationFailed, Error, Unavailable
 from raftsql_driver.network.generators import ClusterState
@@ -158,6 +159,21 @@ class _OneNode(Routes):
         pass
 
 
+class _Parsed(Parser):
+    """Gives the driver the results that `LoopbackConnection` has computed off the event loop."""
+
+    scanned: tuple[str, StatementTraits] | None = None
+    converted: Any = None
+    """The named parameters that `execute` has converted for the running statement."""
+
+    def traits(self, sql: str) -> StatementTraits:
+        last = self.scanned
+        return last[1] if last is not None and last[0] is sql else super().traits(sql)
+
+    def values(self, sql: str, given: Any) -> Any:
+        return given if given is self.converted else super().values(sql, given)
+
+
 class LoopbackConnection(AsyncConnection):
     """An in-process connection that parses SQL without blocking the node's event loop.
 
@@ -171,9 +187,8 @@ class LoopbackConnection(AsyncConnection):
         self._inline_characters = 0
         """The number of SQL characters scanned since this connection last yielded to the event
         loop."""
-        self._last_scanned: tuple[str, StatementTraits] | None = None
-        self._converted: Any = None
-        """The named parameters that `execute` has converted for the running statement."""
+        self._parsed = _Parsed()
+        embedded.set_parser(self, self._parsed)
 
     async def scan(self, sql: str, function: Callable[[str], T]) -> T:
         """Return `function(sql)`.
@@ -191,9 +206,9 @@ class LoopbackConnection(AsyncConnection):
 
     async def traits(self, sql: str) -> StatementTraits:
         """Classify a statement, and cache the resulting traits for the next call to `execute`."""
-        if self._last_scanned is None or self._last_scanned[0] is not sql:
-            self._last_scanned = sql, await self.scan(sql, statement_traits)
-        return self._last_scanned[1]
+        if self._parsed.scanned is None or self._parsed.scanned[0] is not sql:
+            self._parsed.scanned = sql, await self.scan(sql, statement_traits)
+        return self._parsed.scanned[1]
 
     def execute(self, sql: str, parameters: Any = (), **options: Any) -> Closing[AsyncCursor]:
         return Closing(self._scan_and_execute(sql, parameters, **options))
@@ -202,18 +217,11 @@ class LoopbackConnection(AsyncConnection):
         traits = await self.traits(sql)
         if isinstance(parameters, dict) and traits.control is Control.NONE:
             convert = partial(conversion.parameters, given=parameters)
-            parameters = self._converted = await self.scan(sql, convert)
+            parameters = self._parsed.converted = await self.scan(sql, convert)
         try:
             return await super().execute(sql, parameters, **options)
         finally:
-            self._last_scanned = self._converted = None
-
-    def _traits_of(self, sql: str) -> StatementTraits:
-        last = self._last_scanned
-        return last[1] if last is not None and last[0] is sql else super()._traits_of(sql)
-
-    def _values_of(self, sql: str, given: Any) -> Any:
-        return given if given is self._converted else super()._values_of(sql, given)
+            self._parsed.scanned = self._parsed.converted = None
 
 
 class LoopbackCluster(AsyncCluster):

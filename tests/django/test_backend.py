@@ -13,7 +13,7 @@ pytest.importorskip("django")
 
 import raftsql
 from raftsql_common.frames import TIMEOUT_PRAGMAS
-from raftsql_driver.connection.timeouts import MIGRATION_MS
+from raftsql_driver.timeouts import MIGRATION_MS
 from tests.django import models
 from tests.support.admin_cluster import AdminCluster
 
@@ -255,7 +255,7 @@ def test_migration_raises_timeouts_and_restores_them(database: Any) -> None:
     before = current()
     with rolled_back(database.schema_editor()):
         assert current() == [MIGRATION_MS] * 3
-        assert database.connection._call_timeout > MIGRATION_MS / 1000
+        assert database.connection._state.call_timeout > MIGRATION_MS / 1000
     assert current() == before != [MIGRATION_MS] * 3
 
 

@@ -48,7 +48,7 @@ CONSTANTS = {
     "Length of a script": (
         "raftsql.sql.commands.MAX_STATEMENTS raftsql.session.admission.MAX_SCRIPT_CHARACTERS"
     ),
-    "Size of a statement or script": "raftsql_driver.connection.state.MAX_BODY_BYTES",
+    "Size of a statement or script": "raftsql_driver.state.MAX_BODY_BYTES",
     "Parameters per statement": "raftsql.sql.admission.MAX_PARAMETERS",
     "Values per request": "raftsql.sql.admission.MAX_VALUES",
     "Size of a transaction": "raftsql_common.frames.MAX_TRANSACTION_BYTES",

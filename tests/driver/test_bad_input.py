@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-import raftsql_driver.connection.state as connections
+import raftsql_driver.state as connections
 from raftsql.session.admission import MAX_BODY_BYTES
 from raftsql_driver import errors
 from raftsql_driver.connection.aio import AsyncConnection

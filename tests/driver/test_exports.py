@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import pickle
 import subprocess
 import sys
@@ -19,6 +20,24 @@ def test_package_reexports_driver_names() -> None:
         assert getattr(raftsql, name) is getattr(raftsql_driver, name)
     assert set(raftsql.__all__) <= set(dir(raftsql))
     assert "__version__" in dir(raftsql)
+
+
+@pytest.mark.parametrize("name", ["errors", "rows"])
+def test_submodule_has_the_same_objects_as_the_package(name: str) -> None:
+    module = importlib.import_module(f"raftsql.{name}")
+    assert sorted(module.__all__) == sorted(raftsql_driver._EXPORTS[name].split())
+    for member in module.__all__:
+        assert getattr(module, member) is getattr(raftsql, member)
+
+
+def test_submodules_are_loaded_on_first_use_and_load_no_transport() -> None:
+    code = """
+import sys, raftsql
+assert [name for name in sys.modules if name.startswith("raftsql")] == ["raftsql"]
+assert raftsql.errors.IntegrityError and raftsql.rows.dict_row
+assert not {"asyncio", "raftsql_driver.network"} & set(sys.modules)
+"""
+    subprocess.run([sys.executable, "-c", code], check=True)
 
 
 def test_unknown_name_raises_attribute_error() -> None:

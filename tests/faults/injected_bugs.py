@@ -187,16 +187,16 @@ def _local_read_skips_bookmark() -> None:
 
 
 def _barrier_keeps_bookmark() -> None:
-    from raftsql_driver.local.reads import LocalReads
+    from raftsql_driver.connection.executor import Executor
 
-    original = LocalReads._read_barrier
+    original = Executor.read_barrier
 
-    def read_barrier(self: LocalReads, timeout: float | None) -> Any:
-        index = self._seen_index
+    def read_barrier(self: Executor, timeout: float | None) -> Any:
+        index = self.state.seen_index
         yield from original(self, timeout)
-        self._seen_index = index
+        self.state.seen_index = index
 
-    _replace(LocalReads, "_read_barrier", read_barrier)
+    _replace(Executor, "read_barrier", read_barrier)
 
 
 BUGS: Final = {

@@ -17,7 +17,7 @@ from sqlalchemy import Column, Connection, Engine, Integer, MetaData, String, Ta
 from sqlalchemy.exc import DBAPIError
 
 from raftsql_common.frames import TIMEOUT_PRAGMAS
-from raftsql_driver.connection.timeouts import MIGRATION_MS
+from raftsql_driver.timeouts import MIGRATION_MS
 
 pytestmark = [pytest.mark.e2e, pytest.mark.smoke]
 METADATA = MetaData()

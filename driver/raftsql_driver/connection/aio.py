@@ -9,11 +9,11 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Gener
 from contextlib import suppress
 from typing import Any, Final, Generic, Never, Self, TypeVar, Unpack, overload
 
-from raftsql_driver.connection import fast_path as _fast_path
+from raftsql_driver.connection import fast_path
 from raftsql_driver.connection.base import BaseConnection
-from raftsql_driver.connection.callbacks import AsyncCallbackMethods
+from raftsql_driver.connection.callback_methods import AsyncCallbackMethods
 from raftsql_driver.connection.cursor_base import BaseCursor, given_options
-from raftsql_driver.connection.execution import ExecuteArguments, ValidationResult
+from raftsql_driver.connection.executor import ExecuteArguments, ValidationResult
 from raftsql_driver.connection.watch import BaseWatch, Changes
 from raftsql_driver.conninfo import (
     ConnInfo,
@@ -24,13 +24,23 @@ from raftsql_driver.conninfo import (
     parse,
 )
 from raftsql_driver.errors import Error, ProgrammingError, SerializationFailure, hide_frames
-from raftsql_driver.local.query import LocalQuery, LocalRows
+from raftsql_driver.local.reads import LocalReads
 from raftsql_driver.network.transport_async import AsyncCluster, shared_cluster
 from raftsql_driver.rows import RowT
 from raftsql_driver.sql.conversion import Parameters
-from raftsql_driver.steps import Pause, Request, Send, Step, Steps, Wait, has_ended
+from raftsql_driver.steps import (
+    LocalQuery,
+    LocalRows,
+    Pause,
+    Request,
+    Send,
+    Step,
+    Steps,
+    Wait,
+    has_ended,
+)
 from raftsql_driver.transactions.blocks import PipelineBlock, TransactionBlock
-from raftsql_driver.transactions.transaction import MAX_RETRIES, IsRetryable, TransactionRetries
+from raftsql_driver.transactions.retries import MAX_RETRIES, IsRetryable, TransactionRetries
 
 T = TypeVar("T")
 
@@ -146,8 +156,6 @@ class AsyncConnection(BaseConnection["AsyncCursor[RowT]"], AsyncCallbackMethods,
 
     __module__ = "raftsql"
 
-    _cluster: AsyncCluster
-
     def __init__(
         self,
         address: ConnInfo,
@@ -155,9 +163,10 @@ class AsyncConnection(BaseConnection["AsyncCursor[RowT]"], AsyncCallbackMethods,
         **options: Unpack[Options[AsyncCursor[Any], RowT]],
     ) -> None:
         super().__init__(address, cluster, AsyncCursor, options)
+        self._cluster = cluster
         self._lock = asyncio.Lock()
         cluster.use()
-        self._closed = False
+        self._state.closed = False
 
     @classmethod
     async def connect(
@@ -193,7 +202,7 @@ class AsyncConnection(BaseConnection["AsyncCursor[RowT]"], AsyncCallbackMethods,
     @property
     def closed(self) -> bool:
         """Whether the connection or its event loop is closed."""
-        return self._closed or self._cluster.loop.is_closed()
+        return self._state.closed or self._cluster.loop.is_closed()
 
     async def _run(self, steps: Steps[T], *, shared: bool = False) -> T:
         """Perform a generator's steps, and return its result.
@@ -203,9 +212,9 @@ class AsyncConnection(BaseConnection["AsyncCursor[RowT]"], AsyncCallbackMethods,
         if self._cluster.loop is not asyncio.get_running_loop():
             raise _wrong_loop_error(self._cluster.loop)
         if self._traced is not None:
-            steps = self._traced(self, steps)
+            steps = self._traced(self._state.address, self._transactions, steps)
         try:
-            if shared or self._is_free:
+            if shared or self._transactions.is_free:
                 return await run(self._cluster, steps)
             async with self._lock:
                 return await run(self._cluster, steps)
@@ -213,27 +222,29 @@ class AsyncConnection(BaseConnection["AsyncCursor[RowT]"], AsyncCallbackMethods,
             hide_frames(error)
             raise
 
-    async def _read_locally(self, cursor: AsyncCursor[Any], *arguments: *ExecuteArguments) -> bool:
+    async def _read_locally(
+        self, local: LocalReads, cursor: AsyncCursor[Any], *arguments: *ExecuteArguments
+    ) -> bool:
         """Run a statement on the local replica. Return False if it must go to the cluster."""
         if self._cluster.loop is not asyncio.get_running_loop():
             return False  # The regular path raises the error.
-        query = self._local_query(cursor, *arguments)
+        query = self._local_query(local, cursor, *arguments)
         if query is None:
             return False
         result = await query.replica.read_async(query)
         if type(result) is not LocalRows:
-            result = await self._run(self._retry_local(query, result), shared=True)
+            result = await self._run(local.retry(query, result), shared=True)
             if result is None:
                 return False
-        self._store_local(cursor, query, result)
+        self._store_local(local, cursor, query.sql, result)
         return True
 
     async def _execute_now(self, cursor: AsyncCursor[Any], *arguments: *ExecuteArguments) -> None:
         """Execute a statement, using the fast path if possible."""
         cluster = self._cluster
-        attempt = _fast_path.prepare(self, cursor, *arguments)
+        attempt = fast_path.prepare(self._executor, cursor, *arguments)
         if attempt is None:
-            return await run(cluster, self._execute(cursor, *arguments))
+            return await run(cluster, self._executor.execute(cursor, *arguments))
         future = cluster.begin(attempt[1])
         try:
             if future is None:
@@ -244,10 +255,10 @@ class AsyncConnection(BaseConnection["AsyncCursor[RowT]"], AsyncCallbackMethods,
         except BaseException:  # The task was canceled, or the node rejected the handshake.
             if future is not None:
                 cluster.cancel(future)
-            _fast_path.abandon(attempt)
+            fast_path.abandon(attempt)
             raise
-        if not _fast_path.finish(self, cursor, attempt, outcome):
-            await run(cluster, _fast_path.resume(self, cursor, attempt, outcome))
+        if not fast_path.finish(self._executor, cursor, attempt, outcome):
+            await run(cluster, fast_path.resume(self._executor, cursor, attempt, outcome))
         return None
 
     async def set_autocommit(self, autocommit: bool) -> None:
@@ -256,7 +267,7 @@ class AsyncConnection(BaseConnection["AsyncCursor[RowT]"], AsyncCallbackMethods,
         Args:
             autocommit: The new value. Changing it to True commits the open transaction.
         """
-        await self._run(self._set_autocommit(autocommit))
+        await self._run(self._transactions.set_autocommit(autocommit))
 
     async def set_isolation_level(self, level: IsolationLevel | None) -> None:
         """Set the rule for beginning transactions implicitly.
@@ -267,7 +278,7 @@ class AsyncConnection(BaseConnection["AsyncCursor[RowT]"], AsyncCallbackMethods,
         Raises:
             ProgrammingError: The level is invalid.
         """
-        await self._run(self._set_isolation_level(level))
+        await self._run(self._transactions.set_isolation_level(level))
 
     def execute(
         self,
@@ -358,7 +369,7 @@ class AsyncConnection(BaseConnection["AsyncCursor[RowT]"], AsyncCallbackMethods,
         Raises:
             Unavailable: No leader was available before the timeout.
         """
-        await self._run(self._read_barrier(timeout), shared=True)
+        await self._run(self._executor.read_barrier(timeout), shared=True)
 
     async def interrupt(self) -> None:
         """Cancel the statement that another task has most recently started on this connection.
@@ -380,7 +391,7 @@ class AsyncConnection(BaseConnection["AsyncCursor[RowT]"], AsyncCallbackMethods,
         Raises:
             Unavailable: No node could be reached before the timeout.
         """
-        return await self._run(self._validate(sql, strict))
+        return await self._run(self._executor.validate(sql, strict))
 
     async def commit(self) -> None:
         """Commit the open transaction, if there is one.
@@ -388,8 +399,8 @@ class AsyncConnection(BaseConnection["AsyncCursor[RowT]"], AsyncCallbackMethods,
         Raises:
             Error: See [`Connection.commit()`][raftsql.Connection.commit].
         """
-        self._check_open()
-        await self._run(self._commit(self._deadline(None)))
+        self._state.check_open()
+        await self._run(self._transactions.commit(self._state.deadline(None)))
 
     async def rollback(self) -> None:
         """Roll back the open transaction, if there is one.
@@ -397,8 +408,8 @@ class AsyncConnection(BaseConnection["AsyncCursor[RowT]"], AsyncCallbackMethods,
         Raises:
             ProgrammingError: The connection is closed, or belongs to another event loop.
         """
-        self._check_open()
-        await self._run(self._rollback())
+        self._state.check_open()
+        await self._run(self._transactions.rollback())
 
     def transaction(self, mode: TransactionMode | None = None) -> AsyncTransaction:
         """Return an async context manager that runs its block in a serializable transaction.
@@ -475,19 +486,19 @@ class AsyncConnection(BaseConnection["AsyncCursor[RowT]"], AsyncCallbackMethods,
 
     async def close(self) -> None:
         """Roll back the open transaction and close the connection. Closing twice has no effect."""
-        if not self._closed:
+        if not self._state.closed:
             try:
                 with suppress(Error):
-                    await self._run(self._rollback())
+                    await self._run(self._transactions.rollback())
             finally:
                 self._close_now()
 
     async def __aenter__(self) -> Self:
-        self._check_open()
+        self._state.check_open()
         return self
 
     async def __aexit__(self, kind: object, error: object, trace: object) -> None:
-        await self._run(self._end_block(error is not None))
+        await self._run(self._transactions.end_block(error is not None))
 
 
 def _wrong_loop_error(loop: asyncio.AbstractEventLoop) -> ProgrammingError:
@@ -534,12 +545,13 @@ class AsyncCursor(BaseCursor[AsyncConnection[RowT]], Generic[RowT]):
         """
         arguments = self, sql, parameters, consistency or self.consistency, timeout
         connection = self._connection
+        local = connection._local
         try:
-            if connection._replica is not None and await connection._read_locally(*arguments):
+            if local is not None and await connection._read_locally(local, *arguments):
                 return self
             if connection._traced or connection._cluster.loop is not asyncio.get_running_loop():
-                await connection._run(connection._execute(*arguments))
-            elif connection._is_free:
+                await connection._run(connection._executor.execute(*arguments))
+            elif connection._transactions.is_free:
                 await connection._execute_now(*arguments)
             else:
                 async with connection._lock:
@@ -566,7 +578,7 @@ class AsyncCursor(BaseCursor[AsyncConnection[RowT]], Generic[RowT]):
             Error: See [`Cursor.executemany()`][raftsql.Cursor.executemany].
         """
         connection = self._connection
-        await connection._run(connection._execute_many(self, sql, rows, timeout))
+        await connection._run(connection._executor.execute_many(self, sql, rows, timeout))
         return self
 
     async def executescript(self, script: str, /, *, timeout: float | None = None) -> Self:
@@ -583,7 +595,7 @@ class AsyncCursor(BaseCursor[AsyncConnection[RowT]], Generic[RowT]):
             Error: See [`Cursor.executescript()`][raftsql.Cursor.executescript].
         """
         connection = self._connection
-        await connection._run(connection._execute_script(self, script, timeout))
+        await connection._run(connection._executor.execute_script(self, script, timeout))
         return self
 
     async def _fetch_page(self) -> None:
@@ -652,7 +664,11 @@ class AsyncCursor(BaseCursor[AsyncConnection[RowT]], Generic[RowT]):
         """Close the cursor, and release any unfetched rows on the node."""
         connection = self._connection
         loop = connection._cluster.loop
-        if self._remaining and not connection._closed and loop is not asyncio.get_running_loop():
+        if (
+            self._remaining
+            and not connection._state.closed
+            and loop is not asyncio.get_running_loop()
+        ):
             raise _wrong_loop_error(loop)
         self._close()
 
@@ -713,7 +729,7 @@ class AsyncPipeline(PipelineBlock[AsyncConnection[Any]]):
         Raises:
             Error: See [`Pipeline.sync()`][raftsql.Pipeline.sync].
         """
-        await self._connection._run(self._connection._sync())
+        await self._connection._run(self._transactions.sync())
 
     async def __aenter__(self) -> Self:
         self._enter()

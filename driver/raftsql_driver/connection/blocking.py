@@ -9,11 +9,11 @@ from contextlib import suppress
 from types import CoroutineType
 from typing import Any, Final, Generic, Never, Self, TypeVar, Unpack, overload
 
-from raftsql_driver.connection import fast_path as _fast_path
+from raftsql_driver.connection import fast_path
 from raftsql_driver.connection.base import BaseConnection
-from raftsql_driver.connection.callbacks import CallbackMethods
+from raftsql_driver.connection.callback_methods import CallbackMethods
 from raftsql_driver.connection.cursor_base import BaseCursor, given_options
-from raftsql_driver.connection.execution import ExecuteArguments, ValidationResult
+from raftsql_driver.connection.executor import ExecuteArguments, ValidationResult
 from raftsql_driver.connection.watch import BaseWatch, Changes
 from raftsql_driver.conninfo import (
     AddressOptions,
@@ -27,17 +27,26 @@ from raftsql_driver.errors import (
     Error,
     ProgrammingError,
     SerializationFailure,
-    TransactionLost,
     hide_frames,
 )
-from raftsql_driver.local.query import LocalQuery, LocalRows
+from raftsql_driver.local.reads import LocalReads
 from raftsql_driver.network.transport import Cluster, connected, shared_cluster
 from raftsql_driver.rows import RowFactory, RowT
 from raftsql_driver.sql import dumps
 from raftsql_driver.sql.conversion import Parameters
-from raftsql_driver.steps import Pause, Request, Send, Step, Steps, Wait, has_ended
+from raftsql_driver.steps import (
+    LocalQuery,
+    LocalRows,
+    Pause,
+    Request,
+    Send,
+    Step,
+    Steps,
+    Wait,
+    has_ended,
+)
 from raftsql_driver.transactions.blocks import PipelineBlock, TransactionBlock
-from raftsql_driver.transactions.transaction import MAX_RETRIES, IsRetryable, TransactionRetries
+from raftsql_driver.transactions.retries import MAX_RETRIES, IsRetryable, TransactionRetries
 
 T = TypeVar("T")
 
@@ -109,8 +118,6 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
 
     __module__ = "raftsql"
 
-    _cluster: Cluster
-
     def __init__(
         self, url: str | None = None, **options: Unpack[Options[Cursor[Any], RowT]]
     ) -> None:
@@ -124,8 +131,8 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
         """The ID of the thread that is running a statement. A lock can't serve this purpose,
         because the lock would never be released if KeyboardInterrupt arrived just before the `try`
         block."""
-        self._cluster = connected(address)
-        self._closed = False
+        self._cluster = self._state.cluster = connected(address)
+        self._state.closed = False
         try:
             self._attach_replica()
         except BaseException:
@@ -140,9 +147,9 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
         if self._cluster.is_inherited:
             self._reattach()
         if self._traced is not None:
-            steps = self._traced(self, steps)
+            steps = self._traced(self._state.address, self._transactions, steps)
         try:
-            if shared or self._is_free:
+            if shared or self._transactions.is_free:
                 return run(self._cluster, steps)
             result: T = self._exclusively(run, self._cluster, steps)
             return result
@@ -157,39 +164,37 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
         """
         self._lock = threading.RLock()
         self._running.clear()
-        self._cluster = shared_cluster(self._address)
+        self._cluster = self._state.cluster = shared_cluster(self._state.address)
         self._cluster.use()
-        if (current := self._transaction) is not None:
-            current.state = self._cluster.state  # An unsent transaction can continue in the child.
-            if current.open:
-                current.lost = TransactionLost("the process was forked inside a transaction")
-                current.open = False
+        self._transactions.after_fork()
 
-    def _read_locally(self, cursor: Cursor[Any], *arguments: *ExecuteArguments) -> bool:
+    def _read_locally(
+        self, local: LocalReads, cursor: Cursor[Any], *arguments: *ExecuteArguments
+    ) -> bool:
         """Run a statement on the local replica. Return False if it must go to the cluster."""
-        query = self._local_query(cursor, *arguments)
+        query = self._local_query(local, cursor, *arguments)
         if query is None:
             return False
         result = query.replica.read(query)
         if type(result) is not LocalRows:
-            result = self._run(self._retry_local(query, result), shared=True)
+            result = self._run(local.retry(query, result), shared=True)
             if result is None:
                 return False
-        self._store_local(cursor, query, result)
+        self._store_local(local, cursor, query.sql, result)
         return True
 
     def _execute_now(self, cursor: Cursor[Any], *arguments: *ExecuteArguments) -> None:
         """Execute a statement, using the fast path if possible."""
-        attempt = _fast_path.prepare(self, cursor, *arguments)
+        attempt = fast_path.prepare(self._executor, cursor, *arguments)
         if attempt is None:
-            return run(self._cluster, self._execute(cursor, *arguments))
+            return run(self._cluster, self._executor.execute(cursor, *arguments))
         try:
             outcome = self._cluster.request(attempt[1])
         except BaseException:  # KeyboardInterrupt, or the node rejected the handshake.
-            _fast_path.abandon(attempt)
+            fast_path.abandon(attempt)
             raise
-        if not _fast_path.finish(self, cursor, attempt, outcome):
-            run(self._cluster, _fast_path.resume(self, cursor, attempt, outcome))
+        if not fast_path.finish(self._executor, cursor, attempt, outcome):
+            run(self._cluster, fast_path.resume(self._executor, cursor, attempt, outcome))
         return None
 
     def _exclusively(self, work: Callable[..., Any], *args: Any) -> Any:
@@ -198,7 +203,10 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
             with self._lock:
                 return work(*args)
         thread = threading.get_ident()
-        if self._owner != thread and (self._transaction is not None or self._queue is not None):
+        transactions = self._transactions
+        if transactions.owner != thread and (
+            transactions.current or transactions.queue is not None
+        ):
             raise _wrong_thread_error()
         if self._running.setdefault(_RUNNING, thread) != thread:
             raise _wrong_thread_error()
@@ -221,7 +229,7 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
 
     @autocommit.setter
     def autocommit(self, autocommit: int) -> None:
-        self._run(self._set_autocommit(autocommit))
+        self._run(self._transactions.set_autocommit(autocommit))
 
     def set_autocommit(self, autocommit: bool) -> None:
         """Set `autocommit`. This method exists for symmetry with `AsyncConnection`.
@@ -229,7 +237,7 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
         Args:
             autocommit: The new value. Changing it to True commits the open transaction.
         """
-        self._run(self._set_autocommit(autocommit))
+        self._run(self._transactions.set_autocommit(autocommit))
 
     @property
     def isolation_level(self) -> IsolationLevel | None:
@@ -237,11 +245,11 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
 
         As in sqlite3, assigning None enables autocommit, and assigning a level disables it.
         """
-        return None if self._autocommit else self._isolation_level
+        return super().isolation_level
 
     @isolation_level.setter
     def isolation_level(self, level: IsolationLevel | None) -> None:
-        self._run(self._set_isolation_level(level))
+        self._run(self._transactions.set_isolation_level(level))
 
     def execute(
         self,
@@ -315,7 +323,7 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
         Raises:
             Unavailable: No leader was available before the timeout.
         """
-        self._run(self._read_barrier(timeout), shared=True)
+        self._run(self._executor.read_barrier(timeout), shared=True)
 
     def interrupt(self) -> None:
         """Cancel the statement that another thread is running on this connection.
@@ -339,7 +347,7 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
         """
         from sqlite3 import dump  # This module works with any DB-API connection.
 
-        self._check_open()
+        self._state.check_open()
         options = {} if filter is None else {"filter": filter}
         statements = dump._iterdump(self, **options)  # type: ignore[attr-defined]
         return dumps.iterdump(statements, self._query_tuples)
@@ -363,7 +371,7 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
         Raises:
             Unavailable: No node could be reached before the timeout.
         """
-        return self._run(self._validate(sql, strict))
+        return self._run(self._executor.validate(sql, strict))
 
     def commit(self) -> None:
         """Commit the open transaction, if there is one.
@@ -378,8 +386,8 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
             IntegrityError: A deferred constraint is violated. The transaction stays open.
             OutcomeUnknown: The transaction may or may not have been committed.
         """
-        self._check_open()
-        self._run(self._commit(self._deadline(None)))
+        self._state.check_open()
+        self._run(self._transactions.commit(self._state.deadline(None)))
 
     def rollback(self) -> None:
         """Roll back the open transaction, if there is one.
@@ -390,8 +398,8 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
         Raises:
             ProgrammingError: The connection is closed, or another thread owns the transaction.
         """
-        self._check_open()
-        self._run(self._rollback())
+        self._state.check_open()
+        self._run(self._transactions.rollback())
 
     def transaction(self, mode: TransactionMode | None = None) -> Transaction:
         """Return a context manager that runs its block in a serializable transaction.
@@ -484,19 +492,19 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
 
     def close(self) -> None:
         """Roll back the open transaction and close the connection. Closing twice has no effect."""
-        if not self._closed:
+        if not self._state.closed:
             try:
                 with suppress(Error):
-                    self._run(self._rollback())
+                    self._run(self._transactions.rollback())
             finally:
                 self._close_now()
 
     def __enter__(self) -> Self:
-        self._check_open()
+        self._state.check_open()
         return self
 
     def __exit__(self, kind: object, error: object, trace: object) -> None:
-        self._run(self._end_block(error is not None))
+        self._run(self._transactions.end_block(error is not None))
 
 
 def _wrong_thread_error() -> ProgrammingError:
@@ -557,12 +565,13 @@ class Cursor(BaseCursor[Connection[RowT]], Generic[RowT]):
         """
         arguments = self, sql, parameters, consistency or self.consistency, timeout
         connection = self._connection
+        local = connection._local
         try:
-            if connection._replica is not None and connection._read_locally(*arguments):
+            if local is not None and connection._read_locally(local, *arguments):
                 return self
             if connection._traced or connection._cluster.is_inherited:
-                connection._run(connection._execute(*arguments))
-            elif connection._is_free:
+                connection._run(connection._executor.execute(*arguments))
+            elif connection._transactions.is_free:
                 connection._execute_now(*arguments)
             else:
                 connection._exclusively(connection._execute_now, *arguments)
@@ -595,7 +604,7 @@ class Cursor(BaseCursor[Connection[RowT]], Generic[RowT]):
                 failed, if that is known.
         """
         connection = self._connection
-        connection._run(connection._execute_many(self, sql, rows, timeout))
+        connection._run(connection._executor.execute_many(self, sql, rows, timeout))
         return self
 
     def executescript(self, script: str, /, *, timeout: float | None = None) -> Self:
@@ -618,7 +627,7 @@ class Cursor(BaseCursor[Connection[RowT]], Generic[RowT]):
             Error: Any error of `execute()`.
         """
         connection = self._connection
-        connection._run(connection._execute_script(self, script, timeout))
+        connection._run(connection._executor.execute_script(self, script, timeout))
         return self
 
     def _fetch_page(self) -> None:
@@ -746,7 +755,7 @@ class Pipeline(PipelineBlock[Connection[Any]]):
             Error: The error of the first statement that failed. None of the statements has a
                 result, and an open transaction must be rolled back.
         """
-        self._connection._run(self._connection._sync())
+        self._connection._run(self._transactions.sync())
 
     def __enter__(self) -> Self:
         self._connection._exclusively(self._enter)

@@ -5,13 +5,13 @@ A cursor holds at most two pages of a large result in memory: the current page a
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from operator import length_hint
-from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, Protocol, TypeAlias, TypeVar
 
 import msgspec
 
@@ -27,7 +27,6 @@ from raftsql_common.frames import (
     Result,
     decode_result,
 )
-from raftsql_driver.connection.state import ConnectionT
 from raftsql_driver.conninfo import ConsistencyLevel
 from raftsql_driver.errors import (
     InvalidType,
@@ -39,7 +38,6 @@ from raftsql_driver.errors import (
     from_failed,
     public_name,
 )
-from raftsql_driver.local.query import LocalRows
 from raftsql_driver.network.cluster import BaseCluster
 from raftsql_driver.network.generators import StatementResult, budget_ms, next_id
 from raftsql_driver.rows import (
@@ -55,7 +53,8 @@ from raftsql_driver.rows import (
 )
 from raftsql_driver.sql.conversion import Converter
 from raftsql_driver.sql.statements import StatementTraits
-from raftsql_driver.steps import Lost, Request, Send, Steps, Wait
+from raftsql_driver.state import ConnectionState
+from raftsql_driver.steps import LocalRows, Lost, Request, Send, Steps, Wait
 
 _decode_rows: Final = msgspec.msgpack.Decoder(list[tuple[Any, ...]]).decode
 
@@ -140,6 +139,18 @@ class RemainingRows:
                 self.cluster.defer(self.release)
             except Exception:  # The event loop is closed, or the interpreter is shutting down.
                 pass
+
+
+class HasState(Protocol):
+    """The part of a connection that cursors and watches use."""
+
+    _state: ConnectionState
+
+    @property
+    def text_factory(self) -> Callable[[bytes], Any]: ...
+
+
+ConnectionT = TypeVar("ConnectionT", bound=HasState, covariant=True)
 
 
 class BaseCursor(Generic[ConnectionT]):
@@ -238,7 +249,7 @@ class BaseCursor(Generic[ConnectionT]):
         can be compared with type objects such as `STRING`. The other items are None.
         """
         if self._description is None and self._columns is not None:
-            detect_types = self._connection._detect_types
+            detect_types = self._connection._state.detect_types
             self._description = describe(self._columns, self._first, detect_types)
         return self._description
 
@@ -281,6 +292,11 @@ class BaseCursor(Generic[ConnectionT]):
         """Make fetching an error until the pipeline delivers the statement's result."""
         self._page = iter(self._raise_no_result, None)
 
+    def _deliver(self, traits: StatementTraits, result: StatementResult) -> None:
+        """Store the result of a statement that was queued in a pipeline."""
+        self._reset_result()  # The cursor may hold the result of an earlier statement.
+        self._set_result(traits, result, self._connection._state.last_rowid)
+
     def _raise_no_result(self) -> NoReturn:
         raise ProgrammingError(
             "no results yet: the statement is queued in a pipeline, or the pipeline has failed;"
@@ -304,7 +320,7 @@ class BaseCursor(Generic[ConnectionT]):
             )
         if self._closed:
             raise ProgrammingError("Cannot operate on a closed cursor; create a new cursor.")
-        self._connection._check_open()
+        self._connection._state.check_open()
 
     def _set_result(self, traits: StatementTraits, result: StatementResult, rowid: int) -> None:
         """Store a statement's result. `rowid` is the connection's last inserted rowid."""
@@ -312,7 +328,7 @@ class BaseCursor(Generic[ConnectionT]):
         page, done = result.page, result.done
         if page is not None:
             if page.cursor:
-                cluster = self._connection._cluster
+                cluster = self._connection._state.cluster
                 self._remaining = RemainingRows(cluster, result.node, result.serial, page.cursor)
             self._load(_decode_rows(page.rows), page.columns or [])
         elif done is not None:
@@ -330,8 +346,8 @@ class BaseCursor(Generic[ConnectionT]):
         """Make `rows` the current page. `columns` is only given for the first page."""
         if columns is not None:
             self._columns = columns
-            if self._connection._detect_types:
-                self._converters = converters(columns, self._connection._detect_types)
+            if detect_types := self._connection._state.detect_types:
+                self._converters = converters(columns, detect_types)
         self._seen += len(rows)
         if self._first is None and rows:
             self._first = rows[0]
@@ -356,13 +372,13 @@ class BaseCursor(Generic[ConnectionT]):
 
     def _next_page(self) -> Steps[None]:
         """Fetch the next page, and start prefetching the following page."""
-        connection, remaining = self._connection, self._remaining
-        connection._check_open()
+        state, remaining = self._connection._state, self._remaining
+        state.check_open()
         assert remaining is not None, "the caller checks that more rows exist"
-        page = yield from remaining.next_page(connection._call_timeout)
+        page = yield from remaining.next_page(state.call_timeout)
         self._load(_decode_rows(page.rows))
         if remaining.number:
-            remaining.prefetch(connection._call_timeout)
+            remaining.prefetch(state.call_timeout)
         else:
             self._remaining = None
 
@@ -376,7 +392,7 @@ class BaseCursor(Generic[ConnectionT]):
     def _close(self) -> None:
         if self._is_busy:
             self._check_open()
-        if not self._connection._closed:
+        if not self._connection._state.closed:
             self._release_rows()
         self._closed = True
 

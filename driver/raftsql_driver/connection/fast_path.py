@@ -12,14 +12,14 @@ from typing import Any, TypeAlias
 
 from raftsql_common.frames import Done, Page, Result, decode_result
 from raftsql_driver.connection.cursor_base import AnyCursor
-from raftsql_driver.connection.execution import ExecuteArguments, StatementExecution
+from raftsql_driver.connection.executor import ExecuteArguments, Executor
 from raftsql_driver.network import generators
 from raftsql_driver.network.generators import StatementResult
 from raftsql_driver.network.session import Session
 from raftsql_driver.sql import conversion, statements
 from raftsql_driver.sql.statements import StatementTraits
 from raftsql_driver.steps import Request, Steps
-from raftsql_driver.transactions.transaction import RemoteTransaction
+from raftsql_driver.transactions.remote import RemoteTransaction
 
 Attempt: TypeAlias = tuple[StatementTraits, Request, Session | RemoteTransaction | None]
 """A statement's first attempt, as a tuple of (traits, request, context).
@@ -29,28 +29,27 @@ autocommit read.
 """
 
 
-def prepare(
-    connection: StatementExecution, cursor: AnyCursor, *arguments: *ExecuteArguments
-) -> Attempt | None:
+def prepare(executor: Executor, cursor: AnyCursor, *arguments: *ExecuteArguments) -> Attempt | None:
     """Build the first attempt to run a statement, or return None if the fast path doesn't apply.
 
-    If the result is None, the caller must use `StatementExecution._execute`.
+    If the result is None, the caller must use `Executor.execute`.
     """
     sql, parameters, consistency, timeout = arguments
-    seconds = connection._call_timeout if timeout is None else timeout
+    state, transactions = executor.state, executor.transactions
+    seconds = state.call_timeout if timeout is None else timeout
     if (
-        connection._closed
+        state.closed
         or cursor._closed
-        or connection._queue is not None
-        or connection._trace is not None
-        or connection._limits
+        or transactions.queue is not None
+        or state.trace is not None
+        or state.limits
         or type(sql) is not str
         or len(sql) > statements.MAX_CACHED_LENGTH
         or not 0 < seconds < generators.MAX_TIMEOUT_S
     ):
         return None
     traits = statements.cached_traits(sql)
-    current, state = connection._transaction, connection._cluster.state
+    current, cluster = transactions.current, state.cluster.state
     if not traits.is_plain:
         return None
     session = None
@@ -58,23 +57,23 @@ def prepare(
         if not current.open or current.lost or (current.reads_only and not traits.reads):
             return None
     elif not traits.reads:
-        session = state.session if connection._autocommit else None
-        if session is None or not session.is_ready(state.clock()):
+        session = cluster.session if transactions.autocommit else None
+        if session is None or not session.is_ready(cluster.clock()):
             return None
-    elif not connection._autocommit and not connection._is_legacy:
+    elif not transactions.autocommit and not transactions.is_legacy:
         return None
     if cursor._is_used:
         cursor._reset_result()
     cursor._is_used = True
     body = conversion.pack(sql, conversion.parameters(sql, parameters))
-    run = connection._make_run(body, consistency)
-    deadline = state.clock() + seconds
+    run = state.make_run(body, consistency)
+    deadline = cluster.clock() + seconds
     if current is not None:
         return traits, current.make_request(run, deadline), current
     if session is not None:
         run.session, run.sequence = session.number, session.next_sequence()
         run.acknowledged = session.acknowledged
-    return traits, generators.next_attempt(state, run, deadline), session
+    return traits, generators.next_attempt(cluster, run, deadline), session
 
 
 def abandon(attempt: Attempt) -> None:
@@ -86,38 +85,33 @@ def abandon(attempt: Attempt) -> None:
         owner.interrupted()
 
 
-def finish(
-    connection: StatementExecution, cursor: AnyCursor, attempt: Attempt, outcome: Any
-) -> bool:
+def finish(executor: Executor, cursor: AnyCursor, attempt: Attempt, outcome: Any) -> bool:
     """Store a successful result in the cursor. Return False if the attempt didn't succeed."""
     traits, request, owner = attempt
+    state = executor.state
     page = outcome if type(outcome) is Page else None
     done: Any = decode_result(outcome.payload) if type(outcome) is Result else None
     if page is None and type(done) is not Done:
         return False
     if type(owner) is Session:
-        owner.last_response_at = connection._cluster.state.clock()
+        owner.last_response_at = state.cluster.state.clock()
         owner.settle(request.frame.sequence)
     result = StatementResult(done, page, outcome.index, request.node, request.serial)
-    connection._record(traits, result)
-    cursor._set_result(traits, result, connection._last_rowid)
+    state.record(traits, result)
+    cursor._set_result(traits, result, state.last_rowid)
     return True
 
 
-def resume(
-    connection: StatementExecution, cursor: AnyCursor, attempt: Attempt, outcome: Any
-) -> Steps[None]:
+def resume(executor: Executor, cursor: AnyCursor, attempt: Attempt, outcome: Any) -> Steps[None]:
     """Retry a statement whose first attempt didn't succeed, or raise its error."""
-    yield from connection._complete(attempt[0], _retry(connection, attempt, outcome), cursor)
+    yield from executor.complete(attempt[0], _retry(executor, attempt, outcome), cursor)
 
 
-def _retry(
-    connection: StatementExecution, attempt: Attempt, outcome: Any
-) -> Steps[StatementResult]:
+def _retry(executor: Executor, attempt: Attempt, outcome: Any) -> Steps[StatementResult]:
     _, request, owner = attempt
-    state, run, first = connection._cluster.state, request.frame, (request, outcome)
+    cluster, run, first = executor.state.cluster.state, request.frame, (request, outcome)
     if type(owner) is RemoteTransaction:
         return owner.unpack_result(request, outcome)
     if type(owner) is Session:
-        return (yield from generators.write(state, run, request.deadline, owner, first))
-    return (yield from generators.read(state, run, request.deadline, first))
+        return (yield from generators.write(cluster, run, request.deadline, owner, first))
+    return (yield from generators.read(cluster, run, request.deadline, first))

@@ -13,7 +13,7 @@ from typing import Any, Final, Generic, Literal, NamedTuple
 from msgspec import json
 
 from raftsql_common import frames
-from raftsql_driver.connection.state import ConnectionT
+from raftsql_driver.connection.cursor_base import ConnectionT
 from raftsql_driver.errors import InvalidType
 from raftsql_driver.network.generators import Retries, next_id, unpack_result
 from raftsql_driver.steps import Request, Steps
@@ -114,15 +114,15 @@ class BaseWatch(Generic[ConnectionT]):
         self.position = (yield from self._poll()).position
 
     def _poll(self) -> Steps[frames.Changes]:
-        connection = self._connection
-        state = connection._cluster.state
-        retries = Retries(state, connection._deadline(None) + WAIT_S, idempotent=True)
+        state = self._connection._state
+        cluster = state.cluster.state
+        retries = Retries(cluster, state.deadline(None) + WAIT_S, idempotent=True)
         while True:
-            connection._check_open()
+            state.check_open()
             frame = frames.Watch(
                 next_id(), self.position, self._tables, self._columns, int(WAIT_S * 1000)
             )
-            request = Request(state.routes.home, frame, connection._deadline(None) + WAIT_S)
+            request = Request(cluster.routes.home, frame, state.deadline(None) + WAIT_S)
             outcome = yield request
             if type(outcome) is frames.Changes:
                 return outcome

@@ -4,13 +4,7 @@ This backend differs from the SQLite backend in how it connects and how it begin
 backend registers no Python functions, because the nodes implement Django's SQL functions
 themselves.
 
-By default, a transaction begins at its first write, which acquires the write lock. Reads and
-savepoints before that write don't begin a transaction in the cluster. Two options change this:
-
-- If `isolation_level` is a serializable level, a read also begins the transaction. If the level is
-  CONCURRENT, the transaction holds no lock between statements.
-- If `transaction_mode` is IMMEDIATE or EXCLUSIVE, the first statement of an `atomic()` block
-  acquires the lock, regardless of the isolation level.
+`transactions` describes when a transaction begins.
 """
 
 from __future__ import annotations
@@ -31,16 +25,15 @@ from django.utils.asyncio import async_unsafe
 from django.utils.dateparse import parse_date, parse_datetime, parse_time
 
 import raftsql_driver as Database
-from raftsql_common.frames import Begin, Consistency, Run
+from raftsql_common.frames import Begin, Consistency
 from raftsql_driver.conninfo import ConsistencyLevel, IsolationLevel
 from raftsql_driver.django.barrier import current_block
 from raftsql_driver.django.creation import DatabaseCreation
 from raftsql_driver.django.features import DatabaseFeatures
 from raftsql_driver.django.schema import DatabaseSchemaEditor
-from raftsql_driver.errors import OperationalError, TooStale, TransactionLost
-from raftsql_driver.network.generators import StatementResult
-from raftsql_driver.sql.statements import Control, StatementTraits, statement_traits
-from raftsql_driver.steps import Steps
+from raftsql_driver.django.transactions import ManagedTransactions
+from raftsql_driver.errors import TooStale
+from raftsql_driver.sql.statements import statement_traits
 
 for _name, _parse in {
     "date": parse_date,
@@ -59,15 +52,8 @@ driver."""
 class Connection(Database.Connection):
     """A connection whose transactions are managed by Django."""
 
-    def __init__(self, url: str | None, **options: Any) -> None:
-        super().__init__(url, **options)
-        self._savepoints: list[tuple[str, str]] = []
-        """The name and SQL of each savepoint that is deferred until the first write."""
-
-    def _switch_mode(self, autocommit: bool) -> Steps[None]:
-        """Enable or disable autocommit. Django disables it at the start of each transaction."""
-        yield from super()._switch_mode(autocommit)
-        self._is_managed = not self._autocommit
+    _transactions: ManagedTransactions
+    _transactions_type = ManagedTransactions
 
     def begin(self, level: IsolationLevel | None) -> None:
         """Begin a transaction at `level`, which defaults to the configured isolation level.
@@ -75,17 +61,7 @@ class Connection(Database.Connection):
         BEGIN is sent with the first write, or with the first statement if the level is
         serializable.
         """
-        self.isolation_level = level or self._address.isolation_level
-
-    def _begins_before(self, traits: StatementTraits, consistency: int) -> Begin:
-        """Return the kind of transaction that begins implicitly before a statement, if any.
-
-        Unlike in the base class, a schema change also begins a transaction, which makes migrations
-        atomic.
-        """
-        if traits.reads:
-            return super()._begins_before(traits, consistency)
-        return self._begin_for_write
+        self.isolation_level = level or self._state.address.isolation_level
 
     def _level_after_barrier(self, sql: str) -> ConsistencyLevel | None:
         """Return "session" for a query that a `read_barrier()` block covers, or else None.
@@ -96,89 +72,17 @@ class Connection(Database.Connection):
         block = current_block()
         if block is None or self.consistency == "stale":
             return None
-        if self._transaction is not None or self._queue is not None:
+        transactions = self._transactions
+        if transactions.current is not None or transactions.queue is not None:
             return None
-        traits = statement_traits(self._check_sql(sql))
+        traits = statement_traits(self._state.check_sql(sql))
         if not (traits.reads and traits.is_plain) or not (
-            self._autocommit or self._begins_before(traits, Consistency.LINEARIZABLE) is Begin.NO
+            transactions.autocommit
+            or transactions.begins_before(traits, Consistency.LINEARIZABLE) is Begin.NO
         ):
             return None
         block.prepare_read(self)
         return "session"
-
-    @property
-    def _has_written(self) -> bool:
-        return self._transaction is not None and not self._transaction.reads_only
-
-    def _savepoint(self, traits: StatementTraits, sql: str, deadline: float) -> Steps[None]:
-        """Run a savepoint statement, or defer the statement if the transaction hasn't written yet.
-
-        Before the first write, a savepoint has nothing to undo.
-        """
-        if self._autocommit or (self._has_written and not self._savepoints):
-            yield from super()._savepoint(traits, sql, deadline)
-            return
-        name, deferred = traits.argument.casefold(), self._savepoints
-        if traits.control is Control.SAVEPOINT:
-            deferred.append((name, sql))
-            return
-        matches = [index for index, (other, _) in enumerate(deferred) if other == name]
-        if not matches:
-            raise OperationalError(f"no such savepoint: {traits.argument}")
-        del deferred[matches[-1] + (traits.control is Control.ROLLBACK_TO) :]
-
-    def _send(
-        self, run: Run, traits: StatementTraits, deadline: float, *texts: str, alone: bool
-    ) -> Steps[StatementResult]:
-        """Send a statement, preceded by the deferred savepoints if it is the first write.
-
-        If the transaction is lost before the first write returns, the driver restarts the
-        transaction. Restarting is safe because the application hasn't seen any result from the
-        transaction yet.
-        """
-        if alone or not self._savepoints or (traits.reads and not traits.locks):
-            return (yield from super()._send(run, traits, deadline, *texts, alone=alone))
-        deferred, self._savepoints = self._savepoints, []
-        began = self._transaction is None
-        while True:
-            try:
-                for _, sql in deferred:
-                    yield from super()._savepoint(statement_traits(sql), sql, deadline)
-                return (yield from super()._send(run, traits, deadline, *texts, alone=alone))
-            except TransactionLost:
-                if not began or self._cluster.state.clock() >= deadline:
-                    raise
-                yield from self._rollback()
-
-    def _sync(self) -> Steps[None]:
-        """Flush the pipeline.
-
-        If the pipeline contains a write, send the deferred savepoints first.
-        """
-        if self._savepoints and any(
-            traits.locks or not traits.reads for _, traits, _ in self._queue or ()
-        ):
-            deferred, self._savepoints = self._savepoints, []
-            for _, sql in deferred:
-                yield from super()._savepoint(statement_traits(sql), sql, self._deadline(None))
-        yield from super()._sync()
-
-    def _pragma(self, cursor: Any, traits: StatementTraits, deadline: float) -> Steps[None]:
-        """Ignore changes to `foreign_keys` inside a transaction, as SQLite does.
-
-        The base class can't detect every such transaction. Django's transaction may be open
-        although its BEGIN has not been sent yet.
-        """
-        if traits.argument != "foreign_keys" or traits.value is None or not self._is_managed:
-            yield from super()._pragma(cursor, traits, deadline)
-
-    def _commit(self, deadline: float) -> Steps[None]:
-        self._savepoints.clear()
-        yield from super()._commit(deadline)
-
-    def _rollback(self) -> Steps[None]:
-        self._savepoints.clear()
-        yield from super()._rollback()
 
 
 class Cursor(Database.Cursor):
@@ -192,7 +96,7 @@ class Cursor(Database.Cursor):
             query = self.convert_query(query, param_names=names)
         connection: Any = self._connection
         level = None
-        if connection._replica is not None and self.consistency is None:
+        if connection._local is not None and self.consistency is None:
             level = connection._level_after_barrier(query)
         return super().execute(query, () if params is None else params, consistency=level)
 
@@ -325,7 +229,7 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
                 self.connection.begin(self._isolation_level)
 
     def _commit(self) -> None:
-        has_written = self.connection is not None and self.connection._has_written
+        has_written = self.connection is not None and self.connection._transactions.has_written
         super()._commit()
         self.write_commits += has_written
 
@@ -333,7 +237,7 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
     def transaction_level(self) -> IsolationLevel:
         """The driver isolation level of the next transaction."""
         self.ensure_connection()
-        return self._isolation_level or self.connection._address.isolation_level
+        return self._isolation_level or self.connection._state.address.isolation_level
 
     @contextmanager
     def isolated(self, level: IsolationLevel) -> Iterator[None]:

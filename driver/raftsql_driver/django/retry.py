@@ -20,7 +20,8 @@ from raftsql_driver.connection.blocking import retry
 from raftsql_driver.conninfo import IsolationLevel
 from raftsql_driver.django.base import DatabaseWrapper
 from raftsql_driver.errors import SerializationFailure, TransactionLost
-from raftsql_driver.transactions.transaction import MAX_RETRIES, SERIALIZABLE, TransactionRetries
+from raftsql_driver.transactions.remote import SERIALIZABLE
+from raftsql_driver.transactions.retries import MAX_RETRIES, TransactionRetries
 
 T = TypeVar("T")
 

@@ -10,7 +10,7 @@ A local read has four steps:
    its files during the query.
 
 If a step fails, or if the query might behave differently on a node, the read is *declined*. The
-caller then sends the query to the cluster (`_local_reads`). Errors therefore come from a node.
+caller then sends the query to the cluster (`reads`). Errors therefore come from a node.
 
 All connections of a process share one `Replica` per directory. SQLite shares file locks and the WAL
 index between all connections of a process to one file. A connection that is left over from an
@@ -46,6 +46,7 @@ from raftsql_common.replica_status import (
     decode_status,
 )
 from raftsql_common.tokens import ascii_upper, words
+from raftsql_driver.callbacks import NO_CALLBACKS, Callback, CallbackKey, Callbacks
 from raftsql_driver.constants import BUILT_IN_FUNCTIONS
 from raftsql_driver.errors import (
     Error,
@@ -55,16 +56,7 @@ from raftsql_driver.errors import (
     TimedOut,
     from_sqlite,
 )
-from raftsql_driver.local.query import (
-    NO_CALLBACKS,
-    Callback,
-    CallbackKey,
-    Callbacks,
-    Cause,
-    Declined,
-    LocalQuery,
-    LocalRows,
-)
+from raftsql_driver.steps import Cause, Declined, LocalQuery, LocalRows
 
 try:
     import apsw

@@ -1,1 +1,8 @@
-"""The client side of transactions and pipelines, without any I/O."""
+"""The client side of transactions and pipelines, without any I/O.
+
+- `control` decides when a connection's transactions begin and end. Start reading there.
+- `blocks` implements the `transaction()` and `pipeline()` context managers on top of `control`.
+- `remote` is the protocol for one transaction.
+- `retries` decides whether a whole transaction is run again.
+- `bulk` wraps a large `executemany` in a transaction that the application never sees.
+"""

@@ -5,16 +5,25 @@ from __future__ import annotations
 import threading
 from contextlib import suppress
 from itertools import count
-from typing import Final, Generic, TypeVar
+from typing import Final, Generic, Protocol, TypeVar
 
 from raftsql_driver.conninfo import TransactionMode
 from raftsql_driver.errors import Error, ProgrammingError, public_name
 from raftsql_driver.sql.statements import statement_traits
+from raftsql_driver.state import ConnectionState
 from raftsql_driver.steps import Steps
 from raftsql_driver.transactions.control import TransactionControl
-from raftsql_driver.transactions.transaction import BEGINS, SERIALIZABLE
+from raftsql_driver.transactions.remote import BEGINS, SERIALIZABLE
 
-C = TypeVar("C", bound=TransactionControl)
+
+class HasTransactions(Protocol):
+    """The part of a connection that a block uses."""
+
+    _state: ConnectionState
+    _transactions: TransactionControl
+
+
+C = TypeVar("C", bound=HasTransactions)
 
 _next_savepoint: Final = count(1).__next__
 
@@ -24,6 +33,8 @@ class Block(Generic[C]):
 
     def __init__(self, connection: C) -> None:
         self._connection = connection
+        self._state = connection._state
+        self._transactions = connection._transactions
 
     def __repr__(self) -> str:
         return f"<{public_name(self)} of {self._connection!r}>"
@@ -35,20 +46,20 @@ class PipelineBlock(Block[C]):
     _is_outermost = False
 
     def _enter(self) -> None:
-        self._connection._check_open()
-        if self._connection._queue is None:
-            self._connection._owner = threading.get_ident()
-            self._connection._queue = []
+        self._state.check_open()
+        if self._transactions.queue is None:
+            self._transactions.owner = threading.get_ident()
+            self._transactions.queue = []
             self._is_outermost = True
 
     def _exit(self, failed: bool) -> Steps[None]:
         """Send the queued statements, unless the block raised an exception."""
         if not failed:
-            yield from self._connection._sync()
+            yield from self._transactions.sync()
 
     def _end(self) -> None:
         if self._is_outermost:
-            self._connection._queue = None
+            self._transactions.queue = None
 
 
 class TransactionBlock(Block[C]):
@@ -66,38 +77,38 @@ class TransactionBlock(Block[C]):
         """The savepoint's name, or an empty string if this block began the transaction."""
 
     def _enter(self) -> Steps[None]:
-        connection = self._connection
-        connection._check_open()
-        deadline = connection._deadline(None)
-        if connection._queue:
-            yield from connection._sync()
-        if connection._transaction is None:
+        transactions = self._transactions
+        self._state.check_open()
+        deadline = self._state.deadline(None)
+        if transactions.queue:
+            yield from transactions.sync()
+        if transactions.current is None:
             levels = BEGINS | SERIALIZABLE
-            begin = self._begin or levels[connection._isolation_level]
-            yield from connection._begin(begin, deadline, is_block=True)
+            begin = self._begin or levels[transactions.isolation_level]
+            yield from transactions.begin(begin, deadline, is_block=True)
             return
         self._name = f"raftsql_{_next_savepoint()}"
         yield from self._savepoint(f"SAVEPOINT {self._name}", deadline)
 
     def _exit(self, failed: bool) -> Steps[None]:
-        connection = self._connection
-        deadline = connection._deadline(None)
-        if failed and connection._queue:
-            connection._queue.clear()
-        if connection._transaction is None:
+        transactions = self._transactions
+        deadline = self._state.deadline(None)
+        if failed and transactions.queue:
+            transactions.queue.clear()
+        if transactions.current is None:
             return
         if not self._name:
-            yield from connection._end_block(failed, deadline)
+            yield from transactions.end_block(failed, deadline)
             return
-        if connection._queue:
-            yield from connection._sync()
+        if transactions.queue:
+            yield from transactions.sync()
         if not failed:
             yield from self._savepoint(f"RELEASE {self._name}", deadline)
-        elif connection._transaction.lost is None:
+        elif transactions.current.lost is None:
             # If the whole transaction was rolled back, the original error explains why.
             with suppress(Error):
                 yield from self._savepoint(f"ROLLBACK TO {self._name}", deadline)
                 yield from self._savepoint(f"RELEASE {self._name}", deadline)
 
     def _savepoint(self, sql: str, deadline: float) -> Steps[None]:
-        return self._connection._savepoint(statement_traits(sql), sql, deadline)
+        return self._transactions.savepoint(statement_traits(sql), sql, deadline)

@@ -17,11 +17,8 @@ from raftsql_driver.errors import DataError, Error, OperationalError, Transactio
 from raftsql_driver.network.generators import ClusterState, StatementResult, write
 from raftsql_driver.sql.conversion import Chunk
 from raftsql_driver.steps import Pause, Steps
-from raftsql_driver.transactions.transaction import (
-    MAX_RETRIES,
-    RemoteTransaction,
-    TransactionRetries,
-)
+from raftsql_driver.transactions.remote import RemoteTransaction
+from raftsql_driver.transactions.retries import MAX_RETRIES, TransactionRetries
 
 
 class SpooledChunks:

@@ -1,74 +1,118 @@
 """Decides when a connection's transactions begin and end, without doing any I/O.
 
 This module handles implicit transactions as in sqlite3, BEGIN, COMMIT, ROLLBACK, savepoints and
-pipelines. `transaction.RemoteTransaction` implements the protocol for a single transaction.
+pipelines. `remote.RemoteTransaction` implements the protocol for a single transaction.
 """
 
 from __future__ import annotations
 
 import threading
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
 
 from raftsql_common.frames import Begin, Consistency, Run
 from raftsql_driver import conninfo, errors
-from raftsql_driver.connection.callbacks import explain_missing
-from raftsql_driver.connection.cursor_base import AnyCursor
-from raftsql_driver.connection.sqlite3_compat import Sqlite3Compat
+from raftsql_driver.conninfo import Options
 from raftsql_driver.constants import LEGACY_TRANSACTION_CONTROL
+from raftsql_driver.network import generators
 from raftsql_driver.network.generators import StatementResult
 from raftsql_driver.sql import conversion, statements
 from raftsql_driver.sql.statements import Control, StatementTraits
+from raftsql_driver.state import ConnectionState
 from raftsql_driver.steps import Steps
-from raftsql_driver.transactions.transaction import SERIALIZABLE, RemoteTransaction
+from raftsql_driver.transactions.remote import BEGINS, SERIALIZABLE, RemoteTransaction
 
 
-class TransactionControl(Sqlite3Compat):
-    """Adds transactions, savepoints and pipelines to a connection."""
+class _FalsyInt(int):
+    def __bool__(self) -> bool:
+        return False
 
-    _owner = 0
-    """The ID of the thread that began the transaction or the pipeline."""
-    _is_managed = False
-    """Whether a framework controls the transaction. If so, the transaction doesn't end when its
-    first savepoint is released, or when a statement with OR ROLLBACK fails."""
-    _has_conflicted = False
-    """Whether the previous transaction was rolled back because of a conflict."""
-    _queue: list[tuple[AnyCursor, StatementTraits, Run]] | None = None
-    """The pipeline's statements that haven't been sent yet, or None outside a pipeline."""
+
+_LEGACY_WITHOUT_AUTOCOMMIT: Final = _FalsyInt(LEGACY_TRANSACTION_CONTROL)
+"""The falsy -1 that `autocommit` returns in sqlite3's legacy mode while autocommit is off.
+
+Code written for sqlite3 compares `autocommit` with -1. Other code tests `autocommit` as a boolean
+to decide whether a commit is needed.
+"""
+
+
+class Queued(NamedTuple):
+    """A statement that waits in a pipeline."""
+
+    run: Run
+    traits: StatementTraits
+    deliver: Callable[[StatementTraits, StatementResult], None]
+    """The function that gives the result to the statement's cursor."""
+
+
+class TransactionControl:
+    """A connection's transaction mode, its open transaction and its pipeline."""
+
+    def __init__(self, state: ConnectionState, options: Options[Any, Any]) -> None:
+        self._state = state
+        self.autocommit = state.address.autocommit
+        self.isolation_level = state.address.isolation_level
+        self._legacy_autocommit = options.get("isolation_level", "") is None
+        """Whether `isolation_level` was set to None, which enables autocommit unless `autocommit`
+        was set explicitly."""
+        self._is_autocommit_explicit = (
+            options.get("autocommit") in (True, False)
+            or self.autocommit != self._legacy_autocommit  # The URL has set it.
+        )
+        self.current: RemoteTransaction | None = None
+        """The open transaction."""
+        self.queue: list[Queued] | None = None
+        """The pipeline's statements that haven't been sent yet, or None outside a pipeline."""
+        self.owner = 0
+        """The ID of the thread that began the transaction or the pipeline."""
+        self.is_managed = False
+        """Whether a framework controls the transaction. If so, the transaction doesn't end when its
+        first savepoint is released, or when a statement with OR ROLLBACK fails."""
+        self._has_conflicted = False
+        """Whether the previous transaction was rolled back because of a conflict."""
 
     @property
-    def _is_free(self) -> bool:
+    def sqlite3_autocommit(self) -> int:
+        """The value of sqlite3's `autocommit` attribute, which has a third, legacy state."""
+        if self._is_autocommit_explicit:
+            return self.autocommit
+        return LEGACY_TRANSACTION_CONTROL if self.autocommit else _LEGACY_WITHOUT_AUTOCOMMIT
+
+    @property
+    def is_legacy(self) -> bool:
+        """Whether transactions begin implicitly at the first write, as in sqlite3."""
+        return not self.autocommit and self.isolation_level not in SERIALIZABLE
+
+    @property
+    def is_active(self) -> bool:
+        """Whether SQLite would be inside a transaction at this point."""
+        return self.current is not None
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether the open transaction can only be rolled back."""
+        return self.current is not None and self.current.lost is not None
+
+    @property
+    def is_free(self) -> bool:
         """Whether threads and tasks can run statements on this connection without a lock.
 
         This is the case in autocommit mode, outside of any transaction or pipeline.
         """
-        return self._autocommit and self._transaction is None and self._queue is None
+        return self.autocommit and self.current is None and self.queue is None
 
     @property
-    def _is_in_block(self) -> bool:
-        return self._transaction is not None and self._transaction.is_block
+    def is_in_block(self) -> bool:
+        return self.current is not None and self.current.is_block
 
-    def _check_no_transaction(self) -> None:
-        self._check_open()
-        if self._transaction is not None:
-            raise errors.ProgrammingError(
-                "cannot call run_transaction() inside a transaction; commit or roll back first"
-            )
-
-    def _set_managed(self, is_managed: bool) -> None:
-        """Set whether a framework, such as SQLAlchemy, controls this connection's transactions.
-
-        A setter method is needed because SQLAlchemy's proxies forward method calls, but not
-        attribute assignments.
-        """
-        self._is_managed = is_managed
-
-    def _set_autocommit(self, autocommit: int) -> Steps[None]:
+    def set_autocommit(self, autocommit: int) -> Steps[None]:
         is_explicit = autocommit != LEGACY_TRANSACTION_CONTROL
         yield from self._switch_mode(bool(autocommit) if is_explicit else self._legacy_autocommit)
         self._is_autocommit_explicit = is_explicit
 
-    def _set_isolation_level(self, level: str | None) -> Steps[None]:
+    def set_isolation_level(self, level: str | None) -> Steps[None]:
         if level is not None:
-            self._isolation_level = conninfo.isolation_level(level)
+            self.isolation_level = conninfo.isolation_level(level)
         yield from self._switch_mode(level is None)
         self._legacy_autocommit, self._is_autocommit_explicit = level is None, False
 
@@ -77,13 +121,13 @@ class TransactionControl(Sqlite3Compat):
 
         As in sqlite3, enabling autocommit commits an open transaction.
         """
-        self._check_open()
-        yield from self._sync()
-        if autocommit and not self._autocommit:
-            yield from self._commit(self._deadline(None))
-        self._autocommit = autocommit
+        self._state.check_open()
+        yield from self.sync()
+        if autocommit and not self.autocommit:
+            yield from self.commit(self._state.deadline(None))
+        self.autocommit = autocommit
 
-    def _begins_before(self, traits: StatementTraits, consistency: int) -> Begin:
+    def begins_before(self, traits: StatementTraits, consistency: int) -> Begin:
         """Return the kind of transaction that begins implicitly before a statement, if any.
 
         As in sqlite3, a transaction begins at the first INSERT, UPDATE or DELETE. Such a
@@ -96,39 +140,71 @@ class TransactionControl(Sqlite3Compat):
         if traits.locks:
             return Begin.IMMEDIATE
         if traits.counts:
-            return self._begin_for_write
-        before_read = SERIALIZABLE.get(self._isolation_level)
+            return self.begin_for_write
+        before_read = SERIALIZABLE.get(self.isolation_level)
         if before_read is None or (traits.reads and consistency >= Consistency.SESSION):
             return Begin.NO
-        return before_read if traits.reads else self._begin_for_write
+        return before_read if traits.reads else self.begin_for_write
 
     @property
-    def _begin_for_write(self) -> Begin:
+    def begin_for_write(self) -> Begin:
         """The kind of transaction that a write or a savepoint begins implicitly."""
-        is_concurrent = self._isolation_level == "CONCURRENT" and not self._autocommit
+        is_concurrent = self.isolation_level == "CONCURRENT" and not self.autocommit
         return Begin.CONCURRENT if is_concurrent else Begin.IMMEDIATE
 
     def _new_transaction(self, begin: Begin) -> RemoteTransaction:
         if self._has_conflicted:  # Lock first, or a faster client could starve every retry.
             begin, self._has_conflicted = Begin.IMMEDIATE, False
-        self._owner = threading.get_ident()
-        self._transaction = RemoteTransaction(self._cluster.state, begin)
-        return self._transaction
+        self.owner = threading.get_ident()
+        self.current = RemoteTransaction(self._state.cluster.state, begin)
+        return self.current
 
-    def _begin(self, begin: Begin, deadline: float, *, is_block: bool = False) -> Steps[None]:
+    def send(
+        self, run: Run, traits: StatementTraits, deadline: float, *texts: str, alone: bool
+    ) -> Steps[StatementResult]:
+        """Send a request, beginning an implicit transaction if necessary.
+
+        `texts` are the statements to pass to the trace callback. If `alone` is true, no implicit
+        transaction is begun. If a transaction is already open, the request runs in that transaction
+        regardless of `alone`.
+        """
+        current = self.current
+        begin = Begin.NO
+        if current is None and not (alone or self.autocommit):
+            begin = self.begins_before(traits, run.consistency)
+        if self._state.trace is not None:
+            if begin is not Begin.NO:
+                mode = self.isolation_level if self.isolation_level in BEGINS else ""
+                self._state.trace_statement(f"BEGIN {mode}")
+            for sql in texts:
+                self._state.trace_statement(sql)
+        if begin is not Begin.NO:
+            current = self._new_transaction(begin)
+        elif current is not None and traits.locks:
+            yield from self._acquire_write_lock(current, deadline)
+        if current is None:
+            send = generators.read if traits.reads else generators.write
+            return (yield from send(self._state.cluster.state, run, deadline))
+        try:
+            return (yield from current.execute(run, deadline, reads=traits.reads))
+        finally:
+            if begin is not Begin.NO and not current.open:  # The first statement was rejected.
+                self.current = None
+
+    def begin(self, begin: Begin, deadline: float, *, is_block: bool = False) -> Steps[None]:
         """Begin a transaction.
 
         BEGIN IMMEDIATE is sent right away. Any other BEGIN is sent with the first statement.
         """
-        if self._transaction is not None:
+        if self.current is not None:
             raise errors.OperationalError("cannot start a transaction within a transaction")
         current = self._new_transaction(begin)
         current.is_block = is_block
         if begin is Begin.IMMEDIATE:
             try:
-                yield from self._execute_control(current, "BEGIN IMMEDIATE", deadline, reads=True)
+                yield from self.execute_control(current, "BEGIN IMMEDIATE", deadline, reads=True)
             except BaseException:
-                yield from self._rollback()
+                yield from self.rollback()
                 raise
 
     def _acquire_write_lock(self, current: RemoteTransaction, deadline: float) -> Steps[None]:
@@ -137,25 +213,25 @@ class TransactionControl(Sqlite3Compat):
         The transaction keeps the lock until it ends.
         """
         if current.open and not current.holds_lock:
-            run = self._make_run(conversion.pack("BEGIN IMMEDIATE", None), None)
+            run = self._state.make_run(conversion.pack("BEGIN IMMEDIATE", None), None)
             run.begin = Begin.LOCK
             yield from current.execute(run, deadline, reads=False)
         current.begin = Begin.IMMEDIATE
 
-    def _execute_control(
+    def execute_control(
         self, current: RemoteTransaction, sql: str, deadline: float, *, reads: bool = False
     ) -> Steps[StatementResult]:
         """Send a transaction control statement to the node."""
-        run = self._make_run(conversion.pack(sql, None), None)
+        run = self._state.make_run(conversion.pack(sql, None), None)
         return current.execute(run, deadline, reads=reads)
 
-    def _commit(self, deadline: float) -> Steps[None]:
-        if self._queue:
-            yield from self._sync()
-        current = self._transaction
+    def commit(self, deadline: float) -> Steps[None]:
+        if self.queue:
+            yield from self.sync()
+        current = self.current
         if current is None:
             return
-        self._trace_statement("COMMIT")
+        self._state.trace_statement("COMMIT")
         try:
             index = yield from current.commit(deadline)
         except errors.OutcomeUnknown:
@@ -167,88 +243,111 @@ class TransactionControl(Sqlite3Compat):
             self._forget_transaction()
             self._abandon(current)
             raise
-        self._advance_bookmark(index)
+        self._state.advance_bookmark(index)
         self._forget_transaction()
 
-    def _rollback(self) -> Steps[None]:
-        if self._queue:
-            self._queue.clear()
-        if self._transaction is None:
+    def rollback(self) -> Steps[None]:
+        if self.queue:
+            self.queue.clear()
+        if self.current is None:
             return
-        self._trace_statement("ROLLBACK")
-        self._has_conflicted = type(self._transaction.lost) is errors.SerializationFailure
+        self._state.trace_statement("ROLLBACK")
+        self._has_conflicted = type(self.current.lost) is errors.SerializationFailure
         try:
-            yield from self._transaction.rollback()
+            yield from self.current.rollback()
         finally:
             self._forget_transaction()
 
     def _forget_transaction(self) -> None:
-        self._transaction = None
-        self._settings &= ~statements.SETTINGS["defer_foreign_keys"]
+        self.current = None
+        self._state.settings &= ~statements.SETTINGS["defer_foreign_keys"]
 
-    def _end_block(self, failed: bool, deadline: float | None = None) -> Steps[None]:
+    def abandon(self) -> None:
+        """Roll back without waiting, even if another thread owns the transaction."""
+        if (current := self.current) is not None:
+            self._abandon(current)
+
+    def _abandon(self, transaction: RemoteTransaction) -> None:
+        """Roll back a transaction without waiting.
+
+        If another thread is still opening the transaction, that thread performs the rollback after
+        the node has responded.
+        """
+        transaction.lost = transaction.lost or errors.TransactionLost("the connection was closed")
+        if transaction.open:
+            self._state.cluster.send(transaction.abort())
+
+    def after_fork(self) -> None:
+        """Leave an open transaction to the parent process. An unsent one continues in the child."""
+        if (current := self.current) is not None:
+            current.state = self._state.cluster.state
+            if current.open:
+                current.lost = errors.TransactionLost("the process was forked inside a transaction")
+                current.open = False
+
+    def end_block(self, failed: bool, deadline: float | None = None) -> Steps[None]:
         """Commit at the end of a `with` block. Roll back if the block or the commit fails."""
         if failed:
-            yield from self._rollback()
+            yield from self.rollback()
             return
         try:
-            yield from self._commit(deadline or self._deadline(None))
+            yield from self.commit(deadline or self._state.deadline(None))
         except errors.Error:
-            yield from self._rollback()
+            yield from self.rollback()
             raise
 
-    def _savepoint(self, traits: StatementTraits, sql: str, deadline: float) -> Steps[None]:
+    def savepoint(self, traits: StatementTraits, sql: str, deadline: float) -> Steps[None]:
         """Run SAVEPOINT, RELEASE or ROLLBACK TO.
 
         As in SQLite, a SAVEPOINT outside a transaction begins a transaction. Releasing that
         savepoint commits the transaction.
         """
         name = traits.argument.casefold()
-        current, begins = self._transaction, self._transaction is None
+        current, begins = self.current, self.current is None
         if current is None:
             if traits.control is not Control.SAVEPOINT:
                 raise errors.OperationalError(f"no such savepoint: {traits.argument}")
-            current = self._new_transaction(self._begin_for_write)
-            current.is_savepoint = self._autocommit or (self._is_legacy and not self._is_managed)
+            current = self._new_transaction(self.begin_for_write)
+            current.is_savepoint = self.autocommit or (self.is_legacy and not self.is_managed)
         names = current.savepoints
         index = len(names) - 1 - names[::-1].index(name) if name in names else -1
         if traits.control is Control.RELEASE and index == 0 and current.is_savepoint:
-            yield from self._commit(deadline)
+            yield from self.commit(deadline)
             return
         try:
             # A savepoint counts as a write, because the node acquires the write lock for it.
-            yield from self._execute_control(current, sql, deadline)
+            yield from self.execute_control(current, sql, deadline)
         except BaseException:
             if begins:
-                yield from self._rollback()
+                yield from self.rollback()
             raise
         if traits.control is Control.SAVEPOINT:
             names.append(name)
         elif index >= 0:
             del names[index + (traits.control is Control.ROLLBACK_TO) :]
 
-    def _sync(self) -> Steps[None]:
+    def sync(self) -> Steps[None]:
         """Send the pipeline's queued statements, and wait for all results.
 
         The statements run in the open transaction, or else in a new transaction. A new transaction
         is committed immediately in two cases: in autocommit mode, and if all statements are reads
         and the isolation level is not serializable.
         """
-        self._check_open()
-        if not self._queue:
+        self._state.check_open()
+        if not self.queue:
             return
-        queue, self._queue = self._queue, []
-        current, deadline = self._transaction, self._deadline(None)
+        queue, self.queue = self.queue, []
+        current, deadline = self.current, self._state.deadline(None)
         reads = all(traits.reads and not traits.locks for _, traits, _ in queue)
-        commits = current is None and (self._autocommit or (reads and self._is_legacy))
+        commits = current is None and (self.autocommit or (reads and self.is_legacy))
         if current is None:
-            begin = self._begin_for_write
+            begin = self.begin_for_write
             if reads and begin is Begin.IMMEDIATE:
                 begin = Begin.DEFERRED
             current = self._new_transaction(begin)
         if any(traits.locks for _, traits, _ in queue):
             yield from self._acquire_write_lock(current, deadline)
-        runs = [run for _, _, run in queue]
+        runs = [run for run, _, _ in queue]
         for run in runs:
             if run.consistency >= Consistency.SESSION:  # A transaction reads the latest state.
                 run.consistency = Consistency.LINEARIZABLE
@@ -256,13 +355,12 @@ class TransactionControl(Sqlite3Compat):
             results = yield from current.execute_pipeline(runs, deadline, reads=reads)
         except BaseException as error:
             if commits or not current.open:
-                yield from self._rollback()
+                yield from self.rollback()
             if isinstance(error, errors.Error):
-                explain_missing(error, self._callbacks)
+                self._state.explain_missing_callback(error)
             raise
-        for (cursor, traits, _), result in zip(queue, results, strict=True):
-            cursor._reset_result()  # The cursor may hold the result of an earlier statement.
-            self._record(traits, result)
-            cursor._set_result(traits, result, self._last_rowid)
+        for (_, traits, deliver), result in zip(queue, results, strict=True):
+            self._state.record(traits, result)
+            deliver(traits, result)
         if commits:
-            yield from self._end_block(failed=False, deadline=deadline)
+            yield from self.end_block(failed=False, deadline=deadline)

@@ -9,7 +9,7 @@ import pytest
 
 import raftsql
 from raftsql.sql.allowlist import ALLOWED_FUNCTIONS, INEXACT_FUNCTIONS, LOCAL_FUNCTIONS
-from raftsql_driver.connection import callbacks as _callbacks
+from raftsql_driver.connection import callback_methods
 from raftsql_driver.connection.blocking import Connection
 from raftsql_driver.constants import BUILT_IN_FUNCTIONS
 from tests.support.nodes import Nodes
@@ -17,7 +17,7 @@ from tests.support.nodes import Nodes
 
 @pytest.fixture(autouse=True)
 def forget_warnings() -> None:
-    _callbacks._warn_once.cache_clear()
+    callback_methods._warn_once.cache_clear()
 
 
 def test_driver_lists_the_functions_of_the_nodes() -> None:

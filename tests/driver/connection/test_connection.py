@@ -12,12 +12,12 @@ import pytest
 import raftsql
 from raftsql_common import frames as f
 from raftsql_driver import errors, rows
-from raftsql_driver.connection import state as connection_module
+from raftsql_driver import state as connection_module
 from raftsql_driver.connection.aio import AsyncConnection
 from raftsql_driver.connection.blocking import Connection, Cursor, connect
 from raftsql_driver.network.generators import StatementResult
 from raftsql_driver.sql.statements import StatementTraits, statement_traits
-from raftsql_driver.transactions.transaction import MAX_RETRIES, backoff
+from raftsql_driver.transactions.retries import MAX_RETRIES, backoff
 from tests.driver.fake import FakeServer
 
 
@@ -268,19 +268,19 @@ def test_rowcount_and_lastrowid_match_sqlite(table: Connection) -> None:
 
 def test_script_without_changes_counts_no_rows(table: Connection) -> None:
     table.execute("INSERT INTO t(b) VALUES('x')")
-    table._record(
+    table._state.record(
         StatementTraits("", reads=False, counts=True, inserts=True),
         StatementResult(f.Done(-1, 0), None, 1, "a:1", 5),
     )
-    assert (table.total_changes, table._changes) == (1, 1)
+    assert (table.total_changes, table._state.changes) == (1, 1)
 
 
 def test_insert_without_new_rowid_keeps_lastrowid(table: Connection) -> None:
     for last in (7, 0):  # The results of an upsert and of an insert into a WITHOUT ROWID table.
-        table._record(
+        table._state.record(
             statement_traits("INSERT"), StatementResult(f.Done(1, last), None, 1, "a:1", 5)
         )
-        assert table._make_run(b"", None).last_insert_rowid == 7
+        assert table._state.make_run(b"", None).last_insert_rowid == 7
 
 
 def test_tracks_counters_that_differ_from_rowcount(table: Connection) -> None:
@@ -290,8 +290,8 @@ def test_tracks_counters_that_differ_from_rowcount(table: Connection) -> None:
     change rows.
     """
     done = f.Done(5, 9, counted=(1, 12))
-    table._record(statement_traits("INSERT"), StatementResult(done, None, 1, "a:1", 5))
-    run = table._make_run(b"", None)
+    table._state.record(statement_traits("INSERT"), StatementResult(done, None, 1, "a:1", 5))
+    run = table._state.make_run(b"", None)
     assert (run.last_insert_rowid, run.changes, run.total_changes) == (9, 1, 12)
 
 
@@ -661,8 +661,8 @@ def test_run_transaction_retries_lost_transaction_with_write_lock(
     modes = []
 
     def work(connection: Connection) -> str:
-        assert connection._transaction is not None
-        modes.append(connection._transaction.begin.name)
+        assert connection._transactions.current is not None
+        modes.append(connection._transactions.current.begin.name)
         connection.execute(INSERT)
         if len(modes) < 3:
             server.break_streams()

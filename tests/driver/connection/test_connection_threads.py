@@ -66,7 +66,9 @@ def test_executemany_does_not_join_transaction_of_another_thread(
         for number in range(1_200):
             if number == 600:
                 run_in_thread(
-                    lambda: table._run(table._begin(Begin.DEFERRED, table._deadline(None)))
+                    lambda: table._run(
+                        table._transactions.begin(Begin.DEFERRED, table._state.deadline(None))
+                    )
                 )
             yield (number,)
 

@@ -18,10 +18,10 @@ from tests.driver.scripted import LATE, LOST, Script, done, error_response, page
 
 
 def reading(script: Script, *rows: Any, cursor: int) -> BaseCursor:
-    connection = SimpleNamespace(
-        row_factory=None, _detect_types=0, text_factory=str,
-        _call_timeout=5.0, _check_open=lambda: None, _cluster=script,
-    )  # fmt: skip
+    state = SimpleNamespace(
+        detect_types=0, call_timeout=5.0, check_open=lambda: None, cluster=script
+    )
+    connection = SimpleNamespace(row_factory=None, text_factory=str, _state=state)
     base = BaseCursor(connection)
     base._set_result(
         statement_traits("SELECT x"),
@@ -92,14 +92,18 @@ def test_dropping_rows_accounts_for_prefetched_page() -> None:
 
 
 def test_row_factory_sees_description() -> None:
-    connection = SimpleNamespace(row_factory=Row, _detect_types=0, text_factory=str)
+    connection = SimpleNamespace(
+        row_factory=Row, _state=SimpleNamespace(detect_types=0), text_factory=str
+    )
     base = BaseCursor(connection)
     base._set_result(statement_traits("SELECT x"), StatementResult(None, page([1]), 1, "a:1", 5), 0)
     assert [row["x"] for row in base._page] == [1]
 
 
 def test_counts_apply_only_to_writes() -> None:
-    connection = SimpleNamespace(row_factory=None, _detect_types=0, text_factory=str)
+    connection = SimpleNamespace(
+        row_factory=None, _state=SimpleNamespace(detect_types=0), text_factory=str
+    )
     base = BaseCursor(connection)
     for sql, rowcount in [
         ("CREATE TABLE t(a)", -1),

@@ -12,7 +12,8 @@ from raftsql_common.frames import Begin, ErrorCode
 from raftsql_driver import errors
 from raftsql_driver.connection.cursor_base import RemainingRows
 from raftsql_driver.network import generators, session
-from raftsql_driver.transactions.transaction import RemoteTransaction, TransactionRetries
+from raftsql_driver.transactions.remote import RemoteTransaction
+from raftsql_driver.transactions.retries import TransactionRetries
 from tests.driver.scripted import (
     LATE,
     LOST,

@@ -1,6 +1,6 @@
 """sqlite3's methods for registering Python functions, collations, hooks and extensions.
 
-Only local reads can call a registered function (see `replica`). All other statements run on the
+Only local reads can call a registered function (see `local`). All other statements run on the
 nodes, which can't call into the application's process. Registering always succeeds, because many
 applications register functions whenever they connect, and rarely or never use them.
 
@@ -17,55 +17,30 @@ from __future__ import annotations
 
 import functools
 import os
-import re
 import warnings
 from collections.abc import Awaitable, Callable, Coroutine
 from pathlib import PurePath
 from typing import Any, Concatenate, Final, ParamSpec
 
 from raftsql_common.tokens import ascii_upper
-from raftsql_driver.connection.state import ConnectionState
+from raftsql_driver.callbacks import Callback, CallbackForm, CallbackKey, CallbackKind
 from raftsql_driver.constants import (
     BUILT_IN_COLLATIONS,
     BUILT_IN_FUNCTIONS,
     LIMITS,
     SQLITE_LIMIT_FUNCTION_ARG,
 )
-from raftsql_driver.errors import Error, InvalidType, InvalidValue, NotSupportedError, describe_type
-from raftsql_driver.local.query import Callback, CallbackForm, CallbackKey, CallbackKind, Callbacks
+from raftsql_driver.errors import InvalidType, InvalidValue, NotSupportedError, describe_type
+from raftsql_driver.state import ConnectionState
 
 P = ParamSpec("P")
 
 _BUILT_IN: Final = {"function": BUILT_IN_FUNCTIONS, "collation": BUILT_IN_COLLATIONS}
 
-_MISSING: Final = (
-    ("function", re.compile(r"no such function: (.+)")),
-    ("function", re.compile(r"unknown function: (.+)\(\)")),
-    ("function", re.compile(r"wrong number of arguments to function (.+)\(\)")),
-    ("function", re.compile(r"^(.+)\(\) is not allowed.*: there is no such function")),
-    ("collation", re.compile(r"no such collation sequence: (.+)")),
-)
-"""Patterns for the errors that report an unknown function or collation."""
-
 _MAX_NAME_BYTES: Final = 255
 
 _SQLITE_VEC: Final = "vec0"
 """The file name of the sqlite-vec extension, without its suffix."""
-
-
-def explain_missing(error: Error, registered: Callbacks) -> None:
-    """Raise NotSupportedError if a statement failed because it needs a registered callback."""
-    for kind, pattern in _MISSING:
-        match = pattern.search(str(error))
-        if match and any(key[:2] == (kind, ascii_upper(match[1])) for key in registered):
-            explained = NotSupportedError(
-                f"the statement needs the Python {kind} {match[1]!r}, but it runs on the cluster's"
-                f" nodes, which cannot call into this process; use a built-in {kind}, compute"
-                " the result in the application, or run the query as a local read (a session or"
-                " stale read outside a transaction, with the replica option)"
-            )
-            explained.__dict__.update(error.__dict__)
-            raise explained from None
 
 
 @functools.cache
@@ -78,19 +53,19 @@ def _warn_once(message: str, stacklevel: int) -> None:
 
 
 def _register(
-    connection: ConnectionState,
+    state: ConnectionState,
     form: CallbackForm,
     name: str,
     arguments: int,
     function: Callable[..., Any] | None,
 ) -> None:
-    connection._check_open()
+    state.check_open()
     kind: CallbackKind = "collation" if form == "collation" else "function"
     if not isinstance(name, str):
         raise InvalidType(f"the name of a {kind} must be a str, not {describe_type(name)}")
     key = CallbackKey(kind, ascii_upper(name), arguments)
     if function is None:
-        connection._callbacks = {k: v for k, v in connection._callbacks.items() if k != key}
+        state.callbacks = {k: v for k, v in state.callbacks.items() if k != key}
     elif key.name in _BUILT_IN[kind]:
         _warn_once(
             f"raftsql uses its built-in {kind} {name.lower()!r} instead of the Python {kind} with"
@@ -99,7 +74,7 @@ def _register(
         )
     else:
         _check_callback(key, function)
-        connection._callbacks = {**connection._callbacks, key: Callback(form, function)}
+        state.callbacks = {**state.callbacks, key: Callback(form, function)}
 
 
 def _check_callback(key: CallbackKey, function: object) -> None:
@@ -119,8 +94,8 @@ def _check_callback(key: CallbackKey, function: object) -> None:
         )
 
 
-def _reject_authorizer(connection: ConnectionState, callback: object) -> None:
-    connection._check_open()
+def _reject_authorizer(state: ConnectionState, callback: object) -> None:
+    state.check_open()
     if callback is not None:
         raise NotSupportedError(
             "set_authorizer() is not supported: the cluster's nodes cannot call into this process,"
@@ -129,8 +104,10 @@ def _reject_authorizer(connection: ConnectionState, callback: object) -> None:
         )
 
 
-class CallbackMethods(ConnectionState):
+class CallbackMethods:
     """Adds the registration methods to the blocking connection."""
+
+    _state: ConnectionState
 
     def create_function(
         self, name: str, narg: int, func: Callable[..., Any] | None, *, deterministic: bool = False
@@ -147,7 +124,7 @@ class CallbackMethods(ConnectionState):
             func: The function, or None to remove the registration.
             deterministic: Ignored.
         """
-        _register(self, "scalar", name, narg, func)
+        _register(self._state, "scalar", name, narg, func)
 
     def create_aggregate(
         self, name: str, n_arg: int, aggregate_class: Callable[[], Any] | None
@@ -159,7 +136,7 @@ class CallbackMethods(ConnectionState):
             n_arg: The number of arguments, or -1 for any number.
             aggregate_class: The class, or None to remove the registration.
         """
-        _register(self, "aggregate", name, n_arg, aggregate_class)
+        _register(self._state, "aggregate", name, n_arg, aggregate_class)
 
     def create_window_function(
         self, name: str, num_params: int, aggregate_class: Callable[[], Any] | None, /
@@ -171,7 +148,7 @@ class CallbackMethods(ConnectionState):
             num_params: The number of arguments, or -1 for any number.
             aggregate_class: The class, or None to remove the registration.
         """
-        _register(self, "window", name, num_params, aggregate_class)
+        _register(self._state, "window", name, num_params, aggregate_class)
 
     def create_collation(self, name: str, callback: Callable[[str, str], int] | None, /) -> None:
         """Register a collation, in the same way as `create_function()`.
@@ -180,7 +157,7 @@ class CallbackMethods(ConnectionState):
             name: The name of the collation.
             callback: The comparison function, or None to remove the registration.
         """
-        _register(self, "collation", name, 2, callback)
+        _register(self._state, "collation", name, 2, callback)
 
     def set_progress_handler(self, progress_handler: Callable[[], Any] | None, n: int) -> None:
         """Accept a progress handler, and issue a `RuntimeWarning` once.
@@ -191,7 +168,7 @@ class CallbackMethods(ConnectionState):
             progress_handler: The handler, or None.
             n: The interval between calls. As in sqlite3, a value below 1 disables the handler.
         """
-        self._check_open()
+        self._state.check_open()
         if progress_handler is not None and n > 0:
             _warn_once(
                 "raftsql never calls a progress handler, so it cannot cancel a statement; use the"
@@ -208,7 +185,7 @@ class CallbackMethods(ConnectionState):
         Raises:
             NotSupportedError: The callback is not None.
         """
-        _reject_authorizer(self, authorizer_callback)
+        _reject_authorizer(self._state, authorizer_callback)
 
     def enable_load_extension(self, enable: bool, /) -> None:
         """Do nothing. Applications call this method before `load_extension()`.
@@ -216,7 +193,7 @@ class CallbackMethods(ConnectionState):
         Args:
             enable: Ignored.
         """
-        self._check_open()
+        self._state.check_open()
 
     def load_extension(
         self, path: str | os.PathLike[str], /, *, entrypoint: str | None = None
@@ -230,7 +207,7 @@ class CallbackMethods(ConnectionState):
         Raises:
             NotSupportedError: The file is any other extension.
         """
-        self._check_open()
+        self._state.check_open()
         if PurePath(path).stem != _SQLITE_VEC:
             raise NotSupportedError(
                 f"cannot load the extension {os.fspath(path)!r}: the cluster's nodes do not load"
@@ -252,8 +229,10 @@ async def _nothing() -> None:
     pass
 
 
-class AsyncCallbackMethods(ConnectionState):
+class AsyncCallbackMethods:
     """Adds the registration methods to the asyncio connection, as coroutines like aiosqlite's."""
+
+    _state: ConnectionState
 
     create_function = _awaitable(CallbackMethods.create_function)
     create_aggregate = _awaitable(CallbackMethods.create_aggregate)
@@ -275,5 +254,5 @@ class AsyncCallbackMethods(ConnectionState):
         Raises:
             NotSupportedError: The callback is not None.
         """
-        _reject_authorizer(self, authorizer_callback)
+        _reject_authorizer(self._state, authorizer_callback)
         return _nothing()

@@ -14,16 +14,13 @@ from typing import Any, Literal, NamedTuple, TypeAlias, cast
 
 from raftsql_common.frames import (
     TIMEOUT_PRAGMAS,
-    Begin,
     Column,
-    Run,
     Settings,
     Statement,
     Work,
     encode,
 )
-from raftsql_driver.connection import timeouts
-from raftsql_driver.connection.callbacks import explain_missing
+from raftsql_driver import timeouts
 from raftsql_driver.connection.cursor_base import AnyCursor
 from raftsql_driver.errors import (
     Error,
@@ -40,10 +37,11 @@ from raftsql_driver.network.generators import StatementResult
 from raftsql_driver.sql import conversion, dumps, statements
 from raftsql_driver.sql.conversion import Parameters, chunks
 from raftsql_driver.sql.statements import Control, StatementTraits, statement_traits
+from raftsql_driver.state import ConnectionState
 from raftsql_driver.steps import Steps
 from raftsql_driver.transactions import bulk
-from raftsql_driver.transactions.control import TransactionControl
-from raftsql_driver.transactions.transaction import BEGINS
+from raftsql_driver.transactions.control import Queued, TransactionControl
+from raftsql_driver.transactions.remote import BEGINS
 
 ExecuteArguments: TypeAlias = tuple[str, Parameters | None, str | None, float | None]
 """The arguments of `execute`: the SQL, the parameters, the consistency level and the timeout."""
@@ -70,134 +68,114 @@ class ValidationResult(NamedTuple):
     """The length of that part in characters."""
 
 
-class StatementExecution(TransactionControl):
-    """Adds the execution of statements to a connection."""
+class Parser:
+    """Classifies statements, and matches parameters to their placeholders.
 
-    _cache_size = -2000
-    """The value that PRAGMA cache_size returns. The nodes ignore this setting."""
+    A connection inside a node uses a subclass, which keeps this work off the node's event loop.
+    """
 
-    def _execute(self, cursor: AnyCursor, *arguments: *ExecuteArguments) -> Steps[None]:
+    def traits(self, sql: str) -> StatementTraits:
+        return statement_traits(sql)
+
+    def values(self, sql: str, given: Any) -> Any:
+        return conversion.parameters(sql, given)
+
+
+class Executor:
+    """Executes a connection's statements, and stores their results in cursors."""
+
+    def __init__(self, state: ConnectionState, transactions: TransactionControl) -> None:
+        self.state = state
+        self.transactions = transactions
+        self.parser = Parser()
+        self._cache_size = -2000
+        """The value that PRAGMA cache_size returns. The nodes ignore this setting."""
+
+    def execute(self, cursor: AnyCursor, *arguments: *ExecuteArguments) -> Steps[None]:
         """Execute one statement, and store its result in the cursor."""
+        state, transactions = self.state, self.transactions
         sql, parameters, consistency, timeout = arguments
         cursor._check_open()
-        deadline = self._deadline(timeout)
-        traits = self._traits_of(self._check_sql(sql))
-        if self._queue and not (traits.reads or traits.counts):
-            yield from self._sync()
+        deadline = state.deadline(timeout)
+        traits = self.parser.traits(state.check_sql(sql))
+        if transactions.queue and not (traits.reads or traits.counts):
+            yield from transactions.sync()
         cursor._reset_result()
         if traits.control is not Control.NONE:
             yield from self._control(cursor, traits, sql, deadline)
-            cursor._lastrowid = self._last_rowid
+            cursor._lastrowid = state.last_rowid
         elif traits.keyword:
             without_lock = sql if traits.end is None else sql[: traits.end]
-            values = self._values_of(sql, parameters)
-            self._check_parameter_count(values)
-            run = self._make_run(conversion.pack(without_lock, values), consistency)
-            if self._queue is not None and (traits.reads or traits.counts):
-                self._trace_statement(sql)
+            values = self.parser.values(sql, parameters)
+            state.check_parameter_count(values)
+            run = state.make_run(conversion.pack(without_lock, values), consistency)
+            if transactions.queue is not None and (traits.reads or traits.counts):
+                state.trace_statement(sql)
                 cursor._expect_result()
-                self._queue.append((cursor, traits, run))
+                transactions.queue.append(Queued(run, traits, cursor._deliver))
                 return
             alone = traits.reads and consistency is not None
-            steps = self._send(run, traits, deadline, sql, alone=alone)
-            yield from self._complete(traits, steps, cursor)
+            steps = transactions.send(run, traits, deadline, sql, alone=alone)
+            yield from self.complete(traits, steps, cursor)
 
-    # A connection inside a node overrides these two methods, to keep them off its event loop.
-
-    def _traits_of(self, sql: str) -> StatementTraits:
-        return statement_traits(sql)
-
-    def _values_of(self, sql: str, given: Any) -> Any:
-        return conversion.parameters(sql, given)
-
-    def _send(
-        self, run: Run, traits: StatementTraits, deadline: float, *texts: str, alone: bool
-    ) -> Steps[StatementResult]:
-        """Send a request, beginning an implicit transaction if necessary.
-
-        `texts` are the statements to pass to the trace callback. If `alone` is true, no implicit
-        transaction is begun. If a transaction is already open, the request runs in that transaction
-        regardless of `alone`.
-        """
-        state = self._cluster.state
-        current = self._transaction
-        begin = Begin.NO
-        if current is None and not (alone or self._autocommit):
-            begin = self._begins_before(traits, run.consistency)
-        if self._trace is not None:
-            if begin is not Begin.NO:
-                mode = self._isolation_level if self._isolation_level in BEGINS else ""
-                self._trace_statement(f"BEGIN {mode}")
-            for sql in texts:
-                self._trace_statement(sql)
-        if begin is not Begin.NO:
-            current = self._new_transaction(begin)
-        elif current is not None and traits.locks:
-            yield from self._acquire_write_lock(current, deadline)
-        if current is None:
-            send = generators.read if traits.reads else generators.write
-            return (yield from send(state, run, deadline))
-        try:
-            return (yield from current.execute(run, deadline, reads=traits.reads))
-        finally:
-            if begin is not Begin.NO and not current.open:  # The first statement was rejected.
-                self._transaction = None
-
-    def _complete(
+    def complete(
         self,
         traits: StatementTraits,
         steps: Steps[StatementResult],
         cursor: AnyCursor | None = None,
     ) -> Steps[StatementResult]:
         """Run a statement's steps, and update the connection and the cursor from the outcome."""
+        state, transactions = self.state, self.transactions
         try:
             result = yield from steps
         except Error as error:
             # An error such as a constraint violation also reveals the state of the database.
-            self._advance_bookmark(error.index)
+            state.advance_bookmark(error.index)
             if isinstance(error, IntegrityError):
-                self._changes = 0  # SQLite resets changes() when it undoes a statement.
-                if error._has_ended and not (self._is_in_block or self._is_managed):
+                state.changes = 0  # SQLite resets changes() when it undoes a statement.
+                if error._has_ended and not (transactions.is_in_block or transactions.is_managed):
                     # As in SQLite, OR ROLLBACK ends the transaction. After any other error, the
                     # application must roll back explicitly, or it could commit half of its work.
-                    yield from self._rollback()
-            explain_missing(error, self._callbacks)
+                    yield from transactions.rollback()
+            state.explain_missing_callback(error)
             raise
-        self._record(traits, result)
+        state.record(traits, result)
         if cursor is not None:
-            cursor._set_result(traits, result, self._last_rowid)
+            cursor._set_result(traits, result, state.last_rowid)
         return result
 
-    def _execute_many(
+    def execute_many(
         self, cursor: AnyCursor, sql: str, rows: Iterable[Parameters], timeout: float | None
     ) -> Steps[None]:
         """Execute one statement for many rows. See `bulk` for atomicity in autocommit mode."""
+        state, transactions = self.state, self.transactions
         cursor._check_open()
-        traits = statement_traits(self._check_sql(sql))
+        traits = statement_traits(state.check_sql(sql))
         if not traits.counts:
             raise ProgrammingError("executemany() only supports INSERT, UPDATE, DELETE and REPLACE")
         if not isinstance(rows, Iterable) or isinstance(rows, (str, bytes)):
             raise InvalidType("executemany() requires an iterable of parameter rows")
-        yield from self._sync()
+        yield from transactions.sync()
         cursor._reset_result()
         changed = written = 0
-        make_run = partial(self._make_run, consistency=None, work=Work.MANY)
-        next_deadline = partial(self._deadline, timeout)
+        make_run = partial(state.make_run, consistency=None, work=Work.MANY)
+        next_deadline = partial(state.deadline, timeout)
         try:
             with cursor._busy():
-                if self._autocommit and self._transaction is None:
+                if transactions.autocommit and transactions.current is None:
                     with closing(bulk.SpooledChunks()) as spooled:
                         yield from spooled.extend(chunks(sql, rows))
                         if spooled:
-                            self._trace_statement(sql)
-                            state = self._cluster.state
-                            steps = bulk.write_all(state, spooled, make_run, next_deadline)
-                            changed = _row_count((yield from self._complete(traits, steps)))
+                            state.trace_statement(sql)
+                            steps = bulk.write_all(
+                                state.cluster.state, spooled, make_run, next_deadline
+                            )
+                            changed = _row_count((yield from self.complete(traits, steps)))
                     return
                 for chunk in chunks(sql, rows):
                     run = make_run(chunk.body)
-                    steps = self._send(run, traits, next_deadline(), sql, alone=False)
-                    changed += _row_count((yield from self._complete(traits, steps)))
+                    steps = transactions.send(run, traits, next_deadline(), sql, alone=False)
+                    changed += _row_count((yield from self.complete(traits, steps)))
                     written = chunk.end
         except Exception as error:  # This includes errors from the application's iterator.
             if isinstance(error, Error) and error.row >= 0:
@@ -212,11 +190,16 @@ class StatementExecution(TransactionControl):
 
     def _was_rolled_back_by(self, error: Exception) -> bool:
         """Return whether a statement's error has undone the transaction's earlier writes."""
-        if self._transaction is None or self.transaction_lost or isinstance(error, QueryCancelled):
+        transactions = self.transactions
+        if (
+            transactions.current is None
+            or transactions.is_lost
+            or isinstance(error, QueryCancelled)
+        ):
             return True
         return isinstance(error, Error) and error._has_ended
 
-    def _execute_script(self, cursor: AnyCursor, script: str, timeout: float | None) -> Steps[None]:
+    def execute_script(self, cursor: AnyCursor, script: str, timeout: float | None) -> Steps[None]:
         """Execute a script.
 
         The script is split at transaction control statements, and each part is applied atomically.
@@ -224,14 +207,15 @@ class StatementExecution(TransactionControl):
         As in sqlite3, an open implicit transaction is committed first, and the script doesn't begin
         a transaction implicitly.
         """
+        state, transactions = self.state, self.transactions
         cursor._check_open()
-        deadline = self._deadline(timeout)
+        deadline = state.deadline(timeout)
         cursor._reset_result()
-        yield from self._sync()
-        if self._is_legacy and not self._is_in_block:
-            yield from self._commit(deadline)
+        yield from transactions.sync()
+        if transactions.is_legacy and not transactions.is_in_block:
+            yield from transactions.commit(deadline)
         batch: list[Statement] = []
-        for sql in dumps.translate_script(statements.split(self._check_sql(script))):
+        for sql in dumps.translate_script(statements.split(state.check_sql(script))):
             traits = statement_traits(sql)
             if traits.control is Control.NONE:
                 batch.append(Statement(sql))
@@ -240,7 +224,7 @@ class StatementExecution(TransactionControl):
             batch = []
             yield from self._control(cursor, traits, sql, deadline)
             if traits.control is Control.SETTING and traits.argument in TIMEOUT_PRAGMAS:
-                deadline = self._deadline(timeout)
+                deadline = state.deadline(timeout)
         yield from self._execute_batch(batch, deadline)
         cursor._reset_result()
 
@@ -253,57 +237,71 @@ class StatementExecution(TransactionControl):
         except UnicodeEncodeError as error:
             message = "invalid Unicode in script: it contains a lone surrogate"
             raise InvalidUnicode(message, error) from None
-        run = self._make_run(body, None, Work.SCRIPT)
+        run = self.state.make_run(body, None, Work.SCRIPT)
         traits = StatementTraits("", reads=False, counts=True, inserts=True)
-        texts = [statement.sql for statement in batch] if self._trace is not None else []
-        steps = self._send(run, traits, deadline, *texts, alone=self._is_legacy)
-        yield from self._complete(traits, steps)
+        texts = [statement.sql for statement in batch] if self.state.trace is not None else []
+        steps = self.transactions.send(
+            run, traits, deadline, *texts, alone=self.transactions.is_legacy
+        )
+        yield from self.complete(traits, steps)
 
-    def _validate(self, sql: str, strict: bool) -> Steps[ValidationResult]:
+    def validate(self, sql: str, strict: bool) -> Steps[ValidationResult]:
         """Send `sql` to a node for validation, outside of any open transaction."""
-        self._check_open()
-        deadline = self._deadline(None)
-        body = conversion.pack(self._check_sql(sql), None)
-        self._make_run(body, None)  # This raises if the statement is too large to send.
-        frame = yield from generators.validate(self._cluster.state, sql, strict, deadline)
+        state = self.state
+        state.check_open()
+        deadline = state.deadline(None)
+        body = conversion.pack(state.check_sql(sql), None)
+        state.make_run(body, None)  # This raises if the statement is too large to send.
+        frame = yield from generators.validate(state.cluster.state, sql, strict, deadline)
         status = cast(Any, frame.status)
         return ValidationResult(status, frame.kind, frame.detail, frame.position, frame.length)
+
+    def read_barrier(self, timeout: float | None) -> Steps[None]:
+        """Advance the bookmark to the log index of a linearizable read."""
+        state = self.state
+        state.check_open()
+        level = "quorum" if state.consistency == "quorum" else "linearizable"
+        run = state.make_run(conversion.pack("SELECT 1", None), level)
+        result = yield from generators.read(state.cluster.state, run, state.deadline(timeout))
+        state.advance_bookmark(result.index)
 
     def _control(
         self, cursor: AnyCursor, traits: StatementTraits, sql: str, deadline: float
     ) -> Steps[None]:
         """Execute a transaction control statement or a connection PRAGMA."""
-        # `_commit` and `_rollback` call the trace callback themselves.
+        transactions = self.transactions
+        # `commit` and `rollback` call the trace callback themselves.
         if traits.control not in (Control.COMMIT, Control.ROLLBACK):
-            self._trace_statement(sql)
+            self.state.trace_statement(sql)
         if traits.control is Control.BEGIN:
-            yield from self._begin(BEGINS[traits.argument.upper()], deadline)
+            yield from transactions.begin(BEGINS[traits.argument.upper()], deadline)
         elif traits.control in (Control.COMMIT, Control.ROLLBACK):
-            if self._transaction is None and (self._autocommit or self._is_legacy):
+            if transactions.current is None and (transactions.autocommit or transactions.is_legacy):
                 word = traits.control.name.lower()
                 raise OperationalError(f"cannot {word} - no transaction is active")
             is_commit = traits.control is Control.COMMIT
-            yield from self._commit(deadline) if is_commit else self._rollback()
+            yield from transactions.commit(deadline) if is_commit else transactions.rollback()
         elif traits.control is Control.SETTING:
             yield from self._pragma(cursor, traits, deadline)
         else:
-            yield from self._savepoint(traits, sql, deadline)
+            yield from transactions.savepoint(traits, sql, deadline)
 
     def _pragma(self, cursor: AnyCursor, traits: StatementTraits, deadline: float) -> Steps[None]:
         """Read or change a PRAGMA that the connection stores and sends with each statement."""
+        state = self.state
         name, value = traits.argument, traits.value
         if name == statements.BUSY_TIMEOUT:
             if value is not None:
-                self.timeout = statements.pragma_timeout(value)
-            cursor._load([(int(self.timeout * 1000),)], [Column("timeout", None)])
+                state.timeout = statements.pragma_timeout(value)
+            cursor._load([(int(state.timeout * 1000),)], [Column("timeout", None)])
         elif name in TIMEOUT_PRAGMAS:
             if value is not None:
-                self._timeouts = timeouts.after_pragma(self._timeouts, name, value)
+                state.timeouts = timeouts.after_pragma(state.timeouts, name, value)
             # Only the server knows its default, and the maximum for this user.
-            run = self._make_run(conversion.pack(f"PRAGMA {name}", None), "linearizable")
-            result = yield from generators.read(self._cluster.state, run, deadline)
-            self._record(traits, result)
-            cursor._set_result(traits, result, self._last_rowid)
+            run = state.make_run(conversion.pack(f"PRAGMA {name}", None), "linearizable")
+            result = yield from generators.read(state.cluster.state, run, deadline)
+            state.record(traits, result)
+            cursor._set_result(traits, result, state.last_rowid)
         elif name == statements.CACHE_SIZE:
             if value is None:
                 cursor._load([(self._cache_size,)], [Column(name, None)])
@@ -312,29 +310,32 @@ class StatementExecution(TransactionControl):
         elif value is not None:
             yield from self._change_setting(name, value, deadline)
         elif statements.SETTINGS[name] is not Settings.CASE_SENSITIVE_LIKE:  # It is write-only.
-            is_on = self._settings & statements.SETTINGS[name]
+            is_on = state.settings & statements.SETTINGS[name]
             cursor._load([(int(bool(is_on)),)], [Column(name, None)])
 
     def _change_setting(self, name: str, value: str, deadline: float) -> Steps[None]:
+        state, transactions = self.state, self.transactions
         setting = statements.SETTINGS[name]
-        if setting is Settings.FOREIGN_KEYS and self._transaction is not None:
+        if setting is Settings.FOREIGN_KEYS and transactions.is_active:
             return  # SQLite ignores this PRAGMA in a transaction too.
-        settings = statements.with_setting(self._settings, name, value)
-        if settings == self._settings:
+        settings = statements.with_setting(state.settings, name, value)
+        if settings == state.settings:
             return
-        yield from self._sync()
-        current = self._transaction if self._transaction and self._transaction.open else None
+        yield from transactions.sync()
+        current = transactions.current
+        if current is not None and not current.open:
+            current = None
         if current is not None and setting is Settings.CASE_SENSITIVE_LIKE:
             raise NotSupportedError(
                 "PRAGMA case_sensitive_like cannot be changed inside a transaction; run it before"
                 " the transaction begins"
             )
-        self._settings = settings
+        state.settings = settings
         ends_deferral = setting is Settings.DEFER_FOREIGN_KEYS and not settings & setting
         if current is not None and ends_deferral and current.lost is None:
             # Turning deferral off makes SQLite forget pending violations. A COMMIT carries no
             # settings, so send the new setting with a dummy statement.
-            yield from self._execute_control(current, "SELECT 1", deadline, reads=True)
+            yield from transactions.execute_control(current, "SELECT 1", deadline, reads=True)
 
 
 def _row_count(result: StatementResult) -> int:

@@ -1,4 +1,4 @@
-"""The client side of a transaction, and the policy for retrying whole transactions.
+"""The protocol for one transaction, which runs on the leader.
 
 A transaction is bound to one stream to the leader, and is rolled back if the stream closes. The
 driver retries only the first statement and COMMIT. The first statement is safe to retry because the
@@ -8,11 +8,10 @@ other write. If any other response is lost, the transaction is `lost` and can on
 
 from __future__ import annotations
 
-import random
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import count
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from raftsql_common.frames import (
     Begin,
@@ -39,7 +38,6 @@ from raftsql_driver.errors import (
 )
 from raftsql_driver.network.generators import (
     ClusterState,
-    LostLeaders,
     Retries,
     StatementResult,
     budget_ms,
@@ -358,44 +356,3 @@ def _error_of(outcome: Any) -> Error:
 
 def _rolled_back(reason: str) -> TransactionLost:
     return TransactionLost(f"the cluster rolled back the transaction ({reason}); run it again")
-
-
-MAX_RETRIES: Final = 10
-"""Default number of retries of a transaction. A retry acquires the write lock before its first
-statement, so the retry can't conflict with other transactions."""
-
-_MAX_BACKOFF_S: Final = 1.0
-
-IsRetryable: TypeAlias = Callable[[Exception], bool]
-
-
-class TransactionRetries:
-    """Decides whether a whole transaction is run again after an error."""
-
-    def __init__(self, max_retries: int, is_retryable: IsRetryable) -> None:
-        self._max_retries = max_retries
-        self._is_retryable = is_retryable
-        self._lost_leaders = LostLeaders()
-        self.failures = 0
-
-    def next_delay(self, error: Exception) -> float | None:
-        """Return the seconds to wait before the next attempt, or None if the error is not
-        retried."""
-        self.failures += 1
-        for candidate in (
-            error,
-            error.__cause__,
-        ):  # SQLAlchemy and Django wrap the driver's errors.
-            if isinstance(candidate, TransactionLost) and candidate._lost is not None:
-                self._lost_leaders.add(candidate._lost)
-        if self._lost_leaders.max_term:
-            error.add_note("not retried, because a statement may have crashed the leader")
-            return None
-        if self.failures > self._max_retries or not self._is_retryable(error):
-            return None
-        return backoff(self.failures)
-
-
-def backoff(failures: int) -> float:
-    """Return the seconds to wait before a retry, using exponential backoff with jitter."""
-    return random.uniform(0.5, 1.0) * min(_MAX_BACKOFF_S, 0.01 * 2.0**failures)

@@ -1,0 +1,118 @@
+"""Adapts the driver's transactions to Django's `atomic()` blocks.
+
+By default, a transaction begins at its first write, which acquires the write lock. Reads and
+savepoints before that write don't begin a transaction in the cluster. Two options change this:
+
+- If `isolation_level` is a serializable level, a read also begins the transaction. If the level is
+  CONCURRENT, the transaction holds no lock between statements.
+- If `transaction_mode` is IMMEDIATE or EXCLUSIVE, the first statement of an `atomic()` block
+  acquires the lock, regardless of the isolation level.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftsql_common.frames import Begin, Run
+from raftsql_driver.conninfo import Options
+from raftsql_driver.errors import OperationalError, TransactionLost
+from raftsql_driver.network.generators import StatementResult
+from raftsql_driver.sql.statements import Control, StatementTraits, statement_traits
+from raftsql_driver.state import ConnectionState
+from raftsql_driver.steps import Steps
+from raftsql_driver.transactions.control import TransactionControl
+
+
+class ManagedTransactions(TransactionControl):
+    """The transactions of a connection that Django manages."""
+
+    def __init__(self, state: ConnectionState, options: Options[Any, Any]) -> None:
+        super().__init__(state, options)
+        self._savepoints: list[tuple[str, str]] = []
+        """The name and SQL of each savepoint that is deferred until the first write."""
+
+    def _switch_mode(self, autocommit: bool) -> Steps[None]:
+        """Enable or disable autocommit. Django disables it at the start of each transaction."""
+        yield from super()._switch_mode(autocommit)
+        self.is_managed = not self.autocommit
+
+    def begins_before(self, traits: StatementTraits, consistency: int) -> Begin:
+        """Return the kind of transaction that begins implicitly before a statement, if any.
+
+        Unlike in the base class, a schema change also begins a transaction, which makes migrations
+        atomic.
+        """
+        if traits.reads:
+            return super().begins_before(traits, consistency)
+        return self.begin_for_write
+
+    @property
+    def has_written(self) -> bool:
+        """Whether the open transaction has written."""
+        return self.current is not None and not self.current.reads_only
+
+    def savepoint(self, traits: StatementTraits, sql: str, deadline: float) -> Steps[None]:
+        """Run a savepoint statement, or defer the statement if the transaction hasn't written yet.
+
+        Before the first write, a savepoint has nothing to undo.
+        """
+        if self.autocommit or (self.has_written and not self._savepoints):
+            yield from super().savepoint(traits, sql, deadline)
+            return
+        name, deferred = traits.argument.casefold(), self._savepoints
+        if traits.control is Control.SAVEPOINT:
+            deferred.append((name, sql))
+            return
+        matches = [index for index, (other, _) in enumerate(deferred) if other == name]
+        if not matches:
+            raise OperationalError(f"no such savepoint: {traits.argument}")
+        del deferred[matches[-1] + (traits.control is Control.ROLLBACK_TO) :]
+
+    def send(
+        self, run: Run, traits: StatementTraits, deadline: float, *texts: str, alone: bool
+    ) -> Steps[StatementResult]:
+        """Send a statement, preceded by the deferred savepoints if it is the first write.
+
+        If the transaction is lost before the first write returns, the driver restarts the
+        transaction. Restarting is safe because the application hasn't seen any result from the
+        transaction yet.
+        """
+        if alone or not self._savepoints or (traits.reads and not traits.locks):
+            return (yield from super().send(run, traits, deadline, *texts, alone=alone))
+        deferred, self._savepoints = self._savepoints, []
+        began = self.current is None
+        while True:
+            try:
+                for _, sql in deferred:
+                    yield from super().savepoint(statement_traits(sql), sql, deadline)
+                return (yield from super().send(run, traits, deadline, *texts, alone=alone))
+            except TransactionLost:
+                if not began or self._state.cluster.state.clock() >= deadline:
+                    raise
+                yield from self.rollback()
+
+    def sync(self) -> Steps[None]:
+        """Flush the pipeline.
+
+        If the pipeline contains a write, send the deferred savepoints first.
+        """
+        if self._savepoints and any(
+            traits.locks or not traits.reads for _, traits, _ in self.queue or ()
+        ):
+            deferred, self._savepoints = self._savepoints, []
+            for _, sql in deferred:
+                yield from super().savepoint(statement_traits(sql), sql, self._state.deadline(None))
+        yield from super().sync()
+
+    @property
+    def is_active(self) -> bool:
+        """Whether a transaction is open. Django's may be open before its BEGIN is sent."""
+        return self.is_managed or super().is_active
+
+    def commit(self, deadline: float) -> Steps[None]:
+        self._savepoints.clear()
+        yield from super().commit(deadline)
+
+    def rollback(self) -> Steps[None]:
+        self._savepoints.clear()
+        yield from super().rollback()

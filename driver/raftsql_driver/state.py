@@ -1,0 +1,210 @@
+"""The settings, counters and bookmark that a connection sends with its statements.
+
+A connection has no socket of its own, and the nodes keep no state for it outside a transaction. The
+driver therefore stores what SQLite would store for a connection, such as the PRAGMA settings and
+the last rowid, and sends that state with every statement. As a result, a connection survives a
+failover.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from raftsql_common.frames import Interrupt, Run, Settings, Work
+from raftsql_driver import conninfo, timeouts
+from raftsql_driver.callbacks import NO_CALLBACKS, reported_missing
+from raftsql_driver.conninfo import ConnInfo
+from raftsql_driver.constants import SQLITE_LIMIT_SQL_LENGTH, SQLITE_LIMIT_VARIABLE_NUMBER
+from raftsql_driver.errors import (
+    DataError,
+    Error,
+    InvalidType,
+    NotSupportedError,
+    OperationalError,
+    ProgrammingError,
+    describe_type,
+)
+from raftsql_driver.network import generators
+from raftsql_driver.network.cluster import BaseCluster
+from raftsql_driver.network.generators import StatementResult
+from raftsql_driver.sql.statements import StatementTraits
+from raftsql_driver.steps import Send
+
+MAX_BODY_BYTES: Final = 64 << 20
+"""Maximum size of a request's body. The driver rejects a larger request without sending it."""
+
+DEFAULT_SETTINGS: Final = int(Settings.FOREIGN_KEYS)
+
+_BOOKMARK_PREFIX: Final = "raftsql:1:"
+
+_MAX_INDEX_DIGITS: Final = 18
+"""Maximum number of digits in a bookmark's log index. A bookmark may come from an untrusted source
+such as a cookie, and a larger index would not fit in a frame."""
+
+
+class ConnectionState:
+    """The state that all parts of a connection share, and the builder of its requests."""
+
+    def __init__(self, address: ConnInfo, cluster: BaseCluster, detect_types: int = 0) -> None:
+        self.address = address
+        self.cluster = cluster
+        self.detect_types = detect_types
+        self.closed = True  # The connection clears this after registering with the cluster.
+        self.timeout = address.timeout
+        self.timeouts = timeouts.from_options(address)
+        """The overrides of the server's timeouts, or None if there are none."""
+        self.consistency = address.consistency
+        self.max_staleness = address.max_staleness
+        self.settings = DEFAULT_SETTINGS
+        """The `Settings` bits that are sent with each statement."""
+        self.limits: dict[int, int] = {}
+        """The limits that `setlimit` has lowered."""
+        self.callbacks = NO_CALLBACKS
+        """The registered Python functions and collations. A registration replaces the mapping."""
+        self.trace: Callable[[str], Any] | None = None
+        self.seen_index = 0
+        """The highest log index whose effects this connection has seen."""
+        self.last_rowid = 0
+        self.changes = 0
+        self.total_changes = 0
+        self.node = ""
+        """The address of the node that ran the last statement."""
+        self._latest: Run | None = None
+        """The request for the most recent statement, which `interrupt` cancels."""
+
+    @property
+    def bookmark(self) -> str:
+        """`seen_index` and the cluster's ID, as a string that another connection accepts."""
+        welcome = self.cluster.welcome
+        return f"{_BOOKMARK_PREFIX}{self.seen_index}:{welcome.cluster if welcome else ''}"
+
+    @bookmark.setter
+    def bookmark(self, bookmark: str) -> None:
+        head, _, rest = str(bookmark).partition(_BOOKMARK_PREFIX)
+        index, _, cluster = rest.partition(":")
+        if head or not index.isdecimal() or len(index) > _MAX_INDEX_DIGITS:
+            raise ProgrammingError(
+                f"invalid bookmark: {bookmark!r}; use the value of connection.bookmark"
+            )
+        welcome = self.cluster.welcome
+        if cluster and welcome is not None and welcome.cluster != cluster:
+            raise ProgrammingError("the bookmark belongs to another cluster")
+        self.advance_bookmark(int(index))
+
+    def advance_bookmark(self, index: int) -> None:
+        # With max(), another thread could run before the assignment, and its index could be lost.
+        if index > self.seen_index:
+            self.seen_index = index
+
+    def check_open(self) -> None:
+        if self.closed:
+            raise ProgrammingError("Cannot operate on a closed database; open a new connection.")
+
+    @property
+    def call_timeout(self) -> float:
+        """The default timeout of a call in seconds: `timeout` plus any statement timeout."""
+        if self.timeouts is None:
+            return self.timeout
+        return self.timeout + self.timeouts.statement_ms / 1000
+
+    def raise_timeouts(self) -> Callable[[], None]:
+        """Increase the timeouts for a migration, and return a function that restores them."""
+        previous, self.timeouts = self.timeouts, timeouts.for_migration(self.timeouts)
+        return partial(setattr, self, "timeouts", previous)
+
+    def deadline(self, timeout: float | None) -> float:
+        seconds = self.call_timeout if timeout is None else timeout
+        if not seconds > 0:
+            raise ProgrammingError(
+                f"invalid timeout: {seconds!r}; expected a positive number of seconds"
+            )
+        return self.cluster.state.clock() + min(seconds, generators.MAX_TIMEOUT_S)
+
+    def make_run(self, body: bytes, consistency: str | None, work: int = Work.EXECUTE) -> Run:
+        """Return a request that carries the connection's settings and counters."""
+        if len(body) > MAX_BODY_BYTES:
+            raise DataError(
+                f"statement too large: the SQL and its parameters total {len(body)} bytes (the"
+                f" maximum is {MAX_BODY_BYTES}); send fewer rows in each statement, or split a"
+                " large value into chunks and write each chunk to its own row"
+            )
+        self._latest = run = Run(
+            id=0,
+            work=work,
+            body=body,
+            settings=self.settings,
+            consistency=conninfo.LEVELS[consistency or self.consistency],
+            token=self.seen_index,
+            max_staleness_ms=self.max_staleness_ms() if self.max_staleness else 0,
+            last_insert_rowid=self.last_rowid,
+            changes=self.changes,
+            total_changes=self.total_changes,
+            timeouts=self.timeouts,
+        )
+        return run
+
+    def max_staleness_ms(self) -> int:
+        if not 0 <= self.max_staleness < generators.MAX_TIMEOUT_S:
+            raise ProgrammingError(
+                f"invalid max_staleness: {self.max_staleness!r}; expected a non-negative number of"
+                " seconds"
+            )
+        return max(1, int(self.max_staleness * 1000))  # 0 would mean no limit.
+
+    def record(self, traits: StatementTraits, result: StatementResult) -> None:
+        """Update the bookmark and SQLite's counters from a statement's result."""
+        self.node = result.node
+        if result.index > self.seen_index:
+            self.seen_index = result.index
+        done = result.done
+        # `changes` is negative for a script that contains no INSERT, UPDATE or DELETE.
+        if done is not None and traits.counts and done.changes >= 0:
+            self.changes, added = done.counted or (done.changes, done.changes)
+            self.total_changes += added
+            # There is no rowid if an upsert updated a row, or if the table is WITHOUT ROWID.
+            if traits.inserts and done.changes and done.last_insert_rowid:
+                self.last_rowid = done.last_insert_rowid
+
+    def interrupt(self) -> None:
+        """Send a request to cancel the latest statement to every connected node.
+
+        Nodes that are not running the statement ignore the request.
+        """
+        if self._latest is not None:
+            for node, stream in list(self.cluster.streams.items()):
+                self.cluster.send(Send(node, Interrupt(self._latest.id), stream.serial))
+
+    def trace_statement(self, sql: str) -> None:
+        if self.trace is not None:
+            self.trace(sql)
+
+    def check_sql(self, sql: str) -> str:
+        """Check the type and length of the application's SQL, and return it as a plain str."""
+        if type(sql) is not str:
+            if not isinstance(sql, str):
+                raise InvalidType(f"SQL must be a str, not {describe_type(sql)}")
+            sql = str(sql)
+        limit = self.limits.get(SQLITE_LIMIT_SQL_LENGTH)
+        if limit is not None and len(sql.encode(errors="replace")) > limit:
+            raise DataError("query string is too large")
+        return sql
+
+    def check_parameter_count(self, values: Any) -> None:
+        limit = self.limits.get(SQLITE_LIMIT_VARIABLE_NUMBER)
+        if limit is not None and values and len(values) > limit:
+            raise OperationalError("too many SQL variables")
+
+    def explain_missing_callback(self, error: Error) -> None:
+        """Raise NotSupportedError if a statement failed because it needs a registered callback."""
+        if missing := reported_missing(str(error), self.callbacks):
+            kind, name = missing
+            explained = NotSupportedError(
+                f"the statement needs the Python {kind} {name!r}, but it runs on the cluster's"
+                f" nodes, which cannot call into this process; use a built-in {kind}, compute"
+                " the result in the application, or run the query as a local read (a session or"
+                " stale read outside a transaction, with the replica option)"
+            )
+            explained.__dict__.update(error.__dict__)
+            raise explained from None

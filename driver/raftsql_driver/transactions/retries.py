@@ -1,0 +1,50 @@
+"""Decides whether and when a whole transaction is run again."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from typing import Final, TypeAlias
+
+from raftsql_driver.errors import TransactionLost
+from raftsql_driver.network.generators import LostLeaders
+
+MAX_RETRIES: Final = 10
+"""Default number of retries of a transaction. A retry acquires the write lock before its first
+statement, so the retry can't conflict with other transactions."""
+
+_MAX_BACKOFF_S: Final = 1.0
+
+IsRetryable: TypeAlias = Callable[[Exception], bool]
+
+
+class TransactionRetries:
+    """Decides whether a whole transaction is run again after an error."""
+
+    def __init__(self, max_retries: int, is_retryable: IsRetryable) -> None:
+        self._max_retries = max_retries
+        self._is_retryable = is_retryable
+        self._lost_leaders = LostLeaders()
+        self.failures = 0
+
+    def next_delay(self, error: Exception) -> float | None:
+        """Return the seconds to wait before the next attempt, or None if the error is not
+        retried."""
+        self.failures += 1
+        for candidate in (
+            error,
+            error.__cause__,
+        ):  # SQLAlchemy and Django wrap the driver's errors.
+            if isinstance(candidate, TransactionLost) and candidate._lost is not None:
+                self._lost_leaders.add(candidate._lost)
+        if self._lost_leaders.max_term:
+            error.add_note("not retried, because a statement may have crashed the leader")
+            return None
+        if self.failures > self._max_retries or not self._is_retryable(error):
+            return None
+        return backoff(self.failures)
+
+
+def backoff(failures: int) -> float:
+    """Return the seconds to wait before a retry, using exponential backoff with jitter."""
+    return random.uniform(0.5, 1.0) * min(_MAX_BACKOFF_S, 0.01 * 2.0**failures)
