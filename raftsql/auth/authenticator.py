@@ -28,8 +28,8 @@ from raftsql.auth.log_limit import LogLimit
 from raftsql.auth.login_guards import LoginThrottle, Nonces, network_of
 from raftsql.auth.password_cache import PasswordCache
 from raftsql.auth.secret import ClusterSecret, DecryptionError, new_secret
-from raftsql.replica.executor import JobThread
 from raftsql.sql.access import NO_USERS, Access, Role, User
+from raftsql.util.threads import JobThread
 from raftsql_common import frames, scram
 
 MAX_PASSWORD_CHECKS: Final = 32

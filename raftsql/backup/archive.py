@@ -52,10 +52,10 @@ from raftsql.engine.files.snapshot import FILE_HEADER_BYTES
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.engine.statements.headers import COMMAND, HEADER_BYTES, header_of
 from raftsql.raft.messages import Entry, EntryKind, Position
-from raftsql.replica.cluster_clock import TOLERANCE_MS
-from raftsql.replica.files.stores import keep_utc
+from raftsql.replica.database import CLOCK_TOLERANCE_MS
 from raftsql.sql.commands import USER_SHIFT, CommandKind, texts_of
 from raftsql.storage.segment import KINDS
+from raftsql.util.clock import keep_utc
 from raftsql_common.tokens import QUOTED, WORD, ascii_upper, tokenize
 
 log = logging.getLogger("raftsql.server")
@@ -93,7 +93,7 @@ With SQLite's default of 2 MB, nearly every change would write a page. Replay do
 `cache_size` instead, because SQLite would then sort in memory, which limits the size of a sort.
 """
 
-MAX_CLOCK_REGRESSION_MS: Final = 2 * TOLERANCE_MS
+MAX_CLOCK_REGRESSION_MS: Final = 2 * CLOCK_TOLERANCE_MS
 """Maximum time by which a leader's clock may be behind the previous leader's clock."""
 
 END_OF_TIME_MS: Final = 1 << 47

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import shutil
 import threading
 import time
 from collections.abc import Awaitable, Callable, Sequence
@@ -45,12 +44,10 @@ from raftsql.backup.files import Destination, find_file_corruption
 from raftsql.backup.signing import ArchiveKey
 from raftsql.engine.files.snapshot import open_immutable
 from raftsql.engine.sqlite import system_tables
-from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.engine.sqlite.fingerprint import build_id, fingerprint
 from raftsql.engine.writes.chunks import is_chunk
 from raftsql.raft.messages import Entry, EntryKind, Position
-from raftsql.replica.files.background_jobs import JobCancelled
-from raftsql.replica.loop import ReplicaLoop
+from raftsql.replica.database import Database, JobCancelled
 from raftsql.sql.commands import build_of, changes_data
 from raftsql.storage.errors import EntriesCompacted, StorageError
 
@@ -92,7 +89,7 @@ class Archiver:
 
     def __init__(
         self,
-        replica_loop: ReplicaLoop,
+        database: Database,
         backups: Backups,
         to: Destination,
         *,
@@ -101,7 +98,7 @@ class Archiver:
         every_seconds: float,
         keep_seconds: float,
     ) -> None:
-        self._replica_loop = replica_loop
+        self._database = database
         self._backups = backups
         self._destination = to
         self.key = key
@@ -109,7 +106,7 @@ class Archiver:
         self._profile = key.profile(fingerprint(), recipients)
         self._every_seconds = every_seconds
         self._keep_seconds = keep_seconds
-        self._cluster = f"{replica_loop.config.cluster:016x}"
+        self._cluster = database.group.cluster_id
         self._term = 0
         """The term in which this node last listed the destination's files (initially 0)."""
         self._end = Position(0, 0)
@@ -140,7 +137,7 @@ class Archiver:
                     self._repeat("base backup", self._send_base, factor=BACKOFF_FACTOR)
                 )
         finally:
-            self._replica_loop.log_compaction.archived = None
+            self._database.log.retain_after(None)
 
     async def _repeat(
         self, kind: str, step: Callable[[], Awaitable[None]], *, factor: float
@@ -148,11 +145,11 @@ class Archiver:
         while True:
             delay, started = self._every_seconds, time.monotonic()
             try:
-                if self._replica_loop.replica.leads:
+                if self._database.group.leads:
                     await step()
                 else:
                     self._term, self._complete_index, self._complete_at = 0, 0, time.time()
-                    self._replica_loop.log_compaction.archived = None
+                    self._database.log.retain_after(None)
                 self._failures.pop(kind, None)
             except (BackupError, JobCancelled, StorageError, apsw.Error, OSError) as error:
                 if self._failures.get(kind) != str(error):
@@ -165,7 +162,7 @@ class Archiver:
     # Log segments.
 
     async def _send_log(self) -> None:
-        if self._term != self._replica_loop.replica.leads_term:
+        if self._term != self._database.group.term:
             await self._resume()
         started, is_full = time.time(), True
         while is_full:
@@ -178,15 +175,15 @@ class Archiver:
                     self._end.index,
                 )
                 self._start_chain()
-            self._replica_loop.log_compaction.archived = self._end.index
+            self._database.log.retain_after(self._end.index)
         if self._base >= self._start:
             self._complete_index, self._complete_at = self._end.index, started
 
     async def _resume(self) -> None:
         """Find the end of the archive and its newest base backup by listing the destination."""
-        term, node = self._replica_loop.replica.leads_term, self._replica_loop.node
+        term, raft_log = self._database.group.term, self._database.log
         # Hold back compaction first, so that no entries are lost if the destination is slow.
-        self._replica_loop.log_compaction.archived = node.log.base.index
+        self._database.log.retain_after(raft_log.base_index)
         archive = await self.list_archive()
         newest = archive.segments[-1:] or archive.bases[-1:]
         if newest and newest[0].name.endswith(ENCRYPTED_EXTENSION) and not self._recipients:
@@ -194,8 +191,8 @@ class Archiver:
                 "the archive was encrypted until now, but this node will upload unencrypted files;"
                 " set archive_recipients on every node"
             )
-        known = [segment for segment in archive.segments if node.log.contains(segment.end)]
-        bases = [base for base in archive.bases if node.log.contains(base.end)]
+        known = [segment for segment in archive.segments if raft_log.contains(segment.end)]
+        bases = [base for base in archive.bases if raft_log.contains(base.end)]
         chain: list[Segment] = []
         if known:
             chain = archive.chain(known[-1])
@@ -205,11 +202,11 @@ class Archiver:
             self._end, self._start = bases[-1].end, bases[-1].last
         else:
             self._start_chain()
-        log_terms = {base: node.log.term(base.last) or base.term for base in archive.bases}
+        log_terms = {base: raft_log.term(base.last) or base.term for base in archive.bases}
         usable = [
             base
             for base in archive.bases
-            if self._start <= base.last <= node.log.last.index
+            if self._start <= base.last <= raft_log.last_index
             and log_terms[base] == base.term
             and base.profile == self._profile
         ]
@@ -254,7 +251,7 @@ class Archiver:
 
     def _temporary_file(self) -> IO[bytes]:
         # This name pattern makes the node delete the file on restart, like an unfinished backup.
-        directory = self._replica_loop.stores.datadir.directory
+        directory = self._database.files.directory
         return NamedTemporaryFile(dir=directory, prefix="backup-", suffix=".copy")
 
     def _start_chain(self) -> None:
@@ -262,8 +259,7 @@ class Archiver:
 
         A base backup will cover earlier entries.
         """
-        log = self._replica_loop.node.log
-        self._end = log.position(log.applied)
+        self._end = self._database.log.applied
         self._start = self._end.index
 
     def _send_segment(self) -> bool:
@@ -271,18 +267,12 @@ class Archiver:
 
         This method blocks and runs in a thread.
         """
-        replica_loop, end = self._replica_loop, self._end
-        with (
-            replica_loop.installer.jobs.run(),
-            closing(
-                open_connection(replica_loop.stores.database, ConnectionKind.SERVICE)
-            ) as reader,
-        ):
-            applied, clock_ms = system_tables.position(reader)
-            users = system_tables.access(reader).users.values()
-        if applied.index <= end.index:
+        end = self._end
+        entries, applied, clock_ms, access = self._database.log.read_applied(
+            end.index, SEGMENT_BYTES
+        )
+        if not entries:
             return False
-        entries = replica_loop.stores.journal.read(end.index + 1, applied.index, SEGMENT_BYTES)
         is_full = entries[-1].index < applied.index
         restore = find_restore(entries)
         entries = entries if restore is None else entries[: restore + 1]
@@ -296,7 +286,7 @@ class Archiver:
             terms=[entry.term for entry in entries],
             kinds=bytes([entry.kind for entry in entries]),
             payloads=[entry.payload for entry in entries],
-            users={user.number: user.name for user in users},
+            users={user.number: user.name for user in access.users.values()},
         )
         with self._temporary_file() as file:
             size = file.write(encode_archive_segment(content))
@@ -335,7 +325,7 @@ class Archiver:
     def _check_space_to_encrypt(self, path: Path) -> None:
         """Raise BackupError if an encrypted copy of `path` would use the disk reserve."""
         needed = path.stat().st_size
-        available = shutil.disk_usage(path).free - self._replica_loop.disk_space.reserve_bytes
+        available = self._database.files.available_bytes()
         if needed > available:
             raise BackupError(
                 f"not enough disk space to encrypt it: {needed >> 20} MiB are needed in addition to"
@@ -345,8 +335,7 @@ class Archiver:
     def _is_base_due(self) -> bool:
         if not self._term:
             return False  # The destination has not been listed yet.
-        replica_loop = self._replica_loop
-        repaired_at = max(replica_loop.repair.differed_at, replica_loop.machine.kept_index)
+        repaired_at = max(self._database.repair.differed_index, self._database.repair.kept_index)
         if self._base < max(self._start, repaired_at) or not self._base:
             return True
         if self._since_bytes > max(BASE_BYTES, self._base_bytes // 4):
@@ -360,7 +349,7 @@ class Archiver:
         but a base backup without its segments would look like a gap.
         """
         # Use the cluster's time, so that a wrong clock on this machine cannot delete anything.
-        horizon_ms = self._replica_loop.clock.now_ms() - self._keep_seconds * 1000
+        horizon_ms = self._database.group.clock_ms() - self._keep_seconds * 1000
         archive = await self.list_archive()
         old = [base for base in archive.bases if base.clock_ms <= horizon_ms]
         if not old:

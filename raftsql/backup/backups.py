@@ -22,19 +22,22 @@ import apsw
 from blake3 import blake3
 
 from raftsql.auth.authenticator import CallRejected
-from raftsql.cluster.file_transfer import MAX_CHUNK_BYTES, FileTransfer, PeerCorrupted, checksum_at
-from raftsql.cluster.leader_proxy import ProposalFailed, catch_up, propose
+from raftsql.cluster.file_transfer import MAX_CHUNK_BYTES, FileTransfer, PeerCorrupted
 from raftsql.engine.errors import DatabaseCorrupted
 from raftsql.engine.files.backup import remove_internals
 from raftsql.engine.files.checksum import Checksum, compare
 from raftsql.net.dialer import Unreachable
 from raftsql.raft.messages import NodeId
-from raftsql.replica.executor import JobThread
-from raftsql.replica.files.background_jobs import JobCancelled, NoChecksum
-from raftsql.replica.files.file_store import shrink
-from raftsql.replica.loop import ReplicaLoop
-from raftsql.replica.repair.rules import Report
+from raftsql.replica.database import (
+    Database,
+    JobCancelled,
+    NoChecksum,
+    Report,
+    RequestError,
+    shrink,
+)
 from raftsql.sql.commands import THROTTLED, CommandKind
+from raftsql.util.threads import JobThread
 from raftsql_proto import admin_pb2
 
 MAX_BACKUPS: Final = 2
@@ -63,11 +66,11 @@ class BackupError(CallRejected):
 class Backups:
     """Creates the backups of one node, and limits how many run concurrently."""
 
-    def __init__(self, replica_loop: ReplicaLoop) -> None:
-        self._replica_loop = replica_loop
+    def __init__(self, database: Database) -> None:
+        self._database = database
         self._running = 0
         self._number = 0
-        for leftover in replica_loop.stores.datadir.directory.glob("backup-*.copy"):
+        for leftover in database.files.directory.glob("backup-*.copy"):
             leftover.unlink(missing_ok=True)
 
     async def stream(self, *, stale: bool) -> AsyncIterator[admin_pb2.BackupPart]:
@@ -96,7 +99,7 @@ class Backups:
                 index=job.last_index,
                 size_bytes=size,
                 digest=digest.digest(),
-                node_id=self._replica_loop.node.id,
+                node_id=self._database.group.node_id,
             )
 
     @asynccontextmanager
@@ -116,15 +119,15 @@ class Backups:
             )
         self._running += 1
         self._number += 1
-        job = _Job(self._replica_loop, self._number)
+        job = _Job(self._database, self._number)
         try:
             if not stale:
-                await catch_up(self._replica_loop, CATCH_UP_SECONDS)
+                await self._database.catch_up(CATCH_UP_SECONDS)
             yield job
         except DatabaseCorrupted as error:
-            self._replica_loop.read_failed(error)
+            self._database.repair.report_corruption(error)
             raise BackupError(str(error)) from error
-        except (JobCancelled, ProposalFailed, apsw.Error, OSError) as error:
+        except (JobCancelled, RequestError, apsw.Error, OSError) as error:
             raise BackupError(str(error)) from error
         finally:
             self._running -= 1
@@ -134,9 +137,9 @@ class Backups:
 class _Job:
     """A backup in progress. A dedicated thread performs the backup's disk I/O in order."""
 
-    def __init__(self, replica_loop: ReplicaLoop, number: int) -> None:
-        self._replica_loop = replica_loop
-        self.target = replica_loop.stores.datadir.directory / f"backup-{number}.copy"
+    def __init__(self, database: Database, number: int) -> None:
+        self._database = database
+        self.target = database.files.directory / f"backup-{number}.copy"
         self.last_index = 0
         self.thread = JobThread("backup")
         self.percent = 0
@@ -144,9 +147,7 @@ class _Job:
         self._file: IO[bytes] | None = None
 
     def copy(self) -> None:
-        self.last_index = self._replica_loop.installer.copy_database(
-            self.target, self._on_progress
-        ).last.index
+        self.last_index = self._database.files.copy(self.target, self._on_progress)
 
     def _on_progress(self, percent: int) -> None:
         self.percent = percent
@@ -191,26 +192,24 @@ class NodeChecksum(NamedTuple):
 
 
 async def verify(
-    replica_loop: ReplicaLoop, file_transfer: FileTransfer, seconds: float, *, throttled: bool
+    database: Database, file_transfer: FileTransfer, seconds: float, *, throttled: bool
 ) -> dict[str, Any]:
     """Compare the checksums of all members at one log index, and return the report. Raises
-    ProposalFailed if this node is not the leader."""
+    RequestError if this node is not the leader."""
     body = THROTTLED if throttled else b""
-    index, _ = await propose(replica_loop, CommandKind.VERIFY, body, seconds)
-    membership = replica_loop.node.membership
+    index, _ = await database.propose(CommandKind.VERIFY, body, seconds)
+    membership = database.group.membership
 
     async def checksum_from(node: NodeId, address: str) -> NodeChecksum:
-        is_local = node == replica_loop.node.id
+        is_local = node == database.group.node_id
         try:
             async with asyncio.timeout(seconds):
                 if is_local:
-                    return NodeChecksum(node, address, await checksum_at(replica_loop, index))
+                    return NodeChecksum(node, address, await database.repair.checksum(index))
                 checksum = await file_transfer.checksum(node, address, index, seconds)
                 return NodeChecksum(node, address, checksum)
         except (NoChecksum, Unreachable) as error:
-            is_local_corruption = (
-                is_local and replica_loop.installer.checksums.corruption is not None
-            )
+            is_local_corruption = is_local and database.repair.corruption is not None
             corrupted = is_local_corruption or isinstance(error, PeerCorrupted)
             return NodeChecksum(node, address, None, str(error) or "no response", corrupted)
         except TimeoutError:
@@ -219,19 +218,19 @@ async def verify(
     checksums = await asyncio.gather(
         *(checksum_from(n, m.address) for n, m in sorted(membership.members.items()))
     )
-    report = comparison_report(checksums, voters=membership.voters, leader=replica_loop.node.id)
+    report = comparison_report(checksums, voters=membership.voters, leader=database.group.node_id)
     if report["differences"]:
         log.error("replicas have diverged at log index %d: %s", index, report["differences"])
     result = repair_report(index, checksums, report)
     report["repaired"] = [] if result is None else result.differing
     if result is not None:
-        _send_report(replica_loop, file_transfer, membership.members, result)
+        _send_report(database, file_transfer, membership.members, result)
     for member in checksums:
         if member.corrupted:
             log.error("node %d is corrupted: %s", member.node, member.problem)
-    if replica_loop.installer.checksums.corruption is not None:
-        replica_loop.loop.call_later(
-            STOP_SECONDS, replica_loop.read_failed, replica_loop.installer.checksums.corruption
+    if database.repair.corruption is not None:
+        asyncio.get_running_loop().call_later(
+            STOP_SECONDS, database.repair.report_corruption, database.repair.corruption
         )
     return {"index": index, **report}
 
@@ -248,7 +247,7 @@ def repair_report(
 
 
 def _send_report(
-    replica_loop: ReplicaLoop,
+    database: Database,
     file_transfer: FileTransfer,
     members: Collection[NodeId],
     report: Report,
@@ -259,9 +258,9 @@ def _send_report(
     again after a repair. The leader's own repair is delayed, so that it can respond first.
     """
     for node in members:
-        if node == replica_loop.node.id:
-            handle = replica_loop.repair_runner.handle_report
-            replica_loop.loop.call_later(STOP_SECONDS, handle, report)
+        if node == database.group.node_id:
+            handle = database.repair.report_comparison
+            asyncio.get_running_loop().call_later(STOP_SECONDS, handle, report)
         else:
             file_transfer.report_later(node, report)
 

@@ -22,18 +22,24 @@ from typing import Any, Final, NamedTuple, TypeVar
 import grpc
 
 from raftsql.auth.authenticator import CallRejected
-from raftsql.cluster.file_transfer import FileTransfer, wait_until_applied
-from raftsql.cluster.leader_proxy import ProposalFailed, abort_transaction, propose
+from raftsql.cluster.file_transfer import FileTransfer
 from raftsql.engine.files import restore
 from raftsql.engine.files.restore import InspectionTimeout
 from raftsql.engine.files.snapshot import has_snapshot_format
 from raftsql.net.dialer import Unreachable
 from raftsql.raft.messages import NodeId
-from raftsql.replica.executor import JobThread
-from raftsql.replica.files.file_store import FileStore, IncrementalSync, PartialFile, free
-from raftsql.replica.loop import ReplicaLoop
+from raftsql.replica.database import (
+    Database,
+    FileStore,
+    IncrementalSync,
+    PartialFile,
+    Preemption,
+    RequestError,
+    free,
+)
 from raftsql.sql.classify import Mode
 from raftsql.sql.commands import CommandKind, ErrorCode, Restore, encode
+from raftsql.util.threads import JobThread
 from raftsql_proto import admin_pb2
 from raftsql_proto.admin_pb2_grpc import AdminStub
 
@@ -65,8 +71,8 @@ class RestoreRejected(CallRejected):
 class Restores:
     """Coordinates restores on the leader, one at a time."""
 
-    def __init__(self, replica_loop: ReplicaLoop, file_transfer: FileTransfer, mode: Mode) -> None:
-        self._replica_loop = replica_loop
+    def __init__(self, database: Database, file_transfer: FileTransfer, mode: Mode) -> None:
+        self._database = database
         self._file_transfer = file_transfer
         self._mode = mode
         self._is_busy = False
@@ -84,21 +90,21 @@ class Restores:
         """Restore the uploaded file, and yield progress reports. Raises CallRejected."""
         if self._is_busy or (self._proposal is not None and not self._proposal.done()):
             raise RestoreRejected("another restore is in progress")
-        loop, received_bytes = self._replica_loop.loop, 0
+        loop, received_bytes = asyncio.get_running_loop(), 0
         self._is_busy, is_finished, deadline = True, False, math.inf
         is_proposed = False  # Once a log entry may refer to the file, it must not be deleted.
 
         def is_expired() -> bool:
             return is_finished or loop.time() > deadline
 
-        upload = RestoreUpload(self._replica_loop.installer.file_store, self._mode, is_expired)
+        upload = RestoreUpload(self._database.files.restores, self._mode, is_expired)
         try:
             yield _progress("receiving the file", 0)  # A relaying follower waits for this.
             async for received_bytes in self._receive(parts, upload):
                 yield _progress("receiving the file", received_bytes)
             yield _progress("checking the file", received_bytes)
-            last = self._replica_loop.node.log.last.index
-            await self._while_leading(wait_until_applied(self._replica_loop, last))
+            last = self._database.log.last_index
+            await self._while_leading(self._database.files.wait_for_earlier_restores(last))
             deadline = loop.time() + INSPECT_SECONDS
             try:
                 restore = await self._thread.run(upload.inspect)
@@ -130,7 +136,7 @@ class Restores:
         task = asyncio.create_task(work)
         try:
             while not (await asyncio.wait([task], timeout=LEADER_CHECK_SECONDS))[0]:
-                if not self._replica_loop.replica.leads:
+                if not self._database.group.leads:
                     raise RestoreRejected(
                         "this node is no longer the leader; check `raftsql status`"
                     )
@@ -191,7 +197,7 @@ class Restores:
         if rejected:
             raise RestoreRejected("cannot copy the file to every member: " + "; ".join(rejected))
         absent = [n for n, a in results.items() if a is None]
-        voters = self._replica_loop.node.membership.voters
+        voters = self._database.group.membership.voters
         holding = [node for node in voters if node not in absent]
         if len(holding) * 2 <= len(voters):
             raise RestoreRejected(
@@ -210,15 +216,15 @@ class Restores:
 
     async def _propose(self, restore: Restore) -> int:
         # A restore aborts every transaction anyway, so don't wait for the one that holds the lock.
-        asyncio.get_running_loop().call_soon(
-            abort_transaction, self._replica_loop, "the database is being replaced"
-        )
+        preemption = Preemption(0, "the database is being replaced")
         try:
             self._proposal = proposal = asyncio.ensure_future(
-                propose(self._replica_loop, CommandKind.RESTORE, encode(restore), 0)
+                self._database.propose(
+                    CommandKind.RESTORE, encode(restore), 0, preemption=preemption
+                )
             )
             index, _ = await asyncio.shield(proposal)
-        except ProposalFailed as error:
+        except RequestError as error:
             if error.error_code is ErrorCode.OUTCOME_UNKNOWN:
                 problem = f"the restore may or may not have been applied: {error}"
                 raise CallRejected(problem, grpc.StatusCode.UNKNOWN) from error

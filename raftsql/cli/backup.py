@@ -44,8 +44,7 @@ from raftsql.engine.files.backup import checksum_of, dump, remove_internals
 from raftsql.engine.files.restore import describe_corruption, header_problem
 from raftsql.engine.files.snapshot import FILE_HEADER_BYTES, Disk, open_immutable
 from raftsql.engine.sqlite.authorizer import INTERNAL_PREFIX
-from raftsql.replica.files.file_store import IncrementalSync
-from raftsql.replica.files.stores import bootstrap_branch
+from raftsql.replica.database import IncrementalSync, bootstrap_branch
 from raftsql.server.status import printable_line
 from raftsql.session.metrics import shortened
 from raftsql.storage.datadir import check_directory, check_free

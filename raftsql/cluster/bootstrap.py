@@ -10,17 +10,17 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
 import raftsql
 from raftsql.cluster.handshake import NodeInfo, introduce, join
+from raftsql.cluster.settings import ClusterSettings
 from raftsql.net.dialer import Dialer, UntrustedPeer
 from raftsql.raft.membership import Member, Membership
 from raftsql.raft.messages import NodeId
-from raftsql.replica.files.stores import Stores, bootstrap_cluster
-from raftsql.server.settings import ServeSettings
 from raftsql.storage.datadir import DataDir, Identity, check_free, is_data_dir
 from raftsql.storage.errors import DataDirError
 from raftsql.storage.files import CorruptMetadata, Files, read_metadata, write_metadata
@@ -45,7 +45,7 @@ class Bootstrap:
     """The procedure that makes a node a member of a cluster. Call `data_dir`, then `finish`."""
 
     def __init__(
-        self, settings: ServeSettings, files: Files, fingerprint: str, dialer: Dialer
+        self, settings: ClusterSettings, files: Files, fingerprint: str, dialer: Dialer
     ) -> None:
         self._settings = settings
         self._files = files
@@ -96,16 +96,18 @@ class Bootstrap:
             return self._bootstrap()
         return await self._join_or_bootstrap(settings.other_join_addresses)
 
-    def finish(self, stores: Stores) -> None:
-        """Complete the first start by removing the marker file.
+    def first_membership(self) -> Membership | None:
+        """Return the members of the new cluster if this node is bootstrapping it, or else None."""
+        if not self._read_marker().get("bootstraps"):
+            return None
+        me = self.me
+        return Membership(
+            {me.node: Member(me.address, me.identity, priority=self._settings.priority)}
+        )
 
-        If this node bootstrapped the cluster, write the initial membership to the log first.
-        """
-        marker, me = self._read_marker(), self.me
-        if marker.get("bootstraps") and stores.journal.last.index == 0:
-            first = Member(me.address, me.identity, priority=self._settings.priority)
-            bootstrap_cluster(stores, Membership({me.node: first}))
-        if marker:
+    def finish(self) -> None:
+        """Complete the first start, once the log contains `first_membership`."""
+        if self._read_marker():
             self._files.unlink(self._marker)
 
     async def _check_not_copied(self, datadir: DataDir) -> None:
@@ -169,7 +171,7 @@ class Bootstrap:
         datadir.write_address(self.me.address)
         return datadir
 
-    async def _join_or_bootstrap(self, others: list[str]) -> DataDir:
+    async def _join_or_bootstrap(self, others: Sequence[str]) -> DataDir:
         """Poll the other nodes until this node has joined a cluster or may bootstrap a cluster."""
         self._wait_for(f"a response from {', '.join(others)}")
         while True:
@@ -183,7 +185,7 @@ class Bootstrap:
                 return self._bootstrap()
             await asyncio.sleep(POLL_SECONDS)
 
-    async def _introduce_to(self, addresses: list[str]) -> list[wire.Introduction]:
+    async def _introduce_to(self, addresses: Sequence[str]) -> list[wire.Introduction]:
         """Return the responses of the trusted nodes at `addresses`.
 
         An untrusted address is skipped, because it may now belong to an unrelated machine. If every

@@ -12,36 +12,39 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 from collections.abc import AsyncIterator
+from functools import partial
 from itertools import product
 from typing import Any, Final
 
 import apsw
 
 from raftsql.cluster.handshake import HandshakeRejected, NodeInfo
-from raftsql.cluster.leader_proxy import until
 from raftsql.cluster.peer_codec import (
     decode_checksum,
     decode_membership,
     encode_checksum,
     encode_membership,
 )
-from raftsql.engine.apply import StateMachine
-from raftsql.engine.errors import DatabaseCorrupted, StateMachineStopped
 from raftsql.engine.files.checksum import Checksum
-from raftsql.engine.files.restore import sibling_path
 from raftsql.net.calls import Context
 from raftsql.net.dialer import Dialer, Unreachable
-from raftsql.raft.messages import InstallSnapshot, NodeId, Position, SnapshotMeta
-from raftsql.replica.executor import JobThread
-from raftsql.replica.files.background_jobs import JobCancelled, NoChecksum
-from raftsql.replica.files.file_store import FileStore, PartialFile, free
-from raftsql.replica.files.install import FetchedSnapshot, FileMissing
-from raftsql.replica.loop import ReplicaLoop
-from raftsql.replica.repair.rules import RepairStatus, Report
-from raftsql.replica.replica import Health
+from raftsql.raft.messages import NodeId, Position, SnapshotMeta
+from raftsql.replica.database import (
+    Database,
+    FetchedSnapshot,
+    FileMissing,
+    FileStore,
+    Health,
+    JobCancelled,
+    NoChecksum,
+    PartialFile,
+    RaftSnapshot,
+    RepairStatus,
+    Report,
+)
 from raftsql.sql.commands import Restore
+from raftsql.util.threads import JobThread
 from raftsql_proto import peers_pb2 as wire
 from raftsql_proto.peers_pb2_grpc import PeersStub
 
@@ -131,23 +134,15 @@ class PeerCorrupted(NoChecksum):
 class FileTransfer:
     """Serves files and checksums to other nodes, and fetches files and checksums from them."""
 
-    def __init__(
-        self, me: NodeInfo, replica_loop: ReplicaLoop, *, bytes_per_second: int = 0
-    ) -> None:
+    def __init__(self, me: NodeInfo, database: Database, *, bytes_per_second: int = 0) -> None:
         """Set up file transfers that send at most `bytes_per_second` in total (0 is unlimited)."""
         self._me = me
-        self._replica_loop = replica_loop
+        self._database = database
         self._bandwidth = Bandwidth(bytes_per_second)
         self._fetching = asyncio.Lock()
         self._disk = JobThread("fetch")
         self._reports: set[asyncio.Task[None]] = set()
         """The divergence notifications that are in flight."""
-        self._copier = JobThread("copy")
-        """The thread that copies the database. Using a single thread ensures that only one copy
-        runs at a time, even if a caller disconnects."""
-        self._copied: tuple[StateMachine, wire.SnapshotMetadata] | None = None
-        """The latest snapshot, and the state machine that it was copied from. A repair replaces the
-        state machine, which invalidates the snapshot."""
         self._installing: tuple[int, asyncio.Task[Any]] | None = None
         """The term of the leader whose snapshot is being fetched, and the task that fetches it."""
         self._sending: dict[NodeId, asyncio.Task[None]] = {}
@@ -160,7 +155,7 @@ class FileTransfer:
         return self._me.dialer
 
     def addresses(self) -> dict[NodeId, str]:
-        members = self._replica_loop.node.membership.members
+        members = self._database.group.membership.members
         return {n: m.address for n, m in members.items() if n != self._me.node}
 
     def _address_of(self, node: NodeId) -> str:
@@ -232,20 +227,20 @@ class FileTransfer:
             hello=self._me.hello(node),
             digest=restore.digest,
             size_bytes=restore.size_bytes,
-            after_index=self._replica_loop.node.log.last.index,
+            after_index=self._database.log.last_index,
         )
         response = await self.dialer.call(address, "Prefetch", request, seconds)
         return "" if response.accepted else response.problem or "unknown error"
 
     async def install(
-        self, node: NodeId, address: str, snapshot: wire.SnapshotMetadata, *, term: int
+        self, node: NodeId, address: str, snapshot: RaftSnapshot, *, term: int
     ) -> str:
         """Ask a follower to fetch a snapshot from this node and to install the snapshot.
 
         Return an empty string on success, or the follower's error message. Raises Unreachable.
         """
         request = wire.InstallSnapshotRequest(
-            hello=self._me.hello(node), term=term, snapshot=snapshot
+            hello=self._me.hello(node), term=term, snapshot=_encode(snapshot)
         )
         response = await self.dialer.call(address, "InstallSnapshot", request, INSTALL_SECONDS)
         return "" if response.accepted else response.problem or "unknown error"
@@ -275,7 +270,7 @@ class FileTransfer:
 
         Raises FileMissing.
         """
-        file_store = file_store or self._replica_loop.installer.file_store
+        file_store = file_store or self._database.files.restores
         async with self._fetching:
             try:
                 if await self._disk.run(file_store.verified, restore) is not None:
@@ -338,23 +333,22 @@ class FileTransfer:
             raise FileMissing(f"node {node} is unreachable: {error}") from error
         if response.problem:
             raise FileMissing(f"node {node}: {response.problem}")
-        return await self.fetch_snapshot(node, address, response.snapshot, "-substitute")
+        return await self.fetch_snapshot(
+            node, address, _decode(response.snapshot), from_leader=False
+        )
 
     async def fetch_snapshot(
-        self, node: NodeId, address: str, snapshot: wire.SnapshotMetadata, suffix: str
+        self, node: NodeId, address: str, snapshot: RaftSnapshot, *, from_leader: bool
     ) -> FetchedSnapshot:
         """Fetch a snapshot to a file next to the database. Raises FileMissing."""
-        snapshots = self._replica_loop.installer.snapshots
-        file = Restore(snapshot.digest, snapshot.size_bytes)
-        await self.fetch_from(node, address, file, snapshots)
-        target = sibling_path(self._replica_loop.stores.database, suffix)
+        snapshots = self._database.snapshots
+        await self.fetch_from(node, address, snapshot.file, snapshots.store)
         try:
-            await self._disk.run(snapshots.take, file, target)
+            return await self._disk.run(partial(snapshots.take, snapshot, from_leader=from_leader))
         except OSError as error:
             raise FileMissing(
                 f"cannot move the snapshot from node {node} into place: {error}"
             ) from error
-        return FetchedSnapshot(target, Position(snapshot.last_index, snapshot.last_term))
 
     def close(self) -> None:
         """Stop fetching. Partly received files are kept, so that their transfers can resume."""
@@ -368,11 +362,11 @@ class FileTransfer:
     async def Checksum(self, request: wire.EntryRequest, context: Context) -> wire.ChecksumResponse:
         try:
             async with asyncio.timeout(context.time_remaining() or CHECKSUM_SECONDS):
-                checksum = await checksum_at(self._replica_loop, request.index)
+                checksum = await self._database.repair.checksum(request.index)
         except NoChecksum as error:
-            corruption = self._replica_loop.installer.checksums.corruption
+            corruption = self._database.repair.corruption
             if corruption is not None:
-                self._replica_loop.read_failed(corruption)
+                self._database.repair.report_corruption(corruption)
             return wire.ChecksumResponse(problem=str(error), corrupted=corruption is not None)
         return wire.ChecksumResponse(checksum=encode_checksum(checksum))
 
@@ -380,8 +374,8 @@ class FileTransfer:
         self, request: wire.RepairStatusRequest, context: Context
     ) -> wire.RepairStatusResponse:
         if request.elect:
-            self._replica_loop.node.is_needed = True
-        status = self._replica_loop.repair.status()
+            self._database.repair.allow_election()
+        status = self._database.repair.status()
         fields: dict[str, Any] = status._asdict() | {"health": status.health.value}
         del fields["node"]
         return wire.RepairStatusResponse(**fields)
@@ -389,55 +383,19 @@ class FileTransfer:
     async def Repair(self, request: wire.ComparisonReport, context: Context) -> wire.TaskResponse:
         """Handle the result of a comparison of the replicas, which may start a repair."""
         report = Report(request.index, list(request.healthy), list(request.differing))
-        return wire.TaskResponse(accepted=self._replica_loop.repair_runner.handle_report(report))
+        return wire.TaskResponse(accepted=self._database.repair.report_comparison(report))
 
     async def Prefetch(self, request: wire.PrefetchRequest, context: Context) -> wire.TaskResponse:
         """Fetch a restore file from the calling node, which is about to propose the restore
         entry."""
         restore = Restore(request.digest, request.size_bytes)
-        await wait_until_applied(self._replica_loop, request.after_index)
+        await self._database.files.wait_for_earlier_restores(request.after_index)
         await self.fetch_from(request.hello.node, request.hello.address, restore)
         return wire.TaskResponse(accepted=True)
 
     async def Snapshot(self, request: wire.EntryRequest, context: Context) -> wire.SnapshotResponse:
-        if self._replica_loop.machine.applied.index < request.index:
-            raise FileMissing(f"entry {request.index} has not been applied on this node")
-        try:
-            return wire.SnapshotResponse(snapshot=await self.copy(request.index))
-        except DatabaseCorrupted as error:
-            self._replica_loop.read_failed(error)
-            raise FileMissing(str(error)) from error
-
-    async def copy(self, index: int = 0) -> wire.SnapshotMetadata:
-        """Create or reuse a snapshot, and return its metadata.
-
-        The snapshot includes the entry at `index`, and this node's log contains every entry after
-        the snapshot. The file is kept for as long as other nodes are fetching the snapshot.
-        """
-        index = max(index, self._replica_loop.node.log.base.index)
-        return await self._copier.run(self._copy, index)
-
-    def _copy(self, index: int) -> wire.SnapshotMetadata:
-        replica_loop = self._replica_loop
-        machine, snapshots = replica_loop.machine, replica_loop.installer.snapshots
-        if self._copied is not None:
-            source, snapshot = self._copied
-            is_held = snapshots.verified(Restore(snapshot.digest, snapshot.size_bytes)) is not None
-            if source is machine and snapshot.last_index >= index and is_held:
-                return snapshot
-        path = snapshots.place("copy")
-        meta = replica_loop.installer.copy_database(path)
-        file = snapshots.adopt(path)
-        snapshot = wire.SnapshotMetadata(
-            last_index=meta.last.index,
-            last_term=meta.last.term,
-            membership=encode_membership(meta.membership),
-            size_bytes=file.size_bytes,
-            digest=file.digest,
-        )
-        self._copied = machine, snapshot
-        replica_loop.node_metrics.snapshots_taken += 1
-        return snapshot
+        snapshot = await self._database.snapshots.create(request.index)
+        return wire.SnapshotResponse(snapshot=_encode(snapshot))
 
     async def InstallSnapshot(
         self, request: wire.InstallSnapshotRequest, context: Context
@@ -446,10 +404,8 @@ class FileTransfer:
 
         The Raft core then decides whether to install the snapshot.
         """
-        snapshot, replica_loop = request.snapshot, self._replica_loop
-        last = Position(snapshot.last_index, snapshot.last_term)
-        meta = SnapshotMeta(last, decode_membership(snapshot.membership))
-        self._check_needs_snapshot(meta, request.term)
+        snapshot, leader = _decode(request.snapshot), request.hello
+        self._database.snapshots.check_needed(snapshot, request.term)
         if self._installing is not None:
             term, earlier = self._installing
             if request.term < term:
@@ -460,72 +416,22 @@ class FileTransfer:
         installing = self._installing = request.term, task
         try:
             received = await self.fetch_snapshot(
-                request.hello.node, request.hello.address, snapshot, "-received"
+                leader.node, leader.address, snapshot, from_leader=True
             )
         finally:
             if self._installing is installing:
                 self._installing = None
-        node = replica_loop.node
-        replica_loop.installer.received = received
-        message = InstallSnapshot(request.term, meta)
-        replica_loop.receive(request.hello.node, [message])
-        if node.installing != meta:  # For example, another leader has sent the entries meanwhile.
-            await asyncio.to_thread(free, received.path)
+        await self._database.snapshots.install(leader.node, request.term, snapshot.meta, received)
         return wire.TaskResponse(accepted=True)
 
-    def _check_needs_snapshot(self, meta: SnapshotMeta, term: int) -> None:
-        """Raise FileMissing if this node doesn't need the snapshot, or can't install it now."""
-        node = self._replica_loop.node
-        if term < node.term:
-            raise FileMissing(f"stale term {term}: this node is in term {node.term}")
-        if meta.last.index <= node.log.committed:
-            raise FileMissing(
-                f"this node has already committed the log up to index {node.log.committed}"
-            )
-        if self._replica_loop.repair.rejects_snapshots:
-            raise FileMissing(
-                "this node is stuck, and keeps its data until a majority or an operator decides"
-            )
-        if node.installing is not None:
-            last = node.installing.last.index
-            raise FileMissing(f"this node is already installing a snapshot at index {last}")
-
     async def Fetch(self, request: wire.FetchRequest) -> AsyncIterator[wire.FetchPart]:
-        file, replica_loop = Restore(request.digest, request.size_bytes), self._replica_loop
-        installer, bandwidth = replica_loop.installer, self._bandwidth
-        is_snapshot = installer.snapshots.held(file) is not None
-        file_store = installer.snapshots if is_snapshot else installer.file_store
-        offset = request.offset
+        file, offset = Restore(request.digest, request.size_bytes), request.offset
+        files, bandwidth = self._database.files, self._bandwidth
         while offset < file.size_bytes:
-            data = await asyncio.to_thread(
-                self._read_part, file_store, file, offset, bandwidth.chunk_bytes
-            )
-            await asyncio.sleep(bandwidth.wait(len(data), replica_loop.loop.time()))
-            if is_snapshot:
-                replica_loop.node.report_snapshot_progress(
-                    request.hello.node, replica_loop.now_ms()
-                )
+            data = await files.read_part(file, offset, bandwidth.chunk_bytes, request.hello.node)
+            await asyncio.sleep(bandwidth.wait(len(data), asyncio.get_running_loop().time()))
             yield wire.FetchPart(data=data)
             offset += len(data)
-
-    def _read_part(self, file_store: FileStore, file: Restore, offset: int, size: int) -> bytes:
-        """Read a chunk of a file that may be installed as the database at any time.
-
-        Closing any descriptor of a file releases all of this process's POSIX locks on that file,
-        including SQLite's locks. The file is therefore opened and closed for each chunk, inside a
-        background job. The node waits for background jobs to finish before it installs a database.
-        """
-        with self._replica_loop.installer.jobs.run():
-            path = file_store.held(file)
-            if path is None:
-                raise FileMissing("this node does not have the file")
-            file_store.used(file.digest.hex())
-            with path.open("rb") as reader:
-                reader.seek(offset)
-                data = reader.read(size)
-        if not data:
-            raise FileMissing(f"unexpected end of file at offset {offset}")
-        return data
 
     # Sending snapshots to followers that need compacted log entries.
 
@@ -540,38 +446,29 @@ class FileTransfer:
             self._sending[peer] = asyncio.create_task(self._send(peer))
 
     async def _send(self, peer: NodeId) -> None:
-        replica_loop = self._replica_loop
-        node, needed = replica_loop.node, replica_loop.log_compaction.sent_snapshots
+        snapshots = self._database.snapshots
         try:
-            needed[peer] = node.log.base.index  # Pin the log until the snapshot's index is known.
-            snapshot = await self.copy()
-            needed[peer] = snapshot.last_index
-            member = node.membership.members.get(peer)
-            if member is None or node.leader != node.id:
-                raise FileMissing("the follower was removed, or this node is no longer the leader")
-            log.info(
-                "sending a snapshot at index %d (%d bytes) to node %d",
-                snapshot.last_index, snapshot.size_bytes, peer,
-            )  # fmt: skip
-            problem = await self.install(peer, member.address, snapshot, term=node.term)
-            if problem:
-                raise FileMissing(problem)
-            node.report_snapshot(peer)
+            await snapshots.send(peer, partial(self._deliver, peer))
             self._backoffs.pop(peer, None)
-            replica_loop.node_metrics.snapshots_sent += 1
-            log.info("node %d received the snapshot at index %d", peer, snapshot.last_index)
         except (FileMissing, Unreachable, *COPY_ERRORS) as error:
             log.warning("cannot send a snapshot to node %d: %s", peer, error)
-            needed.pop(peer, None)
-            replica_loop.node_metrics.snapshots_failed += 1
             await asyncio.sleep(self._next_backoff(peer))
-            node.report_snapshot(peer)
-        except StateMachineStopped as error:
-            replica_loop.read_failed(error)
-            node.report_snapshot(peer)
         finally:
             self._sending.pop(peer, None)
-            replica_loop.wake()
+        snapshots.resume(peer)
+
+    async def _deliver(self, peer: NodeId, snapshot: RaftSnapshot) -> None:
+        group, index = self._database.group, snapshot.meta.last.index
+        member = group.membership.members.get(peer)
+        if member is None or not group.leads:
+            raise FileMissing("the follower was removed, or this node is no longer the leader")
+        log.info(
+            "sending a snapshot at index %d (%d bytes) to node %d",
+            index, snapshot.file.size_bytes, peer,
+        )  # fmt: skip
+        if problem := await self.install(peer, member.address, snapshot, term=group.term):
+            raise FileMissing(problem)
+        log.info("node %d received the snapshot at index %d", peer, index)
 
     def _next_backoff(self, peer: NodeId) -> float:
         seconds = self._backoffs.get(peer, RETRY_SECONDS)
@@ -586,28 +483,17 @@ class FileTransfer:
         self._sending.clear()  # A task that is canceled before it starts doesn't remove itself.
 
 
-async def wait_until_applied(replica_loop: ReplicaLoop, index: int) -> None:
-    """Wait until this node has applied the entry at `index`.
-
-    Call this function before fetching a restore file. Applying a RESTORE entry consumes the entry's
-    file. Without the wait, an earlier restore of the same file could consume the newly fetched
-    copy. Raises FileMissing if this node is stuck.
-    """
-    node = replica_loop.node
-    await until(lambda: node.log.applied >= index or node.is_stuck, math.inf)
-    if node.log.applied < index:
-        raise FileMissing("this node is waiting for a repair")
+def _encode(snapshot: RaftSnapshot) -> wire.SnapshotMetadata:
+    return wire.SnapshotMetadata(
+        last_index=snapshot.meta.last.index,
+        last_term=snapshot.meta.last.term,
+        membership=encode_membership(snapshot.meta.membership),
+        size_bytes=snapshot.file.size_bytes,
+        digest=snapshot.file.digest,
+    )
 
 
-async def checksum_at(replica_loop: ReplicaLoop, index: int) -> Checksum:
-    """Wait until the entry at `index` is applied, and return this node's checksum at that index.
-    Raises NoChecksum."""
-    checksums = replica_loop.installer.checksums
-
-    def is_reached() -> bool:
-        return checksums.has(index) or replica_loop.node.log.applied >= index
-
-    await until(lambda: is_reached() or replica_loop.node.is_stuck, math.inf)
-    if not is_reached():
-        raise NoChecksum("this node is waiting for a repair; run `raftsql repair`")
-    return await checksums.of(index)
+def _decode(metadata: wire.SnapshotMetadata) -> RaftSnapshot:
+    last = Position(metadata.last_index, metadata.last_term)
+    meta = SnapshotMeta(last, decode_membership(metadata.membership))
+    return RaftSnapshot(meta, Restore(metadata.digest, metadata.size_bytes))

@@ -1,6 +1,6 @@
 """A node's connections to the other members: links, addresses and join requests.
 
-`Peers` is the transport of the replica loop, and handles events from the peer service and the
+`Peers` is the transport of the database, and handles events from the peer service and the
 links. A link normally connects to the member's address in the log. If the member has reported a
 different address, the link uses the reported address. Without this rule, a cluster whose nodes all
 moved at the same time could not elect a leader to update the addresses in the log.
@@ -17,20 +17,18 @@ from typing import Any, Protocol, TypeVar
 
 import msgspec
 
-from raftsql.api.grpc.admin_service import best_successor, change_membership
 from raftsql.cluster.bootstrap import Bootstrap
 from raftsql.cluster.file_transfer import FileTransfer
 from raftsql.cluster.handshake import introduce, join
-from raftsql.cluster.leader_proxy import transfer_leadership, wait_until_no_quorum
+from raftsql.cluster.leader_proxy import wait_until_no_quorum
 from raftsql.cluster.peer_links import PeerLinks
+from raftsql.cluster.settings import ClusterSettings
 from raftsql.net.dialer import UntrustedPeer
 from raftsql.raft.membership import AddMember, Member, Membership, UpdateMember
 from raftsql.raft.messages import Envelope, NodeId, Removed
 from raftsql.raft.ready import ProposalDropped, RoleChange, RoleName
-from raftsql.replica.loop import ReplicaLoop, wall_ms
-from raftsql.replica.transport import Release
-from raftsql.server.settings import ServeSettings
-from raftsql.session.client_service import ClientService
+from raftsql.replica.database import Database, Release, RequestError
+from raftsql.util.clock import wall_ms
 from raftsql_proto import peers_pb2 as wire
 
 log = logging.getLogger("raftsql.server")
@@ -64,15 +62,19 @@ class Peers:
 
     def __init__(
         self,
-        settings: ServeSettings,
+        settings: ClusterSettings,
         bootstrap: Bootstrap,
-        clients: ClientService,
+        role_changed: Callable[[], None],
         spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]],
     ) -> None:
-        """Create the transport. `spawn` starts a task that is canceled when the node stops."""
+        """Create the transport.
+
+        `role_changed` is called for each new role, term or leader. `spawn` starts a task that is
+        canceled when the node stops.
+        """
         self._settings = settings
         self._bootstrap = bootstrap
-        self._clients = clients
+        self._role_changed = role_changed
         self._spawn = spawn
         self._is_started = False
         self.observers: list[ServerObserver] = []
@@ -91,15 +93,15 @@ class Peers:
         self._reporting: asyncio.Task[None] | None = None
         """The task that reports this node's new address or priority to the cluster."""
 
-    def start(self, replica_loop: ReplicaLoop, files: FileTransfer) -> None:
+    def start(self, database: Database, files: FileTransfer) -> None:
         self.files = files
         self._is_started = True
         me = self._me = self._bootstrap.me
         self.releases[me.node] = Release(me.version, me.fingerprint, me.max_cluster_version)
-        self._replica_loop = replica_loop
-        self._node = replica_loop.node
+        self._database = database
+        self._group = database.group
         self.links = PeerLinks(self._me, self)
-        self.deliver = replica_loop.receive
+        self.deliver = database.peers.receive
         self.membership_changed()
         self._spawn(self._compare_clocks())
 
@@ -109,30 +111,30 @@ class Peers:
 
     def other_addresses(self) -> list[str]:
         """Return the addresses of the other members in the log."""
-        members = self._node.membership.members if self._is_started else {}
+        members = self._group.membership.members if self._is_started else {}
         return [member.address for node, member in members.items() if node != self._me.node]
 
     async def _compare_clocks(self) -> None:
         """Periodically request the current time from the other voters."""
         while True:
             await asyncio.sleep(CLOCKS_SECONDS)
-            membership = self._node.membership
+            membership = self._group.membership
             others = [node for node in membership.voters if node != self._me.node]
             requests = (introduce(membership.members[node].address, self._me) for node in others)
             responses = await asyncio.gather(*map(_unless_rejected, requests))
             for node, peer in zip(others, responses, strict=True):
                 if peer is not None and peer.node == node:
-                    self._replica_loop.clock.observe(node, peer.clock_ms)
+                    self._database.peers.clock_read(node, peer.clock_ms)
                 else:
-                    self._replica_loop.clock.forget(node)
+                    self._database.peers.clock_read(node, None)
 
-    # Called by the replica loop.
+    # Called by the database.
 
     def send(self, messages: Sequence[Envelope]) -> None:
         self.links.send(messages)
 
     def role_changed(self, change: RoleChange) -> None:
-        self._clients.role_changed()
+        self._role_changed()
         for observer in self.observers:
             observer.role_changed(change)
         if change.role is RoleName.REMOVED:
@@ -146,7 +148,7 @@ class Peers:
 
         If the membership has an outdated address for this node, report the current address.
         """
-        newest = self._node.membership
+        newest = self._group.membership
         if self._logged is not newest:
             changes = membership_changes(self._logged, newest)
             for change in changes:
@@ -160,12 +162,12 @@ class Peers:
 
     async def hand_over(self) -> None:
         """Transfer leadership to another voter, if a suitable one exists."""
-        if target := best_successor(self._replica_loop):
+        if target := self._group.best_successor():
             # The other nodes may be stopping too. Give up once no quorum is left.
-            quorum_lost = self._spawn(wait_until_no_quorum(self._replica_loop, self._me.dialer))
+            quorum_lost = self._spawn(wait_until_no_quorum(self._group, self._me.dialer))
             with suppress(ProposalDropped):
-                await transfer_leadership(
-                    self._replica_loop, target, seconds=TRANSFER_SECONDS, give_up=quorum_lost.done
+                await self._group.transfer_leadership(
+                    target, seconds=TRANSFER_SECONDS, give_up=quorum_lost.done
                 )
             quorum_lost.cancel()
 
@@ -177,7 +179,7 @@ class Peers:
         The connection to a removed node stays open until the removal is committed, so that the
         leader can notify the removed node.
         """
-        newest, committed = self._node.membership, self._node.committed_membership.members
+        newest, committed = self._group.membership, self._group.committed_membership.members
         for node in [*newest.members, *newest.removed]:
             self._unlisted.pop(node, None)
         moved = {
@@ -193,7 +195,7 @@ class Peers:
     def _record_address(self, node: NodeId, peer: Member) -> None:
         """Record the address that `peer` reports, unless the membership already lists that
         address."""
-        known = self._node.membership.members.get(node)
+        known = self._group.membership.members.get(node)
         if known is None:
             self._unlisted[node] = peer
         elif known.identity != peer.identity:
@@ -211,7 +213,7 @@ class Peers:
         False if this node is otherwise missing from the membership, because the other members may
         have an outdated address.
         """
-        me, newest = self._me, self._node.membership
+        me, newest = self._me, self._group.membership
         known = newest.members.get(me.node)
         if known is None:
             return me.node in newest.removed
@@ -232,9 +234,10 @@ class Peers:
                     response = await _unless_rejected(request_join(response.leader))
                 if response is not None and response.accepted:
                     return
-            if self._replica_loop.replica.leads:
+            if self._group.leads:
                 change = UpdateMember(me.node, me.address, settings.priority)
-                await change_membership(self._replica_loop, change)
+                with suppress(RequestError):
+                    await self._group.change_membership(change)
             await asyncio.sleep(REPORT_SECONDS)
 
     async def _find_others(self) -> None:
@@ -247,33 +250,31 @@ class Peers:
     # Called by the links.
 
     def unreachable(self, node: NodeId) -> None:
-        self._node.report_unreachable(node)
-        self._replica_loop.wake()
+        self._database.peers.unreachable(node)
 
     def process_ended(self, node: NodeId) -> None:
-        self._node.report_process_exit(node, self._replica_loop.now_ms())
-        self._replica_loop.wake()
+        self._database.peers.process_ended(node)
 
     def rejected(self, node: NodeId, reason: str, *, removed: bool) -> None:
         log.warning("cannot connect to node %d: %s", node, reason)
         if removed:
-            self.deliver(node, [Removed(self._node.term)])
+            self.deliver(node, [Removed(self._group.term)])
 
     # Called by the peer service.
 
     def membership(self) -> Membership:
-        return self._node.committed_membership if self._is_started else Membership()
+        return self._group.committed_membership if self._is_started else Membership()
 
     def cluster_version(self) -> int:
-        return self._replica_loop.machine.cluster.version if self._is_started else 0
+        return self._database.state.cluster_version if self._is_started else 0
 
     def peer_connected(self, hello: wire.PeerHello) -> None:
         """Record that a peer is alive, and connect to the peer even if it is not a member yet."""
-        self._node.report_max_lease(hello.node, hello.max_lease_ms)
+        self._database.peers.connected(hello.node, hello.max_lease_ms)
         self.releases[hello.node] = Release(
             hello.version, hello.fingerprint, hello.max_cluster_version
         )
-        self._replica_loop.clock.observe(hello.node, hello.clock_ms)
+        self._database.peers.clock_read(hello.node, hello.clock_ms)
         self._record_address(hello.node, Member(hello.address, hello.identity))
         self.links.reconnect(hello.node)
 
@@ -291,11 +292,11 @@ class Peers:
         )
 
     def _leader_address(self) -> str:
-        return self._clients.leader_address() if self._is_started else ""
+        return self._group.leader_address if self._is_started else ""
 
     async def join(self, request: wire.JoinRequest) -> wire.JoinResponse:
         """Add a node to the cluster or update its address. A follower redirects to the leader."""
-        if not (self._is_started and self._replica_loop.replica.leads):
+        if not (self._is_started and self._group.leads):
             leader = self._leader_address()
             return wire.JoinResponse(leader=leader, retry=True, reason="no leader is known")
         hello, cluster = request.hello, self._me.cluster
@@ -304,7 +305,7 @@ class Peers:
             return wire.JoinResponse(reason=reason)
         # Use the committed membership. If an uncommitted entry were truncated after the node was
         # accepted, the node would wait for it forever.
-        membership = self._node.committed_membership
+        membership = self._group.committed_membership
         for node, member in membership.members.items():
             if member.identity != hello.identity:
                 continue
@@ -327,8 +328,9 @@ class Peers:
         return await self._change(change)
 
     async def _change(self, change: AddMember | UpdateMember) -> wire.JoinResponse:
-        problem = await change_membership(self._replica_loop, change)
-        if problem is not None:
+        try:
+            await self._group.change_membership(change)
+        except RequestError as problem:
             return wire.JoinResponse(reason=str(problem), retry=problem.is_transient)
         return wire.JoinResponse(accepted=True, cluster=self._me.cluster, node=change.node)
 

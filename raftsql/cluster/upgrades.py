@@ -14,9 +14,7 @@ import logging
 from collections.abc import Collection
 from typing import Final
 
-from raftsql.cluster.leader_proxy import ProposalFailed, propose
-from raftsql.replica.loop import ReplicaLoop
-from raftsql.replica.transport import Release
+from raftsql.replica.database import Database, RaftGroup, Release, RequestError
 from raftsql.sql.commands import ClusterState, CommandKind, encode
 
 log = logging.getLogger("raftsql.server")
@@ -37,32 +35,27 @@ def next_version(current: int, releases: Collection[Release], members: int) -> i
     return max(current, min(release.max_cluster_version for release in releases))
 
 
-async def track_cluster_version(replica_loop: ReplicaLoop) -> None:
+async def track_cluster_version(database: Database) -> None:
     """Raise the cluster version whenever this node leads. Runs until it is canceled."""
     while True:
         await asyncio.sleep(VERSION_POLL_SECONDS)
-        if not replica_loop.replica.is_confirmed_leader:
+        if not database.group.is_confirmed_leader:
             continue
-        current = replica_loop.machine.cluster.version
-        members = replica_loop.node.membership.members
-        version = next_version(current, _responsive_releases(replica_loop), len(members))
+        current = database.state.cluster_version
+        members = database.group.membership.members
+        version = next_version(current, _responsive_releases(database.group), len(members))
         if version == current:
             continue
         body = encode(ClusterState(version))
         try:
-            await propose(replica_loop, CommandKind.CLUSTER_STATE, body, PROPOSE_SECONDS)
-        except ProposalFailed as error:
+            await database.propose(CommandKind.CLUSTER_STATE, body, PROPOSE_SECONDS)
+        except RequestError as error:
             log.info("cannot update the cluster version, and will try again: %s", error)
             continue
         log.info("the cluster version is %d", version)
 
 
-def _responsive_releases(replica_loop: ReplicaLoop) -> list[Release]:
+def _responsive_releases(group: RaftGroup) -> list[Release]:
     """Return the releases of the leader and of the members that it has heard from recently."""
-    status, timeout_ms = replica_loop.node.status(), replica_loop.config.election_timeout_ms
-    responsive = {node for node, peer in status.peers.items() if peer.last_contact_ms < timeout_ms}
-    return [
-        release
-        for node, release in replica_loop.transport.releases.items()
-        if node in status.membership.members and (node == status.node or node in responsive)
-    ]
+    responsive = group.membership.members.keys() - group.silent_peers(election_timeouts=1)
+    return [release for node, release in group.releases.items() if node in responsive]

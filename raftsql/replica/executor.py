@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from queue import SimpleQueue
 from typing import Any, NoReturn, TypeVar
@@ -20,17 +19,6 @@ from raftsql.engine.errors import DatabaseLocked
 T = TypeVar("T")
 
 Job = tuple[Callable[[], Any], Callable[[Any], None]]
-
-
-class JobThread(ThreadPoolExecutor):
-    """A single thread that runs blocking jobs in order."""
-
-    def __init__(self, name: str) -> None:
-        super().__init__(1, thread_name_prefix=name)
-
-    async def run(self, job: Callable[..., T], *arguments: Any) -> T:
-        """Run a job and return its result. Cancelling the caller doesn't stop the job."""
-        return await asyncio.get_running_loop().run_in_executor(self, job, *arguments)
 
 
 class SerialExecutor:

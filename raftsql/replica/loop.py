@@ -53,11 +53,11 @@ from raftsql.replica.repair.rules import Repair
 from raftsql.replica.repair.runner import RepairRunner
 from raftsql.replica.replica import Replica
 from raftsql.replica.requests import Read
-from raftsql.replica.timeouts import TimeoutPolicy
 from raftsql.replica.transport import Transport
 from raftsql.replica.writes.watchdog import Watchdog
 from raftsql.replica.writes.writer_executor import WriterExecutor
 from raftsql.sql.commands import Restore
+from raftsql.sql.timeouts import TimeoutPolicy
 from raftsql_common import platform
 
 log = logging.getLogger("raftsql.replica")
@@ -79,10 +79,6 @@ SWEEP_SECONDS = 0.1
 
 MAINTENANCE_SECONDS = 1.0
 """Interval between checks of the log size and the free disk space."""
-
-
-def wall_ms() -> int:
-    return time.time_ns() // 1_000_000
 
 
 def now_ms() -> int:

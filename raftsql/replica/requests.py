@@ -18,7 +18,6 @@ from raftsql.engine.statements.interrupt import ABANDONED, DiskCheck
 from raftsql.raft.messages import Entry, NodeId
 from raftsql.raft.node import Node
 from raftsql.raft.ready import Proposed, ReadGranted
-from raftsql.replica.timeouts import statement_timeout_message
 from raftsql.sql.commands import (
     ZERO_COUNTERS,
     CommandKind,
@@ -31,6 +30,7 @@ from raftsql.sql.commands import (
     Statement,
     Work,
 )
+from raftsql.sql.timeouts import statement_timeout_message
 
 if TYPE_CHECKING:
     from raftsql.replica.reads.worker_pool import ReadSnapshot

@@ -21,8 +21,7 @@ import apsw
 
 from raftsql.engine.errors import DatabaseCorrupted
 from raftsql.raft.follower import LogLost
-from raftsql.replica.files.stores import DatabaseBehind
-from raftsql.storage.errors import CorruptJournal, JournalLost
+from raftsql.storage.errors import CorruptJournal, DatabaseBehind, JournalLost
 
 
 class LogContext(NamedTuple):

@@ -21,10 +21,9 @@ from prometheus_client.exposition import generate_latest
 from prometheus_client.registry import Collector
 
 from raftsql.raft.ready import RoleName
-from raftsql.replica.loop import ReplicaLoop
-from raftsql.replica.metrics import Histogram
 from raftsql.server.status import NodeStatus, describe
 from raftsql.session.metrics import Kind, Outcome, RequestMetrics
+from raftsql.util.histogram import Histogram
 
 if TYPE_CHECKING:
     from raftsql.server.node import NodeServer
@@ -195,8 +194,8 @@ class _NodeCollector(Collector):
         build = {"version": status.version, "fingerprint": status.fingerprint}
         yield InfoMetricFamily("raftsql_build", "Release and SQL fingerprint", value=build)
         values = _node_values(server, status) | _request_values(server.clients.request_metrics)
-        if server.replica_loop is not None:
-            values |= _replica_values(server.replica_loop, status)
+        if server.database is not None:
+            values |= _raft_values(status) | server.database.metrics()
         for spec in METRICS:
             value = values.get(spec.name.removesuffix("_total"))
             samples = value if isinstance(value, dict) else {(): value}
@@ -255,9 +254,8 @@ def _node_values(server: NodeServer, status: NodeStatus) -> dict[str, Any]:
     }
 
 
-def _replica_values(replica_loop: ReplicaLoop, status: NodeStatus) -> dict[str, Any]:
-    node_metrics, holder = replica_loop.node_metrics, status.write_lock_holder
-    last, scheduler = status.last_index, replica_loop.replica.scheduler
+def _raft_values(status: NodeStatus) -> dict[str, Any]:
+    last, holder = status.last_index, status.write_lock_holder
     voters = sum(member.voter for member in status.members)
     peers = [m for m in status.members if m.match_index is not None and m.node_id != status.node_id]
     return {
@@ -276,32 +274,7 @@ def _replica_values(replica_loop: ReplicaLoop, status: NodeStatus) -> dict[str, 
         "raft_peer_last_contact_seconds": {
             m.node_id: (m.last_contact_ms or 0) / 1000 for m in peers
         },
-        "read_workers": replica_loop.read_executor.pool.workers,
-        "read_worker_failures": replica_loop.read_executor.pool.kills,
-        "raft_elections": node_metrics.elections,
-        "raft_leader_changes": node_metrics.leader_changes,
-        "raft_commit_duration_seconds": node_metrics.commit,
-        "journal_sync_duration_seconds": node_metrics.sync,
-        "journal_save_duration_seconds": node_metrics.save,
-        "database_apply_duration_seconds": node_metrics.apply,
         "database_wal_size_bytes": status.wal_bytes,
-        "snapshots_created": node_metrics.snapshots_taken,
-        "snapshots_sent": node_metrics.snapshots_sent,
-        "snapshots_failed": node_metrics.snapshots_failed,
-        "snapshots_installed": node_metrics.snapshots_installed,
-        "repairing": replica_loop.repair.fault is not None,
-        "repairs": replica_loop.repair.count,
-        "clock_offset_seconds": replica_loop.clock.offset_ms / 1000,
-        "log_clock_ahead_seconds": max(
-            0, (replica_loop.machine.clock_ms - replica_loop.clock.now_ms()) / 1000
-        ),
-        "repair_blocked": bool(replica_loop.repair.blocked_by),
-        "transactions_timed_out": scheduler.timed_out,
-        "concurrent_transactions_open": scheduler.concurrent_count,
-        "concurrent_commits": scheduler.concurrency.commits,
-        "concurrent_conflicts": scheduler.concurrency.conflicts,
-        "concurrent_replayed_statements": scheduler.concurrency.replayed_statements,
-        "concurrent_fallbacks": scheduler.concurrency.fallbacks,
         "write_lock_held_seconds": holder.held_seconds if holder else 0,
     }
 

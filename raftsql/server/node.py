@@ -12,9 +12,8 @@ import asyncio
 import logging
 import time
 from collections.abc import Coroutine
-from contextlib import suppress
 from datetime import datetime
-from functools import lru_cache, partial
+from functools import partial
 from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -32,29 +31,28 @@ from raftsql.auth.secret import ClusterSecret
 from raftsql.auth.tls import HTTP2, CertificateFileError, Certificates
 from raftsql.cluster.bootstrap import Bootstrap
 from raftsql.cluster.file_transfer import FileTransfer
-from raftsql.cluster.leader_proxy import ProposalFailed, catch_up, until
 from raftsql.cluster.peer_service import PeerService
 from raftsql.cluster.peers import Peers
 from raftsql.cluster.upgrades import track_cluster_version
 from raftsql.net.dialer import Dialer, host_and_port
 from raftsql.net.listener import Connection, Listener, PortKind
-from raftsql.raft import membership
 from raftsql.raft.config import Config
-from raftsql.raft.messages import NO_NODE, NodeId
-from raftsql.replica.files.compaction import LogLimits
-from raftsql.replica.files.shared_database import SharedDatabase, stop_sharing
-from raftsql.replica.files.stores import open_stores
-from raftsql.replica.loop import ReplicaLoop
-from raftsql.replica.timeouts import TimeoutPolicy
-from raftsql.server.local_reads import LocalReads
+from raftsql.replica.database import (
+    Database,
+    Health,
+    Limits,
+    LocalReadAccess,
+    LogLimits,
+    RequestError,
+)
 from raftsql.server.logs import ExitContext, LogContext
 from raftsql.server.settings import ServeSettings, group_id, is_loopback, requires_login
 from raftsql.server.status import describe
 from raftsql.session.client_service import ClientService
 from raftsql.session.idempotency import IdempotencyKeys
 from raftsql.sql.classify import Mode
+from raftsql.sql.timeouts import TimeoutPolicy
 from raftsql.storage.datadir import DataDir
-from raftsql.storage.files import Files
 from raftsql_common.frames import Timeouts
 from raftsql_proto.admin_pb2_grpc import add_AdminServicer_to_server
 from raftsql_proto.peers_pb2_grpc import add_PeersServicer_to_server
@@ -105,7 +103,7 @@ class NodeServer:
         self.settings = settings
         self.tls = tls
         self.bootstrap = bootstrap
-        self.replica_loop: ReplicaLoop | None = None
+        self.database: Database | None = None
         self.file_transfer: FileTransfer | None = None
         self.audit = Audit(settings.audit_log)
         self.authenticator = Authenticator(
@@ -115,9 +113,9 @@ class NodeServer:
         self.admin.metrics = self.metrics
         self.clients = ClientService(self.authenticator, settings.mode)
         self.idempotency_keys = IdempotencyKeys()
-        self.database = DatabaseService(self.clients, self.idempotency_keys)
+        self.database_service = DatabaseService(self.clients, self.idempotency_keys)
         self.users = UsersService(self.authenticator)
-        self.peers = Peers(settings, bootstrap, self.clients, self._spawn)
+        self.peers = Peers(settings, bootstrap, self.clients.role_changed, self._spawn)
         self.peer_service = PeerService(bootstrap.me, self.peers, settings.data_dir)
         self.started_at = time.time()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -137,7 +135,7 @@ class NodeServer:
             add_AdminServicer_to_server(self.admin, grpc_server.server)
             add_UsersServicer_to_server(self.users, grpc_server.server)
         add_PeersServicer_to_server(self.peer_service, for_nodes.server)
-        for_clients.server.add_generic_rpc_handlers([self.database.handler()])
+        for_clients.server.add_generic_rpc_handlers([self.database_service.handler()])
         health_pb2_grpc.add_HealthServicer_to_server(health_service, for_clients.server)
         names = (*SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME)
         reflection.enable_server_reflection(names, for_clients.server)
@@ -166,10 +164,8 @@ class NodeServer:
             *(grpc_server.stop(grace_seconds) for grpc_server in self._grpc_servers)
         )
 
-    def start(self, datadir: DataDir, files: Files) -> ReplicaLoop:
-        """Open the stores, start the replica, and attach it to the network services."""
-        stores = open_stores(datadir, files, self._share_database(datadir))
-        self.bootstrap.finish(stores)
+    def start(self, datadir: DataDir) -> Database:
+        """Open and start the database, and attach it to the network services."""
         settings, me = self.settings, self.bootstrap.me
         config = Config(
             node=me.node,
@@ -179,45 +175,45 @@ class NodeServer:
             lease_ms=settings.lease_ms,
             max_drift_ms=settings.max_drift_ms,
         )
-        replica_loop = self.replica_loop = ReplicaLoop(config, stores, self.peers)
-        self._configure(replica_loop)
+        database = self.database = Database.open(
+            datadir,
+            config,
+            self.peers,
+            first_membership=self.bootstrap.first_membership(),
+            local_reads=self._local_read_access(),
+        )
+        self.bootstrap.finish()
+        self._configure(database)
         self.peer_service.me = me
         self.file_transfer = self.peer_service.file_transfer = FileTransfer(
             me,
-            replica_loop,
+            database,
             bytes_per_second=settings.transfer_bytes_per_second,
         )
-        self.peers.start(replica_loop, self.file_transfer)
-        self.admin.attach(replica_loop, self.file_transfer, Mode(settings.mode))
+        self.peers.start(database, self.file_transfer)
+        self.admin.attach(database, self.file_transfer, Mode(settings.mode))
         self.audit.node = me.node
         self.authenticator.cluster = me.cluster
-        access = partial(attrgetter("access"), replica_loop.repair)
         self.authenticator.attach(
-            access,
-            partial(_catch_up, replica_loop),
-            lambda: _has_joined(me.node, stores.machine.membership),
+            partial(attrgetter("access"), database.state),
+            partial(database.refresh_access, CATCH_UP_SECONDS),
+            lambda: database.state.has_joined,
         )
-        self.clients.attach(replica_loop, me.dialer)
-        self.users.attach(replica_loop, me.dialer)
-        replica_loop.start()
-        if stores.shared is not None:
-            self._spawn(LocalReads(stores.shared, replica_loop).run())
-        self._restart_archiver(replica_loop)
-        self._spawn(self._verify_periodically(replica_loop))
-        self._spawn(track_cluster_version(replica_loop))
+        self.clients.attach(database, me.dialer)
+        self.users.attach(database, me.dialer)
+        database.start()
+        self._restart_archiver(database)
+        self._spawn(self._verify_periodically(database))
+        self._spawn(track_cluster_version(database))
         if me.dialer.secret.is_rotating:
             self._spawn(self.users.reencrypt_passwords())
         if me.dialer.certificates is None and not is_loopback(settings.listen):
             self._spawn(self._warn_of_plain_text())
-        return replica_loop
+        return database
 
-    def _share_database(self, datadir: DataDir) -> SharedDatabase | None:
-        """Set the data directory's permissions, depending on whether local reads are enabled."""
-        settings = self.settings
-        if not settings.local_reads_group:
-            stop_sharing(datadir.directory)
-            return None
-        return SharedDatabase(datadir, group_id(settings.local_reads_group), settings.advertise)
+    def _local_read_access(self) -> LocalReadAccess | None:
+        group = self.settings.local_reads_group
+        return LocalReadAccess(group_id(group), self.settings.advertise) if group else None
 
     async def _warn_of_plain_text(self) -> None:
         """Wait until the cluster has users, and then warn that traffic is not encrypted."""
@@ -230,7 +226,7 @@ class NodeServer:
             self.settings.listen,
         )  # fmt: skip
 
-    async def _verify_periodically(self, replica_loop: ReplicaLoop) -> None:
+    async def _verify_periodically(self, database: Database) -> None:
         """Periodically compare the checksums of all nodes, while this node is the leader.
 
         The interval is measured from the last verification in the log, so a leader change does not
@@ -241,16 +237,17 @@ class NodeServer:
         while True:
             await asyncio.sleep(VERIFY_POLL_SECONDS)
             due = interval = self.settings.verify_interval_seconds
-            if replica_loop.repair.differed_at > equal_at:
+            if database.repair.differed_index > equal_at:
                 backoff = VERIFY_RETRY_SECONDS * 2 ** min(attempts, MAX_VERIFY_DOUBLINGS)
                 due = min(backoff, interval) if interval else backoff
-            elapsed = time.monotonic() - replica_loop.installer.checksums.newest_at
-            if replica_loop.node.is_stuck or not (replica_loop.replica.leads and 0 < due < elapsed):
+            elapsed = database.repair.seconds_since_verified
+            is_healthy = database.repair.status().health is Health.HEALTHY
+            if not (is_healthy and database.group.leads and 0 < due < elapsed):
                 continue
             attempts += 1
             try:
                 report = await self.admin.verify(VERIFY_TIMEOUT_SECONDS, throttled=True)
-            except ProposalFailed as error:
+            except RequestError as error:
                 log.info("periodic verification did not run: %s", error)
                 continue
             if report["equal"] and report["complete"]:
@@ -264,29 +261,29 @@ class NodeServer:
         except OSError as error:
             log.error("cannot open the new audit log, so the old one stays in use: %s", error)
         self.clients.request_metrics.set_slow_ms(settings.slow_statement_ms)
-        if self.replica_loop is None:
+        if self.database is None:
             return
-        self._configure(self.replica_loop)
+        self._configure(self.database)
         if _archive_settings(settings) != _archive_settings(before) or (
             self.archiver is not None and self.archiver.key.differs_from(settings.archive_key_file)
         ):
-            self._restart_archiver(self.replica_loop)
+            self._restart_archiver(self.database)
 
-    def _configure(self, replica_loop: ReplicaLoop) -> None:
+    def _configure(self, database: Database) -> None:
         settings = self.settings
-        replica_loop.log_compaction.limits = LogLimits(
-            settings.max_log_entries, settings.log_tail_entries, settings.max_log_bytes
-        )
         timeouts = Timeouts(
             settings.statement_timeout_ms,
             settings.transaction_timeout_ms,
             settings.idle_transaction_timeout_ms,
         )
-        replica_loop.timeout_policy = TimeoutPolicy(timeouts, settings.max_timeout_ms)
-        pool = replica_loop.read_executor.pool
-        pool.max_running = settings.max_read_workers
-        pool.max_memory_bytes = settings.max_read_memory_bytes
-        replica_loop.disk_space.min_free_bytes = settings.min_free_bytes
+        limits = Limits(
+            LogLimits(settings.max_log_entries, settings.log_tail_entries, settings.max_log_bytes),
+            TimeoutPolicy(timeouts, settings.max_timeout_ms),
+            settings.max_read_workers,
+            settings.max_read_memory_bytes,
+            settings.min_free_bytes,
+        )
+        database.configure(limits)
 
     def metrics(self) -> str:
         """Return the metrics in Prometheus's text format.
@@ -305,10 +302,10 @@ class NodeServer:
         )
 
     def log_context(self) -> LogContext:
-        term = self.replica_loop.node.term if self.replica_loop is not None else 0
+        term = self.database.group.term if self.database is not None else 0
         return LogContext(self.bootstrap.me.node, term)
 
-    def _restart_archiver(self, replica_loop: ReplicaLoop) -> None:
+    def _restart_archiver(self, database: Database) -> None:
         if self._archiving is not None:
             self._archiving.cancel()
         self._archiving = self.archiver = None
@@ -322,7 +319,7 @@ class NodeServer:
 
         assert backups is not None, "the admin service is attached before archiving starts"
         self.archiver = Archiver(
-            replica_loop,
+            database,
             backups,
             destination(settings.archive_to),
             key=ArchiveKey.read(settings.archive_key_file),
@@ -348,12 +345,12 @@ class NodeServer:
 
     async def transfer_leadership(self) -> None:
         """Transfer leadership before this node stops, so that clients are not interrupted."""
-        replica_loop = self.replica_loop
-        if replica_loop is None:
+        database = self.database
+        if database is None:
             return
         # Draining clients may take seconds. This node's priority must not win leadership back.
-        replica_loop.node.is_leaving = True
-        if replica_loop.replica.leads and replica_loop.failure is None:
+        database.group.announce_shutdown()
+        if database.group.leads and database.failure is None:
             await self.peers.hand_over()
 
     async def drain_clients(self, seconds: float) -> None:
@@ -365,48 +362,17 @@ class NodeServer:
         """Shut down all components, in an order that keeps the next startup fast."""
         for task in self._tasks:
             task.cancel()
-        await self.database.close()
+        await self.database_service.close()
         self.clients.close()
         self.authenticator.close()
         self.audit.close()
         if self.file_transfer is not None:
             await self.file_transfer.stop_sending()
         await self.peers.close()
-        if self.replica_loop is not None:
-            await self.replica_loop.close()
+        if self.database is not None:
+            await self.database.close()
         if self.file_transfer is not None:
             self.file_transfer.close()
-
-
-async def _catch_up(replica_loop: ReplicaLoop) -> None:
-    """Wait, with a timeout, until this node knows of all acknowledged changes to the users."""
-    if not replica_loop.node.is_stuck:
-        with suppress(ProposalFailed):
-            await catch_up(replica_loop, CATCH_UP_SECONDS)
-        return
-    reads, repair, now_ms = replica_loop.replica.reads, replica_loop.repair, replica_loop.now_ms()
-
-    def has_read_log() -> bool:
-        requested_ms, index = reads.last_grant
-        if requested_ms <= now_ms:
-            reads.refresh_commit_index()
-            replica_loop.wake()
-            return replica_loop.node.leader == NO_NODE
-        return repair.read_ahead() and replica_loop.node.log.committed >= index
-
-    await until(has_read_log, CATCH_UP_SECONDS)
-
-
-@lru_cache(maxsize=1)
-def _has_joined(node: NodeId, applied_membership: bytes) -> bool:
-    """Return whether `node` has applied the log entry that added it to the cluster.
-
-    After applying that entry, the node's database contains every user created before the join.
-    """
-    if not applied_membership:
-        return False
-    applied = membership.decode(applied_membership)
-    return node in applied.members or node in applied.removed
 
 
 class Tls(msgspec.Struct, frozen=True):

@@ -25,13 +25,12 @@ from raftsql.auth.tls import CertificateFileError
 from raftsql.cluster.bootstrap import Bootstrap, JoinError
 from raftsql.engine.errors import StateMachineStopped
 from raftsql.engine.sqlite.fingerprint import fingerprint
-from raftsql.replica.files.stores import DatabaseBehind
 from raftsql.server import logs, tracing
 from raftsql.server.logs import ExitContext, exit_code, exit_message
 from raftsql.server.node import SERVICES, NodeServer, load_tls
 from raftsql.server.settings import Configuration, ServeSettings, SettingsError, merge_reloaded
 from raftsql.storage.datadir import DataDir, is_data_dir
-from raftsql.storage.errors import StorageError
+from raftsql.storage.errors import DatabaseBehind, StorageError
 from raftsql.storage.files import Files
 from raftsql_common import platform
 
@@ -125,7 +124,7 @@ async def _serve(settings: ServeSettings, read: Callable[[], Configuration]) -> 
         if datadir is None:
             return 0
         try:
-            replica_loop = server.start(datadir, files)
+            database = server.start(datadir)
         except STARTUP_ERRORS as error:
             return _report_failure(error, server.exit_context())
         gc.freeze()  # Exclude these long-lived objects from later garbage collections.
@@ -135,14 +134,14 @@ async def _serve(settings: ServeSettings, read: Callable[[], Configuration]) -> 
         )  # fmt: skip
         for service in ("", *SERVICES):
             await health_service.set(service, health_pb2.HealthCheckResponse.SERVING)
-        await _unless_stopped(replica_loop.stopped.wait(), stop)
-        restarts = replica_loop.writer_is_stuck
+        await _unless_stopped(database.wait_until_stopped(), stop)
+        restarts = database.must_restart
         if not restarts:
             systemd.notify("STOPPING=1")
         await health_service.enter_graceful_shutdown()
         await server.transfer_leadership()
-        if replica_loop.failure is not None:
-            return _report_failure(replica_loop.failure, server.exit_context())
+        if database.failure is not None:
+            return _report_failure(database.failure, server.exit_context())
     finally:
         systemd.close()
         await server.drain_clients(GRACE_SECONDS)

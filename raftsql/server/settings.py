@@ -22,8 +22,8 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from raftsql.replica.timeouts import DEFAULT_TIMEOUTS, MAX_TIMEOUT_MS
 from raftsql.server import units
+from raftsql.sql.timeouts import DEFAULT_TIMEOUTS, MAX_TIMEOUT_MS
 
 T = TypeVar("T")
 

@@ -103,7 +103,7 @@ def application(node: NodeServer, console: Console | None, sql: Api | None) -> A
 def _public_unready_reason(node: NodeServer) -> str:
     if failure(node):
         return STOPPED
-    if node.replica_loop is not None and node.replica_loop.repair.reason:
+    if node.database is not None and node.database.repair.status().reason:
         return REPAIRING
     return unready_reason(node)
 

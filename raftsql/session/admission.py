@@ -14,7 +14,6 @@ from typing import TypeVar
 import apsw
 from msgspec import Struct
 
-from raftsql.replica.executor import JobThread
 from raftsql.sql import classify, tree
 from raftsql.sql.admission import (
     InvalidValue,
@@ -37,6 +36,7 @@ from raftsql.sql.commands import (
     Statement,
     encode,
 )
+from raftsql.util.threads import JobThread
 from raftsql_common.frames import Run, ValidationResult, Work
 from raftsql_common.tokens import Control, split
 

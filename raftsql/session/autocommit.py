@@ -15,8 +15,7 @@ from raftsql.engine.queries.reader import ConnectionCounters
 from raftsql.engine.statements.changed_rows import MAX_ROWID
 from raftsql.engine.statements.cost import MAX_CHEAP_BYTES
 from raftsql.engine.writes.sessions import MAX_KEEP_MS, UNKNOWN, user_nonce
-from raftsql.replica.files.disk_space import frees_space
-from raftsql.replica.requests import Read, StatementLimits, Write
+from raftsql.replica.database import Database, Read, StatementLimits, Write, frees_space
 from raftsql.session.admission import AdmittedRequest, settings_of, sql_error
 from raftsql.session.identity import StreamIdentity
 from raftsql.session.metrics import READ, WRITE, Kind
@@ -42,7 +41,6 @@ from raftsql_common import frames
 from raftsql_common.tokens import Control
 
 if TYPE_CHECKING:
-    from raftsql.replica.loop import ReplicaLoop
     from raftsql.session.forwarding import Forwardable
 
 NOTHING = Done(0, 0)
@@ -59,7 +57,7 @@ class Autocommit:
 
     def __init__(
         self,
-        replica_loop: ReplicaLoop,
+        database: Database,
         identity: StreamIdentity,
         requests: OpenRequests,
         forward: Callable[[Forwardable], bool],
@@ -69,8 +67,7 @@ class Autocommit:
         `forward` is a callback that sends a request to the leader, and returns False if the request
         can't be forwarded.
         """
-        self._replica_loop = replica_loop
-        self._replica = replica_loop.replica
+        self._database = database
         self._identity = identity
         self._requests = requests
         self._forward = forward
@@ -85,29 +82,28 @@ class Autocommit:
             requests.respond(run.id, setting_result(run, admitted, self._identity))
         elif admitted.kind is StatementKind.EMPTY or not admitted.statements:
             requests.respond(run.id, NOTHING)
-        elif self._replica.leads or not self._forward(run):
+        elif self._database.group.leads or not self._forward(run):
             self._write(run, admitted)
 
     def _read(self, run: frames.Run, admitted: AdmittedRequest) -> None:
         read = read_of(run, admitted, self._identity, self._requests)
         read.is_forwardable = read.consistency in (Consistency.LINEARIZABLE, Consistency.QUORUM)
-        would_wait = read.is_forwardable and self._replica.is_in_long_replay
-        if (would_wait or self._replica.suspended) and self._forward(run):
+        if self._database.should_forward_read(read) and self._forward(run):
             return
         self._requests.track(run.id, read, READ)
-        self._replica.read(read)
+        self._database.read(read)
 
     def _write(self, run: frames.Run, admitted: AdmittedRequest) -> None:
-        identity, requests, machine = self._identity, self._requests, self._replica_loop.machine
+        identity, requests, state = self._identity, self._requests, self._database.state
         reply, settings = Responder(requests, run.id), settings_of(run)
         if not identity.may_use_session(run):
             reply.result(UNKNOWN, 0)
             return
-        is_fenced = 0 < run.max_term < self._replica.node.term
-        if is_fenced or machine.sessions.has_result(run.session, run.sequence):
+        is_fenced = 0 < run.max_term < self._database.group.term
+        if is_fenced or state.has_result(run.session, run.sequence):
             self._repeat_result(run)
             return
-        if disk_full := self._replica_loop.disk_space.rejection(admitted.statements):
+        if disk_full := self._database.disk_rejection(admitted.statements):
             requests.respond(run.id, disk_full)
             return
         if not identity.is_anonymous:
@@ -121,7 +117,7 @@ class Autocommit:
                 reply.rejected(ErrorCode.PERMISSION_DENIED, denial + hint)
                 return
             settings = identity.with_user(settings, run)
-        uses_counters = admitted.uses_counters or machine.statements.schema.uses_counters
+        uses_counters = admitted.uses_counters or state.schema_uses_counters
         write = Write(
             _command_kind(admitted), admitted.body, reply, settings, run.session, run.sequence,
             run.acknowledged, requests.deadline_ms(run.timeout_ms), admitted.work,
@@ -130,7 +126,7 @@ class Autocommit:
             statement=_small_statement(admitted),
         )  # fmt: skip
         requests.track(run.id, write, WRITE)
-        self._replica.write(write)
+        self._database.write(write)
 
     def _repeat_result(self, run: frames.Run) -> None:
         """Respond to a retried write with the result of its first attempt.
@@ -146,15 +142,15 @@ class Autocommit:
             deadline_ms=self._requests.deadline_ms(run.timeout_ms),
         )  # fmt: skip
         self._requests.track(run.id, query, WRITE)
-        self._replica.write(query)
+        self._database.write(query)
 
     def open_session(self, frame: frames.OpenSession) -> None:
         requests = self._requests
-        if not self._replica.leads and self._forward(frame):
+        if not self._database.group.leads and self._forward(frame):
             return
         nonce = user_nonce(frame.nonce, self._identity.user(frame))
         # A retry with an idempotency key must find its session after a permission was revoked.
-        is_new = not self._replica_loop.machine.sessions.has_nonce(nonce)
+        is_new = not self._database.state.has_session(nonce)
         if is_new and (denial := self._identity.write_denial(frame)):
             requests.respond(frame.id, Failed(ErrorCode.PERMISSION_DENIED, 0, denial))
             return
@@ -163,16 +159,16 @@ class Autocommit:
             Responder(requests, frame.id), deadline_ms=requests.deadline_ms(frame.timeout_ms),
         )  # fmt: skip
         requests.track(frame.id, write, Kind.SESSION)
-        self._replica.write(write)
+        self._database.write(write)
 
     def close_session(self, frame: frames.CloseSession) -> None:
         """Close the session of a client that is exiting.
 
         On a follower, this method does nothing, and the session expires later.
         """
-        if self._replica.leads and self._identity.owns(frame.session):
+        if self._database.group.leads and self._identity.owns(frame.session):
             reply = Responder(self._requests, 0)
-            self._replica.write(Write(CommandKind.CLOSE_SESSION, encode(frame.session), reply))
+            self._database.write(Write(CommandKind.CLOSE_SESSION, encode(frame.session), reply))
 
 
 def read_of(

@@ -15,9 +15,8 @@ import grpc
 import raftsql
 from raftsql.api.frames.connection import ClientConnection
 from raftsql.auth.authenticator import TOKEN_SECONDS, Authenticator, Caller, CallRejected
-from raftsql.cluster.leader_proxy import leader_address, until
 from raftsql.net.dialer import Dialer
-from raftsql.replica.loop import ReplicaLoop
+from raftsql.replica.database import Database
 from raftsql.session.admission import Admission
 from raftsql.session.client_limits import PartialMessages, RoundRobin
 from raftsql.session.client_stream import ClientStream
@@ -26,13 +25,14 @@ from raftsql.session.forwarding import (
     MAX_MISSED_CHECKS,
     Forwardable,
     Upstream,
-    is_unresponsive,
+    unresponsive_peers,
 )
 from raftsql.session.metrics import Client, RequestMetrics
 from raftsql.session.quota import Quotas
 from raftsql.session.responses import ResponseQueue
 from raftsql.sql.admission import StatementCache
 from raftsql.sql.classify import Mode
+from raftsql.util.clock import until
 from raftsql_common import frames
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ class ClientService:
 
     def __init__(self, authenticator: Authenticator, mode: str = "pinned") -> None:
         self.authenticator = authenticator
-        self._replica_loop: ReplicaLoop | None = None
+        self._database: Database | None = None
         self.admission = Admission(StatementCache(Mode(mode)))
         self.quotas = Quotas()
         self.request_metrics = RequestMetrics()
@@ -71,26 +71,26 @@ class ClientService:
         self._expiry_timer: asyncio.TimerHandle | None = None
         self._liveness_timer: asyncio.TimerHandle | None = None
 
-    def attach(self, replica_loop: ReplicaLoop, dialer: Dialer | None = None) -> None:
+    def attach(self, database: Database, dialer: Dialer | None = None) -> None:
         """Start serving clients. Call this once the node has joined a cluster."""
-        self._replica_loop = replica_loop
+        self._database = database
         self._dialer = dialer or self._dialer
         self._expire_idle()
         self._check_liveness()
 
     @property
-    def replica_loop(self) -> ReplicaLoop:
-        """The node's replica loop.
+    def database(self) -> Database:
+        """The node's database.
 
         This property is available only after `attach` has been called.
         """
-        assert self._replica_loop is not None, "attach() has not been called"
-        return self._replica_loop
+        assert self._database is not None, "attach() has not been called"
+        return self._database
 
     def check_can_open(self) -> None:
         """Raise CallRejected if the node cannot accept another client."""
         status = grpc.StatusCode.UNAVAILABLE
-        if self._replica_loop is None:
+        if self._database is None:
             raise CallRejected(
                 "this node is starting, or has not joined a cluster yet; try another node", status
             )
@@ -104,13 +104,15 @@ class ClientService:
 
     def _expire_idle(self) -> None:
         for stream in self.streams:
-            stream.expire(self.replica_loop.node.now)
-        self._expiry_timer = self.replica_loop.loop.call_later(EXPIRE_SECONDS, self._expire_idle)
+            stream.expire(self.database.now_ms())
+        self._expiry_timer = asyncio.get_running_loop().call_later(
+            EXPIRE_SECONDS, self._expire_idle
+        )
 
     def _check_liveness(self) -> None:
         self.disconnect_unresponsive_nodes()
         self._send_heartbeats()
-        self._liveness_timer = self.replica_loop.loop.call_later(
+        self._liveness_timer = asyncio.get_running_loop().call_later(
             LIVENESS_CHECK_SECONDS, self._check_liveness
         )
 
@@ -126,10 +128,10 @@ class ClientService:
     def disconnect_unresponsive_nodes(self) -> None:
         """Close the stream of each forwarding node that has failed several consecutive liveness
         checks."""
+        unresponsive = unresponsive_peers(self.database.group)
         for stream in self.streams:
             if (peer := stream.forwarding_node) is not None:
-                unresponsive = is_unresponsive(self.replica_loop.node, peer.id)
-                peer.missed_checks = peer.missed_checks + 1 if unresponsive else 0
+                peer.missed_checks = peer.missed_checks + 1 if peer.id in unresponsive else 0
                 if peer.missed_checks >= MAX_MISSED_CHECKS:
                     stream.over.set()
 
@@ -140,8 +142,8 @@ class ClientService:
         closed, or after `seconds`.
         """
         self.is_leaving = True
-        if self._replica_loop is not None:
-            self._replica_loop.watches.stop()
+        if self._database is not None:
+            self._database.end_watches()
         await until(self._close_idle_streams, seconds)
 
     def _close_idle_streams(self) -> bool:
@@ -154,11 +156,11 @@ class ClientService:
     # Methods that streams call.
 
     def members(self) -> dict[int, str]:
-        return {n: m.address for n, m in self.replica_loop.node.membership.members.items()}
+        return {n: m.address for n, m in self.database.group.membership.members.items()}
 
     def leader_address(self) -> str:
         """Return the leader's address, or an empty string."""
-        return leader_address(self.replica_loop)
+        return self.database.group.leader_address
 
     def welcome(self, caller: Caller | None, signature: bytes = b"") -> frames.Welcome:
         user = None if caller is None or caller.is_node else self.authenticator.user_of(caller)
@@ -166,27 +168,27 @@ class ClientService:
         token = "" if user is None else self.authenticator.token_of(user, since_ms)
         return frames.Welcome(
             frames.PROTOCOL,
-            self.replica_loop.node.id,
-            f"{self.replica_loop.config.cluster:016x}",
+            self.database.group.node_id,
+            self.database.group.cluster_id,
             self.leader_address(),
             self.members(),
             raftsql.__version__,
             token,
             TOKEN_SECONDS if token else 0,
             signature,
-            self.replica_loop.node.term,
+            self.database.group.term,
         )
 
     def forward(self, frame: Forwardable, client: ClientStream) -> bool:
         """Forward a request to the leader. Return False if no leader is known or this node is the
         leader."""
         address = self.leader_address()
-        if not address or self.replica_loop.replica.leads:
+        if not address or self.database.group.leads:
             return False
         if self._upstream is None or self._upstream.address != address:
             if self._upstream is not None:
                 self._upstream.close()
-            node = self.replica_loop.node.id
+            node = self.database.group.node_id
             self._upstream = Upstream(address, self._upstream_lost, self._dialer, node)
         self._upstream.forward(client.identity.for_leader(frame), client)
         return True
@@ -207,7 +209,7 @@ class ClientService:
             self._upstream = None
 
     def role_changed(self) -> None:
-        if self._replica_loop is None:
+        if self._database is None:
             return
         address = self.leader_address()
         if self._upstream is not None and address not in ("", self._upstream.address):
@@ -216,7 +218,7 @@ class ClientService:
             self._upstream = None
         elif self._upstream is not None and not address:
             self._upstream.on_leader_unresponsive()
-        frame = frames.Leader(address, self.members(), self.replica_loop.node.term)
+        frame = frames.Leader(address, self.members(), self.database.group.term)
         for stream in self.streams:
             stream.responses.put(frame)
 
@@ -270,7 +272,7 @@ class ClientService:
     def release(self, stream: ClientStream) -> None:
         self.streams.discard(stream)
         stream.close()
-        self.replica_loop.wake()
+        self.database.flush()
 
     def _is_within_share(self, caller: Caller | None) -> bool:
         """Return whether the caller may open another stream.

@@ -22,8 +22,7 @@ from typing import TYPE_CHECKING, Any, assert_never
 import msgspec
 
 from raftsql.engine.changes import ChangeFilter, parse_position
-from raftsql.replica.reads.watches import MAX_POLL_MS, Poll
-from raftsql.replica.requests import Read, RequestError
+from raftsql.replica.database import MAX_POLL_MS, Poll, Read, RequestError
 from raftsql.session.admission import (
     LONG_BYTES,
     AdmittedRequest,
@@ -77,24 +76,26 @@ class ClientStream:
     """Dispatches each frame from a client to the component that handles that kind of frame."""
 
     def __init__(self, service: ClientService, responses: ResponseQueue | None = None) -> None:
-        loop = self._replica_loop = service.replica_loop
+        database = self._database = service.database
         self._service = service
         self._state = _State.OPEN
         self.forwarding_node: ForwardingNode | None = None
         """The node at the other end, if this stream carries forwarded requests."""
-        self.responses = responses or ResponseQueue(loop.after_turn, service.request_metrics.settle)
+        self.responses = responses or ResponseQueue(
+            database.after_turn, service.request_metrics.settle
+        )
         self.over = self.responses.over
         """An event that is set when the stream must be closed, for example because this node is
         shutting down."""
-        self.identity = StreamIdentity(service.authenticator, loop)
-        self.cursors = OpenCursors(lambda: loop.node.now)
+        self.identity = StreamIdentity(service.authenticator, database)
+        self.cursors = OpenCursors(database.now_ms)
         self.requests = OpenRequests(
             self.responses, self.cursors, service.request_metrics, service.tracing,
             service.leader_address,
         )  # fmt: skip
-        self._autocommit = Autocommit(loop, self.identity, self.requests, self._forward)
+        self._autocommit = Autocommit(database, self.identity, self.requests, self._forward)
         self.transactions = StreamTransactions(
-            loop, self.identity, self.requests, self._forward, self._cancel_forwarded,
+            database, self.identity, self.requests, self._forward, self._cancel_forwarded,
             self._describe_client,
         )  # fmt: skip
 
@@ -143,7 +144,7 @@ class ClientStream:
                     began = perf_counter()
                     self.receive(batch[start : position + 1])
                     start, length = position + 1, 0
-                    self._replica_loop.wake()
+                    self._database.flush()
                     elapsed_s = perf_counter() - began
                     await asyncio.sleep(elapsed_s if elapsed_s > SLOW_SECONDS else 0)
                 continue
@@ -157,7 +158,7 @@ class ClientStream:
         if self._state is _State.CLOSED:
             return
         arrived = perf_counter()
-        self._replica_loop.wake()  # Process the earlier frames while this one is validated.
+        self._database.flush()  # Process the earlier frames while this one is validated.
         self._state = _State.VALIDATING
         try:
             checked = await self._service.admission.in_thread(partial(self._check, frame))
@@ -177,7 +178,7 @@ class ClientStream:
         result.
         """
         self.requests.arrived = arrived or perf_counter()
-        self.requests.arrived_ms = self._replica_loop.now_ms()
+        self.requests.arrived_ms = self._database.now_ms()
         if self._service.is_leaving:
             batch = [frame for frame in batch if not self._reject_if_new(frame)]
         for frame in batch:
@@ -271,7 +272,7 @@ class ClientStream:
                 deadline_ms=requests.deadline_ms(fetch.timeout_ms),
             )  # fmt: skip
             requests.track(fetch.id, read, Kind.PAGE)
-            self._replica_loop.read_executor.next_page(cursor, read)
+            self._database.fetch(cursor, read)
 
     def _watch(self, frame: frames.Watch) -> None:
         """Wait for changes and respond with them.
@@ -292,19 +293,19 @@ class ClientStream:
             raise RequestError(
                 ErrorCode.OVERLOADED, f"too many watches for this client (maximum {MAX_POLLS})"
             )
-        user, watches = self.identity.user(frame), self._replica_loop.watches
-        if not self._replica_loop.replica.leads and watches.needs_leader(frame.since):
+        user = self.identity.user(frame)
+        if self._database.should_forward_watch(frame.since):
             short_watch = msgspec.structs.replace(frame, timeout_ms=FORWARDED_WATCH_MS)
             if self._forward(short_watch):
                 return
         wait_ms = min(frame.timeout_ms or MAX_POLL_MS, MAX_POLL_MS)
         change_filter = ChangeFilter(tuple(dict.fromkeys(frame.tables)), tuple(frame.columns))
-        deadline_ms = self._replica_loop.now_ms() + wait_ms
+        deadline_ms = self._database.now_ms() + wait_ms
         poll = Poll(
             Responder(self.requests, frame.id), frame.since, change_filter, user, deadline_ms
         )
         self.requests.polls[frame.id] = poll
-        watches.take(poll)
+        self._database.watch(poll)
 
     # Forwarding. `Upstream` calls the public methods.
 

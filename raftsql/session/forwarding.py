@@ -19,7 +19,7 @@ import msgspec
 
 from raftsql.net.dialer import Dialer
 from raftsql.raft.messages import NO_NODE, NodeId
-from raftsql.raft.node import Node
+from raftsql.replica.database import RaftGroup
 from raftsql.session.metrics import Outcome
 from raftsql.session.responses import outcome_of
 from raftsql.sql.commands import ErrorCode
@@ -392,11 +392,9 @@ class ForwardingNode:
     """The number of consecutive checks at which the node was unresponsive."""
 
 
-def is_unresponsive(node: Node, peer: NodeId) -> bool:
-    """Return whether this node is the leader and has not heard from `peer` for two election
-    timeouts.
+def unresponsive_peers(group: RaftGroup) -> set[NodeId]:
+    """On the leader, return the peers that have sent nothing for two election timeouts.
 
     A leader that has lost its quorum steps down before two election timeouts have passed.
     """
-    status = node.status().peers.get(peer)
-    return status is not None and status.last_contact_ms > 2 * node.config.election_timeout_ms
+    return group.silent_peers(election_timeouts=2)

@@ -12,14 +12,13 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from raftsql.auth.authenticator import Authenticator, AuthError, Caller
-from raftsql.replica.requests import RequestError
+from raftsql.replica.database import Database, RequestError
 from raftsql.sql.access import Access, Role
 from raftsql.sql.admission import InvalidValue
 from raftsql.sql.commands import ErrorCode, Settings, of_user
 from raftsql_common import frames
 
 if TYPE_CHECKING:
-    from raftsql.replica.loop import ReplicaLoop
     from raftsql.session.forwarding import Forwardable
 
 _UserFrame = frames.Run | frames.Commit | frames.OpenSession | frames.Watch
@@ -29,11 +28,11 @@ _UserFrame = frames.Run | frames.Commit | frames.OpenSession | frames.Watch
 class StreamIdentity:
     """The authenticated user of a stream, and the permission checks for the stream's requests."""
 
-    __slots__ = ("_access", "_authenticator", "_replica_loop", "caller", "is_anonymous")
+    __slots__ = ("_access", "_authenticator", "_database", "caller", "is_anonymous")
 
-    def __init__(self, authenticator: Authenticator, replica_loop: ReplicaLoop) -> None:
+    def __init__(self, authenticator: Authenticator, database: Database) -> None:
         self._authenticator = authenticator
-        self._replica_loop = replica_loop
+        self._database = database
         self.caller: Caller | None = None
         """The authenticated caller, or None if authentication is not required."""
         self.is_anonymous = not authenticator.is_required
@@ -76,10 +75,9 @@ class StreamIdentity:
         permissions = self._authenticator.access().permissions(self.user(frame))
         if permissions is None or Role.WRITE in permissions.tables.values():
             return ""
-        if not self._replica_loop.replica.leads:
+        if not self._database.group.leads:
             return ""  # Only the leader executes writes, so it decides.
-        node = self._replica_loop.node
-        if node.log.term(node.log.applied) != node.term:  # The log may contain a newer grant.
+        if not self._database.state.includes_earlier_terms:  # The log may contain a newer grant.
             raise RequestError(
                 ErrorCode.OVERLOADED, "the new leader has not applied all permission changes yet"
             )
@@ -87,7 +85,7 @@ class StreamIdentity:
 
     def timeouts(self, run: frames.Run) -> frames.Timeouts:
         """Return the timeouts that apply to a statement, given its user's permissions."""
-        policy = self._replica_loop.timeout_policy
+        policy = self._database.timeouts
         if run.timeouts is None:
             return policy.defaults
         may_change_schema = self._authenticator.access().permissions(self.user(run)) is None
@@ -100,8 +98,9 @@ class StreamIdentity:
         """
         if not frame.session or self.is_anonymous:
             return True
-        owner = self._replica_loop.machine.owner(frame.session)
-        if owner is None and self._is_guessed(frame.session):
+        owner = self._database.state.session_owner(frame.session)
+        # A write with a guessed number could be mistaken for the first write of the real owner.
+        if owner is None and self._database.state.is_future_session(frame.session):
             raise RequestError(ErrorCode.OVERLOADED, "the session is not open yet")
         return owner is None or owner == self.user(frame)
 
@@ -111,18 +110,7 @@ class StreamIdentity:
         if self.is_anonymous:
             return True
         user = self._authenticator.user_of(self.caller)
-        return user is not None and self._replica_loop.machine.owner(session) == user.number
-
-    def _is_guessed(self, session: int) -> bool:
-        """Return whether a session number has not been issued yet, and so must be a guess.
-
-        A session's number is the log index of the entry that opens the session. The leader reveals
-        the number only after applying the entry. A write that uses the number earlier could be
-        mistaken for the first write of the session's owner.
-        """
-        log = self._replica_loop.node.log
-        is_own = log.term(session) in (None, self._replica_loop.node.term)
-        return self._replica_loop.replica.leads and session > log.applied and is_own
+        return user is not None and self._database.state.session_owner(session) == user.number
 
     def for_leader(self, frame: Forwardable) -> Forwardable:
         """Return a request with its user number filled in, ready to be forwarded."""

@@ -48,7 +48,7 @@ class _LoopbackResponses(ResponseQueue):
     """The response queue of an in-process client. Responses are delivered without being encoded."""
 
     def __init__(self, take: Callable[[list[Any]], None], service: ClientService) -> None:
-        super().__init__(service.replica_loop.after_turn, service.request_metrics.settle)
+        super().__init__(service.database.after_turn, service.request_metrics.settle)
         self._take = take
 
     def put(self, frame: ServerFrame, size: int = 64) -> None:
@@ -97,7 +97,7 @@ class LoopbackStream(AsyncStream):
         The replica then runs immediately after `flush` has delivered the frame.
         """
         super().submit(frame, ticket)
-        self._node.service.replica_loop.wake()
+        self._node.service.database.flush()
 
     def flush(self) -> None:
         if self._admitting is not None or not self._waiting:
@@ -112,7 +112,7 @@ class LoopbackStream(AsyncStream):
             stream.receive(batch)
         except Exception as error:
             self._failed(batch, error)
-        service.replica_loop.wake()
+        service.database.flush()
 
     async def _admit(self, batch: list[Any]) -> None:
         try:
@@ -120,7 +120,7 @@ class LoopbackStream(AsyncStream):
         except Exception as error:
             self._failed(batch, error)
         self._admitting = None
-        self._node.service.replica_loop.wake()
+        self._node.service.database.flush()
         self.flush()
 
     def _failed(self, batch: list[Any], error: Exception) -> None:

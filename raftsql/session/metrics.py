@@ -10,10 +10,9 @@ from operator import itemgetter
 from time import perf_counter
 from typing import Any, Final, NamedTuple
 
-from raftsql.replica.metrics import Histogram
-from raftsql.replica.requests import Read, Write
-from raftsql.replica.writes.transactions import TransactionRequest
+from raftsql.replica.database import Read, TransactionRequest, Write
 from raftsql.sql.commands import CommandKind, texts_in
+from raftsql.util.histogram import Histogram
 
 log = logging.getLogger("raftsql.slow")
 

@@ -14,8 +14,7 @@ import apsw
 import msgspec
 
 from raftsql.engine.queries.reader import Page
-from raftsql.replica.reads.watches import Poll
-from raftsql.replica.requests import RequestError
+from raftsql.replica.database import Poll, RequestError
 from raftsql.session import responses
 from raftsql.session.cursors import OpenCursors, RemoteCursor
 from raftsql.session.metrics import (

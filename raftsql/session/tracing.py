@@ -10,7 +10,7 @@ from opentelemetry import trace
 from opentelemetry.context import Context
 from opentelemetry.trace import SpanKind, Status, StatusCode
 
-from raftsql.replica.requests import RequestStage
+from raftsql.replica.database import RequestStage
 from raftsql.session.metrics import Kind, Outcome
 from raftsql_common.traces import format_header, parse_header
 

@@ -16,9 +16,16 @@ from typing import TYPE_CHECKING
 
 from raftsql.engine.apply import NOT_APPLIED
 from raftsql.engine.writes.sessions import UNKNOWN
-from raftsql.replica.files.disk_space import frees_space
-from raftsql.replica.requests import RequestError, StatementLimits, Write
-from raftsql.replica.writes.transactions import ClientTransaction, Mode, TransactionRequest
+from raftsql.replica.database import (
+    ClientTransaction,
+    Database,
+    Mode,
+    RequestError,
+    StatementLimits,
+    TransactionRequest,
+    Write,
+    frees_space,
+)
 from raftsql.session.admission import AdmittedRequest, settings_of, sql_error
 from raftsql.session.autocommit import NOTHING, counters_of, read_of, setting_result
 from raftsql.session.identity import StreamIdentity
@@ -32,7 +39,6 @@ from raftsql_common.frames import Begin
 from raftsql_common.tokens import Control
 
 if TYPE_CHECKING:
-    from raftsql.replica.loop import ReplicaLoop
     from raftsql.session.forwarding import Forwardable
 
 MAX_TRANSACTIONS = 16_384
@@ -59,7 +65,7 @@ class StreamTransactions:
 
     def __init__(
         self,
-        replica_loop: ReplicaLoop,
+        database: Database,
         identity: StreamIdentity,
         requests: OpenRequests,
         forward: Callable[[Forwardable], bool],
@@ -71,8 +77,7 @@ class StreamTransactions:
         `forward` is a callback that sends a request to the leader, and returns False if the request
         can't be forwarded.
         """
-        self._replica = replica_loop.replica
-        self._disk_space = replica_loop.disk_space
+        self._database = database
         self._identity = identity
         self._requests = requests
         self._forward = forward
@@ -128,7 +133,7 @@ class StreamTransactions:
                 ErrorCode.OVERLOADED,
                 f"too many open transactions for this client (maximum {MAX_TRANSACTIONS})",
             )
-        if not self._replica.leads:
+        if not self._database.group.leads:
             if self._forward(run):
                 self.forwarded.add(run.transaction)
             else:
@@ -138,7 +143,7 @@ class StreamTransactions:
                     "cannot begin a transaction: this node is not the leader",
                 )
             return None
-        if 0 < run.max_term < self._replica.node.term:
+        if 0 < run.max_term < self._database.group.term:
             Responder(self._requests, run.id).result(NOT_APPLIED, 0)
             return None
         mode, settings = _MODES[run.begin], settings_of(run)
@@ -146,7 +151,7 @@ class StreamTransactions:
             if self._identity.write_denial(run):
                 mode = Mode.DEFERRED  # A read-only user never gets the write lock.
             settings = self._identity.with_user(settings, run)
-        transaction = self._local[run.transaction] = self._replica.scheduler.begin(
+        transaction = self._local[run.transaction] = self._database.begin(
             settings, mode=mode, client=self._describe_client(), counters=counters_of(run)
         )
         return transaction
@@ -157,7 +162,7 @@ class StreamTransactions:
         identity, requests, control = self._identity, self._requests, admitted.info.control
         reads, is_control = admitted.kind is StatementKind.READ, control is not Control.NONE
         if not (reads or is_control) and (
-            disk_full := self._disk_space.rejection(admitted.statements)
+            disk_full := self._database.disk_rejection(admitted.statements)
         ):
             requests.respond(run.id, disk_full)
             return
@@ -216,10 +221,10 @@ class StreamTransactions:
                 self._local.pop(number, None)
         elif not commit.session:
             reply.rejected(ErrorCode.TRANSACTION_ABORTED, _NO_SUCH_TRANSACTION)
-        elif self._replica.leads or not self._forward(commit):
+        elif self._database.group.leads or not self._forward(commit):
             write.kind = CommandKind.QUERY_OUTCOME
             requests.track(commit.id, write, Kind.COMMIT)
-            self._replica.write(write)
+            self._database.write(write)
 
     def rollback(self, rollback: frames.Rollback) -> None:
         if rollback.transaction in self.forwarded:

@@ -58,3 +58,7 @@ class EntriesCompacted(StorageError):
 
 class DataDirError(StorageError):
     """The data directory is invalid, locked, or belongs to another node."""
+
+
+class DatabaseBehind(StorageError):
+    """The database lacks entries that the journal has compacted. The node must be replaced."""

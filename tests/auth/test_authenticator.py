@@ -28,8 +28,6 @@ from raftsql.auth.login_guards import CHALLENGE_SECONDS
 from raftsql.auth.secret import new_secret
 from raftsql.engine.writes.sessions import owner_of, user_nonce
 from raftsql.net.calls import credentials_in
-from raftsql.raft.log import Log
-from raftsql.raft.messages import Position
 from raftsql.session.identity import StreamIdentity
 from raftsql.sql.access import (
     Access,
@@ -308,21 +306,17 @@ def test_reopens_audit_log_after_rotation(tmp_path: Path) -> None:
     assert path.stat().st_mode & 0o077 == 0
 
 
-class FakeReplicaLoop:
-    """The parts of `ReplicaLoop` that `StreamIdentity` uses: session owners and a fully applied
-    log."""
+class FakeDatabase:
+    """The part of `Database` that `StreamIdentity` uses to check the owner of a session."""
 
-    class machine:
+    class state:
         @staticmethod
-        def owner(session: int) -> int | None:
+        def session_owner(session: int) -> int | None:
             return {1: 0, 2: 1, 3: 2}.get(session)
 
-    class node:
-        term = 1
-        log = Log(base=Position(100, 1))
-
-    class replica:
-        leads = True
+        @staticmethod
+        def is_future_session(session: int) -> bool:
+            return False
 
 
 def run(**fields: Any) -> frames.Run:
@@ -330,7 +324,7 @@ def run(**fields: Any) -> frames.Run:
 
 
 async def test_session_is_private_to_its_user(env: AuthEnv) -> None:
-    identity = StreamIdentity(env.authenticator, FakeReplicaLoop)  # type: ignore[arg-type]
+    identity = StreamIdentity(env.authenticator, FakeDatabase)  # type: ignore[arg-type]
     identity.caller = await env.authenticator.identify(f"ann:{PASSWORD}", LOCAL_PEER)
     identity.check()
     may_use = [identity.may_use_session(run(session=session)) for session in (3, 99, 1, 2)]
@@ -338,7 +332,7 @@ async def test_session_is_private_to_its_user(env: AuthEnv) -> None:
 
 
 async def test_client_cannot_claim_another_user(env: AuthEnv) -> None:
-    identity = StreamIdentity(env.authenticator, FakeReplicaLoop)  # type: ignore[arg-type]
+    identity = StreamIdentity(env.authenticator, FakeDatabase)  # type: ignore[arg-type]
     identity.caller = await env.authenticator.identify(f"ann:{PASSWORD}", LOCAL_PEER)
     identity.check()
     assert identity.user(run(user=1)) == env.access.users["ann"].number
@@ -348,7 +342,7 @@ async def test_client_cannot_claim_another_user(env: AuthEnv) -> None:
 
 
 def test_node_can_forward_only_for_existing_users(env: AuthEnv) -> None:
-    identity = StreamIdentity(env.authenticator, FakeReplicaLoop)  # type: ignore[arg-type]
+    identity = StreamIdentity(env.authenticator, FakeDatabase)  # type: ignore[arg-type]
     identity.caller = Caller("a node", is_node=True)
     identity.check()
     assert identity.user(run(user=2)) == 2
@@ -360,7 +354,7 @@ def test_node_can_forward_only_for_existing_users(env: AuthEnv) -> None:
 
 def test_first_user_invalidates_anonymous_stream(tmp_path: Path) -> None:
     env = AuthEnv(tmp_path)
-    identity = StreamIdentity(env.authenticator, FakeReplicaLoop)  # type: ignore[arg-type]
+    identity = StreamIdentity(env.authenticator, FakeDatabase)  # type: ignore[arg-type]
     identity.check()
     assert identity.user(run()) == 0
     env.with_users()

@@ -16,7 +16,6 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import closing
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
@@ -80,7 +79,7 @@ class ArchivedCluster:
         self.location = directory / "archive"
         self.checksums: dict[int, Checksum] = {}
         # Shared by all archivers. Separate instances would use the same temporary file names.
-        self.backups = Backups(solo.replica_loop)
+        self.backups = Backups(solo.database)
         self.archiver = self.leader()
         self.identities: list[Identity] = []
 
@@ -88,7 +87,7 @@ class ArchivedCluster:
         """Return a new archiver without any state, like that of a newly elected leader."""
         defaults = {"keep_seconds": 1e6, "key": ArchiveKey(KEY), "recipients": ()}
         return Archiver(
-            self.solo.replica_loop, self.backups, to or Directory(self.location),
+            self.solo.database, self.backups, to or Directory(self.location),
             every_seconds=1, **(defaults | options),
         )  # fmt: skip
 
@@ -411,8 +410,7 @@ async def test_encrypting_base_backup_keeps_disk_reserve(
     archived: ArchivedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     archived.archiver = archived.leader(recipients=public_keys(Identity.generate()))
-    usage = archiver.shutil.disk_usage(archived.directory)._replace(free=1)
-    monkeypatch.setattr(archiver, "shutil", SimpleNamespace(disk_usage=lambda _: usage))
+    monkeypatch.setattr(archived.solo.database.files, "available_bytes", lambda: 1)
     with pytest.raises(BackupError, match="min_free_bytes"):
         await archived.send()
     assert archived.files("*") == []

@@ -39,7 +39,7 @@ async def until_copies_removed(solo: SingleNode) -> None:
 
 
 async def test_streams_file_followed_by_its_digest(solo: SingleNode, tmp_path: Path) -> None:
-    parts = [part async for part in Backups(solo.replica_loop).stream(stale=False)]
+    parts = [part async for part in Backups(solo.database).stream(stale=False)]
     content = b"".join(part.data for part in parts)
     digest = blake3()
     digest.update(content)
@@ -55,7 +55,7 @@ async def test_streams_file_followed_by_its_digest(solo: SingleNode, tmp_path: P
 
 
 async def test_abandoned_backup_releases_its_resources(solo: SingleNode) -> None:
-    backups = Backups(solo.replica_loop)
+    backups = Backups(solo.database)
     stream = backups.stream(stale=True)
     assert await anext(stream)
     await stream.aclose()
@@ -69,7 +69,7 @@ async def test_replacing_database_cancels_backup(
 ) -> None:
     monkeypatch.setattr(backup_service, "PROGRESS_SECONDS", 0.01)
     monkeypatch.setattr(snapshot, "PAGES_PER_STEP", 0)  # The copy never finishes.
-    stream = Backups(solo.replica_loop).stream(stale=True)
+    stream = Backups(solo.database).stream(stale=True)
     assert (await anext(stream)).copied_percent < 100
     closing = asyncio.to_thread(solo.replica_loop.installer.jobs.close)
     with pytest.raises(BackupError, match="replaced"):
@@ -84,7 +84,7 @@ async def _drain(stream: Any) -> None:
 
 
 async def test_limits_concurrent_backups(solo: SingleNode) -> None:
-    backups = Backups(solo.replica_loop)
+    backups = Backups(solo.database)
     streams = [backups.stream(stale=True) for _ in range(backup_service.MAX_BACKUPS)]
     for stream in streams:
         await anext(stream)
@@ -98,7 +98,7 @@ async def test_limits_concurrent_backups(solo: SingleNode) -> None:
 async def test_removes_leftover_copies_at_startup(solo: SingleNode) -> None:
     leftover = solo.replica_loop.stores.datadir.directory / "backup-7.copy"
     leftover.write_bytes(b"half a copy")
-    Backups(solo.replica_loop)
+    Backups(solo.database)
     assert copies(solo) == []
 
 

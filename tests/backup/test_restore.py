@@ -54,7 +54,7 @@ async def solo(tmp_path: Path) -> AsyncIterator[SingleNode]:
 
 
 def restores(solo: SingleNode) -> Restores:
-    return Restores(solo.replica_loop, FileTransfer(ME, solo.replica_loop), Mode.PINNED)
+    return Restores(solo.database, FileTransfer(ME, solo.database), Mode.PINNED)
 
 
 async def sent(*parts: admin_pb2.RestorePart) -> AsyncIterator[Any]:
@@ -86,7 +86,7 @@ async def test_restore_replaces_database(solo: SingleNode, source_file: Path) ->
 async def test_distributes_file_to_member_that_joins_meanwhile(
     solo: SingleNode, source_file: Path
 ) -> None:
-    transfer = FileTransfer(ME, solo.replica_loop)
+    transfer = FileTransfer(ME, solo.database)
     members, contacted = {2: "two"}, []
 
     async def prefetch(node: int, *_: object) -> str:
@@ -98,7 +98,7 @@ async def test_distributes_file_to_member_that_joins_meanwhile(
         patch.multiple(transfer, addresses=lambda: members, prefetch=prefetch),
         pytest.raises(RestoreRejected, match="node 3: its disk is full"),
     ):
-        await run(Restores(solo.replica_loop, transfer, Mode.PINNED), parts_of(source_file))
+        await run(Restores(solo.database, transfer, Mode.PINNED), parts_of(source_file))
     assert contacted == [2, 3]
 
 

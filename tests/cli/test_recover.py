@@ -7,10 +7,11 @@ from pathlib import Path
 import pytest
 
 from raftsql.cli.main import main
-from raftsql.cli.recover import _parse_members, _recover, newest_membership
+from raftsql.cli.recover import _parse_members, _recover
 from raftsql.engine.statements.headers import header_of
 from raftsql.raft.membership import Member, Membership
 from raftsql.raft.messages import Entry, EntryKind, HardState
+from raftsql.replica.database import StoppedDatabase
 from raftsql.sql.commands import CommandKind, Restore, encode, encode_command
 from raftsql_shell.output import CommandError
 from tests.support.running_replica import opened
@@ -39,7 +40,7 @@ def test_uses_uncommitted_membership(tmp_path: Path) -> None:
     newer = Membership({1: Member("n1:1", "d1"), 2: Member("n2:1", "d2")})
     entry = Entry(1, 2, EntryKind.MEMBERSHIP, newer.encode())
     stores.journal.save(HardState(1, 0), [entry])
-    assert newest_membership(stores) == newer
+    assert StoppedDatabase(stores).newest_membership() == newer
     stores.readers.close()
     stores.machine.close()
     stores.journal.close()
@@ -53,7 +54,7 @@ def test_rejects_majority_even_in_dry_run(tmp_path: Path, *, confirmed: bool) ->
     entry = Entry(1, 2, EntryKind.MEMBERSHIP, members.encode())
     stores.journal.save(HardState(1, 0), [entry])
     with pytest.raises(CommandError, match="already a majority"):
-        _recover(stores, {1: "n1:1", 2: "n2:1"}, confirmed=confirmed)
+        _recover(StoppedDatabase(stores), {1: "n1:1", 2: "n2:1"}, confirmed=confirmed)
     stores.readers.close()
     stores.machine.close()
     stores.journal.close()
@@ -76,7 +77,7 @@ def test_warns_about_unapplied_restore_and_its_missing_file(
             file.parent.mkdir()
             file.write_bytes(b"file")
         with pytest.raises(CommandError, match="already a majority"):
-            _recover(stores, {1: "n1:1"}, confirmed=False)
+            _recover(StoppedDatabase(stores), {1: "n1:1"}, confirmed=False)
         output = capsys.readouterr().out
         assert "highest term" in output
         assert "entry 2 restores" in output
@@ -96,8 +97,8 @@ def test_recovery_skips_terms_that_lost_members_could_use(tmp_path: Path) -> Non
     kinds, payloads = (EntryKind.MEMBERSHIP, EntryKind.COMMAND), (members.encode(), last)
     entries = list(map(Entry, (1, 1), (2, 3), kinds, payloads))
     stores.journal.save(HardState(1, 0), entries)
-    assert _recover(stores, {1: "n1:1"}, confirmed=True) == 0
-    assert newest_membership(stores).voters == [1]
+    assert _recover(StoppedDatabase(stores), {1: "n1:1"}, confirmed=True) == 0
+    assert StoppedDatabase(stores).newest_membership().voters == [1]
     assert stores.journal.last.index == 5
     [marker] = stores.journal.read(5, 5, 1)
     assert header_of(marker.payload).clock_ms == 5_000, "the archive relies on this timestamp"

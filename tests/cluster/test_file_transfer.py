@@ -21,10 +21,10 @@ from raftsql.cluster.peer_service import PeerService
 from raftsql.net.dialer import Unreachable
 from raftsql.raft.membership import Membership
 from raftsql.raft.messages import SnapshotMeta
+from raftsql.replica.database import Database
 from raftsql.replica.files import file_store as replica_file_store
 from raftsql.replica.files.background_jobs import NoChecksum
 from raftsql.replica.files.install import DatabaseInstaller, FileMissing
-from raftsql.replica.loop import ReplicaLoop
 from raftsql.sql.commands import CommandKind, Restore
 from raftsql_proto.peers_pb2_grpc import add_PeersServicer_to_server
 from tests.support.fake_nodes import DIALER, serving_nodes
@@ -57,13 +57,11 @@ class FakeEvents:
 
 
 @asynccontextmanager
-async def served(
-    replica_loop: ReplicaLoop, node: int = 1
-) -> AsyncIterator[tuple[FileTransfer, str]]:
+async def served(database: Database, node: int = 1) -> AsyncIterator[tuple[FileTransfer, str]]:
     """Serve a replica's files to other nodes, and yield its `FileTransfer` and its address."""
     (port,) = free_ports(1)
     service = PeerService(me(node), FakeEvents())
-    service.file_transfer = FileTransfer(me(node), replica_loop)
+    service.file_transfer = FileTransfer(me(node), database)
     address = f"127.0.0.1:{port}"
     async with serving_nodes(address, partial(add_PeersServicer_to_server, service)):
         yield service.file_transfer, address
@@ -74,7 +72,7 @@ async def pair(tmp_path: Path) -> AsyncIterator[tuple[SingleNode, SingleNode, st
     async with (
         SingleNode(tmp_path / "one") as one,
         SingleNode(tmp_path / "two") as two,
-        served(one.replica_loop) as (_, address),
+        served(one.database) as (_, address),
     ):
         yield one, two, address
 
@@ -88,7 +86,7 @@ def held(solo: SingleNode, tmp_path: Path, size: int = 3_000_000) -> Restore:
 async def test_fetches_whole_file(pair: tuple[SingleNode, SingleNode, str], tmp_path: Path) -> None:
     one, two, address = pair
     restore = held(one, tmp_path)
-    await FileTransfer(me(2), two.replica_loop).fetch_from(1, address, restore)
+    await FileTransfer(me(2), two.database).fetch_from(1, address, restore)
     path = two.replica_loop.installer.file_store.held(restore)
     assert path is not None
     assert path.read_bytes() == (tmp_path / "file").read_bytes()
@@ -110,7 +108,7 @@ async def test_resumes_partial_transfer(
         write(upload, data)
 
     monkeypatch.setattr(replica_file_store.PartialFile, "write", counted)
-    await FileTransfer(me(2), two.replica_loop).fetch_from(1, address, restore)
+    await FileTransfer(me(2), two.database).fetch_from(1, address, restore)
     assert sum(taken) == 1_000
     assert two.replica_loop.installer.file_store.held(restore) is not None
 
@@ -139,14 +137,14 @@ async def test_resumes_with_disk_space_for_only_one_file(
 
     monkeypatch.setattr(replica_file_store, "SYNC_BYTES", 10_000)
     monkeypatch.setattr(replica_file_store.shutil, "disk_usage", usage)
-    await FileTransfer(me(2), two.replica_loop).fetch_from(1, address, restore)
+    await FileTransfer(me(2), two.database).fetch_from(1, address, restore)
     assert file_store.held(restore) is not None
 
 
 async def test_fetch_of_missing_file_fails(pair: tuple[SingleNode, SingleNode, str]) -> None:
     _, two, address = pair
     with pytest.raises(FileMissing, match="does not have the file"):
-        await FileTransfer(me(2), two.replica_loop).fetch_from(1, address, Restore(b"x" * 32, 10))
+        await FileTransfer(me(2), two.database).fetch_from(1, address, Restore(b"x" * 32, 10))
 
 
 async def test_rejects_node_of_another_cluster(
@@ -154,7 +152,7 @@ async def test_rejects_node_of_another_cluster(
 ) -> None:
     one, two, address = pair
     restore = held(one, tmp_path, 100)
-    stranger = FileTransfer(me(2, cluster=9), two.replica_loop)
+    stranger = FileTransfer(me(2, cluster=9), two.database)
     with pytest.raises(FileMissing, match="cluster"):
         await stranger.fetch_from(1, address, restore)
     with pytest.raises(NoChecksum, match="cluster"):
@@ -167,7 +165,7 @@ async def test_stopped_node_is_unreachable(
 ) -> None:
     _, two, _ = pair
     monkeypatch.setattr(net_file_transfer, "MAX_FETCH_FAILURES", 1)
-    client = FileTransfer(me(2), two.replica_loop)
+    client = FileTransfer(me(2), two.database)
     (port,) = free_ports(1)
     closed_address = f"127.0.0.1:{port}"
     with pytest.raises(Unreachable):
@@ -180,14 +178,14 @@ async def test_stopped_node_is_unreachable(
 
 async def test_removed_node_has_no_repair_status(tmp_path: Path) -> None:
     async with SingleNode(tmp_path / "data") as solo:
-        assert await FileTransfer(me(1), solo.replica_loop).repair_status(7) is None
+        assert await FileTransfer(me(1), solo.database).repair_status(7) is None
 
 
 async def test_transfers_checksum(pair: tuple[SingleNode, SingleNode, str]) -> None:
     one, two, address = pair
     await one.sql("CREATE TABLE t(a)")
     index, _ = await one.propose(CommandKind.VERIFY, b"")
-    client = FileTransfer(me(2), two.replica_loop)
+    client = FileTransfer(me(2), two.database)
     assert await client.checksum(
         1, address, index, 5.0
     ) == await one.replica_loop.installer.checksums.of(index)
@@ -203,7 +201,7 @@ async def test_fetches_snapshot_only_if_it_includes_requested_index(
     one, two, address = pair
     await one.sql("CREATE TABLE t(a)")
     applied = one.replica_loop.node.log.applied
-    client = FileTransfer(me(2), two.replica_loop)
+    client = FileTransfer(me(2), two.database)
     taken = await client.snapshot(1, applied, address)
     assert taken.last.index == applied
     assert taken.path.parent == two.replica_loop.stores.database.parent
@@ -225,7 +223,7 @@ async def test_chunk_timeout_does_not_limit_snapshot_creation(
 
     monkeypatch.setattr(DatabaseInstaller, "copy_database", slow)
     monkeypatch.setattr(net_file_transfer, "PART_SECONDS", 0.5)
-    taken = await FileTransfer(me(2), two.replica_loop).snapshot(1, 1, address)
+    taken = await FileTransfer(me(2), two.database).snapshot(1, 1, address)
     assert taken.last.index == one.replica_loop.node.log.applied
 
 
@@ -248,7 +246,7 @@ async def test_creates_one_snapshot_at_a_time_after_caller_cancels(
         return copy_database(*arguments)
 
     monkeypatch.setattr(DatabaseInstaller, "copy_database", tracked)
-    client = FileTransfer(me(2), two.replica_loop)
+    client = FileTransfer(me(2), two.database)
     abandoned = asyncio.create_task(client.snapshot(1, 1, address))
     await asyncio.to_thread(copying.wait)
     abandoned.cancel()

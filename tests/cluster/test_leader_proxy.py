@@ -22,18 +22,9 @@ from tests.support.ports import free_port
 SECONDS = 30.0
 
 
-def follower(**leaders: str) -> Any:
-    """Return a fake follower with the given members.
-
-    The follower considers the first member the leader.
-    """
-    members = {int(name[1:]): SimpleNamespace(address=address) for name, address in leaders.items()}
-    return SimpleNamespace(
-        replica=SimpleNamespace(
-            leads=False, is_confirmed_leader=False, known_leader=next(iter(members), 0)
-        ),
-        node=SimpleNamespace(membership=SimpleNamespace(members=members)),
-    )
+def follower(leader_address: str = "") -> Any:
+    """Return the `RaftGroup` of a fake follower."""
+    return SimpleNamespace(leads=False, is_confirmed_leader=False, leader_address=leader_address)
 
 
 def rpc_error(code: grpc.StatusCode) -> grpc.aio.AioRpcError:
@@ -64,63 +55,61 @@ async def address() -> AsyncIterator[str]:
 
 
 async def test_follower_calls_leader(address: str) -> None:
-    node, leader = follower(n2=address), RemoteCall(lambda: "done there")
+    node, leader = follower(address), RemoteCall(lambda: "done there")
     assert await call_leader(node, DIALER, run_locally, leader, SECONDS) == "done there"
 
 
 async def test_leader_runs_call_locally() -> None:
     node = follower()
-    node.replica.leads = node.replica.is_confirmed_leader = True
+    node.leads = node.is_confirmed_leader = True
     assert await call_leader(node, DIALER, run_locally, RemoteCall(), SECONDS) == "done here"
 
 
 async def test_waits_for_new_leader_to_be_confirmed() -> None:
-    node = follower(n1="nowhere:1")
-
     class NewLeader:
-        """A fake replica that has just been elected.
+        """The `RaftGroup` of a node that has just been elected.
 
         `is_confirmed_leader` becomes true on the third access.
         """
 
-        leads, known_leader, checks = True, 1, 0
+        leads, checks = True, 0
 
         @property
         def is_confirmed_leader(self) -> bool:
             self.checks += 1
             return self.checks >= 3
 
-    node.replica = NewLeader()
+    node: Any = NewLeader()
     assert await call_leader(node, DIALER, run_locally, RemoteCall(), SECONDS) == "done here"
-    assert node.replica.checks == 3
+    assert node.checks == 3
 
 
 async def test_retries_if_leader_has_changed(address: str) -> None:
-    node = follower(n2=address)
+    node = follower(address)
 
     def moved() -> str:
-        node.replica.leads = node.replica.is_confirmed_leader = True
+        node.leads = node.is_confirmed_leader = True
         raise rpc_error(MOVED)
 
     assert await call_leader(node, DIALER, run_locally, RemoteCall(moved), SECONDS) == "done here"
 
 
 async def test_switches_from_dead_leader_to_new_leader(address: str) -> None:
-    node = follower(n2=f"127.0.0.1:{free_port()}", n3=address)
+    dead_address = f"127.0.0.1:{free_port()}"
     checks = 0
 
     class ChangingLeader:
-        """A fake replica that first reports the failed leader, and later reports a new leader."""
+        """The `RaftGroup` of a node that reports the failed leader, and later a new one."""
 
         leads = is_confirmed_leader = False
 
         @property
-        def known_leader(self) -> int:
+        def leader_address(self) -> str:
             nonlocal checks
             checks += 1
-            return 2 if checks < 2 else 3
+            return dead_address if checks < 2 else address
 
-    node.replica = ChangingLeader()
+    node: Any = ChangingLeader()
     assert await call_leader(
         node, DIALER, run_locally, RemoteCall(lambda: "by the next"), SECONDS
     ) == ("by the next")
@@ -133,16 +122,16 @@ async def test_does_not_retry_call_with_unknown_outcome(
     def is_lost() -> str:
         raise rpc_error(code)
 
-    node = follower(n2=address)
+    node = follower(address)
     with pytest.raises(CallRejected, match="may have been applied"):
         await call_leader(node, DIALER, run_locally, RemoteCall(is_lost), SECONDS)
 
 
 async def test_retries_repeatable_call_with_unknown_outcome(address: str) -> None:
-    node = follower(n2=address)
+    node = follower(address)
 
     def is_lost() -> str:
-        node.replica.leads = node.replica.is_confirmed_leader = True
+        node.leads = node.is_confirmed_leader = True
         raise rpc_error(grpc.StatusCode.UNAVAILABLE)
 
     leader = RemoteCall(is_lost)
@@ -153,11 +142,11 @@ async def test_retries_repeatable_call_with_unknown_outcome(address: str) -> Non
 
 
 async def test_retries_remotely_after_losing_leadership(address: str) -> None:
-    node = follower(n2=address)
-    node.replica.leads = node.replica.is_confirmed_leader = True
+    node = follower(address)
+    node.leads = node.is_confirmed_leader = True
 
     async def loses() -> str:
-        node.replica.leads = node.replica.is_confirmed_leader = False
+        node.leads = node.is_confirmed_leader = False
         raise RetryLater
 
     leader = RemoteCall(lambda: "by the next")
@@ -168,7 +157,7 @@ async def test_passes_on_rejection_from_leader(address: str) -> None:
     def rejects() -> str:
         raise rpc_error(grpc.StatusCode.FAILED_PRECONDITION)
 
-    node = follower(n2=address)
+    node = follower(address)
     with pytest.raises(CallRejected, match=r"^the details$") as raised:
         await call_leader(node, DIALER, run_locally, RemoteCall(rejects), SECONDS)
     assert raised.value.status is grpc.StatusCode.FAILED_PRECONDITION
@@ -194,10 +183,8 @@ async def test_wait_until_no_quorum_returns_when_other_voters_stop() -> None:
         members = {
             number: Member(address, f"{number}") for number, address in enumerate(addresses, 1)
         }
-        replica_loop: Any = SimpleNamespace(
-            node=SimpleNamespace(id=1, membership=Membership(members))
-        )
-        waiting = asyncio.create_task(wait_until_no_quorum(replica_loop, DIALER))
+        group: Any = SimpleNamespace(node_id=1, membership=Membership(members))
+        waiting = asyncio.create_task(wait_until_no_quorum(group, DIALER))
         done, _ = await asyncio.wait([waiting], timeout=0.2)
         assert not done, "two of three voters can elect a leader"
         two.close()

@@ -13,20 +13,20 @@ from typing import Any
 import apsw
 import pytest
 
-from raftsql.api.grpc.admin_service import change_membership
 from raftsql.cluster import file_transfer
 from raftsql.cluster.file_transfer import Bandwidth, FileTransfer
 from raftsql.engine.files import snapshot
 from raftsql.net.dialer import Unreachable
 from raftsql.raft.config import Config
 from raftsql.raft.membership import AddMember
+from raftsql.replica.database import Database, RaftSnapshot
 from raftsql.replica.files import file_store
 from raftsql.replica.files.compaction import LogLimits
 from raftsql.replica.files.stores import open_stores
+from raftsql.replica.interface.files import DatabaseFiles
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.storage.datadir import DataDir, Identity
 from raftsql.storage.files import Files
-from raftsql_proto import peers_pb2 as wire
 from tests.cluster.test_file_transfer import me, served
 from tests.support.admin_cluster import query_file
 from tests.support.single_node import SingleNode
@@ -51,14 +51,17 @@ class LeaderAndFollower:
     def term(self) -> int:
         return self.leader.replica_loop.node.term
 
+    async def snapshot(self) -> RaftSnapshot:
+        return await self.leader.database.snapshots.create()
+
     async def installed(self) -> None:
         await until(lambda: self.follower.node_metrics.snapshots_installed > 0)
 
     async def sent(self) -> None:
         await until(lambda: self.sender.snapshots_sending == 0)
 
-    async def install(self, metadata: wire.SnapshotMetadata, *, term: int = 0) -> str:
-        return await self.sender.install(2, self.address, metadata, term=term or self.term)
+    async def install(self, created: RaftSnapshot, *, term: int = 0) -> str:
+        return await self.sender.install(2, self.address, created, term=term or self.term)
 
     def kept(self) -> list[str]:
         """Return the names of the snapshot files on both nodes."""
@@ -81,13 +84,10 @@ async def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
         follower = ReplicaLoop(Config(node=2, cluster=1), open_stores(datadir, files), leader)
         follower.start()
         stack.push_async_callback(follower.close)
-        sender, leader_address = await stack.enter_async_context(served(leader.replica_loop))
-        receiver, address = await stack.enter_async_context(served(follower, 2))
+        sender, leader_address = await stack.enter_async_context(served(leader.database))
+        receiver, address = await stack.enter_async_context(served(Database(follower), 2))
         sender._me = me(1, address=leader_address)
-        assert (
-            await change_membership(leader.replica_loop, AddMember(2, address, "2", promote=False))
-            is None
-        )
+        await leader.database.group.change_membership(AddMember(2, address, "2", promote=False))
         yield LeaderAndFollower(leader, follower, sender, receiver, address)
         await sender.stop_sending()
 
@@ -105,7 +105,7 @@ async def test_follower_installs_snapshot(pair: LeaderAndFollower) -> None:
 async def test_reuses_snapshot_and_removes_it_when_unused(
     pair: LeaderAndFollower,
 ) -> None:
-    assert await pair.sender.copy() == await pair.sender.copy()
+    assert await pair.snapshot() == await pair.snapshot()
     pair.sender.send_snapshot(2)
     await pair.installed()
     await pair.sent()
@@ -119,9 +119,9 @@ async def test_reuses_snapshot_and_removes_it_when_unused(
 
 
 async def test_does_not_reuse_snapshot_from_before_repair(pair: LeaderAndFollower) -> None:
-    before = await pair.sender.copy()
+    before = await pair.snapshot()
     await pair.leader.replica_loop.database.run(pair.leader.replica_loop.installer.reopen_database)
-    assert await pair.sender.copy() is not before
+    assert await pair.snapshot() is not before
     assert pair.metrics.snapshots_taken == 2
 
 
@@ -138,7 +138,7 @@ async def test_stuck_node_rejects_snapshot_from_leader(
     pair: LeaderAndFollower,
 ) -> None:
     pair.follower.stores.repair_record.failed = 1
-    assert await pair.install(await pair.sender.copy())
+    assert await pair.install(await pair.snapshot())
     assert pair.follower.node.installing is None
     assert pair.follower.machine.applied.index == 0
 
@@ -152,10 +152,10 @@ async def test_sends_one_snapshot_for_duplicate_requests(pair: LeaderAndFollower
 
 
 async def test_rejects_snapshot_with_wrong_digest(pair: LeaderAndFollower) -> None:
-    metadata = await pair.sender.copy()
+    created = await pair.snapshot()
     path = next(pair.leader.replica_loop.stores.datadir.snapshots.glob("*.db"))
-    path.write_bytes(bytes(metadata.size_bytes))
-    assert "digest" in await pair.install(metadata)
+    path.write_bytes(bytes(created.file.size_bytes))
+    assert "digest" in await pair.install(created)
     assert pair.follower.node.installing is None
     assert pair.kept() == [path.name]
 
@@ -163,29 +163,29 @@ async def test_rejects_snapshot_with_wrong_digest(pair: LeaderAndFollower) -> No
 async def test_rejects_snapshot_that_is_outdated_or_from_stale_term(
     pair: LeaderAndFollower,
 ) -> None:
-    metadata = await pair.sender.copy()
-    assert await pair.install(metadata, term=7) == ""
+    created = await pair.snapshot()
+    assert await pair.install(created, term=7) == ""
     await pair.installed()
-    assert "already committed" in await pair.install(metadata, term=7)
-    assert "stale term" in await pair.install(metadata, term=6)
+    assert "already committed" in await pair.install(created, term=7)
+    assert "stale term" in await pair.install(created, term=6)
 
 
 async def test_snapshot_from_newer_leader_replaces_transfer_in_progress(
     pair: LeaderAndFollower, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    began, resume, read_part = threading.Event(), threading.Event(), FileTransfer._read_part
+    began, resume, read_part = threading.Event(), threading.Event(), DatabaseFiles._read_part
 
-    def slow(service: FileTransfer, *rest: Any) -> bytes:
+    def slow(files: DatabaseFiles, *rest: Any) -> bytes:
         began.set()
         resume.wait(20)
-        return read_part(service, *rest)
+        return read_part(files, *rest)
 
-    monkeypatch.setattr(FileTransfer, "_read_part", slow)
-    metadata = await pair.sender.copy()
-    older = asyncio.ensure_future(pair.install(metadata, term=8))
+    monkeypatch.setattr(DatabaseFiles, "_read_part", slow)
+    created = await pair.snapshot()
+    older = asyncio.ensure_future(pair.install(created, term=8))
     await asyncio.to_thread(began.wait)
-    assert "newer leader" in await pair.install(metadata, term=7)
-    newer = asyncio.ensure_future(pair.install(metadata, term=9))
+    assert "newer leader" in await pair.install(created, term=7)
+    newer = asyncio.ensure_future(pair.install(created, term=9))
     with pytest.raises(Unreachable):
         await older
     resume.set()

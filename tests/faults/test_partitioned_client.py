@@ -10,7 +10,7 @@ import time
 import pytest
 
 import raftsql
-from raftsql.replica.timeouts import DEFAULT_TIMEOUTS
+from raftsql.sql.timeouts import DEFAULT_TIMEOUTS
 from tests.faults.network import halves
 from tests.faults.networks import network
 from tests.faults.nodes import FaultyNodes

@@ -20,12 +20,12 @@ from raftsql.api.grpc.server import CLIENT_OPTIONS, GrpcServer
 from raftsql.auth.authenticator import Audit, Authenticator
 from raftsql.auth.derived_certificates import NODE_NAME
 from raftsql.auth.secret import new_secret
-from raftsql.cluster.leader_proxy import until
 from raftsql.net import listener as limits
 from raftsql.net.calls import STATUS
 from raftsql.net.dialer import Dialer, bearer
 from raftsql.net.listener import Connection, Listener, PortKind
 from raftsql.sql.access import Access, AddUser, Role, apply_change
+from raftsql.util.clock import until
 from tests.support import raw_http2 as http2
 from tests.support.fake_nodes import DIALER
 

@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 import raftsql
-from raftsql.server.local_reads import PAUSE_WAL_BYTES
+from raftsql.replica.local_reads import PAUSE_WAL_BYTES
 from tests.support import nodes as real_nodes
 from tests.support.local_reads import LOCAL_READS, read_locally
 from tests.support.nodes import Cluster, Node

@@ -17,6 +17,7 @@ from raftsql_common import frames
 from raftsql_common.traces import join_header
 from raftsql_driver.connection.aio import AsyncConnection
 from tests.support.nodes import send_request
+from tests.support.server import loop_of
 from tests.support.tracing import application_spans, cluster, span_names, url
 
 pytestmark = pytest.mark.slow
@@ -90,8 +91,7 @@ async def test_forwarded_write_has_span_on_follower_and_leader(tmp_path: Path) -
     async with cluster(tmp_path, spans) as servers:
         server = servers[2]
         await asyncio.to_thread(send_request, server.settings.advertise, run)
-        assert server.replica_loop is not None
-        follower = server.replica_loop.node.id
+        follower = loop_of(server).node.id
     tree = Tree(spans.get_finished_spans())
     assert tree.path("apply") == ["raftsql forwarded", "raftsql write", "apply"]
     assert {f"{span.context.trace_id:032x}" for span in tree.spans if span.context} == {trace_id}

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from raftsql.cluster.leader_proxy import FutureResponder
 from raftsql.replica.executor import SerialExecutor
+from raftsql.replica.interface.proposals import FutureReply
 from raftsql.replica.requests import Read
 from raftsql.replica.writes.transactions import Mode, TransactionRequest
 from raftsql.sql.commands import (
@@ -135,7 +135,7 @@ async def test_long_statement_in_transaction_does_not_block_event_loop(tmp_path:
         transaction = writer.begin(Settings.FOREIGN_KEYS, mode=Mode.IMMEDIATE)
 
         async def execute(*texts: str) -> tuple[Any, int]:
-            reply = FutureResponder()
+            reply = FutureReply()
             transaction.execute(
                 TransactionRequest([Statement(text) for text in texts], 100, reply), None
             )
@@ -171,12 +171,12 @@ async def test_batch_in_transaction_runs_once_without_blocking(
 
         before = connection.total_changes()
         for number in range(1, 3):
-            batch = TransactionRequest([Batch(many, body)], len(body), FutureResponder())
+            batch = TransactionRequest([Batch(many, body)], len(body), FutureReply())
             transaction.execute(batch, None)
             result, turns = await execute(batch)
             assert (result.changes, result.last_insert_rowid) == (ROWS, number * ROWS)
             assert turns > TURNS
-        update = TransactionRequest([Statement("UPDATE t SET a = a + 1")], 10, FutureResponder())
+        update = TransactionRequest([Statement("UPDATE t SET a = a + 1")], 10, FutureReply())
         transaction.execute(update, None)
         result, turns = await execute(update)
         assert result.changes == 2 * ROWS
@@ -240,7 +240,7 @@ async def test_failed_request_rolls_back_only_its_own_statements(
             (["INSERT INTO t VALUES (-2)", LONG, "INSERT INTO t VALUES ('bad')"], True),
             (["SELECT a FROM t"], False),
         ):
-            reply = FutureResponder()
+            reply = FutureReply()
             transaction.execute(
                 TransactionRequest([Statement(text) for text in texts], 100, reply), None
             )

@@ -8,7 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftsql.raft.ready import RoleChange, RoleName
-from raftsql.replica.metrics import BUCKETS, Histogram, NodeMetrics
+from raftsql.replica.metrics import NodeMetrics
+from raftsql.util.histogram import BUCKETS, Histogram
 
 
 @given(st.lists(st.integers(0, 1 << 40)))

@@ -14,7 +14,6 @@ import pytest
 
 from raftsql.engine.errors import DatabaseCorrupted, StateMachineStopped
 from raftsql.raft.follower import LogLost
-from raftsql.replica.files.stores import DatabaseBehind
 from raftsql.server.logs import (
     FAILED,
     NEEDS_REPLACEMENT,
@@ -25,7 +24,7 @@ from raftsql.server.logs import (
     exit_code,
     exit_message,
 )
-from raftsql.storage.errors import CorruptJournal, JournalLost, JournalPoisoned
+from raftsql.storage.errors import CorruptJournal, DatabaseBehind, JournalLost, JournalPoisoned
 
 
 def record(message: str, *arguments: object, **attributes: object) -> logging.LogRecord:

@@ -7,13 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from raftsql.api.grpc import admin_service
 from raftsql.auth.authenticator import CallRejected
 from raftsql.cluster import peers
 from raftsql.cluster.peers import membership_changes
 from raftsql.net.dialer import Dialer, SecretRejected
 from raftsql.raft.membership import Member, Membership, RemoveMember
-from raftsql.replica.requests import RequestError
+from raftsql.replica.database import RaftGroup, RequestError
 from raftsql.server.logs import LogContext
 from raftsql.sql.commands import ErrorCode
 from raftsql_proto import admin_pb2
@@ -23,6 +22,7 @@ from tests.support.grpc_calls import call_method
 from tests.support.server import (
     create_server,
     join_request,
+    loop_of,
     parse_settings,
     running,
     wait_until_leader,
@@ -123,8 +123,7 @@ async def test_keeps_comparing_clocks_after_secret_mismatch(
     async with running(tmp_path) as server:
         await wait_until_leader(server)
         await server.peers.join(join_request())
-        assert server.replica_loop is not None
-        vars(server.replica_loop.node.membership)["voters"] = [1, 2]  # Node 2 is not running.
+        vars(loop_of(server).node.membership)["voters"] = [1, 2]  # Node 2 is not running.
         async with asyncio.timeout(20):
             assert [await calls.get() for _ in range(2)] == ["127.0.0.1:9"] * 2
 
@@ -137,11 +136,10 @@ async def test_keeps_link_to_removed_node_until_removal_commits(tmp_path: Path) 
     async with running(tmp_path) as server:
         await wait_until_leader(server)
         await server.peers.join(join_request())
-        assert server.replica_loop is not None
-        server.replica_loop.node.change(RemoveMember(2))
+        loop_of(server).node.change(RemoveMember(2))
         server.peers.membership_changed()
         assert 2 in server.peers.links._links
-        server.replica_loop.wake()
+        loop_of(server).wake()
         await until(lambda: 2 not in server.peers.links._links)
 
 
@@ -161,10 +159,10 @@ async def test_blocked_membership_change_fails_before_caller_deadline(
     """If the change failed only at the deadline, a forwarding node would report that the leader
     is unresponsive."""
 
-    async def pending(*_: object) -> RequestError:
-        return RequestError(ErrorCode.OVERLOADED, "another change is in progress")
+    async def pending(*_: object) -> None:
+        raise RequestError(ErrorCode.OVERLOADED, "another change is in progress")
 
-    monkeypatch.setattr(admin_service, "change_membership", pending)
+    monkeypatch.setattr(RaftGroup, "change_membership", pending)
     async with running(tmp_path) as server:
         await wait_until_leader(server)
         request = admin_pb2.RemoveMemberRequest(node=2)
@@ -205,18 +203,16 @@ async def test_stopping_node_declines_leadership(tmp_path: Path) -> None:
     """A stopping node with a high priority must not regain leadership while it drains its
     clients."""
     async with running(tmp_path) as server:
-        assert server.replica_loop is not None
-        assert not server.replica_loop.node.is_behind
+        assert not loop_of(server).node.is_behind
         await server.transfer_leadership()
-        assert server.replica_loop.node.is_behind
+        assert loop_of(server).node.is_behind
 
 
 async def test_reconfigure_updates_compaction_and_archiver(tmp_path: Path) -> None:
     async with running(tmp_path) as server:
-        assert server.replica_loop is not None
         changes = parse_settings("--max-log-entries", "77", *archive_flags(tmp_path))
         server.reconfigure(changes)
-        assert server.replica_loop.log_compaction.limits.max_entries == 77
+        assert loop_of(server).log_compaction.limits.max_entries == 77
         archiver = server.archiver
         assert archiver is not None
         server.reconfigure(changes)

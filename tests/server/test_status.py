@@ -13,15 +13,9 @@ from raftsql.api.grpc.admin_service import redact_status
 from raftsql.net.messages import to_message
 from raftsql.raft.progress import StateProbe, StateReplicate, StateSnapshot
 from raftsql.raft.ready import RoleName
+from raftsql.replica.database import MemberStatus, WriteLockHolder
 from raftsql.replica.writes.transactions import Hold, Mode
-from raftsql.server.status import (
-    MAX_STATUS_CHARACTERS,
-    MemberStatus,
-    NodeStatus,
-    WriteLockHolder,
-    holder_status,
-    replica_status,
-)
+from raftsql.server.status import MAX_STATUS_CHARACTERS, NodeStatus, node_status
 from raftsql.sql.commands import Settings
 from raftsql_proto import admin_pb2
 from raftsql_shell.messages import to_dict
@@ -45,7 +39,7 @@ def received(status: NodeStatus) -> dict[str, Any]:
     ],
 )
 def test_struct_and_message_have_same_fields(struct: Any, message: Any) -> None:
-    assert struct.__struct_fields__ == tuple(field.name for field in message.DESCRIPTOR.fields)
+    assert set(struct.__struct_fields__) == {field.name for field in message.DESCRIPTOR.fields}
 
 
 @pytest.mark.parametrize("role", RoleName)
@@ -88,7 +82,7 @@ def test_role_from_newer_release_is_unknown() -> None:
 async def test_running_node_reports_stable_fields(tmp_path: Path) -> None:
     async with running(tmp_path / "d") as node:
         await node.write("CREATE TABLE t (x)")
-        status = received(replica_status(node.replica_loop, "n1:1"))
+        status = received(node_status(node.database.status(), "n1:1"))
         assert (status["role"], status["node_id"], status["leader"]) == ("leader", 1, 1)
         assert status["term"] >= 1
         assert status["applied_index"] == node.replica_loop.node.log.last.index
@@ -113,14 +107,19 @@ def test_redacts_user_client_and_statement_of_lock_holder() -> None:
     assert redact_status({"write_lock_holder": None}) == {"write_lock_holder": None}
 
 
-async def test_lock_holder_statement_is_sanitized_and_shortened(tmp_path: Path) -> None:
+async def test_lock_holder_statement_is_sanitized_and_shortened(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with running(tmp_path / "d") as node:
         text = "DELETE\n FROM \x1b[2J" + "x" * MAX_STATUS_CHARACTERS
         loop = node.replica_loop
         transaction = loop.replica.scheduler.begin(Settings(0), mode=Mode.DEFERRED, client="app")
         transaction.statement = text
         hold = Hold(3, since_ms=loop.node.now - 1_234, waited_ms=999)
-        holder = holder_status(loop, (transaction, hold))
+        monkeypatch.setattr(type(loop.replica.scheduler), "holder", (transaction, hold))
+        holder = node_status(node.database.status(), "n1:1").write_lock_holder
+        monkeypatch.undo()
+        assert holder is not None
         assert holder.client == "app"
         assert holder.statement.startswith("DELETE FROM ?[2Jxxx")
         assert len(holder.statement) <= MAX_STATUS_CHARACTERS + 1

@@ -15,7 +15,6 @@ from typing import Any
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from raftsql.cluster.leader_proxy import propose
 from raftsql.net import http_connections
 from raftsql.raft.ready import RoleChange, RoleName
 from raftsql.server import web
@@ -32,6 +31,7 @@ from tests.support.ports import free_port
 from tests.support.server import (
     create_server,
     join_request,
+    loop_of,
     parse_settings,
     running,
     wait_until_leader,
@@ -82,8 +82,7 @@ async def test_node_without_cluster_is_alive_but_not_ready(tmp_path: Path) -> No
 async def test_failed_node_is_not_alive(tmp_path: Path) -> None:
     async with running(tmp_path) as host, served(host) as address:
         await wait_until_leader(host)
-        assert host.replica_loop is not None
-        host.replica_loop.fail(OSError("disk failure"))
+        loop_of(host).fail(OSError("disk failure"))
         for path in ("/livez", "/readyz"):
             assert await fetch(address, path) == (503, f"{web.STOPPED}\n")
         assert "raftsql_up 0.0" in (await fetch(address, "/metrics"))[1]
@@ -94,9 +93,8 @@ async def test_readiness_does_not_quote_sql(
 ) -> None:
     async with running(tmp_path) as host, served(host) as address:
         await wait_until_leader(host)
-        assert host.replica_loop is not None
         reason = "a statement has a different result: INSERT INTO t VALUES ('confidential')"
-        monkeypatch.setattr(type(host.replica_loop.repair), "reason", reason)
+        monkeypatch.setattr(type(loop_of(host).repair), "reason", reason)
         code, text = await fetch(address, "/readyz")
         assert code == 503
         assert "confidential" not in text
@@ -105,12 +103,11 @@ async def test_readiness_does_not_quote_sql(
 
 async def test_not_ready_while_leaderless_lagging_or_stopping(tmp_path: Path) -> None:
     async with running(tmp_path) as host:
-        assert host.replica_loop is not None
-        if not host.replica_loop.replica.leads:
+        if not loop_of(host).replica.leads:
             assert unready_reason(host) == "no leader is known"
         await wait_until_leader(host)
         assert unready_reason(host) == failure(host) == ""
-        node = host.replica_loop.node
+        node = loop_of(host).node
         node.log.committed += 5
         host.settings, _, _ = merge_reloaded(
             host.settings, parse_settings("--max-ready-lag-entries", "4")
@@ -160,8 +157,7 @@ async def test_verify_metric_is_cleared_by_later_verification(tmp_path: Path) ->
         await wait_until_leader(host)
         await call_method(host.authenticator, host.admin.Verify, admin_pb2.VerifyRequest())
         assert "raftsql_verify_equal 1.0" in host.metrics()
-        assert host.replica_loop is not None
-        await propose(host.replica_loop, CommandKind.VERIFY, b"", 10)
+        await host.database.propose(CommandKind.VERIFY, b"", 10)
         assert "raftsql_verify_equal " not in host.metrics()
 
 
@@ -184,10 +180,9 @@ def test_metric_names_are_unique_and_have_help() -> None:
 async def test_counts_elections(tmp_path: Path) -> None:
     async with running(tmp_path) as host:
         await wait_until_leader(host)
-        assert host.replica_loop is not None
-        before = host.replica_loop.node_metrics.elections
+        before = loop_of(host).node_metrics.elections
         assert before >= 1
-        host.replica_loop.node_metrics.role_changed(RoleChange(RoleName.CANDIDATE, 99, 0))
+        loop_of(host).node_metrics.role_changed(RoleChange(RoleName.CANDIDATE, 99, 0))
         assert f"raftsql_raft_elections_total {before + 1}.0" in host.metrics()
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import raftsql as client
-from raftsql.replica.timeouts import DEFAULT_TIMEOUTS
+from raftsql.sql.timeouts import DEFAULT_TIMEOUTS
 from tests.support import slow_transaction
 from tests.support.admin_cluster import AdminCluster
 from tests.support.nodes import Cluster, raftsql

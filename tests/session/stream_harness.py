@@ -10,13 +10,14 @@ from typing import Any
 import msgspec
 
 from raftsql.engine.queries.reader import Page, ServerCursor
+from raftsql.replica.database import Database
 from raftsql.replica.files.disk_space import DiskSpace
-from raftsql.replica.timeouts import TimeoutPolicy
 from raftsql.session.admission import Admission
 from raftsql.session.client_stream import ClientStream
 from raftsql.session.metrics import RequestMetrics
 from raftsql.sql.admission import StatementCache
 from raftsql.sql.commands import Done, Failed, SessionOpened, decode_result
+from raftsql.sql.timeouts import TimeoutPolicy
 from raftsql_common import frames
 from raftsql_common.frames import Run, Statement, Work, encode
 from tests.support.grpc_calls import without_users
@@ -36,7 +37,7 @@ class FakeReadExecutor:
 
 
 class FakeReplicaLoop:
-    """The parts of `ReplicaLoop` that a stream uses."""
+    """The parts of `ReplicaLoop` that a stream uses through `Database`."""
 
     def __init__(self, stage: ReplicaHarness) -> None:
         self.stage = stage
@@ -52,8 +53,11 @@ class FakeReplicaLoop:
     def now_ms(self) -> int:
         return self.stage.now
 
-    def wake(self) -> None:
+    def wake_if_due(self) -> None:
         pass
+
+    def receive(self, peer: int, messages: Any) -> bool:
+        raise AssertionError("the harness delivers Raft messages itself")
 
     def after_turn(self, call: Callable[[], None]) -> None:
         asyncio.get_running_loop().call_soon(call)
@@ -67,6 +71,7 @@ class FakeClientService:
 
     def __init__(self, stage: ReplicaHarness) -> None:
         self.replica_loop = FakeReplicaLoop(stage)
+        self.database = Database(self.replica_loop)  # type: ignore[arg-type]
         self.admission = Admission(StatementCache())
         self.request_metrics = RequestMetrics()
         self.tracing = None

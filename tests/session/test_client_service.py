@@ -132,7 +132,7 @@ async def node(tmp_path: Path) -> AsyncIterator[RunningReplica]:
 @pytest.fixture
 async def service(node: RunningReplica) -> AsyncIterator[ClientService]:
     service = ClientService(without_users())
-    service.attach(node.replica_loop)
+    service.attach(node.database)
     yield service
     service.close()
 
@@ -206,7 +206,7 @@ async def test_node_that_does_not_know_the_users_yet_is_unavailable(
 async def test_notifies_clients_of_leader_change(service: ClientService) -> None:
     wire = await connect(service)
     service.role_changed()
-    term = service.replica_loop.node.term
+    term = service.database.group.term
     assert await wire.next() == frames.Leader("n1:1", {1: "n1:1"}, term)
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import apsw
 import msgspec
@@ -15,15 +15,16 @@ from raftsql.auth.authenticator import Caller
 from raftsql.engine.writes import sessions
 from raftsql.raft.log import Log
 from raftsql.raft.messages import Position
+from raftsql.replica.database import Database
 from raftsql.replica.replica import LONG_REPLAY_MS
 from raftsql.replica.requests import RequestError
-from raftsql.replica.timeouts import DEFAULT_TIMEOUTS, MAX_TIMEOUT_MS
 from raftsql.session import client_stream, cursors, open_requests, responses
 from raftsql.session import transactions as stream_transactions
 from raftsql.session.forwarding import ForwardingNode
 from raftsql.session.identity import StreamIdentity
 from raftsql.sql.access import Access, Role, User
 from raftsql.sql.commands import Consistency, Done, ErrorCode, Failed, SessionOpened
+from raftsql.sql.timeouts import DEFAULT_TIMEOUTS, MAX_TIMEOUT_MS
 from raftsql_common import frames
 from raftsql_common.frames import (
     Begin,
@@ -710,9 +711,9 @@ def test_new_leader_defers_user_whose_grant_it_may_not_have_applied(tmp_path: Pa
     stage = single_node_stage(tmp_path)
     identity = logged_in(REA, stage).stream.identity
     log = Log(base=Position(4, 1), runs=[Position(5, 1), Position(6, 2)], last_index=7, applied=5)
-    replica = SimpleNamespace(leads=True)
-    identity._replica_loop = SimpleNamespace(  # type: ignore[assignment]
-        node=SimpleNamespace(log=log, term=2), replica=replica
+    replica = Mock(leads=True)
+    identity._database = Database(
+        Mock(node=Mock(log=log, term=2, config=stage.node.config), replica=replica)
     )
     run = Run(1, 1, b"")
     with pytest.raises(RequestError):
@@ -728,12 +729,9 @@ def test_new_leader_accepts_sessions_opened_in_earlier_terms(tmp_path: Path) -> 
     stage = single_node_stage(tmp_path)
     authenticator = logged_in(ANN, stage).service.authenticator
     log = Log(base=Position(4, 1), runs=[Position(5, 1), Position(6, 2)], last_index=7)
-    replica_loop: Any = SimpleNamespace(
-        node=SimpleNamespace(log=log, term=2),
-        replica=SimpleNamespace(leads=True),
-        machine=SimpleNamespace(owner=lambda _: None),
-    )
-    identity = StreamIdentity(authenticator, replica_loop)
+    loop = Mock(node=Mock(log=log, term=2, config=stage.node.config), replica=Mock(leads=True))
+    loop.machine.owner.return_value = None
+    identity = StreamIdentity(authenticator, Database(loop))
     for session in (4, 5):
         assert identity.may_use_session(Run(1, 1, b"", session=session))
     for session in (6, 7, 8):

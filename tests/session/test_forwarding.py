@@ -14,7 +14,7 @@ from raftsql.auth.secret import new_secret
 from raftsql.raft import leader
 from raftsql.raft.progress import Progress
 from raftsql.session import forwarding
-from raftsql.session.forwarding import Upstream, is_unresponsive
+from raftsql.session.forwarding import Upstream, unresponsive_peers
 from raftsql.sql.commands import Done, ErrorCode, Failed, encode
 from raftsql_common import frames
 from tests.support.running_replica import running
@@ -449,8 +449,8 @@ async def test_peer_is_unresponsive_after_two_election_timeouts(
     async with running(tmp_path / "d") as alone:
         node = alone.replica_loop.node
         assert isinstance(node.role, leader.Leader)
-        assert not is_unresponsive(node, 2), "node 2 is not a member"
+        assert not unresponsive_peers(alone.database.group), "node 2 is not a member"
         node.role.progress[2] = Progress(next_index=1, heard_at=node.now - idle_ms)
-        assert is_unresponsive(node, 2) is expected
+        assert (2 in unresponsive_peers(alone.database.group)) is expected
         node.become_follower(node.term + 1)
-        assert not is_unresponsive(node, 2), "only a leader tracks its peers"
+        assert not unresponsive_peers(alone.database.group), "only a leader tracks its peers"

@@ -18,7 +18,7 @@ from raftsql_driver.connection.aio import AsyncConnection
 from raftsql_driver.errors import AuthenticationFailed, Unavailable
 from raftsql_proto import admin_pb2
 from tests.support.console import served
-from tests.support.server import create_server
+from tests.support.server import create_server, loop_of
 from tests.support.waiting import until
 
 
@@ -44,8 +44,7 @@ async def test_long_waits_do_not_time_out_the_stream(tmp_path: Path) -> None:
         holder, *others = (AsyncConnection(cluster.address, cluster) for _ in range(200))
         await holder.execute("CREATE TABLE t(a)")
         await holder.execute("BEGIN IMMEDIATE")
-        assert node.host.replica_loop is not None
-        proposals = node.host.replica_loop.replica.writes
+        proposals = loop_of(node.host).replica.writes
         waiting = [
             asyncio.create_task(other.execute("INSERT INTO t VALUES (1)")) for other in others
         ]

@@ -16,7 +16,6 @@ from raftsql.api.console.service import Console
 from raftsql.api.http.api import Api
 from raftsql.server.node import NodeServer
 from raftsql.server.web import HttpServer
-from raftsql.storage.files import Files
 from raftsql_common import scram
 from raftsql_proto import users_pb2
 from tests.support.grpc_calls import call_method
@@ -204,7 +203,7 @@ async def served(directory: Path, *flags: str) -> AsyncIterator[Served]:
     cost = patch.object(scram, "COST", 4)
     cost.start()  # Password hashing is deliberately slow, which these tests don't need.
     try:
-        host.start(await host.bootstrap.data_dir(), Files())
+        host.start(await host.bootstrap.data_dir())
         await wait_until_leader(host)
         assert web.console is not None
         yield Served(host, web.console, address, web.sql)

@@ -11,6 +11,7 @@ from typing import Any
 from raftsql.engine.queries.reader import Page
 from raftsql.raft.config import Config
 from raftsql.raft.membership import Member, Membership
+from raftsql.replica.database import Database
 from raftsql.replica.files.compaction import LogLimits
 from raftsql.replica.files.stores import Stores, bootstrap_cluster, open_stores
 from raftsql.replica.loop import ReplicaLoop
@@ -80,6 +81,7 @@ class RunningReplica:
 
     def __init__(self, replica_loop: ReplicaLoop) -> None:
         self.replica_loop = replica_loop
+        self.database = Database(replica_loop)
 
     async def write(self, sql: str, *parameters: Any) -> Done:
         """Execute a write that must succeed, and return its result."""

@@ -12,6 +12,7 @@ import pytest
 
 from raftsql.cluster.bootstrap import Bootstrap
 from raftsql.cluster.handshake import PROTOCOL
+from raftsql.replica.loop import ReplicaLoop
 from raftsql.server.node import NodeServer, Tls
 from raftsql.server.settings import (
     Configuration,
@@ -50,13 +51,18 @@ def create_server(directory: Path, *flags: str) -> NodeServer:
     return NodeServer(settings, Bootstrap(settings, Files(), "same", DIALER), Tls(DIALER))
 
 
+def loop_of(server: NodeServer) -> ReplicaLoop:
+    """Return the replica behind a server's `Database`, to inspect it or to inject a fault."""
+    assert server.database is not None, "the server has not been started"
+    return server.database._loop
+
+
 @asynccontextmanager
 async def running(directory: Path, *flags: str) -> AsyncIterator[NodeServer]:
     server = create_server(directory, *flags)
-    server.start(await server.bootstrap.data_dir(), Files())
+    server.start(await server.bootstrap.data_dir())
     try:
-        assert server.replica_loop is not None
-        await server.replica_loop.log_compaction.compact()
+        await loop_of(server).log_compaction.compact()
         yield server
     finally:
         await server.close()
@@ -69,7 +75,6 @@ def join_request(*, learner: bool = True, priority: int = 0, **changes: Any) -> 
 
 
 async def wait_until_leader(server: NodeServer) -> None:
-    assert server.replica_loop is not None
-    replica = server.replica_loop.replica
+    replica = loop_of(server).replica
     await until(lambda: replica.is_confirmed_leader and server.authenticator.knows_users())
     await until(lambda: replica.node.log.applied == replica.node.log.last.index)

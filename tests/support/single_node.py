@@ -7,14 +7,15 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from raftsql.cluster.leader_proxy import FutureResponder
 from raftsql.engine.files.snapshot import Disk
 from raftsql.raft.config import Config
 from raftsql.raft.membership import Member, Membership
 from raftsql.raft.messages import Envelope
 from raftsql.raft.ready import RoleChange
+from raftsql.replica.database import Database
 from raftsql.replica.files.install import FetchedSnapshot, FileMissing
 from raftsql.replica.files.stores import bootstrap_cluster, open_stores
+from raftsql.replica.interface.proposals import FutureReply
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.replica.requests import Read, Write
 from raftsql.replica.transport import Release
@@ -43,6 +44,7 @@ class SingleNode:
         if stores.journal.last.index == 0 and stores.machine.applied.index == 0:
             bootstrap_cluster(stores, Membership({1: Member("127.0.0.1:1", "solo")}))
         self.replica_loop = ReplicaLoop(Config(node=1, cluster=1), stores, self)
+        self.database = Database(self.replica_loop)
         self.files = self
         self.releases: dict[int, Release] = {}
         if disk is not None:
@@ -90,7 +92,7 @@ class SingleNode:
         return upload.finish()
 
     async def propose(self, kind: CommandKind, body: bytes, **fields: Any) -> tuple[int, Any]:
-        reply = FutureResponder()
+        reply = FutureReply()
         self.replica_loop.replica.write(Write(kind, body, reply, **fields))
         self.replica_loop.wake()
         index, payload = await asyncio.wait_for(reply.future, WAIT_SECONDS)
@@ -111,7 +113,7 @@ class SingleNode:
         return await asyncio.wait_for(reply.rows, WAIT_SECONDS)
 
 
-class _RowsResponder(FutureResponder):
+class _RowsResponder(FutureReply):
     def __init__(self) -> None:
         super().__init__()
         self.rows: asyncio.Future[Any] = asyncio.get_running_loop().create_future()

@@ -80,7 +80,7 @@ async def _node(
         )
     await server.listen(health.aio.HealthServicer())
     try:
-        server.start(await server.bootstrap.data_dir(), Files())
+        server.start(await server.bootstrap.data_dir())
         yield server
     finally:
         await server.stop_listening(0.5)
@@ -88,11 +88,11 @@ async def _node(
 
 
 def _is_ready(servers: list[NodeServer]) -> bool:
-    loops = [server.replica_loop for server in servers if server.replica_loop is not None]
-    voters = [len(replica_loop.node.membership.voters) for replica_loop in loops]
-    applied_indexes = {replica_loop.node.log.applied for replica_loop in loops}
+    databases = [server.database for server in servers if server.database is not None]
+    voters = [len(database.group.membership.voters) for database in databases]
+    applied_indexes = {database.log.applied.index for database in databases}
     return (
-        loops[0].replica.leads
+        databases[0].group.leads
         and voters == [len(servers)] * len(servers)
         and len(applied_indexes) == 1
     )

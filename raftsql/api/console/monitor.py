@@ -34,10 +34,11 @@ from raftsql.net.dialer import Dialer
 from raftsql.net.throttle import Throttle
 from raftsql.raft.messages import NO_NODE
 from raftsql.raft.ready import RoleChange, RoleName
-from raftsql.replica.metrics import BUCKETS
+from raftsql.replica.database import MemberStatus
 from raftsql.server.node import NodeServer
-from raftsql.server.status import MemberStatus, NodeStatus, describe
+from raftsql.server.status import NodeStatus, describe
 from raftsql.sql.access import Role
+from raftsql.util.histogram import BUCKETS
 from raftsql_proto import admin_pb2
 from raftsql_proto.admin_pb2_grpc import AdminStub
 from raftsql_shell.messages import to_dict
@@ -86,16 +87,16 @@ class StatusPoller:
 
         Don't wait for the responses.
         """
-        replica_loop = self._host.replica_loop
-        if replica_loop is None:
+        database = self._host.database
+        if database is None:
             return
-        members = replica_loop.node.membership.members
+        members = database.group.membership.members
         for node, polled in list(self.members.items()):
             if node not in members or members[node].address != polled.address:
                 self.members.pop(node).close()
         for node, member in members.items():
             polled = self.members.setdefault(node, PolledMember(member.address))
-            if node == replica_loop.node.id:
+            if node == database.group.node_id:
                 polled.update(describe(self._host), None)
             elif polled.request is None or polled.request.done():
                 polled.request = asyncio.create_task(
@@ -339,19 +340,19 @@ class Monitor:
         before: dict[str, int] = {}
         while True:
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
-            replica_loop = self._host.replica_loop
-            if replica_loop is None:
+            database = self._host.database
+            if database is None:
                 continue
-            node_metrics = replica_loop.node_metrics
+            counts = database.metrics()
             now = {
-                "installed a snapshot from the leader": node_metrics.snapshots_installed,
-                "sent a snapshot": node_metrics.snapshots_sent,
-                "failed to send a snapshot": node_metrics.snapshots_failed,
-                "compacted its log": replica_loop.log_compaction.compactions,
+                "installed a snapshot from the leader": counts["snapshots_installed"],
+                "sent a snapshot": counts["snapshots_sent"],
+                "failed to send a snapshot": counts["snapshots_failed"],
+                "compacted its log": counts["raft_log_compactions"],
             }
             for text, count in now.items():
                 if before and count > before[text]:
-                    self.record("snapshot", f"node {replica_loop.node.id} {text}")
+                    self.record("snapshot", f"node {database.group.node_id} {text}")
             before = now
 
     async def _poll(self) -> None:
@@ -380,7 +381,7 @@ class Monitor:
 
     def _publish(self) -> None:
         """Send the cluster state to all listeners, unless the poller is disconnected."""
-        if not self._poller.members or self._host.replica_loop is None:
+        if not self._poller.members or self._host.database is None:
             return
         state = cluster_state(describe(self._host), self._poller.members)
         self._record_alerts(state["alerts"])

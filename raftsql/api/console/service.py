@@ -18,10 +18,10 @@ from raftsql.api.console.monitor import Monitor
 from raftsql.api.web.errors import HttpError
 from raftsql.api.web.messages import client_address
 from raftsql.net.throttle import Throttle
-from raftsql.replica.executor import JobThread
 from raftsql.server.node import NodeServer
 from raftsql.server.status import console_url
 from raftsql.session.loopback import LoopbackClusters
+from raftsql.util.threads import JobThread
 
 T = TypeVar("T")
 

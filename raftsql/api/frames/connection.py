@@ -294,7 +294,7 @@ class ClientConnection(asyncio.Protocol):
             return self._wait_for(partial(stream.take, batch))
         stream.identity.check()
         stream.receive(batch)
-        service.replica_loop.wake_if_due()
+        service.database.flush()
         return bool(self._frames or self._encoded or self._reader.buffered) or self._become_idle()
 
     def _decode_portion(self) -> None:
@@ -324,7 +324,7 @@ class ClientConnection(asyncio.Protocol):
                 self._fail(error)
             else:
                 self._blocker = None
-                self._service.replica_loop.wake()
+                self._service.database.flush()
                 self._schedule()
 
         self._blocker = asyncio.get_running_loop().create_task(wait())

@@ -5,7 +5,6 @@ Any node accepts every call. A follower forwards the calls that only the leader 
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
 from functools import partial, wraps
@@ -21,21 +20,17 @@ from raftsql.cluster import repair as repair_service
 from raftsql.cluster.file_transfer import FileTransfer
 from raftsql.cluster.leader_proxy import (
     LeaderService,
-    ProposalFailed,
     RetryLater,
-    propose,
-    transfer_leadership,
 )
 from raftsql.net.calls import CALL, Context
 from raftsql.net.messages import to_message
 from raftsql.raft.membership import Change, DemoteMember, PromoteMember, RemoveMember
 from raftsql.raft.messages import NO_NODE
 from raftsql.raft.ready import ProposalDropped
-from raftsql.replica.loop import ReplicaLoop
-from raftsql.replica.requests import RequestError
+from raftsql.replica.database import Database, RequestError
 from raftsql.sql.access import Role
 from raftsql.sql.classify import Mode
-from raftsql.sql.commands import CommandKind, ErrorCode, encode
+from raftsql.sql.commands import ErrorCode
 from raftsql_proto import admin_pb2
 
 MAX_CHANGE_SECONDS = 10.0
@@ -94,13 +89,13 @@ class AdminService(LeaderService):
         self._verified: dict[str, Any] | None = None
         self.metrics: Callable[[], str] | None = None
 
-    def attach(self, replica_loop: ReplicaLoop, file_transfer: FileTransfer, mode: Mode) -> None:
+    def attach(self, database: Database, file_transfer: FileTransfer, mode: Mode) -> None:
         """Enable all methods. Call this once the node has joined a cluster."""
-        self._replica_loop = replica_loop
+        self._database = database
         self._file_transfer = file_transfer
         self._dialer = file_transfer.dialer
-        self.backups = Backups(replica_loop)
-        self._restores = Restores(replica_loop, file_transfer, mode)
+        self.backups = Backups(database)
+        self._restores = Restores(database, file_transfer, mode)
 
     @property
     def waiting_for(self) -> str:
@@ -110,15 +105,15 @@ class AdminService(LeaderService):
     def verified(self) -> dict[str, Any] | None:
         """The summary of the cluster's most recent verification, or None if this node did not
         coordinate that verification."""
-        if self._replica_loop is None or self._verified is None:
+        if self._database is None or self._verified is None:
             return None
-        is_last = self._replica_loop.installer.checksums.newest <= self._verified["index"]
+        is_last = self._database.repair.verified_index <= self._verified["index"]
         return self._verified if is_last else None
 
     async def verify(self, seconds: float, *, throttled: bool = False) -> dict[str, Any]:
         """Compare the checksums of all members, and keep a summary for the status.
 
-        Raises ProposalFailed if this node is not the leader.
+        Raises RequestError if this node is not the leader.
         """
         file_transfer = self.attached(self._file_transfer)
         report = await backup_service.verify(
@@ -148,7 +143,7 @@ class AdminService(LeaderService):
         self, request: admin_pb2.SetMemberRoleRequest
     ) -> admin_pb2.MembersResponse:
         node = request.node
-        member = self.running.node.committed_membership.members.get(node)
+        member = self.running.group.committed_membership.members.get(node)
         if member is None:
             raise CallRejected(
                 f"node {node} is not a member of the cluster; to add a node, start it with "
@@ -164,35 +159,34 @@ class AdminService(LeaderService):
     async def RemoveMember(
         self, request: admin_pb2.RemoveMemberRequest
     ) -> admin_pb2.MembersResponse:
-        if request.node not in self.running.node.committed_membership.removed:
+        if request.node not in self.running.group.committed_membership.removed:
             await self._change(RemoveMember(request.node))
         return self._members()
 
     @on_leader(repeatable=False)  # A repeated call would transfer leadership twice.
     async def Transfer(self, request: admin_pb2.TransferRequest) -> admin_pb2.TransferResponse:
-        replica_loop = self.running
-        target = request.node or best_successor(replica_loop)
+        group = self.running.group
+        target = request.node or group.best_successor()
         if target == NO_NODE:
             raise CallRejected("cannot transfer leadership: no other voter is available")
-        if target == replica_loop.node.id:
+        if target == group.node_id:
             return admin_pb2.TransferResponse(leader=target)
         try:
-            done = await transfer_leadership(replica_loop, target, seconds=MAX_TRANSFER_SECONDS)
+            done = await group.transfer_leadership(target, seconds=MAX_TRANSFER_SECONDS)
         except ProposalDropped as dropped:
             raise CallRejected(
                 f"cannot transfer leadership to node {target}: {dropped}"
             ) from dropped
         if not done:
             raise CallRejected(f"leadership transfer to node {target} timed out")
-        return admin_pb2.TransferResponse(leader=replica_loop.replica.known_leader)
+        return admin_pb2.TransferResponse(leader=group.leader)
 
     @on_leader(repeatable=False)  # A repeated call could roll back another transaction.
     async def Unlock(self, request: admin_pb2.UnlockRequest) -> admin_pb2.UnlockResponse:
-        replica_loop, holder = self.running, self._describe().write_lock_holder
-        was_aborted = replica_loop.replica.scheduler.abort_open_transaction(
+        database, holder = self.running, self._describe().write_lock_holder
+        was_aborted = database.unlock(
             "an administrator rolled it back to release the write lock", request.transaction
         )
-        replica_loop.wake()
         return to_message(
             admin_pb2.UnlockResponse, {"rolled_back": holder if was_aborted else None}
         )
@@ -200,33 +194,27 @@ class AdminService(LeaderService):
     @on_leader()
     async def Clock(self, request: admin_pb2.ClockRequest) -> admin_pb2.ClockResponse:
         """Compare the log's clock with the nodes' clocks, and reset it if `request.set` is true."""
-        replica_loop = self.running
-        now = replica_loop.clock.now_ms()
+        database = self.running
+        now = database.group.clock_ms()
         if request.set:
-            replica_loop.replica.proposer.reset_clock()
-            await propose(replica_loop, CommandKind.SET_CLOCK, encode(now), MAX_CHANGE_SECONDS)
-        return admin_pb2.ClockResponse(log_ms=replica_loop.machine.clock_ms, now_ms=now)
+            await database.group.set_log_clock(now)
+        return admin_pb2.ClockResponse(log_ms=database.state.clock_ms, now_ms=now)
 
     async def Compact(self, _: object, context: Context) -> admin_pb2.CompactResponse:
-        replica_loop = self.running
-        future = replica_loop.log_compaction.compact()
-        if future is None:
-            raise CallRejected("log compaction is already in progress")
-        compacted = await future
-        if compacted is None:
-            raise CallRejected(
-                "cannot compact the log while the database is being replaced or memory is short;"
-                " try again later"
-            )
+        raft_log = self.running.log
+        try:
+            durable = await raft_log.compact()
+        except RequestError as error:
+            raise CallRejected(str(error)) from error
         return admin_pb2.CompactResponse(
-            compacted_index=replica_loop.node.log.base.index, durable_index=compacted.index
+            compacted_index=raft_log.base_index, durable_index=durable.index
         )
 
     @on_leader(backup_service.VERIFY_SECONDS)
     async def Verify(self, request: admin_pb2.VerifyRequest) -> admin_pb2.VerifyResponse:
         try:
             report = await self.verify(request.timeout_ms / 1000 or backup_service.VERIFY_SECONDS)
-        except ProposalFailed as error:
+        except RequestError as error:
             if error.error_code is ErrorCode.NOT_LEADER:  # For example, right after a repair.
                 raise RetryLater(str(error)) from error
             raise
@@ -241,13 +229,13 @@ class AdminService(LeaderService):
         self, request: admin_pb2.RepairRequest, context: Context
     ) -> admin_pb2.RepairResponse:
         """Log an operator's choice. If there is no leader, let the stuck nodes elect one."""
-        replica_loop, files = self.running, self.attached(self._file_transfer)
+        database, files = self.running, self.attached(self._file_transfer)
         if not CALL.get().is_forwarded:
-            statuses = await repair_service.member_statuses(replica_loop, files, elect=True)
+            statuses = await repair_service.member_statuses(database, files, elect=True)
             repair_service.check_can_keep(request.keep, statuses)
 
         async def local() -> admin_pb2.RepairResponse:
-            index = await repair_service.keep_data(replica_loop, files, request.keep)
+            index = await repair_service.keep_data(database, files, request.keep)
             return admin_pb2.RepairResponse(index=index)
 
         return await self.lead(
@@ -287,9 +275,12 @@ class AdminService(LeaderService):
             raise
 
     async def _change(self, change: Change) -> None:
-        error = await change_membership(self.running, change)
-        if error is not None:
-            raise RetryLater(str(error)) if error.is_transient else CallRejected(str(error))
+        try:
+            await self.running.group.change_membership(change)
+        except RequestError as error:
+            if error.is_transient:
+                raise RetryLater(str(error)) from error
+            raise
 
     def _members(self) -> admin_pb2.MembersResponse:
         return to_message(admin_pb2.MembersResponse, {"members": self._describe().members})
@@ -306,42 +297,3 @@ def redact_status(state: dict[str, Any]) -> dict[str, Any]:
         return state
     kept = {name: value for name, value in holder.items() if name not in _ADMIN_ONLY_FIELDS}
     return state | {"write_lock_holder": kept}
-
-
-def best_successor(replica_loop: ReplicaLoop) -> int:
-    """Return the responsive voter that is best suited to become the leader, or NO_NODE.
-
-    Voters are ranked by whether they have caught up, then by priority, then by log length.
-    """
-    status = replica_loop.node.status()
-    peers = [
-        (status.peers[node], node) for node in status.membership.voters if node in status.peers
-    ]
-    voters = [
-        (not peer.is_behind, status.membership.members[node].priority, peer.match, node)
-        for peer, node in peers
-        if peer.last_contact_ms < replica_loop.config.election_timeout_ms and not peer.is_stuck
-    ]
-    return max(voters, default=(False, 0, 0, NO_NODE))[3]
-
-
-async def change_membership(replica_loop: ReplicaLoop, change: Change) -> RequestError | None:
-    """Propose a membership change on the leader and wait until it commits. Return None on success,
-    or the error."""
-    done: asyncio.Future[RequestError | None] = replica_loop.loop.create_future()
-
-    def finish(error: RequestError | None) -> None:
-        if not done.done():
-            done.set_result(error)
-
-    replica_loop.replica.change(change, finish)
-    replica_loop.wake()
-    try:
-        async with asyncio.timeout(MAX_CHANGE_SECONDS):
-            return await done
-    except TimeoutError:
-        return RequestError(
-            ErrorCode.OUTCOME_UNKNOWN,
-            "timed out waiting for a majority to commit the membership change; it may still be "
-            "applied",
-        )

@@ -21,15 +21,10 @@ from raftsql.auth.authenticator import TOKEN_SECONDS, Authenticator, AuthError, 
 from raftsql.auth.secret import DecryptionError
 from raftsql.cluster.leader_proxy import (
     LeaderService,
-    ProposalFailed,
-    abort_transaction,
-    catch_up,
-    leader_address,
-    propose,
 )
 from raftsql.net.calls import CALL, Call, Context
 from raftsql.net.dialer import Dialer
-from raftsql.replica.loop import ReplicaLoop
+from raftsql.replica.database import Database, Preemption, RequestError
 from raftsql.sql.access import (
     AddUser,
     Grant,
@@ -85,9 +80,9 @@ class UsersService(LeaderService):
     def __init__(self, authenticator: Authenticator) -> None:
         self._authenticator = authenticator
 
-    def attach(self, replica_loop: ReplicaLoop, dialer: Dialer) -> None:
+    def attach(self, database: Database, dialer: Dialer) -> None:
         """Enable changes. Call this once the node has joined a cluster."""
-        self._replica_loop = replica_loop
+        self._database = database
         self._dialer = dialer
 
     async def reencrypt_passwords(self) -> None:
@@ -95,11 +90,11 @@ class UsersService(LeaderService):
 
         The older secrets can then be removed without a password change. Runs until it is canceled.
         """
-        replica_loop, secret = self.running, self._authenticator.secret
+        database, secret = self.running, self._authenticator.secret
         reported: set[bytes] = set()
         while True:
             await asyncio.sleep(REENCRYPT_POLL_SECONDS)
-            if not replica_loop.replica.leads:
+            if not database.group.leads:
                 continue
             for user in self._authenticator.users_to_reencrypt():
                 try:
@@ -114,8 +109,8 @@ class UsersService(LeaderService):
                     continue
                 change = Reencrypt(user.name, user.secret, secret.encrypt(verifier, user.name))
                 # After a failure, the user is still counted in the status, and is tried again.
-                with suppress(ProposalFailed):
-                    await propose(replica_loop, CommandKind.ACCESS, encode(change), CHANGE_SECONDS)
+                with suppress(RequestError):
+                    await database.propose(CommandKind.ACCESS, encode(change), CHANGE_SECONDS)
 
     # The gRPC methods.
 
@@ -176,18 +171,15 @@ class UsersService(LeaderService):
 
         If a transaction blocks the change for `ABORT_AFTER_SECONDS`, roll the transaction back.
         """
-        replica_loop, change = self.running, await self._change_of(request)
+        database, change = self.running, await self._change_of(request)
         await self._check_table(change)
-        aborting = asyncio.get_running_loop().call_later(
-            ABORT_AFTER_SECONDS, abort_transaction, replica_loop, "permissions are being changed"
+        index, encoded = await database.propose(
+            CommandKind.ACCESS,
+            encode(change),
+            CHANGE_SECONDS,
+            of_user(Settings.FOREIGN_KEYS, actor),
+            Preemption(ABORT_AFTER_SECONDS, "permissions are being changed"),
         )
-        settings = of_user(Settings.FOREIGN_KEYS, actor)
-        try:
-            index, encoded = await propose(
-                replica_loop, CommandKind.ACCESS, encode(change), CHANGE_SECONDS, settings
-            )
-        finally:
-            aborting.cancel()
         result = decode_result(encoded)
         if isinstance(result, Failed):
             raise CallRejected(result.message)
@@ -249,8 +241,8 @@ class UsersService(LeaderService):
                 " on the machine of a node",
                 grpc.StatusCode.PERMISSION_DENIED,
             )
-        if self._authenticator.always_required and not self.running.replica.leads:
-            address = leader_address(self.running) or "currently unknown"
+        if self._authenticator.always_required and not self.running.group.leads:
+            address = self.running.group.leader_address or "currently unknown"
             raise CallRejected(
                 f"the first user must be created on the leader's machine ({address})"
             )
@@ -266,9 +258,9 @@ def _role(number: users_pb2.Role, *, at_least: Role = Role.NONE) -> Role:
     return role
 
 
-async def unknown_table_error(replica_loop: ReplicaLoop, table: str, seconds: float) -> str | None:
+async def unknown_table_error(database: Database, table: str, seconds: float) -> str | None:
     """Return an error message if no table or view has this name, and otherwise None."""
-    rows = await catch_up(replica_loop, seconds, _NAMES_SQL, table)
+    rows = await database.catch_up(seconds, _NAMES_SQL, table)
     names = {fold_name(name): str(name) for (name,) in decode_rows(rows)}
     if fold_name(table) in names:
         return None

@@ -26,10 +26,11 @@ from raftsql.engine.sqlite import system_tables
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.raft.messages import NodeId, Position
 from raftsql.raft.node import Node
-from raftsql.replica.executor import JobThread, SerialExecutor
+from raftsql.replica.executor import SerialExecutor
 from raftsql.replica.files.disk_space import wal_file_bytes
 from raftsql.replica.files.stores import Stores
 from raftsql.storage.journal import Journal
+from raftsql.util.threads import JobThread
 
 log = logging.getLogger("raftsql.replica")
 

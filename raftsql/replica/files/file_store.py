@@ -21,8 +21,8 @@ from typing import IO, Final, Self
 from blake3 import blake3
 
 from raftsql.engine.files.snapshot import Disk
-from raftsql.replica.executor import JobThread
 from raftsql.sql.commands import Restore
+from raftsql.util.threads import JobThread
 
 log = logging.getLogger("raftsql.replica")
 

@@ -9,7 +9,6 @@ so a database without a journal is also an error.
 
 from __future__ import annotations
 
-import os
 import secrets
 import shutil
 import time
@@ -32,13 +31,10 @@ from raftsql.replica.files.database_file import open_machine
 from raftsql.replica.files.shared_database import SharedDatabase
 from raftsql.replica.reads.readers import Readers
 from raftsql.storage.datadir import DataDir, Identity, RepairRecord
-from raftsql.storage.errors import REPLACE_THE_NODE, JournalLost, StorageError
+from raftsql.storage.errors import REPLACE_THE_NODE, DatabaseBehind, JournalLost
 from raftsql.storage.files import Files
 from raftsql.storage.journal import Journal
-
-
-class DatabaseBehind(StorageError):
-    """The database lacks entries that the journal has compacted. The node must be replaced."""
+from raftsql.util.clock import keep_utc
 
 
 class Stores(msgspec.Struct):
@@ -80,12 +76,6 @@ def open_stores(datadir: DataDir, files: Files, shared: SharedDatabase | None = 
 def open_readers(database: Path, machine: StateMachine) -> Readers:
     """Return the readers of a database, which check each read against the current grants."""
     return Readers(database, time.perf_counter, access=lambda: machine.access)
-
-
-def keep_utc() -> None:
-    """Set the process time zone to UTC, so that SQL's `localtime` is the same on every node."""
-    os.environ["TZ"] = "UTC"
-    time.tzset()
 
 
 def reconcile_journal(

@@ -29,9 +29,9 @@ from raftsql.engine.queries.reader import MAX_PAGE_ROWS, Page, ReadBusy, ServerC
 from raftsql.engine.transactions.read_set import ReadSet, RecordedRead
 from raftsql.raft.messages import ORIGIN
 from raftsql.replica.requests import Read, is_abandoned, out_of_time
-from raftsql.replica.timeouts import statement_timeout_message
 from raftsql.sql.access import Access
 from raftsql.sql.commands import ErrorCode, Failed
+from raftsql.sql.timeouts import statement_timeout_message
 
 MAX_RUNNING: Final = 16
 """Default for the maximum number of reads that run in workers concurrently."""

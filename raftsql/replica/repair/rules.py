@@ -84,7 +84,7 @@ STUCK_READER: Final = Fault(
     " may be suspended, or stuck in a Python function of a local read",
     evicts_readers=True,
 )
-"""The data is correct, but the WAL can't restart (see `server/local_reads.py`)."""
+"""The data is correct, but the WAL can't restart (see `replica/local_reads.py`)."""
 
 
 class Wait(Struct, frozen=True):

@@ -6,7 +6,6 @@ from collections import Counter
 from collections.abc import Callable
 
 from raftsql.replica.requests import PendingWrites
-from raftsql.replica.timeouts import timeout_message
 from raftsql.replica.writes.transactions import (
     TRANSFERRING,
     ClientTransaction,
@@ -23,6 +22,7 @@ from raftsql.sql.commands import (
     ErrorCode,
     Settings,
 )
+from raftsql.sql.timeouts import timeout_message
 
 UNCONTENDED_IDLE_MS = 60_000
 """Idle timeout for a transaction that blocks no other writer.

@@ -55,7 +55,6 @@ from raftsql.replica.requests import (
     is_abandoned,
     out_of_time,
 )
-from raftsql.replica.timeouts import DEFAULT_TIMEOUTS
 from raftsql.replica.writes.commits import PendingCommits
 from raftsql.replica.writes.io import WriterIO
 from raftsql.replica.writes.lock import Turn, WriteLock
@@ -71,6 +70,7 @@ from raftsql.sql.commands import (
     Statement,
     encode,
 )
+from raftsql.sql.timeouts import DEFAULT_TIMEOUTS
 
 T = TypeVar("T")
 

@@ -18,6 +18,7 @@ from raftsql.net import http_connections
 from raftsql.sql.access import Role
 from raftsql_proto import users_pb2
 from tests.support.console import PASSWORD, Browser, Served, served
+from tests.support.server import loop_of
 from tests.support.waiting import until
 
 BODIES: dict[str, Any] = {
@@ -157,8 +158,7 @@ async def test_login_expires_when_user_is_removed_or_password_changes(tmp_path: 
         await root.query("CREATE TABLE t(a)")
         name = (await ann.post("/api/transactions")).json["transaction"]
         await ann.query("SELECT * FROM t", transaction=name)
-        assert node.host.replica_loop is not None
-        assert len(node.host.replica_loop.replica.scheduler.transactions) == 1
+        assert len(loop_of(node.host).replica.scheduler.transactions) == 1
         stream = await rea.open("GET", "/api/events")
         last = asyncio.create_task(last_event(stream))
         await node.change("ann", password="another long word")
@@ -168,7 +168,7 @@ async def test_login_expires_when_user_is_removed_or_password_changes(tmp_path: 
             assert (response.status, response.kind) == (401, "expired")
         assert await last == "expired"
         await until(lambda: len(node.console.logins) == 1)
-        writer = node.host.replica_loop.replica.scheduler
+        writer = loop_of(node.host).replica.scheduler
         await until(lambda: not writer.transactions)
         assert await root.rows("SELECT 1") == [[1]]
 

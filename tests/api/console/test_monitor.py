@@ -14,7 +14,8 @@ import pytest
 from raftsql.api.console import monitor
 from raftsql.api.console.monitor import MAX_EVENTS, PolledMember, cluster_state, quantile_ms, rates
 from raftsql.raft.ready import RoleChange, RoleName
-from raftsql.server.status import MemberStatus, NodeStatus
+from raftsql.replica.database import MemberStatus
+from raftsql.server.status import NodeStatus
 from tests.support.console import served
 from tests.support.waiting import until
 

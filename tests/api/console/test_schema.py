@@ -12,6 +12,7 @@ from urllib.parse import quote
 import pytest
 
 from tests.support.console import Browser, served
+from tests.support.server import loop_of
 from tests.support.waiting import until
 
 
@@ -124,8 +125,7 @@ async def test_disconnect_stops_live_table(tmp_path: Path) -> None:
         browser = await node.browser()
         await browser.query("CREATE TABLE t(x)")
         stream = await browser.open("GET", "/api/events?table=t")
-        assert node.host.replica_loop is not None
-        watches = node.host.replica_loop.watches
+        watches = loop_of(node.host).watches
         await until(lambda: bool(watches.waiting))
         stream.abort()
         await until(lambda: all(poll.cancelled for poll in watches.waiting))

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
-from raftsql.api.grpc.admin_service import AdminService, best_successor, change_membership
+from raftsql.api.grpc.admin_service import AdminService
 from raftsql.auth.authenticator import Audit, Authenticator, AuthError, CallRejected
-from raftsql.cluster.leader_proxy import transfer_leadership
 from raftsql.raft.leader import Leader
 from raftsql.raft.membership import RemoveMember
 from raftsql.raft.ready import DropReason, ProposalDropped
+from raftsql.replica.database import RaftGroup, RequestError
 from raftsql.server.status import NodeStatus
 from raftsql.sql.access import NO_USERS
 from raftsql_proto import admin_pb2
@@ -52,17 +51,16 @@ async def test_serves_metrics_once_available() -> None:
 async def test_rejects_leadership_transfer_to_non_member(tmp_path: Path) -> None:
     async with running(tmp_path / "d") as node:
         with pytest.raises(ProposalDropped) as raised:
-            await transfer_leadership(node.replica_loop, 9, seconds=1)
+            await node.database.group.transfer_leadership(9, seconds=1)
         assert raised.value.reason is DropReason.NOT_A_VOTER
-        assert best_successor(node.replica_loop) == 0, "there is no other node"
+        assert node.database.group.best_successor() == 0, "there is no other node"
 
 
 async def test_rejected_membership_change_names_the_node(tmp_path: Path) -> None:
     async with running(tmp_path / "d") as node:
-        error = await change_membership(node.replica_loop, RemoveMember(9))
-        assert error is not None
-        assert not error.is_transient
-        assert "9" in str(error)
+        with pytest.raises(RequestError, match="9") as raised:
+            await node.database.group.change_membership(RemoveMember(9))
+        assert not raised.value.is_transient
 
 
 def test_successor_is_not_lagging_voter() -> None:
@@ -70,11 +68,11 @@ def test_successor_is_not_lagging_voter() -> None:
     leader meanwhile.
     """
     cluster = leading(1, 2, 3)
-    replica_loop: Any = SimpleNamespace(node=cluster[1], config=cluster[1].config)
-    assert best_successor(replica_loop) == 3
+    group = RaftGroup(Mock(node=cluster[1]), Mock())
+    assert group.best_successor() == 3
     role = cluster[1].role
     assert isinstance(role, Leader)
     role.progress[3].is_behind = True
-    assert best_successor(replica_loop) == 2
+    assert group.best_successor() == 2
     role.progress[2].is_behind = True
-    assert best_successor(replica_loop) == 3
+    assert group.best_successor() == 3

@@ -15,10 +15,10 @@ from raftsql.api.grpc import users_service
 from raftsql.api.grpc.users_service import UsersService, unknown_table_error
 from raftsql.auth.authenticator import Audit, Authenticator, CallRejected, decode_verifier
 from raftsql.auth.secret import ClusterSecret, DecryptionError, new_secret
-from raftsql.cluster.leader_proxy import FutureResponder, until
 from raftsql.engine.files.snapshot import Disk, open_immutable
 from raftsql.net.calls import CHANGE_USER, Call
 from raftsql.net.listener import Connection
+from raftsql.replica.interface.proposals import FutureReply
 from raftsql.replica.writes.transactions import Mode, TransactionRequest
 from raftsql.sql.access import Change, Grant, RemoveUser, Role
 from raftsql.sql.commands import (
@@ -31,6 +31,7 @@ from raftsql.sql.commands import (
     encode,
     of_user,
 )
+from raftsql.util.clock import until
 from raftsql_proto.users_pb2 import (
     AddUser,
     ChangeRequest,
@@ -81,7 +82,7 @@ class UsersNode:
 async def node(tmp_path: Path) -> AsyncIterator[UsersNode]:
     node = UsersNode(tmp_path / "data")
     async with node.solo:
-        node.users.attach(node.solo.replica_loop, DIALER)
+        node.users.attach(node.solo.database, DIALER)
         yield node
         node.authenticator.close()
 
@@ -261,7 +262,7 @@ async def test_batched_writes_are_authorized_per_user(node: UsersNode) -> None:
 async def test_users_survive_restart_and_are_excluded_from_backup(tmp_path: Path) -> None:
     node = UsersNode(tmp_path / "data")
     async with node.solo:
-        node.users.attach(node.solo.replica_loop, DIALER)
+        node.users.attach(node.solo.database, DIALER)
         await add_users(node)
         before = node.authenticator.access()
         database = node.solo.replica_loop.stores.database
@@ -283,7 +284,7 @@ async def test_open_transaction_does_not_block_first_user(
 ) -> None:
     monkeypatch.setattr(users_service, "ABORT_AFTER_SECONDS", 0.05)
     monkeypatch.setattr(users_service, "CHANGE_SECONDS", 2.0)
-    writer, reply = node.solo.replica_loop.replica.scheduler, FutureResponder()
+    writer, reply = node.solo.replica_loop.replica.scheduler, FutureReply()
     transaction = writer.begin(Settings.FOREIGN_KEYS, mode=Mode.IMMEDIATE)
     transaction.execute(TransactionRequest([Statement("CREATE TABLE mine(a)")], 30, reply), None)
     await reply.future
@@ -312,7 +313,7 @@ async def test_accepts_only_names_of_tables_and_views(
             "CREATE INDEX by_what ON Orders(what)",
         ):
             await solo.sql(sql)
-        assert await unknown_table_error(solo.replica_loop, name, 10.0) == error
+        assert await unknown_table_error(solo.database, name, 10.0) == error
 
 
 async def test_logs_password_that_no_secret_can_decrypt(

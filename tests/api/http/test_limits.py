@@ -19,7 +19,7 @@ from raftsql_common import tokens
 from tests.api.http.client import Client, execute
 from tests.security.test_attacks import ATTACKS
 from tests.support.console import PASSWORD, Served, served
-from tests.support.server import parse_settings
+from tests.support.server import loop_of, parse_settings
 from tests.support.waiting import until
 
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT i FROM n"
@@ -253,7 +253,7 @@ async def test_idempotency_key_returns_first_result_when_write_would_be_rejected
         assert first == (200, {"changes": 1})
         with monkeypatch.context() as patch:
             patch.setattr("raftsql.raft.node.Node.disks_are_full", True)
-            await until(lambda: node.host.clients.replica_loop.disk_space.cluster_is_low)
+            await until(lambda: loop_of(node.host).disk_space.cluster_is_low)
             assert await post(ann, "/query", insert, idempotency_key="a") == first
             assert (await post(ann, "/query", insert, idempotency_key="b"))[0] != 200
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftsql.cluster.leader_proxy import FutureResponder
+from raftsql.replica.interface.proposals import FutureReply
 from raftsql.replica.requests import Write
 from raftsql.replica.writes.transactions import ClientTransaction, Mode, TransactionRequest
 from raftsql.sql.commands import CommandKind, Done, Settings, Statement, decode_result
@@ -33,14 +33,14 @@ class Node(SingleNode):
     async def update_in(self, mode: Mode, count: int) -> ClientTransaction:
         transaction = self.replica_loop.replica.scheduler.begin(Settings.FOREIGN_KEYS, mode=mode)
         for _ in range(count):
-            reply = FutureResponder()
+            reply = FutureReply()
             transaction.execute(TransactionRequest([Statement(UPDATE)], 100, reply))
             self.replica_loop.wake()
             await reply.future
         return transaction
 
     async def commit(self, transaction: ClientTransaction) -> None:
-        reply = FutureResponder()
+        reply = FutureReply()
         transaction.commit(Write(CommandKind.WRITE, b"", reply))
         self.replica_loop.wake()
         assert isinstance(decode_result((await reply.future)[1]), Done)

@@ -9,7 +9,6 @@ from msgspec.structs import replace
 from raftsql.raft.membership import AddMember
 from raftsql.raft.messages import Append, Envelope, HeartbeatResponse
 from raftsql.replica.requests import Read, Write
-from raftsql.replica.timeouts import DEFAULT_TIMEOUTS
 from raftsql.replica.writes import commits, lock, scheduler
 from raftsql.replica.writes.transactions import Mode, TransactionRequest
 from raftsql.sql.commands import (
@@ -21,6 +20,7 @@ from raftsql.sql.commands import (
     encode,
     of_user,
 )
+from raftsql.sql.timeouts import DEFAULT_TIMEOUTS
 from tests.support.replica_harness import Client, RecordingReply, ReplicaHarness, command, noop
 
 pytestmark = pytest.mark.usefixtures("cheap_statements")

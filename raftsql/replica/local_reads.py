@@ -16,13 +16,13 @@ See docs/decisions/0031-local-reads.md.
 
 from __future__ import annotations
 
-import asyncio
 import time
 from typing import Final
 
 from raftsql.replica.files.compaction import CheckpointProgress
 from raftsql.replica.files.shared_database import SharedDatabase
 from raftsql.replica.loop import ReplicaLoop
+from raftsql.replica.maintenance import Periodic
 from raftsql.replica.reads.worker_pool import ReadSnapshot
 from raftsql_common.replica_status import Instant
 
@@ -51,17 +51,22 @@ class LocalReads:
         """The value of `Checkpoints.blocked_at` at the last check."""
         self._own_snapshots: set[ReadSnapshot] = set()
         """The node's own read snapshots that are old enough to be blocking the checkpoint."""
+        self._timer = Periodic(CHECK_SECONDS, self._check)
 
-    async def run(self) -> None:
-        """Keep the status file up to date, until the replica stops."""
-        while not self._replica_loop.replica.stopped:
-            self._check()
-            await asyncio.sleep(CHECK_SECONDS)
-        self._shared.publish(None, 0)
+    def start(self) -> None:
+        """Keep the status file up to date, until `stop` is called."""
+        self._check()
+        self._timer.start()
+
+    def stop(self) -> None:
+        self._timer.cancel()
 
     def _check(self) -> None:
         replica_loop = self._replica_loop
         replica = replica_loop.replica
+        if replica.stopped:
+            self._shared.publish(None, 0)
+            return
         # While a backup or a checksum holds a snapshot, a pause would not let the WAL restart.
         is_paused = (
             replica_loop.machine.wal_bytes > PAUSE_WAL_BYTES and replica_loop.installer.jobs.is_idle

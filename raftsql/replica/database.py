@@ -1,0 +1,287 @@
+"""`Database`, the only interface to a replica for the layers above it.
+
+Code outside this package imports this module and no other. The module also exports the requests,
+results and errors that the interface uses.
+
+`Database` itself serves requests. The operations that only a few callers need are grouped:
+
+| Attribute   | Operations                                                          |
+|-------------|---------------------------------------------------------------------|
+| `state`     | Look up users and sessions without running SQL                      |
+| `group`     | Find the leader, transfer leadership, and change the membership     |
+| `peers`     | Pass in messages and events from other nodes                        |
+| `log`       | Read, retain and compact the Raft log                               |
+| `files`     | Copy the database, and store the files that will replace it         |
+| `snapshots` | Create, send and install Raft snapshots                             |
+| `repair`    | Compute checksums, and start or decide a repair                     |
+
+The replica reaches other nodes through the `Transport` that its owner provides. Call every method
+in the event loop, unless the method's documentation says otherwise.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from raftsql.engine.queries.reader import ServerCursor
+from raftsql.raft.config import Config
+from raftsql.raft.membership import Membership
+from raftsql.raft.messages import NO_NODE
+from raftsql.replica.cluster_clock import TOLERANCE_MS as CLOCK_TOLERANCE_MS
+from raftsql.replica.files.background_jobs import JobCancelled, NoChecksum
+from raftsql.replica.files.compaction import LogLimits
+from raftsql.replica.files.disk_space import frees_space
+from raftsql.replica.files.file_store import FileStore, IncrementalSync, PartialFile, free, shrink
+from raftsql.replica.files.install import FetchedSnapshot, FileMissing
+from raftsql.replica.files.shared_database import SharedDatabase, stop_sharing
+from raftsql.replica.files.stores import bootstrap_branch, bootstrap_cluster, open_stores
+from raftsql.replica.interface import status
+from raftsql.replica.interface.files import DatabaseFiles, RaftSnapshot, Snapshots
+from raftsql.replica.interface.group import PeerInput, RaftGroup
+from raftsql.replica.interface.log import ReplicatedLog
+from raftsql.replica.interface.offline import StoppedDatabase
+from raftsql.replica.interface.proposals import Preemption, Proposals
+from raftsql.replica.interface.repair import Repairs
+from raftsql.replica.interface.state import AppliedState
+from raftsql.replica.interface.status import DatabaseStatus, MemberStatus, WriteLockHolder
+from raftsql.replica.local_reads import LocalReads
+from raftsql.replica.loop import ReplicaLoop
+from raftsql.replica.reads.watches import MAX_POLL_MS, Poll
+from raftsql.replica.repair.rules import RepairStatus, Report
+from raftsql.replica.replica import Health
+from raftsql.replica.requests import Read, RequestError, RequestStage, StatementLimits, Write
+from raftsql.replica.transport import Release, Transport
+from raftsql.replica.writes.transactions import ClientTransaction, Mode, TransactionRequest
+from raftsql.sql.commands import Batch, CommandKind, Failed, Settings, Statement
+from raftsql.sql.timeouts import TimeoutPolicy
+from raftsql.storage.datadir import DataDir
+from raftsql.storage.files import Files
+from raftsql.util.clock import until
+
+__all__ = [
+    "CLOCK_TOLERANCE_MS", "MAX_POLL_MS", "ClientTransaction", "Database", "DatabaseStatus",
+    "FetchedSnapshot", "FileMissing", "FileStore", "Health", "IncrementalSync", "JobCancelled",
+    "Limits", "LocalReadAccess", "LogLimits", "MemberStatus", "Mode", "NoChecksum", "PartialFile",
+    "Poll", "Preemption", "RaftGroup", "Read", "Release", "RepairStatus", "Report", "RequestError",
+    "RequestStage", "RaftSnapshot", "StatementLimits", "StoppedDatabase", "TransactionRequest",
+    "Transport", "Write", "WriteLockHolder", "bootstrap_branch", "free", "frees_space", "shrink",
+]  # fmt: skip
+
+
+class Limits(NamedTuple):
+    """The settings that can change while the database is open."""
+
+    log: LogLimits
+    timeouts: TimeoutPolicy
+    max_read_workers: int
+    max_read_memory_bytes: int
+    min_free_bytes: int
+
+
+class LocalReadAccess(NamedTuple):
+    """Permission for other processes on this host to read the database file."""
+
+    group: int
+    """The ID of the Unix group that may read the file."""
+    address: str
+    """The node's address, which readers connect to."""
+
+
+class Database:
+    """This node's replica of a database.
+
+    A request carries a `reply`, which receives exactly one response. `read`, `write` and the other
+    request methods only queue their request. Call `flush` after a group of requests, so that they
+    share one commit or one read index.
+    """
+
+    def __init__(self, loop: ReplicaLoop) -> None:
+        """Wrap a replica. Code outside this package calls `open` instead."""
+        self._loop = loop
+        self._replica = replica = loop.replica
+        self._proposals = Proposals(loop)
+        self._local_reads: LocalReads | None = None
+        self.state = AppliedState(loop)
+        self.group = RaftGroup(loop, self._proposals)
+        self.peers = PeerInput(loop)
+        self.log = ReplicatedLog(loop)
+        self.files = DatabaseFiles(loop)
+        self.snapshots = Snapshots(loop)
+        self.repair = Repairs(loop, self._proposals)
+
+        # These methods are bound directly, because wrappers would slow every request.
+        self.read = replica.read
+        """Queue a `Read`, which runs as soon as its consistency level allows."""
+        self.write = replica.write
+        """Queue a `Write`. A node that is not the leader rejects it."""
+        self.begin = replica.scheduler.begin
+        """Return a new `ClientTransaction`. Only the leader may call this method."""
+        self.flush = loop.wake_if_due
+        """Start processing the queued requests."""
+        self.after_turn = loop.after_turn
+        """Call a function once the replica has produced all responses that are ready."""
+        self.now_ms = loop.now_ms
+        """Return the monotonic time in milliseconds that the deadlines of requests refer to."""
+
+    # Opening and closing.
+
+    @classmethod
+    def open(
+        cls,
+        datadir: DataDir,
+        config: Config,
+        transport: Transport,
+        *,
+        first_membership: Membership | None = None,
+        local_reads: LocalReadAccess | None = None,
+    ) -> Database:
+        """Open the journal and the database file. `transport` is not used before `start`.
+
+        If the log is empty and `first_membership` is given, found a cluster with these members.
+
+        Raises:
+            StorageError: The journal is corrupted, or doesn't match the database.
+            StateMachineStopped: The database file can't be opened.
+        """
+        if local_reads is None:
+            stop_sharing(datadir.directory)
+        shared = None if local_reads is None else SharedDatabase(datadir, *local_reads)
+        stores = open_stores(datadir, Files(), shared)
+        if first_membership is not None and stores.journal.last.index == 0:
+            bootstrap_cluster(stores, first_membership)
+        database = cls(ReplicaLoop(config, stores, transport))
+        if shared is not None:
+            database._local_reads = LocalReads(shared, database._loop)
+        return database
+
+    def configure(self, limits: Limits) -> None:
+        loop = self._loop
+        loop.log_compaction.limits = limits.log
+        loop.timeout_policy = limits.timeouts
+        loop.read_executor.pool.max_running = limits.max_read_workers
+        loop.read_executor.pool.max_memory_bytes = limits.max_read_memory_bytes
+        loop.disk_space.min_free_bytes = limits.min_free_bytes
+
+    def start(self) -> None:
+        """Start taking part in the Raft group, and serving requests."""
+        self._loop.start()
+        if self._local_reads is not None:
+            self._local_reads.start()
+
+    async def wait_until_stopped(self) -> None:
+        """Wait until `failure` or `must_restart` is set."""
+        await self._loop.stopped.wait()
+
+    @property
+    def failure(self) -> BaseException | None:
+        """The fatal error that has stopped the replica, if any."""
+        return self._loop.failure
+
+    @property
+    def must_restart(self) -> bool:
+        """Whether a statement has ignored an interrupt. Only a new process can end it."""
+        return self._loop.writer_is_stuck
+
+    async def close(self) -> None:
+        """Reject the pending requests, and close the data directory."""
+        if self._local_reads is not None:
+            self._local_reads.stop()
+        await self._loop.close()
+
+    # Requests from clients.
+
+    @property
+    def timeouts(self) -> TimeoutPolicy:
+        return self._loop.timeout_policy
+
+    def fetch(self, cursor: ServerCursor, read: Read) -> None:
+        """Fetch a cursor's next page. `read` provides the reply, the page size and the deadline."""
+        self._loop.read_executor.next_page(cursor, read)
+
+    def watch(self, poll: Poll) -> None:
+        """Respond to `poll` as soon as there are matching changes, or at its deadline."""
+        self._loop.watches.take(poll)
+
+    def end_watches(self) -> None:
+        """Reject the waiting polls, so that their clients move to other nodes."""
+        self._loop.watches.stop()
+
+    def should_forward_read(self, read: Read) -> bool:
+        """Return whether this node's database is unusable, or is too busy to serve `read` soon."""
+        replica = self._replica
+        return bool(replica.suspended) or (read.is_forwardable and replica.is_in_long_replay)
+
+    def should_forward_watch(self, since: str | None) -> bool:
+        """Return whether only the leader can serve a poll that starts after position `since`."""
+        return not self._replica.leads and self._loop.watches.needs_leader(since)
+
+    def disk_rejection(self, statements: Sequence[Statement | Batch]) -> Failed | None:
+        """Return an error if the cluster has too little disk space to start these statements."""
+        return self._loop.disk_space.rejection(statements)
+
+    # Requests from the node itself. These need no `flush`.
+
+    async def propose(
+        self,
+        kind: CommandKind,
+        body: bytes,
+        seconds: float,
+        settings: Settings = Settings.FOREIGN_KEYS,
+        preemption: Preemption | None = None,
+    ) -> tuple[int, bytes]:
+        """Commit and apply a command on the leader, and return its log index and encoded result.
+
+        A timeout of 0 seconds means no limit. Raises RequestError.
+        """
+        return await self._proposals.apply(kind, body, seconds, settings, preemption)
+
+    async def catch_up(self, seconds: float, sql: str = "SELECT 1", *parameters: str) -> bytes:
+        """Wait until this node has applied every write that was acknowledged before the call.
+
+        Then run `sql` and return the encoded rows. Raises RequestError.
+        """
+        return await self._proposals.quorum_read(sql, parameters, seconds)
+
+    async def refresh_access(self, seconds: float) -> None:
+        """Wait up to `seconds` until `state.access` includes every acknowledged change.
+
+        Unlike `catch_up`, this method also works on a node that is waiting for a repair.
+        """
+        loop = self._loop
+        if not loop.node.is_stuck:
+            with suppress(RequestError):
+                await self.catch_up(seconds)
+            return
+        reads, called_ms = self._replica.reads, self.now_ms()
+
+        def has_read_log() -> bool:
+            requested_ms, index = reads.last_grant
+            if requested_ms <= called_ms:
+                reads.refresh_commit_index()
+                loop.wake()
+                return loop.node.leader == NO_NODE
+            return loop.repair.read_ahead() and loop.node.log.committed >= index
+
+        await until(has_read_log, seconds)
+
+    def unlock(self, reason: str, transaction: int = 0) -> bool:
+        """Roll back the transaction that holds the write lock, and return whether there was one.
+
+        If `transaction` is not 0, it must match `WriteLockHolder.transaction`.
+        """
+        return self._proposals.unlock(reason, transaction)
+
+    # Monitoring. None of these methods runs SQL or needs a leader.
+
+    def status(self) -> DatabaseStatus:
+        return status.describe(self._loop)
+
+    def metrics(self) -> dict[str, Any]:
+        """Return the measurements that the status lacks, by the names of their metrics."""
+        return status.measure(self._loop)
+
+    def unready_reason(self, max_lag_entries: int) -> str:
+        """Return the reason why clients should prefer another node, or an empty string."""
+        return status.unready_reason(self._loop, max_lag_entries)

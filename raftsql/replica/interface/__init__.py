@@ -1,0 +1,1 @@
+"""The groups of operations that `Database` offers. Callers reach them through `database.py`."""

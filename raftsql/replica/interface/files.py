@@ -1,0 +1,216 @@
+"""`Database.files` and `Database.snapshots`: copies of the database, and files that replace it."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import shutil
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import NamedTuple
+
+from raftsql.engine.apply import StateMachine
+from raftsql.engine.errors import StateMachineStopped
+from raftsql.engine.files.restore import sibling_path
+from raftsql.raft.messages import InstallSnapshot, NodeId, SnapshotMeta
+from raftsql.replica.files.file_store import FileStore, free
+from raftsql.replica.files.install import FetchedSnapshot, FileMissing
+from raftsql.replica.loop import ReplicaLoop
+from raftsql.sql.commands import Restore
+from raftsql.util.clock import until
+from raftsql.util.threads import JobThread
+
+
+class DatabaseFiles:
+    """Copies the database, and stores the files that other nodes fetch."""
+
+    def __init__(self, loop: ReplicaLoop) -> None:
+        self._loop = loop
+
+    @property
+    def directory(self) -> Path:
+        """The data directory, in which callers may create temporary files."""
+        return self._loop.stores.datadir.directory
+
+    @property
+    def restores(self) -> FileStore:
+        """The store in which a RESTORE entry expects to find its file."""
+        return self._loop.installer.file_store
+
+    def available_bytes(self) -> int:
+        """Return the free disk space that exceeds the reserve."""
+        return shutil.disk_usage(self.directory).free - self._loop.disk_space.reserve_bytes
+
+    def copy(self, target: Path, on_progress: Callable[[int], None]) -> int:
+        """Copy the database to `target`, and return the index of the last entry that it includes.
+
+        This method must run in a thread. It calls `on_progress` with the completed percentage.
+
+        Raises:
+            DatabaseCorrupted: A page is corrupted. Pass the error to `Repairs.report_corruption`.
+            JobCancelled: The database is being replaced.
+            OSError: The copy would leave too little disk space for the log.
+        """
+        return self._loop.installer.copy_database(target, on_progress).last.index
+
+    async def wait_for_earlier_restores(self, index: int) -> None:
+        """Wait until the log is applied up to `index`. Call this before adding to `restores`.
+
+        Applying a RESTORE entry consumes the entry's file. Without the wait, an earlier restore of
+        the same file could consume the new copy. Raises FileMissing if this node is stuck.
+        """
+        node = self._loop.node
+        await until(lambda: node.log.applied >= index or node.is_stuck, math.inf)
+        if node.log.applied < index:
+            raise FileMissing("this node is waiting for a repair")
+
+    async def read_part(self, file: Restore, offset: int, size: int, peer: NodeId) -> bytes:
+        """Read up to `size` bytes of a snapshot or a restore file that `peer` is fetching.
+
+        Raises FileMissing, JobCancelled or OSError.
+        """
+        loop = self._loop
+        is_snapshot = loop.installer.snapshots.held(file) is not None
+        store = loop.installer.snapshots if is_snapshot else self.restores
+        data = await asyncio.to_thread(self._read_part, store, file, offset, size)
+        if is_snapshot:
+            loop.node.report_snapshot_progress(peer, loop.now_ms())
+        return data
+
+    def _read_part(self, store: FileStore, file: Restore, offset: int, size: int) -> bytes:
+        """Read a chunk of a file that may be installed as the database at any time.
+
+        Closing any descriptor of a file releases all of this process's POSIX locks on that file,
+        including SQLite's locks. The file is therefore opened and closed for each chunk, inside a
+        background job. The node waits for background jobs to finish before it installs a database.
+        """
+        with self._loop.installer.jobs.run():
+            path = store.held(file)
+            if path is None:
+                raise FileMissing("this node does not have the file")
+            store.used(file.digest.hex())
+            with path.open("rb") as reader:
+                reader.seek(offset)
+                data = reader.read(size)
+        if not data:
+            raise FileMissing(f"unexpected end of file at offset {offset}")
+        return data
+
+
+class RaftSnapshot(NamedTuple):
+    """A Raft snapshot: a copy of the database that is identified by its digest."""
+
+    meta: SnapshotMeta
+    file: Restore
+
+
+class Snapshots:
+    """The replica's side of a snapshot transfer. The caller moves the bytes."""
+
+    def __init__(self, loop: ReplicaLoop) -> None:
+        self._loop = loop
+        self._copier = JobThread("copy")
+        """The thread that copies the database. Using a single thread ensures that only one copy
+        runs at a time, even if a caller is canceled."""
+        self._latest: tuple[StateMachine, RaftSnapshot] | None = None
+        """The latest snapshot, and the state machine that it was copied from. A repair replaces the
+        state machine, which invalidates the snapshot."""
+
+    @property
+    def store(self) -> FileStore:
+        """The store for outgoing and incoming snapshots."""
+        return self._loop.installer.snapshots
+
+    # Sending.
+
+    async def create(self, index: int = 0) -> RaftSnapshot:
+        """Create or reuse a snapshot that includes the entry at `index`.
+
+        This node's log contains every entry after the snapshot. The file is kept for as long as
+        other nodes are fetching it. Raises FileMissing, JobCancelled, apsw.Error or OSError.
+        """
+        loop = self._loop
+        if loop.machine.applied.index < index:
+            raise FileMissing(f"entry {index} has not been applied on this node")
+        try:
+            return await self._copier.run(self._create, max(index, loop.node.log.base.index))
+        except StateMachineStopped as error:
+            loop.read_failed(error)
+            raise FileMissing(str(error)) from error
+
+    def _create(self, index: int) -> RaftSnapshot:
+        loop, store = self._loop, self.store
+        machine = loop.machine
+        if self._latest is not None:
+            source, snapshot = self._latest
+            is_held = store.verified(snapshot.file) is not None
+            if source is machine and snapshot.meta.last.index >= index and is_held:
+                return snapshot
+        path = store.place("copy")
+        snapshot = RaftSnapshot(loop.installer.copy_database(path), store.adopt(path))
+        self._latest = machine, snapshot
+        loop.node_metrics.snapshots_taken += 1
+        return snapshot
+
+    async def send(self, peer: NodeId, deliver: Callable[[RaftSnapshot], Awaitable[None]]) -> None:
+        """Pass a snapshot to `deliver`, and keep the entries that `peer` will need after it.
+
+        Raises the errors of `create` and `deliver`. Whatever the outcome, call `resume` afterward.
+        """
+        loop = self._loop
+        needed = loop.log_compaction.sent_snapshots
+        needed[peer] = loop.node.log.base.index  # Pin the log until the snapshot's index is known.
+        try:
+            snapshot = await self.create()
+            needed[peer] = snapshot.meta.last.index
+            await deliver(snapshot)
+        except Exception:
+            needed.pop(peer, None)
+            loop.node_metrics.snapshots_failed += 1
+            raise
+        loop.node_metrics.snapshots_sent += 1
+
+    def resume(self, peer: NodeId) -> None:
+        """Resume replication to `peer`. If it still needs a snapshot, the replica asks again."""
+        self._loop.node.report_snapshot(peer)
+        self._loop.wake()
+
+    # Receiving.
+
+    def check_needed(self, snapshot: RaftSnapshot, term: int) -> None:
+        """Raise FileMissing if this node doesn't need a leader's snapshot, or can't install it."""
+        node = self._loop.node
+        if term < node.term:
+            raise FileMissing(f"stale term {term}: this node is in term {node.term}")
+        if snapshot.meta.last.index <= node.log.committed:
+            raise FileMissing(
+                f"this node has already committed the log up to index {node.log.committed}"
+            )
+        if self._loop.repair.rejects_snapshots:
+            raise FileMissing(
+                "this node is stuck, and keeps its data until a majority or an operator decides"
+            )
+        if node.installing is not None:
+            last = node.installing.last.index
+            raise FileMissing(f"this node is already installing a snapshot at index {last}")
+
+    def take(self, snapshot: RaftSnapshot, *, from_leader: bool) -> FetchedSnapshot:
+        """Move a received snapshot from `store` next to the database.
+
+        `from_leader` distinguishes a snapshot that the leader has offered from one that this node
+        has asked for. This method must run in a thread. Raises OSError.
+        """
+        suffix = "-received" if from_leader else "-substitute"
+        target = sibling_path(self._loop.stores.database, suffix)
+        self.store.take(snapshot.file, target)
+        return FetchedSnapshot(target, snapshot.meta.last)
+
+    async def install(
+        self, leader: NodeId, term: int, meta: SnapshotMeta, received: FetchedSnapshot
+    ) -> None:
+        """Start installing the leader's snapshot, or delete it if Raft no longer needs it."""
+        loop = self._loop
+        loop.installer.received = received
+        loop.receive(leader, [InstallSnapshot(term, meta)])
+        if loop.node.installing != meta:  # For example, another leader has sent the entries.
+            await asyncio.to_thread(free, received.path)

@@ -1,0 +1,106 @@
+"""`Database.log`: read access to the Raft log, and control over its compaction."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from typing import NamedTuple
+
+from raftsql.engine.sqlite import system_tables
+from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
+from raftsql.raft.messages import Entry, Position
+from raftsql.replica.loop import ReplicaLoop
+from raftsql.replica.requests import RequestError
+from raftsql.sql.access import Access
+from raftsql.sql.commands import ErrorCode
+from raftsql.util.clock import until
+
+
+class AppliedEntries(NamedTuple):
+    """Entries of the log, and the state of the database when they were read."""
+
+    entries: list[Entry]
+    applied: Position
+    clock_ms: int
+    access: Access
+
+
+class ReplicatedLog:
+    """This node's copy of the Raft log."""
+
+    def __init__(self, loop: ReplicaLoop) -> None:
+        self._loop = loop
+        self._node = loop.node
+
+    @property
+    def base_index(self) -> int:
+        """The index of the last compacted entry."""
+        return self._node.log.base.index
+
+    @property
+    def applied(self) -> Position:
+        log = self._node.log
+        return log.position(log.applied)
+
+    @property
+    def committed_index(self) -> int:
+        return self._node.log.committed
+
+    @property
+    def last_index(self) -> int:
+        return self._node.log.last.index
+
+    def term(self, index: int) -> int | None:
+        """Return the term of the entry at `index`, or None outside the log."""
+        return self._node.log.term(index)
+
+    def contains(self, position: Position) -> bool:
+        """Return whether the log has an entry with this index and term."""
+        return self._node.log.contains(position)
+
+    async def wait_until_applied(self, index: int, seconds: float) -> bool:
+        """Return whether the entry at `index` is applied within `seconds`.
+
+        On a node that is waiting for a repair, return without waiting.
+        """
+        node = self._node
+        await until(lambda: node.log.applied >= index or node.is_stuck, seconds)
+        return node.log.applied >= index
+
+    def read_applied(self, after: int, max_bytes: int) -> AppliedEntries:
+        """Read applied entries that follow index `after`. This method must run in a thread.
+
+        Raises:
+            EntriesCompacted: The log no longer has the first of these entries.
+            JobCancelled: The database is being replaced.
+        """
+        stores = self._loop.stores
+        with (
+            self._loop.installer.jobs.run(),
+            closing(open_connection(stores.database, ConnectionKind.SERVICE)) as reader,
+        ):
+            applied, clock_ms = system_tables.position(reader)
+            access = system_tables.access(reader)
+        has_entries = applied.index > after
+        entries = stores.journal.read(after + 1, applied.index, max_bytes) if has_entries else []
+        return AppliedEntries(entries, applied, clock_ms, access)
+
+    def retain_after(self, index: int | None) -> None:
+        """Keep the entries after `index` while the log's size allows. None releases them."""
+        self._loop.log_compaction.archived = index
+
+    async def compact(self) -> Position:
+        """Compact the log now, and return the position up to which the database is durable.
+
+        Raises RequestError.
+        """
+        compacting = self._loop.log_compaction.compact()
+        if compacting is None:
+            raise RequestError(ErrorCode.OVERLOADED, "log compaction is already in progress")
+        durable = await compacting
+        if durable is None:
+            raise RequestError(
+                ErrorCode.OVERLOADED,
+                "cannot compact the log while the database is being replaced or memory is short;"
+                " try again later",
+            )
+        return durable

@@ -1,0 +1,120 @@
+"""Commands and reads that the node issues itself, as coroutines."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from raftsql.engine.queries.reader import Page
+from raftsql.replica.loop import ReplicaLoop
+from raftsql.replica.requests import CommandReply, Read, RequestError, RequestStage, Write
+from raftsql.sql.commands import CommandKind, Consistency, ErrorCode, Settings
+
+
+class Preemption(NamedTuple):
+    """Permission for a command to roll back the transaction that keeps it waiting."""
+
+    after_seconds: float
+    reason: str
+    """The explanation that the transaction's client receives."""
+
+
+class FutureReply:
+    """A `Reply` that resolves a future with the log index and the encoded result or rows."""
+
+    def __init__(self) -> None:
+        self.future: asyncio.Future[tuple[int, bytes]] = asyncio.get_running_loop().create_future()
+
+    def result(self, payload: bytes, index: int) -> None:
+        if not self.future.done():
+            self.future.set_result((index, payload))
+
+    def page(self, page: Page, index: int, age_ms: int) -> None:
+        self.result(page.rows, index)
+
+    def executing(self) -> None:
+        pass
+
+    def rejected(self, error_code: ErrorCode, message: str) -> None:
+        if not self.future.done():
+            self.future.set_exception(RequestError(error_code, message))
+
+
+class _CommitObserver:
+    """Resolves a reply as soon as its write is committed."""
+
+    def __init__(self, reply: FutureReply) -> None:
+        self._reply = reply
+        self._index = 0
+
+    def reached(self, stage: RequestStage, index: int = 0) -> None:
+        if stage is RequestStage.PROPOSED:
+            self._index = index
+        elif stage is RequestStage.COMMITTED:
+            self._reply.result(b"", self._index)
+
+
+class Proposals:
+    """Submits the node's own requests. Each coroutine raises RequestError if its request fails."""
+
+    def __init__(self, loop: ReplicaLoop) -> None:
+        self._loop = loop
+
+    async def apply(
+        self,
+        kind: CommandKind,
+        body: bytes,
+        seconds: float,
+        settings: Settings = Settings.FOREIGN_KEYS,
+        preemption: Preemption | None = None,
+    ) -> tuple[int, bytes]:
+        """Wait until a command is applied, and return its log index and encoded result."""
+        reply = FutureReply()
+        write = Write(kind, body, reply, settings, deadline_ms=self._deadline_ms(seconds))
+        return await self._submit(write, reply, preemption)
+
+    async def commit(
+        self, kind: CommandKind, body: bytes, seconds: float, preemption: Preemption
+    ) -> int:
+        """Wait until a command is committed, and return its log index.
+
+        Unlike `apply`, this method also returns on a leader that is unable to apply the command.
+        """
+        reply = FutureReply()
+        write = Write(
+            kind, body, CommandReply(rejected=reply.rejected),
+            deadline_ms=self._deadline_ms(seconds), observer=_CommitObserver(reply),
+        )  # fmt: skip
+        index, _ = await self._submit(write, reply, preemption)
+        return index
+
+    async def _submit(
+        self, write: Write, reply: FutureReply, preemption: Preemption | None
+    ) -> tuple[int, bytes]:
+        self._loop.replica.write(write)
+        self._loop.wake()
+        if preemption is None:
+            return await reply.future
+        timer = self._loop.loop.call_later(preemption.after_seconds, self.unlock, preemption.reason)
+        try:
+            return await reply.future
+        finally:
+            timer.cancel()
+
+    async def quorum_read(self, sql: str, parameters: Sequence[str], seconds: float) -> bytes:
+        """Return the encoded rows of a query whose consistency doesn't depend on clocks."""
+        reply, deadline_ms = FutureReply(), self._deadline_ms(seconds)
+        read = Read(sql, list(parameters), reply, Consistency.QUORUM, deadline_ms=deadline_ms)
+        self._loop.replica.read(read)
+        self._loop.wake()
+        _, rows = await reply.future
+        return rows
+
+    def unlock(self, reason: str, transaction: int = 0) -> bool:
+        holder = self._loop.replica.scheduler.abort_open_transaction(reason, transaction)
+        self._loop.wake()
+        return holder is not None
+
+    def _deadline_ms(self, seconds: float) -> int:
+        return self._loop.now_ms() + int(seconds * 1000) if seconds else 0

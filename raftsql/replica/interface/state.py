@@ -1,0 +1,81 @@
+"""`Database.state`: the replicated facts that a node keeps in memory."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+from raftsql.raft import membership
+from raftsql.raft.messages import NodeId
+from raftsql.replica.loop import ReplicaLoop
+from raftsql.sql.access import Access
+
+
+class AppliedState:
+    """Users, sessions and other facts as of the last entry that this node has applied."""
+
+    def __init__(self, loop: ReplicaLoop) -> None:
+        self._loop = loop
+        self._node = loop.node
+
+    @property
+    def access(self) -> Access:
+        """The users and grants, including committed changes that a stuck node could not apply."""
+        return self._loop.repair.access
+
+    @property
+    def has_joined(self) -> bool:
+        """Whether this node has applied the entry that added it to the cluster.
+
+        If so, `access` contains every user who was created before the node joined.
+        """
+        return _lists(self._loop.machine.membership, self._node.id)
+
+    @property
+    def includes_earlier_terms(self) -> bool:
+        """Whether everything that earlier leaders have committed is applied."""
+        log = self._node.log
+        return log.term(log.applied) == self._node.term
+
+    @property
+    def cluster_version(self) -> int:
+        return self._loop.machine.cluster.version
+
+    @property
+    def clock_ms(self) -> int:
+        """The timestamp of the latest command."""
+        return self._loop.machine.clock_ms
+
+    @property
+    def schema_uses_counters(self) -> bool:
+        """Whether any write may call `changes()` or a similar function through the schema."""
+        return self._loop.machine.statements.schema.uses_counters
+
+    def session_owner(self, session: int) -> int | None:
+        """Return the number of a session's user (0 for no user), or None for an unknown session."""
+        return self._loop.machine.owner(session)
+
+    def is_future_session(self, session: int) -> bool:
+        """Return whether this node leads, and has not issued this session number yet.
+
+        A session's number is the log index of the entry that opens the session. The leader reveals
+        the number only after applying the entry, so a client that uses it earlier has guessed it.
+        """
+        log = self._node.log
+        is_own = log.term(session) in (None, self._node.term)
+        return self._loop.replica.leads and session > log.applied and is_own
+
+    def has_session(self, nonce: bytes) -> bool:
+        """Return whether the session that was opened with `nonce` is still open."""
+        return self._loop.machine.sessions.has_nonce(nonce)
+
+    def has_result(self, session: int, sequence: int) -> bool:
+        """Return whether a session has stored the result of the write with this number."""
+        return self._loop.machine.sessions.has_result(session, sequence)
+
+
+@lru_cache(maxsize=1)
+def _lists(encoded_membership: bytes, node: NodeId) -> bool:
+    if not encoded_membership:
+        return False
+    applied = membership.decode(encoded_membership)
+    return node in applied.members or node in applied.removed

@@ -1,0 +1,219 @@
+"""The status, the metrics and the readiness of a replica."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from msgspec import Struct
+
+from raftsql.raft.messages import NO_NODE
+from raftsql.raft.ready import RoleName, Status
+from raftsql.replica.loop import ReplicaLoop
+from raftsql.replica.writes.scheduler import Holder
+from raftsql.sql.commands import USER_SHIFT
+
+
+class MemberStatus(Struct):
+    """The status of a cluster member. Only the leader reports replication progress."""
+
+    node_id: int
+    address: str
+    voter: bool
+    priority: int
+    leader: bool
+    match_index: int | None
+    replication_state: str | None
+    last_contact_ms: int | None
+    version: str | None
+    fingerprint: str | None
+    max_cluster_version: int | None
+    stuck: bool | None = None
+
+
+class WriteLockHolder(Struct):
+    """The transaction that holds the write lock."""
+
+    transaction: int
+    user: str | None
+    client: str
+    held_seconds: float
+    blocked_writers: int
+    blocked_seconds: float
+    statement: str
+
+
+class DatabaseStatus(Struct, kw_only=True):
+    """The state of a replica. The defaults describe a node that has not joined a cluster yet.
+
+    The fields belong to `StatusResponse` in admin.proto, where they are documented.
+    """
+
+    node_id: int | None = None
+    cluster: str | None = None
+    role: str = str(RoleName.LEARNER)
+    term: int = 0
+    leader: int | None = None
+    leader_address: str | None = None
+    first_index: int = 0
+    last_index: int = 0
+    stored_index: int = 0
+    commit_index: int = 0
+    applied_index: int = 0
+    applying_seconds: float = 0.0
+    lease_valid: bool = False
+    transferring_to: int | None = None
+    age_ms: int | None = None
+    pending_writes: int = 0
+    pending_reads: int = 0
+    transactions_open: int = 0
+    transactions_waiting: int = 0
+    write_lock_holder: WriteLockHolder | None = None
+    database_bytes: int = 0
+    wal_bytes: int = 0
+    journal_bytes: int = 0
+    sessions: int = 0
+    compactions: int = 0
+    waiting_for: str | None = None
+    repair_reason: str | None = None
+    failure: str | None = None
+    members: list[MemberStatus] = []
+    removed: list[int] = []
+    cluster_version: int = 0
+
+
+def describe(loop: ReplicaLoop) -> DatabaseStatus:
+    status, replica, stores = loop.node.status(), loop.replica, loop.stores
+    leader = status.membership.members.get(status.leader)
+    holder = replica.scheduler.holder
+    return DatabaseStatus(
+        node_id=status.node,
+        cluster=f"{loop.config.cluster:016x}",
+        role=str(status.role),
+        term=status.term,
+        leader=status.leader or None,
+        leader_address=leader.address if leader else None,
+        first_index=status.base.index + 1,
+        last_index=status.last.index,
+        stored_index=status.stored,
+        commit_index=status.committed,
+        applied_index=status.applied,
+        applying_seconds=round(loop.applier.running_seconds, 1),
+        lease_valid=status.lease_valid,
+        transferring_to=status.transferring_to or None,
+        age_ms=replica.reads.age_ms(),
+        pending_writes=len(replica.writes),
+        pending_reads=len(replica.reads),
+        transactions_open=len(replica.scheduler.transactions),
+        transactions_waiting=len(replica.scheduler.waiting),
+        write_lock_holder=_holder(loop, holder) if holder else None,
+        database_bytes=_size(stores.database),
+        wal_bytes=stores.machine.wal_bytes,
+        journal_bytes=sum(_size(path) for path in stores.datadir.journal.iterdir()),
+        sessions=len(stores.machine.sessions.clients),
+        compactions=loop.log_compaction.compactions,
+        waiting_for=loop.installer.waiting_for or None,
+        repair_reason=loop.repair.reason or None,
+        failure=str(loop.failure) if loop.failure else None,
+        members=_members(loop, status),
+        removed=list(status.membership.removed),
+        cluster_version=stores.machine.cluster.version,
+    )
+
+
+def _members(loop: ReplicaLoop, status: Status) -> list[MemberStatus]:
+    """Return the members and their versions. On the leader, include their replication progress."""
+    members = []
+    for node, member in sorted(status.membership.members.items()):
+        peer, is_self = status.peers.get(node), node == status.node
+        release = loop.transport.releases.get(node)
+        members.append(
+            MemberStatus(
+                node_id=node,
+                address=member.address,
+                voter=member.voter,
+                priority=member.priority,
+                leader=node == status.leader,
+                match_index=status.last.index if is_self else peer and peer.match,
+                replication_state=peer and str(peer.state),
+                last_contact_ms=0 if is_self else peer and peer.last_contact_ms,
+                version=release and release.version,
+                fingerprint=release and release.fingerprint,
+                max_cluster_version=release and release.max_cluster_version,
+                stuck=loop.node.is_stuck if is_self else peer and peer.is_stuck,
+            )
+        )
+    return members
+
+
+def _holder(loop: ReplicaLoop, holder: Holder) -> WriteLockHolder:
+    transaction, hold = holder
+    held_ms = loop.node.now - hold.since_ms
+    user = loop.machine.access.user_by_number(transaction.settings >> USER_SHIFT)
+    return WriteLockHolder(
+        transaction=hold.number,
+        user=user.name if user else None,
+        client=transaction.client,
+        held_seconds=round(held_ms / 1000, 1),
+        blocked_writers=loop.replica.scheduler.blocked_writers,
+        blocked_seconds=round(hold.waited_ms / 1000, 1),
+        statement=transaction.statement,
+    )
+
+
+def _size(path: Path) -> int:
+    """Return a file's size in bytes, or 0 if the file has been removed."""
+    try:
+        return path.stat().st_size
+    except FileNotFoundError:
+        return 0
+
+
+def measure(loop: ReplicaLoop) -> dict[str, Any]:
+    node_metrics, scheduler = loop.node_metrics, loop.replica.scheduler
+    return {
+        "raft_log_compactions": loop.log_compaction.compactions,
+        "read_workers": loop.read_executor.pool.workers,
+        "read_worker_failures": loop.read_executor.pool.kills,
+        "raft_elections": node_metrics.elections,
+        "raft_leader_changes": node_metrics.leader_changes,
+        "raft_commit_duration_seconds": node_metrics.commit,
+        "journal_sync_duration_seconds": node_metrics.sync,
+        "journal_save_duration_seconds": node_metrics.save,
+        "database_apply_duration_seconds": node_metrics.apply,
+        "snapshots_created": node_metrics.snapshots_taken,
+        "snapshots_sent": node_metrics.snapshots_sent,
+        "snapshots_failed": node_metrics.snapshots_failed,
+        "snapshots_installed": node_metrics.snapshots_installed,
+        "repairing": loop.repair.fault is not None,
+        "repairs": loop.repair.count,
+        "clock_offset_seconds": loop.clock.offset_ms / 1000,
+        "log_clock_ahead_seconds": max(0, (loop.machine.clock_ms - loop.clock.now_ms()) / 1000),
+        "repair_blocked": bool(loop.repair.blocked_by),
+        "transactions_timed_out": scheduler.timed_out,
+        "concurrent_transactions_open": scheduler.concurrent_count,
+        "concurrent_commits": scheduler.concurrency.commits,
+        "concurrent_conflicts": scheduler.concurrency.conflicts,
+        "concurrent_replayed_statements": scheduler.concurrency.replayed_statements,
+        "concurrent_fallbacks": scheduler.concurrency.fallbacks,
+    }
+
+
+def unready_reason(loop: ReplicaLoop, max_lag_entries: int) -> str:
+    node = loop.node
+    if node.is_leaving:
+        return "the node is stopping"
+    if node.removed:
+        return "the node was removed from the cluster"
+    if loop.repair.reason:
+        return loop.repair.reason
+    if node.leader == NO_NODE:
+        return "no leader is known"
+    lag = node.log.committed - node.log.applied
+    if lag > max_lag_entries:
+        return f"the database is {lag} entries behind the commit index"
+    if node.installing is not None:
+        return "a snapshot is being installed"
+    if loop.installer.waiting_for:
+        return f"the database is waiting for {loop.installer.waiting_for}"
+    return ""
