@@ -46,10 +46,13 @@ def created_layouts(table: str, sql: str) -> dict[str, Layout]:
     """Run one CREATE VIRTUAL TABLE in an empty database, and return its shadow tables by name.
 
     Raises:
-        apsw.Error: SQLite can't create the table, or loses track of a shadow table.
+        apsw.Error: SQLite can't create the table, or would mishandle it.
     """
     with closing(apsw.Connection(":memory:")) as empty:
         empty.execute(sql)
+        # Geopoly accepts a PRIMARY KEY, and SQLite then tries to read an index that has no pages.
+        if empty.execute(f"PRAGMA index_list({quoted(table)})").fetchall():
+            raise apsw.SQLError("it cannot have a primary key; remove the constraint")
         rows = empty.execute(_TABLES_SQL).fetchall()
         empty.execute(f"DROP TABLE {quoted(table)}")
         # A rename would leave such a table behind too, and adopt any table with the new name.

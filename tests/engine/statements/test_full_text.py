@@ -305,6 +305,14 @@ def test_rejects_table_whose_shadow_table_would_not_follow_rename(harness: Any) 
     assert "f_content" in harness.sql(f"CREATE VIRTUAL TABLE f USING {module}").message
 
 
+@pytest.mark.parametrize("columns", ["a PRIMARY KEY", "a, b, PRIMARY KEY (a, b)"])
+def test_rejects_virtual_table_with_primary_key(harness: Any, columns: str) -> None:
+    """The integrity check would report corruption, so no backup could be restored."""
+    result = harness.sql(f"CREATE VIRTUAL TABLE shapes USING geopoly({columns})")
+    assert isinstance(result, Failed)
+    assert "cannot have a primary key" in result.message
+
+
 def test_definitions_of_shadow_tables_are_unchanged() -> None:
     """If a new SQLite changes these, the rule for shadow tables would reject existing databases."""
     fts5 = {
