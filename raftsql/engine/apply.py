@@ -45,7 +45,6 @@ from raftsql.engine.statements.headers import (
     MEMBERSHIP,
     WRITE,
     Header,
-    decode_pair,
     header_of,
     kind_of,
 )
@@ -68,6 +67,7 @@ from raftsql.sql.commands import (
     decode_cluster_state,
     decode_number,
     decode_open_session,
+    decode_statement,
     decode_write,
     encode,
 )
@@ -359,7 +359,8 @@ class StateMachine(Writer):
         is_new = result is None
         if header.kind == CommandKind.VACUUM:
             self.use_settings(header.settings)
-            result = encode(vacuum(self, decode_pair(memoryview(entry.payload)[HEADER_BYTES:])[0]))
+            statement = decode_statement(memoryview(entry.payload)[HEADER_BYTES:])
+            result = encode(vacuum(self, statement.sql))
         self.begin()
         self.advance_clock(header.clock_ms)
         if result is None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 import msgspec
 from msgspec import Raw
@@ -31,10 +31,6 @@ PAUSE_SECONDS: Final = 0.1
 `LARGE_BODY_BYTES`."""
 
 T = TypeVar("T")
-
-decode_pair = msgspec.msgpack.Decoder(tuple[str, list[Any] | dict[str, Any] | None]).decode
-"""A decoder that returns a `Statement` as an (SQL, parameters) tuple. Decoding a tuple is twice as
-fast as decoding the struct."""
 
 
 class Header(msgspec.Struct):

@@ -44,7 +44,7 @@ from raftsql.engine.statements.changed_rows import ROWID_TOO_HIGH, ChangedRows
 from raftsql.engine.statements.compiler import CompiledStatement, Compiler, may_clear_table
 from raftsql.engine.statements.counters import ClientCounters
 from raftsql.engine.statements.foreign_keys import ForeignKeys
-from raftsql.engine.statements.headers import decode_large, decode_pair
+from raftsql.engine.statements.headers import decode_large
 from raftsql.engine.statements.interrupt import Interrupter
 from raftsql.engine.statements.like import WriterLike
 from raftsql.engine.statements.schema_state import SchemaState
@@ -63,6 +63,7 @@ from raftsql.sql.commands import (
     Work,
     decode_many,
     decode_script,
+    decode_statement,
 )
 
 COMMAND_ERRORS: Final = (*SQL_ERRORS, StatementFailure)
@@ -193,10 +194,9 @@ class Statements:
             return self.script(decode_large(decode_script, body), counters)
         self._start_request(counters)
         result = _Result()
-        if decoded is not None:
+        if work is Work.EXECUTE:
+            decoded = decoded or decode_large(decode_statement, body)
             statement = self._run(decoded.sql, decoded.parameters, result)
-        elif work is Work.EXECUTE:
-            statement = self._run(*decode_large(decode_pair, body), result)
         elif (many := decode_large(decode_many, body)).rows:
             statement = self._run_many(many.sql, iter(many.rows), result, keep_rows=True)
         else:

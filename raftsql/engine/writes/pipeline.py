@@ -24,7 +24,7 @@ from msgspec import Struct
 from raftsql.engine.errors import MALFORMED, Diverged
 from raftsql.engine.statements.compiler import CompiledStatement
 from raftsql.engine.statements.cost import MAX_CHEAP_BYTES, MAX_CHEAP_SECONDS, MAX_CHEAP_STATEMENTS
-from raftsql.engine.statements.headers import COMMAND, HEADER_BYTES, decode_pair, header_of
+from raftsql.engine.statements.headers import COMMAND, HEADER_BYTES, header_of
 from raftsql.engine.statements.interrupt import ABANDONED, Check
 from raftsql.engine.statements.runner import COMMAND_ERRORS
 from raftsql.engine.writes.chunks import RequestLog, needs_chunks
@@ -44,6 +44,7 @@ from raftsql.sql.commands import (
     Statement,
     Work,
     WriteBody,
+    decode_statement,
     decode_write,
     encode,
     encode_command,
@@ -404,8 +405,8 @@ class Pipeline:
         if write.work is not Work.EXECUTE or len(write.body) > MAX_CHEAP_BYTES:
             return False
         try:
-            sql = decode_pair(write.body)[0] if write.statement is None else write.statement.sql
-            return self.is_cheap_statement(sql, write.settings)
+            statement = write.statement or decode_statement(write.body)
+            return self.is_cheap_statement(statement.sql, write.settings)
         except msgspec.MsgspecError:
             return False
 

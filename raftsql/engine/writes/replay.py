@@ -22,7 +22,7 @@ from typing import Any, Final
 
 from raftsql.engine.errors import Diverged, stop_if_local
 from raftsql.engine.sqlite.authorizer import AuthorizerMode
-from raftsql.engine.statements.headers import Header, decode_large, decode_pair
+from raftsql.engine.statements.headers import Header, decode_large
 from raftsql.engine.statements.interrupt import no_limit
 from raftsql.engine.statements.runner import COMMAND_ERRORS, Statements
 from raftsql.engine.writes.writer import Writer
@@ -33,6 +33,7 @@ from raftsql.sql.commands import (
     WriteBody,
     decode_many,
     decode_script,
+    decode_statement,
     texts_in,
 )
 
@@ -121,8 +122,8 @@ def replay_requests(
 def _run_request(writer: Writer, request: LoggedRequest) -> None:
     statements = writer.statements
     if request.work is Work.EXECUTE:
-        sql, parameters = decode_large(decode_pair, request.body)
-        _run(statements, sql, [parameters or ()], request.effects[0])
+        statement = decode_large(decode_statement, request.body)
+        _run(statements, statement.sql, [statement.parameters or ()], request.effects[0])
     elif request.work is Work.MANY:
         many = decode_large(decode_many, request.body)
         _run(statements, many.sql, many.rows, request.effects[0])

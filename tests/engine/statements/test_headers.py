@@ -8,9 +8,16 @@ import pytest
 
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.errors import StateMachineStopped
-from raftsql.engine.statements.headers import HEADER_BYTES, decode_pair, header_of
+from raftsql.engine.statements.headers import HEADER_BYTES, header_of
 from raftsql.raft.messages import Entry, EntryKind
-from raftsql.sql.commands import CommandKind, Settings, Statement, encode, encode_command
+from raftsql.sql.commands import (
+    CommandKind,
+    Settings,
+    Statement,
+    decode_statement,
+    encode,
+    encode_command,
+)
 
 FIELDS = {
     "settings": Settings.FOREIGN_KEYS,
@@ -32,7 +39,7 @@ def test_header_round_trips() -> None:
     assert header.kind == CommandKind.VACUUM
     assert {name: getattr(header, name) for name in FIELDS} == FIELDS
     assert header_of(payload).settings == Settings.FOREIGN_KEYS
-    assert decode_pair(payload[HEADER_BYTES:]) == ("SELECT 1", [])
+    assert decode_statement(payload[HEADER_BYTES:]) == Statement("SELECT 1", [])
 
 
 def test_rejects_unknown_version() -> None:

@@ -21,7 +21,17 @@ from raftsql.engine.statements.runner import Statements
 from raftsql.engine.transactions.ordinary import ABORTED
 from raftsql.raft.messages import Entry
 from raftsql.sql.access import AddUser, Grant, Role
-from raftsql.sql.commands import CommandKind, Done, ErrorCode, Failed, Settings, of_user
+from raftsql.sql.admission import check_statement
+from raftsql.sql.commands import (
+    CommandKind,
+    Done,
+    ErrorCode,
+    Failed,
+    Settings,
+    Work,
+    encode,
+    of_user,
+)
 from tests.support.engine import Harness, dump, execute
 
 TABLES = (
@@ -426,3 +436,16 @@ def test_shutdown_interrupts_a_replay(harness: Harness, follower: Harness) -> No
         follower.apply(entry)
     follower.reopen()
     assert follower.apply(entry) == Done(1, 3)
+
+
+def test_replays_write_whose_body_omits_parameters(harness: Harness, follower: Harness) -> None:
+    body = [GAIN_ROW]
+    admitted = check_statement(encode(body))
+    entry = harness.log.write(body, on=harness.machine, work=Work.EXECUTE, statement=admitted)
+    assert harness.apply(entry) == follower.apply(entry) == Done(1, 3)
+
+
+def test_applies_vacuum_whose_body_omits_parameters(harness: Harness) -> None:
+    body = ["VACUUM"]
+    assert check_statement(encode(body)).sql == "VACUUM"
+    assert harness.apply(harness.log.append(CommandKind.VACUUM, body)) == Done(-1, 0)
