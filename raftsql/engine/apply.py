@@ -67,7 +67,6 @@ from raftsql.sql.commands import (
     decode_cluster_state,
     decode_number,
     decode_open_session,
-    decode_statement,
     decode_write,
     encode,
 )
@@ -359,8 +358,7 @@ class StateMachine(Writer):
         is_new = result is None
         if header.kind == CommandKind.VACUUM:
             self.use_settings(header.settings)
-            statement = decode_statement(memoryview(entry.payload)[HEADER_BYTES:])
-            result = encode(vacuum(self, statement.sql))
+            result = encode(vacuum(self))
         self.begin()
         self.advance_clock(header.clock_ms)
         if result is None:

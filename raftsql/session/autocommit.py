@@ -118,8 +118,10 @@ class Autocommit:
                 return
             settings = identity.with_user(settings, run)
         uses_counters = admitted.uses_counters or state.schema_uses_counters
+        kind = _command_kind(admitted)
+        body = b"" if kind is CommandKind.VACUUM else admitted.body
         write = Write(
-            _command_kind(admitted), admitted.body, reply, settings, run.session, run.sequence,
+            kind, body, reply, settings, run.session, run.sequence,
             run.acknowledged, requests.deadline_ms(run.timeout_ms), admitted.work,
             counters_of(run) if uses_counters else ZERO_COUNTERS,
             StatementLimits(identity.timeouts(run).statement_ms, frees_space(admitted.statements)),

@@ -216,10 +216,9 @@ def classify(tokens: list[Token]) -> Classification:
             return _pragma(tokens)
         case "EXPLAIN":
             return _explain(tokens)
-        case "VACUUM" | "ANALYZE" | "REINDEX" as first:
-            into = next((index for index in (1, 2) if word(tokens, index) == "INTO"), 0)
-            if first == "VACUUM" and into:
-                reject(tokens, into, "VACUUM INTO", _LOCAL_FILE)
+        case "VACUUM":
+            return _vacuum(tokens)
+        case "ANALYZE" | "REINDEX":
             return Classification(StatementKind.MAINTENANCE)
         case "ATTACH" | "DETACH" as first:
             reject(tokens, 0, first, _ATTACHED_DATABASE)
@@ -228,6 +227,18 @@ def classify(tokens: list[Token]) -> Classification:
             alternative = _ALTERNATIVES.get(first, ANY_STATEMENT)
             reject(tokens, 0, label, Explanation(UNKNOWN_STATEMENT, alternative))
 
+
+def _vacuum(tokens: list[Token]) -> Classification:
+    """Check the whole statement, because SQLite never sees its text."""
+    end = 2 if is_name(tokens, 1) and tokens[1].key.upper() == "MAIN" else 1
+    if word(tokens, end) == "INTO":
+        reject(tokens, end, "VACUUM INTO", _LOCAL_FILE)
+    if end < len(tokens):
+        reject(tokens, end, "this argument of VACUUM", _ONLY_MAIN)
+    return Classification(StatementKind.MAINTENANCE)
+
+
+_ONLY_MAIN: Final = Explanation("only the main database can be vacuumed", "run a plain VACUUM")
 
 _LOCAL_FILE: Final = Explanation("it writes a file on only one node", "run `raftsql backup FILE`")
 

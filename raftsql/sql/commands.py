@@ -45,8 +45,7 @@ class CommandKind(IntEnum):
     WRITE = 1
     """A write or transaction that the leader has executed. The body is a `WriteBody`."""
     VACUUM = 2
-    """Runs VACUUM, the only statement that is logged before it is executed. The body is a
-    `Statement`."""
+    """Runs VACUUM, the only statement that is logged before it is executed. It has no body."""
     OPEN_SESSION = 3
     """Opens a session and returns its ID. The body is an `OpenSession`."""
     EXPIRE_SESSIONS = 4
@@ -336,7 +335,7 @@ def texts_of(kind: int, body: bytes | memoryview) -> list[tuple[str, int]]:
     The result for a CHUNKED_WRITE may be incomplete.
     """
     if kind == CommandKind.VACUUM:
-        return texts_in(Work.EXECUTE, body)
+        return [("VACUUM", 1)]
     if kind == CommandKind.CHUNKED_WRITE:
         return decode_chunked_write(body).summary
     requests = decode_write(body).requests if kind == CommandKind.WRITE else ()

@@ -368,6 +368,8 @@ REJECTED = {
     "/* */ATTACH/* */'x.db' AS x": "not replicated",
     "DETACH x": "not replicated",
     "EXPLAIN ATTACH 'x' AS y": "not replicated",
+    "VACUUM unknown": "only the main database",
+    "VACUUM main main": "only the main database",
     "VACUUM INTO 'x'": "writes a file",
     "VACUUM main INTO 'x'": "writes a file",
     "VACUUM 'main' INTO ?": "writes a file",

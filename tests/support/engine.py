@@ -106,7 +106,8 @@ class Log:
 
         The write times out after `checks` calls of the progress handler.
         """
-        if isinstance(body, Statement) and leading_word(body.sql) == "VACUUM":
+        is_vacuum = isinstance(body, Statement) and leading_word(body.sql) == "VACUUM"
+        if is_vacuum and "INTO" not in body.sql:
             return self.append(CommandKind.VACUUM, body, **header)
         pinned, pipeline = self._pinned(header), (on or self._updated_leader()).pipeline
         command = pipeline.execute(request(body, **header), check=timeout_after(checks), **pinned)

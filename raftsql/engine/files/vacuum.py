@@ -3,7 +3,8 @@
 VACUUM can't run in a transaction, so it is logged before any node has run it, and it may fail on
 some nodes or on all of them. SQLite's own VACUUM renumbers rows, reorders sqlite_schema and may
 drop sqlite_sequence, so a node on which it failed would differ from the others. This module
-preserves all of those. A node that can't vacuum its file therefore just keeps the larger file.
+preserves all of those. A node that can't vacuum its file therefore just keeps the larger file. The
+command has no body, so no node ever runs a client's text that the leader hasn't run.
 
 1. VACUUM INTO, which preserves rowids, writes a compact copy next to the database.
 2. The copy gets the tables that SQLite has left out, and the original rows of sqlite_schema.
@@ -20,18 +21,17 @@ from typing import Final
 
 import apsw
 
-from raftsql.engine.errors import SQL_ERRORS, Interrupted, code_of, is_exhaustion
+from raftsql.engine.errors import SQL_ERRORS, Interrupted, StatementFailure, code_of, is_exhaustion
 from raftsql.engine.files.snapshot import PAGES_PER_STEP
 from raftsql.engine.sqlite.bytecode import MAX_INSTRUCTIONS
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.engine.sqlite.schema import PLAIN, stored_columns
 from raftsql.engine.statements.compiler import CompiledStatement
 from raftsql.engine.statements.interrupt import PROGRESS_STEPS
-from raftsql.engine.statements.runner import COMMAND_ERRORS, Statements
 from raftsql.engine.writes.writer import Writer
 from raftsql.sql.access import CHANGES_SCHEMA
 from raftsql.sql.commands import Done, ErrorCode, Failed
-from raftsql_common.tokens import quoted, tokenize
+from raftsql_common.tokens import quoted
 
 log = logging.getLogger("raftsql.engine")
 
@@ -41,13 +41,15 @@ SPARE_BYTES: Final = 16 << 20
 _PLAIN_VFS: Final = "unix"
 """A VFS that ignores page checksums, which VACUUM INTO doesn't write."""
 
-_INTO: Final = Failed(ErrorCode.NONDETERMINISTIC, apsw.SQLITE_AUTH, "VACUUM INTO is not allowed")
 
-
-def vacuum(writer: Writer, sql: str) -> Done | Failed:
+def vacuum(writer: Writer) -> Done | Failed:
     """Run a client's VACUUM outside of any transaction, and return the outcome on this node."""
-    if failed := _rejection(writer.statements, sql):
-        return failed
+    try:
+        writer.statements.compiler.check_permissions(
+            CompiledStatement(uses=frozenset({(CHANGES_SCHEMA, "")}))
+        )
+    except StatementFailure as denied:
+        return writer.statements.failure(denied, "VACUUM")
     try:
         failed = _lack_of_space(writer) or _write_copy(writer) or _install_copy(writer)
     finally:
@@ -65,17 +67,6 @@ def remove_copy(database: Path) -> None:
 
 def _copy_of(database: Path) -> Path:
     return Path(f"{database}-vacuum").absolute()
-
-
-def _rejection(statements: Statements, sql: str) -> Failed | None:
-    """Return an error if the statement is invalid, or if the user may not run it."""
-    compiler = statements.compiler
-    try:
-        compiler.check_permissions(CompiledStatement(uses=frozenset({(CHANGES_SCHEMA, "")})))
-        compiler.describe(sql)
-    except COMMAND_ERRORS as error:
-        return statements.failure(error, sql)
-    return _INTO if any(token.key == "INTO" for token in tokenize(sql)) else None
 
 
 def _skipped(code: int, problem: object) -> Failed:

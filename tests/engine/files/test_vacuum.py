@@ -114,10 +114,3 @@ def test_disk_that_fills_up_during_vacuum_does_not_stop_node(tmp_path: Path, suf
     assert not list(tmp_path.glob("*vacuum*"))
     assert harness.sql("INSERT INTO t VALUES (1)") == Done(1, 2)
     harness.machine.close()
-
-
-@pytest.mark.parametrize("sql", ["VACUUM unknown", "VACUUM; DROP TABLE t", "VACUUM main main"])
-def test_invalid_vacuum_fails(harness: Harness, sql: str) -> None:
-    harness.sql("CREATE TABLE t(a)")
-    assert isinstance(harness.sql(sql), Failed)
-    assert harness.rows("SELECT * FROM t") == []

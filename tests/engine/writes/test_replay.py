@@ -445,7 +445,5 @@ def test_replays_write_whose_body_omits_parameters(harness: Harness, follower: H
     assert harness.apply(entry) == follower.apply(entry) == Done(1, 3)
 
 
-def test_applies_vacuum_whose_body_omits_parameters(harness: Harness) -> None:
-    body = ["VACUUM"]
-    assert check_statement(encode(body)).sql == "VACUUM"
-    assert harness.apply(harness.log.append(CommandKind.VACUUM, body)) == Done(-1, 0)
+def test_vacuum_command_runs_no_sql_from_its_body(harness: Harness) -> None:
+    assert harness.apply(harness.log.append(CommandKind.VACUUM, "not a statement")) == Done(-1, 0)
