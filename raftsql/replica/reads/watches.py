@@ -82,6 +82,13 @@ class Poll(msgspec.Struct, eq=False):
     cancelled: bool = False
 
 
+class _WatchCommand(msgspec.Struct):
+    """A command that starts or extends the recording of changes."""
+
+    polls: list[Poll] = []
+    """The polls that can't begin until the command is applied."""
+
+
 class Watches:
     """The pending polls of one node."""
 
@@ -93,6 +100,11 @@ class Watches:
         self._fail = fail
         self._loop = asyncio.get_running_loop()
         self.waiting: list[Poll] = []
+        self._command: _WatchCommand | None = None
+        """The WATCH command in flight. A command needs a replication round of its own, so more than
+        one would let watchers delay writers without bound."""
+        self._next_command: _WatchCommand | None = None
+        """The command for the polls that arrived after `_command` was queued."""
         self._served = 0
         """The index of the newest entry with changes when `_serve` last ran."""
         self._paused_until = 0.0
@@ -128,25 +140,53 @@ class Watches:
         if self._replica.suspended:
             poll.reply.rejected(ErrorCode.SHUTTING_DOWN, self._replica.suspended)
         elif self._replica.leads and self.needs_leader(poll.since):
-            # A position beyond this node's log may come from a newer leader. Commit a command to
-            # confirm that this node still leads before the position is rejected.
-            if poll.since is not None and self._watched.until_ms and not self._is_ahead(poll.since):
-                # This only extends the recording, so the client need not wait for the write lock.
-                reply = CommandReply()
-                self._wait(poll)
-            else:
-                reply = CommandReply(partial(self._begun, poll), partial(_reject, poll))
-            self._replica.write(Write(CommandKind.WATCH, encode(None), reply))
+            self._record_for(poll)
         elif poll.since is None or not self._watched.until_ms:
             poll.reply.rejected(ErrorCode.NOT_LEADER, "cannot begin a watch: no leader is known")
         else:
             self._wait(poll)
 
-    def _begun(self, poll: Poll, _: bytes, index: int) -> None:
-        """Continue a poll after its WATCH command was applied at `index`."""
-        if poll.since is None:
-            poll.history, poll.index = self._watched.history, index
-        self._wait(poll)
+    def _record_for(self, poll: Poll) -> None:
+        """On the leader, start or extend the recording of changes, and then continue `poll`."""
+        node, access = self._replica.node, self._stores.machine.access
+        knows_grants = node.log.term(node.log.applied) == node.term
+        failed = permission_error(access, poll.user, node.log.last.index, poll.wanted)
+        if failed is not None and knows_grants:
+            poll.reply.result(encode(failed), 0)
+            return
+        command = self._next_command = self._next_command or _WatchCommand()
+        if poll.since is not None and self._watched.until_ms and not self._is_ahead(poll.since):
+            # This only extends the recording, so the client need not wait for the write lock.
+            self._wait(poll)
+        else:
+            # A position beyond this node's log may come from a newer leader. The command confirms
+            # that this node still leads before the position is rejected.
+            command.polls.append(poll)
+        if self._command is None:
+            self._queue_next_command()
+
+    def _queue_next_command(self) -> None:
+        command = self._command = self._next_command
+        self._next_command = None
+        if command is not None:
+            reply = CommandReply(partial(self._begun, command), partial(self._rejected, command))
+            self._replica.write(Write(CommandKind.WATCH, encode(None), reply))
+
+    def _begun(self, command: _WatchCommand, _: bytes, index: int) -> None:
+        """Continue the polls of a command that was applied at `index`."""
+        for poll in command.polls:
+            if poll.since is None:
+                poll.history, poll.index = self._watched.history, index
+            self._wait(poll)
+        self._queue_next_command()
+
+    def _rejected(self, command: _WatchCommand, error_code: ErrorCode, message: str) -> None:
+        """Reject the polls of a failed command and of the next one, which would fail too."""
+        polls = command.polls + (self._next_command.polls if self._next_command else [])
+        self._command = self._next_command = None
+        for poll in polls:
+            if not poll.cancelled:
+                poll.reply.rejected(error_code, message)
 
     def _wait(self, poll: Poll) -> None:
         if poll.since is not None:
@@ -163,18 +203,18 @@ class Watches:
 
     def expire(self, now_ms: int) -> None:
         """Drop cancelled polls. Respond to each expired poll with its position and no changes."""
-        if not self.waiting:
-            return
-        due = [
-            poll
-            for poll in self.waiting
+        for command in (self._command, self._next_command):
+            if command is not None:
+                command.polls = [poll for poll in command.polls if not poll.cancelled]
+        waiting, self.waiting = self.waiting, []
+        for poll in waiting:
+            if poll.cancelled:
+                continue
             # After a suspension, the client's next poll is forwarded to the leader.
-            if poll.cancelled or poll.deadline_ms <= now_ms or self._replica.suspended
-        ]
-        for poll in due:
-            self.waiting.remove(poll)
-            if not poll.cancelled:
+            if poll.deadline_ms <= now_ms or self._replica.suspended:
                 poll.reply.changes(f"{poll.history}-{poll.index}", NO_CHANGES)
+            else:
+                self.waiting.append(poll)
 
     def stop(self) -> None:
         """Reject all polls for shutdown, so that their clients move to other nodes."""
@@ -278,8 +318,3 @@ class Watches:
                 f"position {poll.since} is ahead of the log, so the cluster has lost recent writes"
             )
         return None
-
-
-def _reject(poll: Poll, error_code: ErrorCode, message: str) -> None:
-    if not poll.cancelled:
-        poll.reply.rejected(error_code, message)

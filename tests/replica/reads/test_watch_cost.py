@@ -13,6 +13,8 @@ import pytest
 from raftsql.engine.changes import ChangeFilter, filter_error
 from raftsql.replica.reads import watches
 from raftsql.replica.reads.watches import Poll
+from raftsql.sql.access import Access, User
+from raftsql.sql.commands import ErrorCode, Failed, decode_result
 from tests.support.running_replica import running
 from tests.support.waiting import until
 
@@ -47,3 +49,25 @@ async def test_event_loop_runs_between_slow_polls(
             take(Poll(Mock(changes=respond), position, wanted, 0, 2**62))
         await until(lambda: len(events) == 6)
         assert events == ["response", "other work"] * 3
+
+
+async def test_new_watches_share_log_entries(tmp_path: Path) -> None:
+    async with running(tmp_path / "d") as node:
+        await node.write("CREATE TABLE t(a)")
+        log, replies = node.replica_loop.node.log, [Mock() for _ in range(50)]
+        before = log.last.index
+        for reply in replies:
+            node.replica_loop.watches.take(Poll(reply, None, ChangeFilter((), ()), 0, 2**62))
+        await until(lambda: all(reply.changes.called for reply in replies))
+        assert log.last.index - before < 10
+
+
+async def test_watch_without_permission_is_denied_before_it_is_queued(tmp_path: Path) -> None:
+    async with running(tmp_path / "d") as node:
+        await node.write("CREATE TABLE t(a)")
+        node.replica_loop.machine.access = Access({"eve": User(1, "eve", b"", 1)})
+        reply = Mock()
+        node.replica_loop.watches.take(Poll(reply, None, ChangeFilter(("t",), ()), 1, 2**62))
+        denied = decode_result(reply.result.call_args.args[0])
+        assert isinstance(denied, Failed)
+        assert denied.error_code is ErrorCode.PERMISSION_DENIED
