@@ -355,3 +355,11 @@ def build_of(payload: bytes) -> int | None:
 def changes_data(payload: bytes) -> bool:
     """Return whether a command's effects are visible to SQL statements."""
     return payload[1] in _VISIBLE
+
+
+def size_of_columns(columns: list[Column]) -> int:
+    """Return the total length of the names and declared types in a result's description."""
+    size = 0
+    for column in columns:
+        size += len(column.name) + len(column.declared or "")
+    return size

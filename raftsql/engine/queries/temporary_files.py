@@ -32,13 +32,14 @@ def use_directory(directory: Path) -> None:
 class ReserveVFS(apsw.VFS):
     """A VFS for read-only connections that keeps temporary files out of the reserved disk space.
 
-    A write fails if it would use the reserve.
+    A write fails if it would leave less than twice the reserve free. Writers stop at the reserve
+    itself, so temporary files can't make them fail.
     """
 
     def __init__(self, directory: Path, reserve_bytes: int) -> None:
         self.name = f"raftsql-reserve-{id(self):x}"
         self._directory = directory
-        self._reserve_bytes = reserve_bytes
+        self._min_free_bytes = 2 * reserve_bytes
         self._unchecked_bytes = 0
         super().__init__(self.name, "")
 
@@ -53,11 +54,11 @@ class ReserveVFS(apsw.VFS):
         if self._unchecked_bytes < CHECK_BYTES:
             return
         self._unchecked_bytes = 0
-        if shutil.disk_usage(self._directory).free < self._reserve_bytes + CHECK_BYTES:
+        if shutil.disk_usage(self._directory).free < self._min_free_bytes + CHECK_BYTES:
             message = (
                 "database or disk is full: the query's temporary files would leave less than"
-                f" {self._reserve_bytes >> 20} MiB free. Sort or group fewer rows, free disk space,"
-                " or lower min_free_bytes"
+                f" {self._min_free_bytes >> 20} MiB free. Sort or group fewer rows, free disk"
+                " space, or lower min_free_bytes"
             )
             raise with_code(apsw.FullError(message), apsw.SQLITE_FULL)
 

@@ -51,6 +51,7 @@ from raftsql.engine.statements.schema_state import SchemaState
 from raftsql.sql.commands import (
     ZERO_COUNTERS,
     Batch,
+    Column,
     Counters,
     Done,
     Effects,
@@ -64,12 +65,13 @@ from raftsql.sql.commands import (
     decode_many,
     decode_script,
     decode_statement,
+    size_of_columns,
 )
 
 COMMAND_ERRORS: Final = (*SQL_ERRORS, StatementFailure)
 
 MAX_ROWS_BYTES: Final = 8 * 1024 * 1024
-"""Maximum size of the rows in one result, which is sent in one message."""
+"""Maximum size of the rows and column names in one result, which is sent in one message."""
 
 NO_COUNT: Final = -1
 """The `rowcount` of a statement that is not an INSERT, UPDATE or DELETE, as in Python's sqlite3."""
@@ -101,15 +103,18 @@ class _Result:
         self.rows: list[list[Value]] = []
         self._size = 0
 
-    def fetch(self, cursor: apsw.Cursor, *, is_query: bool) -> None:
+    def fetch(self, cursor: apsw.Cursor, columns: list[Column], *, is_query: bool) -> None:
+        too_large = READ_RESULT_TOO_LARGE if is_query else WRITE_RESULT_TOO_LARGE
+        max_size = MAX_ROWS_BYTES - size_of_columns(columns)
         try:
+            if max_size < 0:
+                raise StatementFailure(too_large, ran=not is_query)
             for row in cursor:
                 self._size += 8 * len(row)
                 for value in row:
                     if isinstance(value, str | bytes):
                         self._size += len(value)
-                if self._size > MAX_ROWS_BYTES:
-                    too_large = READ_RESULT_TOO_LARGE if is_query else WRITE_RESULT_TOO_LARGE
+                if self._size > max_size:
                     raise StatementFailure(too_large, ran=not is_query)
                 self.rows.append(list(row))
         except UnicodeDecodeError as error:
@@ -290,7 +295,7 @@ class Statements:
             self._start(cached)
             cursor, statement = self.cursor.execute(sql, parameters), cached
         if statement.columns is not None:
-            result.fetch(cursor, is_query=statement.effects.is_query)
+            result.fetch(cursor, statement.columns, is_query=statement.effects.is_query)
         effects = self._finish()
         if effects.changes_schema:
             self.state.check_schema()

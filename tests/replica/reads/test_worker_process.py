@@ -15,6 +15,7 @@ from types import SimpleNamespace
 import apsw
 import pytest
 
+from raftsql.engine.queries.temporary_files import CHECK_BYTES, ReserveVFS
 from raftsql.replica.requests import Read, RequestError
 from raftsql.sql.commands import ErrorCode, Failed
 from tests.support.running_replica import FutureResponder, RunningReplica, running
@@ -105,6 +106,19 @@ async def test_temporary_files_of_a_query_cannot_use_the_disk_reserve(
         assert isinstance(failed, Failed)
         assert failed.code == apsw.SQLITE_FULL
         assert await node.rows(sort.format(10)) == [[10]]
+
+
+def test_temporary_files_leave_room_for_writes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk = SimpleNamespace(free=210 << 20)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
+    vfs = ReserveVFS(tmp_path, reserve_bytes=100 << 20)
+    vfs.count_write(CHECK_BYTES)
+    disk.free = 190 << 20
+    with pytest.raises(apsw.FullError):
+        vfs.count_write(CHECK_BYTES)
+    vfs.unregister()
 
 
 def unlinked_files(directory: Path) -> int:

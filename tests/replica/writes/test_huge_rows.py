@@ -7,12 +7,15 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
+import apsw
 import pytest
 
+from raftsql.engine.statements import runner
 from raftsql.replica.interface.proposals import FutureReply
 from raftsql.replica.requests import Write
 from raftsql.replica.writes.transactions import ClientTransaction, Mode, TransactionRequest
 from raftsql.sql.commands import CommandKind, Done, Settings, Statement, decode_result
+from tests.support.replica_harness import ReplicaHarness
 from tests.support.single_node import SingleNode
 
 UPDATE = "UPDATE t SET a = abs(a) WHERE rowid = 1"
@@ -86,3 +89,16 @@ async def test_slow_transaction_is_not_restored_in_event_loop(node: Node) -> Non
     assert node.inline_updates == 100
     await node.sql(UPDATE)
     assert node.inline_updates == 101
+
+
+def test_column_names_count_toward_size_of_result(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(runner, "MAX_ROWS_BYTES", 1_000)
+    node = ReplicaHarness(tmp_path, 1).lead()
+    node.wrote(f"CREATE TABLE t ({'x' * 600})")
+    reply = node.write("INSERT INTO t VALUES (1) RETURNING *, *")
+    node.settle()
+    assert reply.failed.code == apsw.SQLITE_TOOBIG
+    assert node.rows("SELECT count(*) FROM t") == [[0]]
+    node.io.close()
