@@ -159,6 +159,8 @@ class Read(Struct, eq=False):
     case_sensitive_like: bool = False
     index: int = 0
     """The index that must be applied before the query may run."""
+    waiting_since_ms: int = 0
+    """The time at which the read began to wait for the index in its bookmark."""
     snapshot: ReadSnapshot | None = None
     """The read snapshot of the query's transaction, if it has one."""
     cancelled: bool = False
@@ -395,6 +397,9 @@ class PendingWrites:
 MAX_WAITING_READS = 50_000
 """Maximum number of reads that wait for an index. Further reads are rejected as overload."""
 
+MAX_BOOKMARK_WAIT_MS: Final = 60_000
+"""Maximum time that a read waits for a bookmark that is beyond the end of the node's log."""
+
 Serve = Callable[[list[Read]], None]
 
 
@@ -474,6 +479,7 @@ class PendingReads:
         if read.index <= self._node.log.applied:
             self.ready.append(read)
         else:
+            read.waiting_since_ms = self._now_ms()
             self.waiting.append(read)
             self.follows_apply = True
             self.refresh_commit_index()  # The response advances a follower's commit index.
@@ -596,6 +602,19 @@ class PendingReads:
             self._drop_late(reads, now_ms)
             self._in_flight -= before - len(reads)
         self._drop_late(self.waiting, now_ms)
+        if self.waiting:
+            self._drop_unreachable(now_ms)
+
+    def _drop_unreachable(self, now_ms: int) -> None:
+        """Reject the reads that have waited too long for an index that may never exist."""
+        waiting, self.waiting = self.waiting, []
+        last_index, cutoff_ms = self._node.log.last.index, now_ms - MAX_BOOKMARK_WAIT_MS
+        for read in waiting:
+            if read.index > last_index and 0 < read.waiting_since_ms < cutoff_ms:
+                message = f"this node has not received the bookmark's log entry {read.index}"
+                read.reply.rejected(ErrorCode.OVERLOADED, message)
+            else:
+                self.waiting.append(read)
 
     def reject_forwardable(self) -> None:
         """Reject the waiting reads that can be forwarded. Their retries will go to the leader."""

@@ -41,7 +41,13 @@ MAX_CONCURRENT_TRANSACTIONS_PER_USER = 1_000
 """Maximum number of open concurrent transactions of one user."""
 
 BACKGROUND_COMMANDS = frozenset(
-    {CommandKind.EXPIRE_SESSIONS, CommandKind.CLOSE_SESSION, CommandKind.WATCH, CommandKind.VERIFY}
+    {
+        CommandKind.EXPIRE_SESSIONS,
+        CommandKind.CLOSE_SESSION,
+        CommandKind.WATCH,
+        CommandKind.VERIFY,
+        CommandKind.ACCESS,
+    }
 )
 """Commands that change no client data.
 

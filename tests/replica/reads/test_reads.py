@@ -274,6 +274,16 @@ def test_waiting_reads_are_limited(leader: ReplicaHarness, monkeypatch: pytest.M
     assert len(leader.replica.reads) == 0
 
 
+def test_wait_for_bookmark_beyond_the_log_is_limited(leader: ReplicaHarness) -> None:
+    leader.advance(1)
+    reply = leader.read(COUNT, Consistency.SESSION, token=1 << 40)
+    leader.replica.reads.expire(leader.now + requests.MAX_BOOKMARK_WAIT_MS)
+    assert reply.response_count == 0
+    leader.replica.reads.expire(leader.now + requests.MAX_BOOKMARK_WAIT_MS + 1)
+    assert reply.error_code is ErrorCode.OVERLOADED
+    assert len(leader.replica.reads) == 0
+
+
 def test_stop_rejects_every_read_once(leader: ReplicaHarness) -> None:
     requested = leader.read(COUNT, Consistency.QUORUM)
     leader.pump()
