@@ -52,7 +52,6 @@ from raftsql.replica.reads.watches import Watches
 from raftsql.replica.repair.rules import Repair
 from raftsql.replica.repair.runner import RepairRunner
 from raftsql.replica.replica import Replica
-from raftsql.replica.requests import Read
 from raftsql.replica.transport import Transport
 from raftsql.replica.writes.watchdog import Watchdog
 from raftsql.replica.writes.writer_executor import WriterExecutor
@@ -280,9 +279,6 @@ class ReplicaLoop:
 
     async def _fetch_restore(self, restore: Restore, index: int) -> FetchedSnapshot | None:
         return await self.transport.files.fetch(restore, index)
-
-    def read_early(self, read: Read) -> None:
-        self.after_turn(partial(self.read_executor.read_early, read))
 
     def save(self, save: Save) -> bool:
         return self._journal_writer.save(save, self.replica.saved, leads=self.replica.leads)

@@ -104,9 +104,6 @@ class ReplicaIO(WriterIO, Protocol):
     def query(self, reads: list[Read]) -> None:
         """Run reads on the applied state, now or later, and respond to their clients."""
 
-    def read_early(self, read: Read) -> None:
-        """Run a cheap read speculatively, and store its result in `read.early` for `query`."""
-
     def role_changed(self, change: RoleChange) -> None:
         """Report a new role, term or leader."""
 
@@ -223,8 +220,6 @@ class Replica:
         """Do all work that is possible without waiting."""
         while self.has_work and self._round():
             pass
-        if self.reads.lone is not None and (read := self.reads.take_lone()) is not None:
-            self.io.read_early(read)  # Overlap the query with the ReadIndex round trip.
 
     def _round(self) -> bool:
         """Execute, send, save, apply and respond. Return whether there may be more work.

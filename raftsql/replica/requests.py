@@ -167,15 +167,9 @@ class Read(Struct, eq=False):
     hold: Callable[[ReadSnapshot], ReadSnapshot] | None = None
     """For a transaction's first read, a callback that takes ownership of the new snapshot."""
     observer: RequestObserver | None = None
-    early: tuple[int, Page | Failed] | None = None
-    """The applied index and the result of a speculative run, made before the read index arrived."""
     is_forwardable: bool = False
     """Whether the read may be sent to the leader instead of waiting for a long replay on this
     node."""
-
-    def early_result(self) -> Page | Failed | None:
-        """Return the result of the early run, or None if the result is missing or outdated."""
-        return self.early[1] if self.early is not None and self.early[0] >= self.index else None
 
 
 class _Cancellable(Protocol):
@@ -430,8 +424,6 @@ class PendingReads:
         `applied` after applying the next batch."""
         self._in_flight = 0
         """The number of reads in outstanding read index requests."""
-        self.lone: Read | None = None
-        """The only read that is waiting for a read index, or None. See `take_lone`."""
         self._request = 0
         self.caught_up_at_ms: int | None = None
         """The latest time at which this node is known to have been up to date.
@@ -511,23 +503,8 @@ class PendingReads:
         if index is None:
             self._in_flight += len(reads)
             self._requests[self._request] = reads, now_ms
-            self.lone = reads[0] if reads and self._in_flight == 1 else None
         else:
             self._grant(reads, index, now_ms)
-
-    def take_lone(self) -> Read | None:
-        """Return a read that can run speculatively before its read index arrives, or None.
-
-        A read qualifies if no other read is waiting and all committed entries are applied. In that
-        case, the read index will most likely equal the applied index.
-        """
-        read, self.lone = self.lone, None
-        log = self._node.log
-        if read is None or self._in_flight != 1 or log.applied != log.committed:
-            return None
-        # Speculation would distort the reported age of a stale read, and the timings in a trace.
-        is_bound = read.hold or read.snapshot or read.page_rows or read.observer
-        return None if is_bound or read.consistency is Consistency.STALE else read
 
     def granted(self, grants: Iterable[ReadGranted]) -> None:
         """Handle granted read indexes. Each read runs as soon as its index is applied."""
@@ -579,7 +556,6 @@ class PendingReads:
             if read.index <= applied:
                 now.append(read)
             else:
-                read.early = None  # The speculative result is outdated, so free its memory.
                 self.waiting.append(read)
                 self.follows_apply = True
         if now:

@@ -131,8 +131,6 @@ class FakeIO:
         self.snapshots_sent: list[NodeId] = []
         self.roles: list[RoleChange] = []
         self.queries: list[Read] = []
-        self.early = 0
-        """The number of reads that ran speculatively."""
         self.wall_ms = 1_000_000
         self.now = 0
         self.disk_paused = False
@@ -191,18 +189,12 @@ class FakeIO:
         if not self.readers_paused:
             self.finish_queries()
 
-    def read_early(self, read: Read) -> None:
-        assert self.replica is not None
-        self.early += 1
-        applied = self.replica.node.log.applied
-        read.early = applied, self.readers.read(read.sql, read.parameters)
-
     def finish_queries(self) -> None:
         """Run all pending reads."""
         assert self.replica is not None
         while self.queries:
             read = self.queries.pop(0)
-            page = read.early_result() or self.readers.run(read)
+            page = self.readers.run(read)
             if isinstance(page, Failed):
                 read.reply.result(encode(page), 0)
             else:

@@ -16,7 +16,6 @@ import asyncio
 import time
 from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
 from itertools import islice
 from typing import Final
 
@@ -37,9 +36,6 @@ next requests while the node works.
 
 TURN_SECONDS: Final = 0.01
 """Maximum time spent on inline reads before yielding to the event loop."""
-
-MAX_EARLY_BYTES: Final = 16 << 10
-"""Maximum size of a speculative result that is kept until the read index is known."""
 
 
 class ReadExecutor:
@@ -106,11 +102,7 @@ class ReadExecutor:
 
     def _run_batch(self, reads: list[Read]) -> int:
         """Run `reads` until the time budget is used up, and return the number of reads started."""
-        inline = [
-            read
-            for read in reads
-            if not (read.cancelled or read.snapshot or read.hold or read.early_result())
-        ]
+        inline = [read for read in reads if not (read.cancelled or read.snapshot or read.hold)]
         try:
             results = self._read_inline(inline) if inline else []
         except (ReadBusy, FatalReadError) as error:
@@ -125,7 +117,7 @@ class ReadExecutor:
                 read.observer.reached(RequestStage.RUNS)
             if read.cancelled:
                 read.reply.rejected(*out_of_time("the read could run", cancelled=True))
-            elif result := tried.get(read) or read.early_result():
+            elif result := tried.get(read):
                 completed.append((read, result))
             else:
                 self.pool.submit(read)
@@ -138,17 +130,6 @@ class ReadExecutor:
         results = self._stores.readers.read_inline(reads, until)
         self._seconds_left = until - time.perf_counter()
         return results
-
-    def read_early(self, read: Read) -> None:
-        """Run a cheap read speculatively while its read index is being confirmed."""
-        if self._seconds_left <= 0:
-            return
-        applied = self._node.log.applied
-        with suppress(ReadBusy, FatalReadError):  # The regular run reports these.
-            (result,) = self._read_inline([read])
-            if isinstance(result, Failed) or (result and len(result.rows) <= MAX_EARLY_BYTES):
-                read.early = applied, result
-        self._schedule_turn()
 
     def next_page(self, cursor: ServerCursor, read: Read) -> None:
         """Fetch a cursor's next page. `read` provides the reply, the page size and the deadline."""

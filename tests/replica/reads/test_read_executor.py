@@ -26,25 +26,6 @@ async def test_cheap_read_runs_inline(tmp_path: Path) -> None:
         assert future.done()
 
 
-async def test_only_cheap_read_runs_speculatively(tmp_path: Path) -> None:
-    async with running(tmp_path / "d") as node:
-        executor, replies = node.replica_loop.read_executor, [FutureResponder() for _ in range(3)]
-        short, long, large = (
-            Read(text, None, reply)
-            for text, reply in zip(("SELECT 1", FOREVER, ENDLESS), replies, strict=True)
-        )
-        for read in (short, long, large):
-            executor.read_early(read)
-        assert (long.early, large.early, node.replica_loop.read_executor.pool.holds) == (
-            None,
-            None,
-            0,
-        )
-        await node.write("CREATE TABLE t(a)")  # The speculative result is still used after this.
-        executor.run([short])
-        assert decode_rows((await replies[0].future).rows) == [[1]]
-
-
 async def test_batch_with_one_long_read_completes_all_reads(
     tmp_path: Path,
 ) -> None:

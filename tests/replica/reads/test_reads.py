@@ -72,32 +72,7 @@ def test_partitioned_leader_rejects_quorum_read(leader: ReplicaHarness) -> None:
     assert reply.error_code is ErrorCode.NOT_LEADER
 
 
-def test_single_read_runs_speculatively(leader: ReplicaHarness) -> None:
-    reply = leader.read(COUNT, Consistency.QUORUM)
-    leader.pump()
-    assert leader.io.early == 1
-    leader.settle()
-    assert reply.rows == [[0]]
-    many = [leader.read(COUNT, Consistency.QUORUM) for _ in range(2)]
-    leader.settle()
-    assert [h.rows for h in many] == [[[0]]] * 2
-    assert leader.io.early == 1, "several reads must run later, as one batch"
-
-
-def test_outdated_speculative_result_is_discarded(leader: ReplicaHarness) -> None:
-    harness = follower(leader)
-    reply = harness.read(COUNT)
-    harness.pump()
-    assert harness.io.early == 1
-    index = harness.node.log.last.index + 1
-    reply_to_reads(harness, index)
-    [waiting] = harness.replica.reads.waiting
-    assert waiting.early is None
-    harness.replicate(command(index, harness.node.term, "INSERT INTO t DEFAULT VALUES"))
-    assert reply.rows == [[1]]
-
-
-def test_single_read_ends_deferred_apply_and_runs_speculatively(leader: ReplicaHarness) -> None:
+def test_read_ends_deferred_apply(leader: ReplicaHarness) -> None:
     harness = follower(leader)
     for _ in range(2):
         last = harness.node.log.last
@@ -109,15 +84,6 @@ def test_single_read_ends_deferred_apply_and_runs_speculatively(leader: ReplicaH
     harness.read(COUNT)
     harness.pump()
     assert harness.node.log.applied == harness.node.log.committed
-    assert harness.io.early == 1
-
-
-def test_stale_read_does_not_run_speculatively(leader: ReplicaHarness) -> None:
-    reply = leader.read(COUNT, Consistency.STALE, max_staleness_ms=5)
-    leader.pump()
-    assert leader.io.early == 0
-    leader.settle()
-    assert reply.rows == [[0]]
 
 
 def test_default_read_uses_lease_until_it_expires(leader: ReplicaHarness) -> None:

@@ -26,7 +26,7 @@ from raftsql.raft.leader import Leader
 from raftsql.raft.messages import Entry
 from raftsql.raft.node import Node
 from raftsql.replica.repair.rules import Repair, RepairStatus
-from raftsql.replica.requests import CommandReply, PendingReads, PendingWrites, Read, Write
+from raftsql.replica.requests import CommandReply, PendingReads, PendingWrites, Write
 from raftsql.replica.writes.batches import WriteBatcher, _Executing
 from raftsql.replica.writes.commits import PendingCommits
 from raftsql.replica.writes.lock import Contender, WriteLock
@@ -136,10 +136,6 @@ def _is_always_fresh(self: PendingReads) -> int:
     return 0
 
 
-def _returns_outdated_result(self: Read) -> Any:
-    return self.early[1] if self.early is not None else None
-
-
 Patch = tuple[object, str, Any]
 """A monkey patch, given as an object, an attribute name and the replacement value."""
 
@@ -215,9 +211,6 @@ BUGS: dict[str, Patch] = {
     "a read is served before its read index is applied": (
         PendingReads, "_wait", _reads_do_not_wait,
     ),
-    "an outdated speculative read result is returned": (
-        Read, "early_result", _returns_outdated_result,
-    ),
     "a transaction writes without validating its reads": (
         OpenTransaction, "find_changed_read", _compares_nothing,
     ),
@@ -263,7 +256,6 @@ def injected(name: str) -> Iterator[None]:
 
 
 KNOWN_SEEDS: dict[str, int] = {
-    "an outdated speculative read result is returned": 19,
     "a retried write is applied again": 5,
     "a write with an unknown outcome is reported as failed": 12,
     "a COMMIT is acknowledged before a majority has it": 50,

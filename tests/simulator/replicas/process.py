@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, suppress
+from contextlib import closing
 from copy import copy
 from functools import partial
 from itertools import count, repeat
@@ -502,23 +502,11 @@ class Process:
         else:
             self._later(self.sim.apply_us(), lambda: self._run(reads))
 
-    def read_early(self, read: Read) -> None:
-        """With a probability of one half, run `read` speculatively, before its read index is
-        confirmed.
-        """
-        assert self.node is not None
-        if self.rng.random() < 0.5:
-            with suppress(Rejected):
-                read.early = (
-                    self.node.log.applied,
-                    self.readers.read(read.sql, read.parameters),
-                )
-
     def _run(self, reads: list[Read]) -> None:
         assert self.replica is not None
         for read in reads:
             try:
-                page = read.early_result() or self.readers.run(read)
+                page = self.readers.run(read)
             except Rejected as error:
                 read.reply.rejected(error.error_code, str(error))
             else:
