@@ -37,6 +37,7 @@ from raftsql.replica.files.file_store import FileStore, IncrementalSync, Partial
 from raftsql.replica.files.install import FetchedSnapshot, FileMissing
 from raftsql.replica.files.shared_database import SharedDatabase, stop_sharing
 from raftsql.replica.files.stores import bootstrap_branch, bootstrap_cluster, open_stores
+from raftsql.replica.health import Health, RepairStatus
 from raftsql.replica.interface import status
 from raftsql.replica.interface.files import DatabaseFiles, RaftSnapshot, Snapshots
 from raftsql.replica.interface.group import PeerInput, RaftGroup
@@ -49,8 +50,7 @@ from raftsql.replica.interface.status import DatabaseStatus, MemberStatus, Write
 from raftsql.replica.local_reads import LocalReads
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.replica.reads.watches import MAX_POLL_MS, Poll
-from raftsql.replica.repair.rules import RepairStatus, Report
-from raftsql.replica.replica import Health
+from raftsql.replica.repair.rules import Report
 from raftsql.replica.requests import Read, RequestError, RequestStage, StatementLimits, Write
 from raftsql.replica.transport import Release, Transport
 from raftsql.replica.writes.transactions import ClientTransaction, Mode, TransactionRequest

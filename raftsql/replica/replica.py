@@ -11,7 +11,6 @@ the simulator in tests.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from enum import Enum
 from functools import partial
 from typing import Protocol
 
@@ -20,6 +19,7 @@ from raftsql.raft.membership import Change, InvalidMembershipChange
 from raftsql.raft.messages import NO_NODE, Entry, Envelope, NodeId, SnapshotMeta
 from raftsql.raft.node import Node
 from raftsql.raft.ready import DropReason, ProposalDropped, RoleChange, Save
+from raftsql.replica.health import Health
 from raftsql.replica.requests import (
     PendingReads,
     PendingWrites,
@@ -60,18 +60,6 @@ LEADERSHIP_LOST = RequestError(
 )
 
 SHUTTING_DOWN_ERROR = RequestError(ErrorCode.SHUTTING_DOWN, "the node is shutting down")
-
-
-class Health(Enum):
-    """The state of a node's database (see `repair.py`)."""
-
-    HEALTHY = "healthy"
-    REOPENING = "reopening"
-    """The database is closed for a moment. A leader keeps its leadership."""
-    STUCK = "stuck"
-    """The database can't apply the next entry."""
-    DAMAGED = "damaged"
-    """The data is known to be wrong, so no other node may copy it."""
 
 
 class ReplicaIO(WriterIO, Protocol):

@@ -9,13 +9,14 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from enum import Enum
-from typing import TYPE_CHECKING, Final, Protocol, assert_never
+from typing import Final, Protocol, assert_never
 
 from msgspec import Struct
 
-from raftsql.engine.queries.reader import NO_COUNTERS, ConnectionCounters, Page
+from raftsql.engine.queries.reader import NO_COUNTERS, ConnectionCounters, Page, ServerCursor
 from raftsql.engine.statements.interrupt import ABANDONED, DiskCheck
-from raftsql.raft.messages import Entry, NodeId
+from raftsql.engine.transactions.read_set import ReadSet
+from raftsql.raft.messages import Entry, NodeId, Position
 from raftsql.raft.node import Node
 from raftsql.raft.ready import Proposed, ReadGranted
 from raftsql.sql.commands import (
@@ -31,9 +32,6 @@ from raftsql.sql.commands import (
     Work,
 )
 from raftsql.sql.timeouts import statement_timeout_message
-
-if TYPE_CHECKING:
-    from raftsql.replica.reads.worker_pool import ReadSnapshot
 
 
 class RequestError(Exception):
@@ -142,6 +140,22 @@ class Write(Struct, eq=False):
     """The decoded `body` of a single statement, or None if the engine has to decode the body."""
 
 
+class TransactionSnapshot(Protocol):
+    """The view of the database from which a transaction reads until its first write."""
+
+    position: Position
+    read_set: ReadSet
+    """The results that the transaction has read."""
+    running: set[ServerCursor]
+    """The cursors of partly read results."""
+
+    def finish(self) -> None:
+        """Close the snapshot as soon as its reads and cursors are done."""
+
+    def close(self) -> None:
+        """Close the snapshot now, and reject its unfinished reads."""
+
+
 class Read(Struct, eq=False):
     """A client's query, with its consistency level and its progress."""
 
@@ -161,10 +175,10 @@ class Read(Struct, eq=False):
     """The index that must be applied before the query may run."""
     waiting_since_ms: int = 0
     """The time at which the read began to wait for the index in its bookmark."""
-    snapshot: ReadSnapshot | None = None
+    snapshot: TransactionSnapshot | None = None
     """The read snapshot of the query's transaction, if it has one."""
     cancelled: bool = False
-    hold: Callable[[ReadSnapshot], ReadSnapshot] | None = None
+    hold: Callable[[TransactionSnapshot], TransactionSnapshot] | None = None
     """For a transaction's first read, a callback that takes ownership of the new snapshot."""
     observer: RequestObserver | None = None
     is_forwardable: bool = False

@@ -16,7 +16,8 @@ from raftsql.raft.messages import (
     SnapshotMeta,
 )
 from raftsql.replica import replica
-from raftsql.replica.replica import FOLLOWER_APPLY_MS, Health
+from raftsql.replica.health import Health
+from raftsql.replica.replica import FOLLOWER_APPLY_MS
 from raftsql.replica.requests import RequestError
 from raftsql.sql.commands import Consistency, Done, ErrorCode
 from tests.replica.conftest import HarnessFactory

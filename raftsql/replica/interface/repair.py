@@ -13,9 +13,10 @@ from raftsql.engine.errors import DatabaseCorrupted
 from raftsql.engine.files.checksum import Checksum
 from raftsql.raft.messages import NodeId
 from raftsql.replica.files.background_jobs import NoChecksum
+from raftsql.replica.health import RepairStatus
 from raftsql.replica.interface.proposals import Preemption, Proposals
 from raftsql.replica.loop import ReplicaLoop
-from raftsql.replica.repair.rules import RepairStatus, Report
+from raftsql.replica.repair.rules import Report
 from raftsql.sql.commands import CommandKind, encode
 from raftsql.util.clock import until
 

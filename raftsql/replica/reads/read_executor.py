@@ -21,7 +21,7 @@ from typing import Final
 
 from raftsql.engine.queries.reader import FatalReadError, Page, ReadBusy, ServerCursor
 from raftsql.raft.node import Node
-from raftsql.replica.files.stores import Stores
+from raftsql.replica.reads.readers import OpenDatabase
 from raftsql.replica.reads.worker_pool import WorkerPool
 from raftsql.replica.reads.worker_process import WorkerProcess
 from raftsql.replica.requests import Read, RequestStage, out_of_time
@@ -43,7 +43,7 @@ class ReadExecutor:
 
     def __init__(
         self,
-        stores: Stores,
+        stores: OpenDatabase,
         node: Node,
         *,
         now_ms: Callable[[], int],

@@ -14,6 +14,7 @@ from typing import Protocol, TypeVar
 
 import apsw
 
+from raftsql.engine.apply import StateMachine
 from raftsql.engine.queries.inline_reader import InlineReader
 from raftsql.engine.queries.reader import MAX_PAGE_ROWS, ConnectionCounters, Page, ReadBusy, Reader
 from raftsql.replica.reads.fork_server import ForkServer
@@ -114,3 +115,13 @@ class Readers:
             for reader in filter(None, (self._inline, self._internal)):
                 reader.close()
         self.fork_server.close()
+
+
+class OpenDatabase(Protocol):
+    """A node's open database file. A repair replaces `machine` and `readers`."""
+
+    machine: StateMachine
+    readers: Readers
+
+    @property
+    def database(self) -> Path: ...

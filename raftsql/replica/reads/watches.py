@@ -31,7 +31,7 @@ from raftsql.engine.changes import (
 )
 from raftsql.engine.queries.reader import FatalReadError, ReadBusy, ReadCancelled
 from raftsql.engine.sqlite import system_tables
-from raftsql.replica.files.stores import Stores
+from raftsql.replica.reads.readers import OpenDatabase
 from raftsql.replica.replica import Replica
 from raftsql.replica.requests import CommandReply, Reply, Write
 from raftsql.sql.commands import CommandKind, ErrorCode, Failed, encode
@@ -93,7 +93,7 @@ class Watches:
     """The pending polls of one node."""
 
     def __init__(
-        self, stores: Stores, replica: Replica, fail: Callable[[BaseException], None]
+        self, stores: OpenDatabase, replica: Replica, fail: Callable[[BaseException], None]
     ) -> None:
         self._stores = stores
         self._replica = replica

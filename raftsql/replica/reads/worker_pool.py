@@ -218,7 +218,9 @@ class WorkerPool:
                 read.reply.rejected(ErrorCode.OVERLOADED, _TOO_MANY_HELD)
                 return
             read.snapshot, read.hold = read.hold(opened), None
-        self._enqueue(_Job(read, read.snapshot or ReadSnapshot(self, user, is_transaction=False)))
+        snapshot = read.snapshot or ReadSnapshot(self, user, is_transaction=False)
+        assert isinstance(snapshot, ReadSnapshot), "only the pool opens snapshots"
+        self._enqueue(_Job(read, snapshot))
 
     def fetch(self, cursor: ServerCursor, read: Read) -> None:
         """Fetch a cursor's next page. `read` provides the reply, the page size and the deadline."""

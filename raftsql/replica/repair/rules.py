@@ -32,8 +32,9 @@ from msgspec import Struct
 
 from raftsql.engine.errors import DatabaseCorrupted, Diverged, is_repairable
 from raftsql.raft.messages import NodeId
+from raftsql.replica.health import Health, RepairStatus
 from raftsql.replica.repair.lookahead import Lookahead
-from raftsql.replica.replica import Health, Replica
+from raftsql.replica.replica import Replica
 from raftsql.sql.access import Access
 from raftsql.storage.datadir import RepairRecord
 
@@ -49,24 +50,6 @@ MAX_BACKOFF_MS: Final = 60_000
 
 CONSECUTIVE_MS: Final = 600_000
 """Time without a repair after which the pause is reset."""
-
-
-class RepairStatus(NamedTuple):
-    """The state of a node's database."""
-
-    node: NodeId
-    applied: int
-    health: Health = Health.HEALTHY
-    unchecked: int = 0
-    """The node has compared its own results with the leader's for all entries after this index."""
-    kept: int = 0
-    """The index of the last KEEP_DATA entry that the database includes."""
-    committed: int = 0
-    reason: str = ""
-    statement: str = ""
-    """The SQL of the entry at which the node is stuck. Only administrators may see it."""
-    discarded: Sequence[int] = ()
-    """The writes that failed on this node's data after an operator chose to keep that data."""
 
 
 class Fault(Struct, frozen=True):

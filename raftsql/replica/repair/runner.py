@@ -17,6 +17,7 @@ from raftsql.replica.files.install import (
     FileMissing,
 )
 from raftsql.replica.files.stores import Stores
+from raftsql.replica.health import Health
 from raftsql.replica.repair.rules import (
     STUCK_READER,
     Action,
@@ -27,7 +28,7 @@ from raftsql.replica.repair.rules import (
     Report,
     Wait,
 )
-from raftsql.replica.replica import Health, Replica
+from raftsql.replica.replica import Replica
 from raftsql.replica.transport import Transport
 
 log = logging.getLogger("raftsql.replica")

@@ -41,7 +41,6 @@ from raftsql.engine.writes.pipeline import Executed
 from raftsql.raft.log import Log
 from raftsql.raft.messages import Entry
 from raftsql.raft.node import Node
-from raftsql.replica.reads.worker_pool import ReadSnapshot
 from raftsql.replica.requests import (
     NO_LIMITS,
     WRITE_LOCK_AVAILABLE,
@@ -51,6 +50,7 @@ from raftsql.replica.requests import (
     RequestStage,
     StatementCheck,
     StatementLimits,
+    TransactionSnapshot,
     Write,
     is_abandoned,
     out_of_time,
@@ -224,7 +224,7 @@ class ClientTransaction:
         self._open: Transaction | None = None
         self._earlier_reads: tuple[SnapshotReads, int] | None = None
         """The snapshot reads of a concurrent transaction, and the log index of their snapshot."""
-        self._snapshot: ReadSnapshot | None = None
+        self._snapshot: TransactionSnapshot | None = None
         """The read snapshot, which is used until the first write."""
         self._snapshot_reads = 0
         """The number of reads from the snapshot that are in flight."""
@@ -396,7 +396,7 @@ class ClientTransaction:
             read.hold = self._keep_snapshot
             self._context.read(read)
 
-    def _keep_snapshot(self, snapshot: ReadSnapshot) -> ReadSnapshot:
+    def _keep_snapshot(self, snapshot: TransactionSnapshot) -> TransactionSnapshot:
         if self.state is not State.READING or self._snapshot is not None:
             snapshot.close()
             return self._snapshot or snapshot
@@ -475,7 +475,7 @@ class ClientTransaction:
 
     def _begin_after_reads(
         self,
-        snapshot: ReadSnapshot,
+        snapshot: TransactionSnapshot,
         entries: Sequence[Entry] | None,
         request: TransactionRequest,
         clock_ms: int,

@@ -25,7 +25,8 @@ from raftsql.engine.writes.sessions import Sessions
 from raftsql.raft.leader import Leader
 from raftsql.raft.messages import Entry
 from raftsql.raft.node import Node
-from raftsql.replica.repair.rules import Repair, RepairStatus
+from raftsql.replica.health import RepairStatus
+from raftsql.replica.repair.rules import Repair
 from raftsql.replica.requests import CommandReply, PendingReads, PendingWrites, Write
 from raftsql.replica.writes.batches import WriteBatcher, _Executing
 from raftsql.replica.writes.commits import PendingCommits

@@ -30,9 +30,10 @@ from raftsql.raft.messages import Entry, Envelope, InstallSnapshot, NodeId, Posi
 from raftsql.raft.node import Node
 from raftsql.raft.ready import RoleChange, Save
 from raftsql.replica.files.stores import bootstrap_cluster, open_node, reconcile_journal
+from raftsql.replica.health import Health
 from raftsql.replica.repair.rules import Fault as RepairFault
 from raftsql.replica.repair.rules import Fetch, Reopen, Repair, Report, Wait
-from raftsql.replica.replica import Health, Replica
+from raftsql.replica.replica import Replica
 from raftsql.replica.requests import Read
 from raftsql.sql.commands import Failed, encode
 from raftsql.storage.datadir import RepairRecord

@@ -31,7 +31,7 @@ from raftsql.raft.config import Config
 from raftsql.raft.membership import Member, Membership
 from raftsql.raft.messages import Entry, Envelope, InstallSnapshot, NodeId
 from raftsql.raft.ready import ProposalDropped
-from raftsql.replica.replica import Health
+from raftsql.replica.health import Health
 from raftsql.sql.commands import Statement, Work, encode, texts_of
 from raftsql_common.frames import decode_rows
 from tests.simulator.network import Network, NetworkConditions, one_way, two_way
