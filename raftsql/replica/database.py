@@ -51,7 +51,14 @@ from raftsql.replica.local_reads import LocalReads
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.replica.reads.watches import MAX_POLL_MS, Poll
 from raftsql.replica.repair.rules import Report
-from raftsql.replica.requests import Read, RequestError, RequestStage, StatementLimits, Write
+from raftsql.replica.requests import (
+    CommandReply,
+    Read,
+    RequestError,
+    RequestStage,
+    StatementLimits,
+    Write,
+)
 from raftsql.replica.transport import Release, Transport
 from raftsql.replica.writes.transactions import ClientTransaction, Mode, TransactionRequest
 from raftsql.sql.commands import Batch, CommandKind, Failed, Settings, Statement
@@ -61,12 +68,13 @@ from raftsql.storage.files import Files
 from raftsql.util.clock import until
 
 __all__ = [
-    "CLOCK_TOLERANCE_MS", "MAX_POLL_MS", "ClientTransaction", "Database", "DatabaseStatus",
-    "FetchedSnapshot", "FileMissing", "FileStore", "Health", "IncrementalSync", "JobCancelled",
-    "Limits", "LocalReadAccess", "LogLimits", "MemberStatus", "Mode", "NoChecksum", "PartialFile",
-    "Poll", "Preemption", "RaftGroup", "Read", "Release", "RepairStatus", "Report", "RequestError",
-    "RequestStage", "RaftSnapshot", "StatementLimits", "StoppedDatabase", "TransactionRequest",
-    "Transport", "Write", "WriteLockHolder", "bootstrap_branch", "free", "frees_space", "shrink",
+    "CLOCK_TOLERANCE_MS", "MAX_POLL_MS", "ClientTransaction", "CommandReply", "Database",
+    "DatabaseStatus", "FetchedSnapshot", "FileMissing", "FileStore", "Health", "IncrementalSync",
+    "JobCancelled", "Limits", "LocalReadAccess", "LogLimits", "MemberStatus", "Mode", "NoChecksum",
+    "PartialFile", "Poll", "Preemption", "RaftGroup", "Read", "Release", "RepairStatus", "Report",
+    "RequestError", "RequestStage", "RaftSnapshot", "StatementLimits", "StoppedDatabase",
+    "TransactionRequest", "Transport", "Write", "WriteLockHolder", "bootstrap_branch", "free",
+    "frees_space", "shrink",
 ]  # fmt: skip
 
 

@@ -402,9 +402,6 @@ class PendingWrites:
         write.reply.rejected(ErrorCode.OUTCOME_UNKNOWN, f"the outcome is unknown: {message}")
 
 
-MAX_WAITING_READS = 50_000
-"""Maximum number of reads that wait for an index. Further reads are rejected as overload."""
-
 MAX_BOOKMARK_WAIT_MS: Final = 60_000
 """Maximum time that a read waits for a bookmark that is beyond the end of the node's log."""
 
@@ -455,10 +452,6 @@ class PendingReads:
 
     def take(self, read: Read) -> None:
         """Queue a new read according to its consistency level."""
-        queued = len(self._queued[False]) + len(self._queued[True])
-        if self._in_flight + len(self.waiting) + queued >= MAX_WAITING_READS:
-            read.reply.rejected(ErrorCode.OVERLOADED, "too many queued reads; try again later")
-            return
         self.has_new = True
         match read.consistency:
             case Consistency.LINEARIZABLE | Consistency.QUORUM:

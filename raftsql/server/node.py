@@ -22,6 +22,7 @@ import msgspec
 from grpc_health.v1 import health, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
+from raftsql.api.frames.connection import FrameServer
 from raftsql.api.grpc.admin_service import AdminService
 from raftsql.api.grpc.database_service import DatabaseService
 from raftsql.api.grpc.server import CLIENT_OPTIONS, NODE_OPTIONS, GrpcServer
@@ -112,6 +113,7 @@ class NodeServer:
         self.admin = AdminService(lambda: describe(self), self.authenticator)
         self.admin.metrics = self.metrics
         self.clients = ClientService(self.authenticator, settings.mode)
+        self._frame_server = FrameServer(self.clients)
         self.idempotency_keys = IdempotencyKeys()
         self.database_service = DatabaseService(self.clients, self.idempotency_keys)
         self.users = UsersService(self.authenticator)
@@ -143,7 +145,7 @@ class NodeServer:
         def accept_grpc(connection: Connection) -> asyncio.Protocol:
             return (for_nodes if connection.is_node else for_clients).accept(connection)
 
-        listener = self._listener = Listener(frames=self.clients.accept, grpc=accept_grpc)
+        listener = self._listener = Listener(frames=self._frame_server.accept, grpc=accept_grpc)
         address, dialer = self.settings.listen, self.tls.dialer
         if self.tls.clients is None:
             listener.bind(address, PortKind.SHARED, dialer.tls.server_context)
@@ -363,6 +365,7 @@ class NodeServer:
         for task in self._tasks:
             task.cancel()
         await self.database_service.close()
+        self._frame_server.close()
         self.clients.close()
         self.authenticator.close()
         self.audit.close()

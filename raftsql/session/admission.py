@@ -56,6 +56,8 @@ class AdmittedRequest(Struct):
     statement as a placeholder."""
     uses_counters: bool
     """Whether a statement may read connection state such as last_insert_rowid()."""
+    values: int
+    """The number of decoded parameters, rows and statements."""
 
 
 MAX_BODY_BYTES = 64 << 20
@@ -130,7 +132,7 @@ class Admission:
             if info.trimmed and statement.parameters:
                 statement = Statement(info.trimmed, statement.parameters)
                 body = encode(statement)
-            statements = [statement]
+            statements, values = [statement], len(statement.parameters or ())
         elif run.work == Work.MANY:
             many = check_many(run.body)
             info, work = self.cache.get(many.sql), Work.MANY
@@ -143,6 +145,7 @@ class Admission:
                 many = Many(info.trimmed, many.rows)
                 body = encode(many)
             statements = [Batch(many, body)] if many.rows else []
+            values = sum(1 + len(row or ()) for row in many.rows)
         elif run.work == Work.SCRIPT:
             return self._script(check_script(run.body))
         else:
@@ -151,7 +154,7 @@ class Admission:
             )
         if info.kind is StatementKind.REJECTED:
             return rejection_error(info)
-        return AdmittedRequest(info.kind, work, body, statements, info, info.uses_counters)
+        return AdmittedRequest(info.kind, work, body, statements, info, info.uses_counters, values)
 
     def _script(self, script: list[Statement]) -> AdmittedRequest | Failed:
         """Split a script into statements. Drop BEGIN and COMMIT, because a script is atomic."""
@@ -187,7 +190,8 @@ class Admission:
                     )
                 uses_counters = uses_counters or info.uses_counters
         body, empty = encode(statements), self.cache.get("")
-        return AdmittedRequest(kind, Work.SCRIPT, body, statements, empty, uses_counters)
+        values = sum(1 + len(statement.parameters or ()) for statement in statements)
+        return AdmittedRequest(kind, Work.SCRIPT, body, statements, empty, uses_counters, values)
 
 
 _NEVER_MANY = StatementKind.READ, StatementKind.TRANSACTION

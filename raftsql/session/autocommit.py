@@ -9,14 +9,21 @@ The client keeps those options and sends them with every request.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from raftsql.engine.queries.reader import ConnectionCounters
 from raftsql.engine.statements.changed_rows import MAX_ROWID
 from raftsql.engine.statements.cost import MAX_CHEAP_BYTES
 from raftsql.engine.writes.sessions import MAX_KEEP_MS, UNKNOWN, user_nonce
-from raftsql.replica.database import Database, Read, StatementLimits, Write, frees_space
+from raftsql.replica.database import (
+    CommandReply,
+    Database,
+    Read,
+    StatementLimits,
+    Write,
+    frees_space,
+)
 from raftsql.session.admission import AdmittedRequest, settings_of, sql_error
+from raftsql.session.forwarding import Forwardable
 from raftsql.session.identity import StreamIdentity
 from raftsql.session.metrics import READ, WRITE, Kind
 from raftsql.session.open_requests import OpenRequests, Responder
@@ -39,9 +46,6 @@ from raftsql.sql.commands import (
 )
 from raftsql_common import frames
 from raftsql_common.tokens import Control
-
-if TYPE_CHECKING:
-    from raftsql.session.forwarding import Forwardable
 
 NOTHING = Done(0, 0)
 """The result of a statement that has no effect."""
@@ -100,6 +104,8 @@ class Autocommit:
             reply.result(UNKNOWN, 0)
             return
         is_fenced = 0 < run.max_term < self._database.group.term
+        # Without a session there is no result to repeat, and a non-writer must not use the log.
+        is_fenced = is_fenced and bool(run.session or not identity.write_denial(run))
         if is_fenced or state.has_result(run.session, run.sequence):
             self._repeat_result(run)
             return
@@ -108,13 +114,7 @@ class Autocommit:
             return
         if not identity.is_anonymous:
             if denial := identity.write_denial(run):
-                is_script = run.work == frames.Work.SCRIPT
-                hint = (
-                    ", and a script counts as a write; send each query separately"
-                    if is_script
-                    else ""
-                )
-                reply.rejected(ErrorCode.PERMISSION_DENIED, denial + hint)
+                reply.rejected(ErrorCode.PERMISSION_DENIED, denial)
                 return
             settings = identity.with_user(settings, run)
         uses_counters = admitted.uses_counters or state.schema_uses_counters
@@ -169,7 +169,7 @@ class Autocommit:
         On a follower, this method does nothing, and the session expires later.
         """
         if self._database.group.leads and self._identity.owns(frame.session):
-            reply = Responder(self._requests, 0)
+            reply = CommandReply()
             self._database.write(Write(CommandKind.CLOSE_SESSION, encode(frame.session), reply))
 
 
@@ -188,7 +188,7 @@ def read_of(
     return Read(
         statement.sql,
         statement.parameters,
-        Responder(requests, run.id),
+        Responder(requests, run.id, run.transaction),
         consistency,
         ConnectionCounters(run.last_insert_rowid, run.changes, run.total_changes, user),
         run.token,

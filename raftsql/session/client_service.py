@@ -1,7 +1,7 @@
 """The state that all clients of a node share.
 
 `ClientService` tracks the client streams, and owns request validation and the connection that
-forwards requests to the leader. `client_connection` handles the socket of each client.
+forwards requests to the leader. `api/frames` handles the sockets of drivers.
 """
 
 from __future__ import annotations
@@ -13,18 +13,15 @@ from typing import TYPE_CHECKING
 import grpc
 
 import raftsql
-from raftsql.api.frames.connection import ClientConnection
 from raftsql.auth.authenticator import TOKEN_SECONDS, Authenticator, Caller, CallRejected
 from raftsql.net.dialer import Dialer
 from raftsql.replica.database import Database
 from raftsql.session.admission import Admission
-from raftsql.session.client_limits import PartialMessages, RoundRobin
-from raftsql.session.client_stream import ClientStream
+from raftsql.session.client_stream import ClientStream, StreamContext
 from raftsql.session.forwarding import (
     LIVENESS_CHECK_SECONDS,
     MAX_MISSED_CHECKS,
-    Forwardable,
-    Upstream,
+    Forwarder,
     unresponsive_peers,
 )
 from raftsql.session.metrics import Client, RequestMetrics
@@ -36,14 +33,10 @@ from raftsql.util.clock import until
 from raftsql_common import frames
 
 if TYPE_CHECKING:
-    from raftsql.net.listener import Connection
     from raftsql.session.tracing import Tracing
 
 EXPIRE_SECONDS = 5.0
 """Interval between sweeps for expired cursors and finished transactions."""
-
-MAX_STREAMS = 20_000
-"""Maximum number of client streams on a node. Each client process uses one stream."""
 
 
 class ClientService:
@@ -60,21 +53,16 @@ class ClientService:
         """The tracer, if tracing is enabled. The tracer must be set before the first client
         connects."""
         self.streams: set[ClientStream] = set()
-        self.connections: set[ClientConnection] = set()
-        """All open sockets, including those that are not authenticated yet."""
-        self.partial_messages = PartialMessages()
-        self.round_robin = RoundRobin()
         self.is_leaving = False
         """Whether the node is shutting down and rejects new work."""
-        self._upstream: Upstream | None = None
-        self._dialer = Dialer(self.authenticator.secret)
+        self._forwarder: Forwarder | None = None
         self._expiry_timer: asyncio.TimerHandle | None = None
         self._liveness_timer: asyncio.TimerHandle | None = None
 
     def attach(self, database: Database, dialer: Dialer | None = None) -> None:
         """Start serving clients. Call this once the node has joined a cluster."""
         self._database = database
-        self._dialer = dialer or self._dialer
+        self._forwarder = Forwarder(database.group, dialer or Dialer(self.authenticator.secret))
         self._expire_idle()
         self._check_liveness()
 
@@ -96,11 +84,6 @@ class ClientService:
             )
         if self.is_leaving:
             raise CallRejected("this node is shutting down; try another node", status)
-        if len(self.streams) >= MAX_STREAMS:
-            status = grpc.StatusCode.RESOURCE_EXHAUSTED
-            raise CallRejected(
-                f"too many clients on this node (maximum {MAX_STREAMS}); try another node", status
-            )
 
     def _expire_idle(self) -> None:
         for stream in self.streams:
@@ -142,6 +125,8 @@ class ClientService:
         closed, or after `seconds`.
         """
         self.is_leaving = True
+        for stream in self.streams:
+            stream.is_draining = True
         if self._database is not None:
             self._database.end_watches()
         await until(self._close_idle_streams, seconds)
@@ -152,8 +137,6 @@ class ClientService:
             if stream.is_idle:
                 stream.over.set()
         return not self.streams
-
-    # Methods that streams call.
 
     def members(self) -> dict[int, str]:
         return {n: m.address for n, m in self.database.group.membership.members.items()}
@@ -179,46 +162,11 @@ class ClientService:
             self.database.group.term,
         )
 
-    def forward(self, frame: Forwardable, client: ClientStream) -> bool:
-        """Forward a request to the leader. Return False if no leader is known or this node is the
-        leader."""
-        address = self.leader_address()
-        if not address or self.database.group.leads:
-            return False
-        if self._upstream is None or self._upstream.address != address:
-            if self._upstream is not None:
-                self._upstream.close()
-            node = self.database.group.node_id
-            self._upstream = Upstream(address, self._upstream_lost, self._dialer, node)
-        self._upstream.forward(client.identity.for_leader(frame), client)
-        return True
-
-    def cancel_forwarded(
-        self, frame: frames.Rollback | frames.Cancel, client: ClientStream
-    ) -> None:
-        """Cancel a forwarded request or transaction.
-
-        Cancellation works even if the leader is currently unresponsive, because the leader keeps
-        requests and transactions for as long as the connection is open.
-        """
-        if self._upstream is not None:
-            self._upstream.forward(frame, client)
-
-    def _upstream_lost(self, upstream: Upstream) -> None:
-        if self._upstream is upstream:
-            self._upstream = None
-
     def role_changed(self) -> None:
-        if self._database is None:
+        if self._forwarder is None:
             return
-        address = self.leader_address()
-        if self._upstream is not None and address not in ("", self._upstream.address):
-            # The old leader may never respond. Fail its requests, so that their clients retry.
-            self._upstream.close()
-            self._upstream = None
-        elif self._upstream is not None and not address:
-            self._upstream.on_leader_unresponsive()
-        frame = frames.Leader(address, self.members(), self.database.group.term)
+        self._forwarder.leader_changed()
+        frame = frames.Leader(self.leader_address(), self.members(), self.database.group.term)
         for stream in self.streams:
             stream.responses.put(frame)
 
@@ -226,32 +174,25 @@ class ClientService:
         for timer in (self._expiry_timer, self._liveness_timer):
             if timer is not None:
                 timer.cancel()
-        if self._upstream is not None:
-            self._upstream.close()
-        for connection in list(self.connections):
-            connection.abort()
+        if self._forwarder is not None:
+            self._forwarder.close()
         self.admission.close()
         self.quotas.close()
 
     # Opening and closing streams.
-
-    def accept(self, connection: Connection) -> asyncio.Protocol:
-        """Return the protocol for a connection that the listener has accepted."""
-        return ClientConnection(self, connection)
 
     def open_stream(
         self, caller: Caller | None, client: Client, responses: ResponseQueue | None = None
     ) -> ClientStream:
         """Return a new stream for an authenticated client. Raises CallRejected."""
         self.check_can_open()
-        if not self._is_within_share(caller):
-            raise CallRejected(
-                "too many clients for this user on this node; close some, or try another node",
-                grpc.StatusCode.RESOURCE_EXHAUSTED,
-            )
+        assert self._forwarder is not None, "attach() has been called"
         self.admission.prepare()
-        stream = ClientStream(self, responses)
-        stream.identity.caller = caller
+        context = StreamContext(
+            self.database, self.authenticator, self.admission, self.quotas, self._forwarder,
+            self.request_metrics, self.tracing,
+        )  # fmt: skip
+        stream = ClientStream(context, caller, responses)
         stream.requests.client = client
         self.streams.add(stream)
         return stream
@@ -273,17 +214,3 @@ class ClientService:
         self.streams.discard(stream)
         stream.close()
         self.database.flush()
-
-    def _is_within_share(self, caller: Caller | None) -> bool:
-        """Return whether the caller may open another stream.
-
-        A user may open a stream only if the node has more free slots than the user has open
-        streams. This rule prevents one user from locking out the other users.
-        """
-        free = MAX_STREAMS - len(self.streams)
-        if caller is None or caller.is_node or free > len(self.streams):
-            return True
-        return free > sum(
-            stream.identity.caller is not None and stream.identity.caller.number == caller.number
-            for stream in self.streams
-        )

@@ -9,6 +9,9 @@ A stream is made of these parts, all of which are released when the client disco
 
 Frames are handled in order. Validating a long frame could delay heartbeats, so a long frame is
 validated in a thread while the stream's later frames wait.
+
+The requests of all APIs pass through a stream, so this is where they are charged to their user's
+`Quota`.
 """
 
 from __future__ import annotations
@@ -17,22 +20,27 @@ import asyncio
 from enum import Enum
 from functools import partial
 from time import perf_counter
-from typing import TYPE_CHECKING, Any, assert_never
+from typing import TYPE_CHECKING, Any, NamedTuple, assert_never
 
 import msgspec
 
+from raftsql.auth.authenticator import Authenticator, Caller
 from raftsql.engine.changes import ChangeFilter, parse_position
-from raftsql.replica.database import MAX_POLL_MS, Poll, Read, RequestError
+from raftsql.engine.writes.sessions import UNKNOWN
+from raftsql.replica.database import MAX_POLL_MS, Database, Poll, Read, RequestError
 from raftsql.session.admission import (
     LONG_BYTES,
+    Admission,
     AdmittedRequest,
     validation_frame,
 )
 from raftsql.session.autocommit import Autocommit
 from raftsql.session.cursors import OpenCursors, RemoteCursor
+from raftsql.session.forwarding import Forwardable, Forwarder, ForwardingNode, Numbered, Upstream
 from raftsql.session.identity import StreamIdentity
-from raftsql.session.metrics import Kind
+from raftsql.session.metrics import Kind, RequestMetrics
 from raftsql.session.open_requests import OpenRequests, Responder
+from raftsql.session.quota import CONNECTION_BYTES, REQUEST_BYTES, VALUE_BYTES, Quota, Quotas
 from raftsql.session.responses import ResponseQueue
 from raftsql.session.transactions import StreamTransactions
 from raftsql.sql.admission import InvalidValue
@@ -42,11 +50,7 @@ from raftsql_common import frames
 from raftsql_common.frames import ClientFrame
 
 if TYPE_CHECKING:
-    from raftsql.session.client_service import ClientService
-    from raftsql.session.forwarding import Forwardable, ForwardingNode, Upstream
-
-MAX_POLLS = 1_000
-"""Maximum number of Watch requests per client that are waiting for changes."""
+    from raftsql.session.tracing import Tracing
 
 MAX_WATCH_CHARACTERS = 65_536
 """Maximum total length of the table and column names in a Watch request. The node keeps the names
@@ -72,26 +76,44 @@ class _State(Enum):
     CLOSED = "closed"
 
 
+class StreamContext(NamedTuple):
+    """The parts of a node that its streams share."""
+
+    database: Database
+    authenticator: Authenticator
+    admission: Admission
+    quotas: Quotas
+    forwarder: Forwarder
+    metrics: RequestMetrics
+    tracing: Tracing | None
+
+
 class ClientStream:
     """Dispatches each frame from a client to the component that handles that kind of frame."""
 
-    def __init__(self, service: ClientService, responses: ResponseQueue | None = None) -> None:
-        database = self._database = service.database
-        self._service = service
+    def __init__(
+        self, context: StreamContext, caller: Caller | None, responses: ResponseQueue | None = None
+    ) -> None:
+        """Open a stream for an authenticated caller. Raises QuotaExceeded."""
+        database = self._database = context.database
+        self._context = context
+        self._quota = context.quotas.of(caller)
+        self._quota.acquire(CONNECTION_BYTES)
         self._state = _State.OPEN
+        self.is_draining = False
+        """Whether the node is shutting down, so that the stream rejects new work."""
         self.forwarding_node: ForwardingNode | None = None
         """The node at the other end, if this stream carries forwarded requests."""
-        self.responses = responses or ResponseQueue(
-            database.after_turn, service.request_metrics.settle
-        )
+        self.responses = responses or ResponseQueue(database.after_turn, context.metrics.settle)
+        self.responses.quota = self._quota
         self.over = self.responses.over
         """An event that is set when the stream must be closed, for example because this node is
         shutting down."""
-        self.identity = StreamIdentity(service.authenticator, database)
+        self.identity = StreamIdentity(context.authenticator, database, caller)
         self.cursors = OpenCursors(database.now_ms)
         self.requests = OpenRequests(
-            self.responses, self.cursors, service.request_metrics, service.tracing,
-            service.leader_address,
+            self.responses, self.cursors, self._quota, context.metrics, context.tracing,
+            context.forwarder.leader_address,
         )  # fmt: skip
         self._autocommit = Autocommit(database, self.identity, self.requests, self._forward)
         self.transactions = StreamTransactions(
@@ -116,7 +138,10 @@ class ClientStream:
 
     def close(self) -> None:
         """Cancel the client's requests, roll back its transactions and close its cursors."""
+        if self._state is not _State.CLOSED:
+            self._quota.release(CONNECTION_BYTES)
         self._state = _State.CLOSED
+        self.responses.close()
         self.requests.close(self._cancel_forwarded)
         self.transactions.close()
         self.cursors.close()
@@ -136,7 +161,7 @@ class ClientStream:
         run of short frames yields to the event loop periodically.
         """
         self.identity.check()
-        start, length, is_ready = 0, 0, self._service.admission.is_ready
+        start, length, is_ready = 0, 0, self._context.admission.is_ready
         for position, frame in enumerate(batch):
             if is_ready and not is_long(frame):
                 length += _FRAME_BYTES + _length_of(frame)
@@ -161,10 +186,19 @@ class ClientStream:
         self._database.flush()  # Process the earlier frames while this one is validated.
         self._state = _State.VALIDATING
         try:
-            checked = await self._service.admission.in_thread(partial(self._check, frame))
+            if isinstance(frame, frames.Run) and not self._may_parse(frame):
+                return
+            quota, size = self._quota_of(frame), REQUEST_BYTES + _length_of(frame)
+            has_begun = isinstance(frame, frames.Run) and frame.transaction in self.transactions
+            self.requests.admit(quota, size, has_begun=has_begun)
+            quota.charge(size)
+            try:
+                checked = await quota.in_thread(partial(self._check, frame))
+            finally:
+                quota.release(size)
             if self._state is _State.VALIDATING:
                 self.receive([frame], arrived, checked)
-        except InvalidValue as error:
+        except (InvalidValue, RequestError) as error:
             self._reject_frame(frame, error)
         finally:
             if self._state is _State.VALIDATING:
@@ -179,10 +213,10 @@ class ClientStream:
         """
         self.requests.arrived = arrived or perf_counter()
         self.requests.arrived_ms = self._database.now_ms()
-        if self._service.is_leaving:
+        if self.is_draining:
             batch = [frame for frame in batch if not self._reject_if_new(frame)]
         for frame in batch:
-            if self._service.tracing is not None:
+            if self._context.tracing is not None:
                 self.requests.trace = getattr(frame, "trace", "")
             try:
                 self._handle(frame, checked)
@@ -205,7 +239,7 @@ class ClientStream:
         """Reject a frame that never became an open request. An open request with the same ID is
         unaffected."""
         error_code = ErrorCode.BAD_REQUEST if isinstance(error, InvalidValue) else error.error_code
-        leader = self._service.leader_address()
+        leader = self._context.forwarder.leader_address()
         self.responses.put(
             frames.ErrorResponse(getattr(frame, "id", 0), error_code, str(error), leader)
         )
@@ -213,54 +247,91 @@ class ClientStream:
     def _handle(self, frame: ClientFrame, checked: Any) -> None:
         match frame:
             case frames.Run():
-                self.requests.check_can_open(frame.id)
-                self._run(frame, checked or self._service.admission.admit(frame))
+                if self._may_parse(frame):
+                    self._run(frame, checked or self._context.admission.admit(frame))
             case frames.Commit():
-                self.requests.check_can_open(frame.id)
+                self._admit(frame, has_begun=True)
                 self.transactions.commit(frame)
             case frames.Rollback():
                 self.transactions.rollback(frame)
             case frames.Fetch():
-                self.requests.check_can_open(frame.id)
+                self._admit(frame, has_begun=True)
                 self._fetch(frame)
             case frames.Release():
                 self.cursors.release(frame.cursor)
             case frames.Cancel():
                 self.requests.cancel(frame.id, self._cancel_forwarded)
             case frames.OpenSession():
-                self.requests.check_can_open(frame.id)
+                self._admit(frame)
                 self._autocommit.open_session(frame)
             case frames.CloseSession():
                 self._autocommit.close_session(frame)
             case frames.Validate():
                 self.responses.put(validation_frame(frame.id, checked or self._check(frame)))
             case frames.Watch():
-                self.requests.check_can_open(frame.id)
+                self._admit(
+                    frame, sum(VALUE_BYTES + len(name) for name in frame.tables + frame.columns)
+                )
                 self._watch(frame)
             case frames.Hello() | frames.Proof():
                 raise InvalidValue("unexpected handshake frame: the handshake is already complete")
             case _:
                 assert_never(frame)
 
+    def _quota_of(self, frame: ClientFrame) -> Quota:
+        """Return the quota of a frame's user. A forwarding node names that user in the frame."""
+        if self.forwarding_node is None:
+            return self._quota
+        return self._context.quotas[getattr(frame, "user", 0)]
+
+    def _admit(self, frame: Numbered, size: int = 0, *, has_begun: bool = False) -> None:
+        """Check that a frame with `size` bytes of data may become an open request."""
+        self.requests.check_unused(frame.id)
+        self.requests.admit(self._quota_of(frame), REQUEST_BYTES + size, has_begun=has_begun)
+
+    def _may_parse(self, run: frames.Run) -> bool:
+        """Make the checks that need no parsing. Return False if the request has had its response.
+
+        Scripts and `executemany` always count as writes, and are the slowest requests to parse.
+        """
+        self.requests.check_unused(run.id)
+        if run.work == frames.Work.EXECUTE or not (denial := self.identity.write_denial(run)):
+            return True
+        if run.transaction:
+            raise InvalidValue(denial)  # The transaction stays usable.
+        if not run.session:
+            if run.work == frames.Work.SCRIPT:
+                denial += ", and a script counts as a write; send each query separately"
+            raise RequestError(ErrorCode.PERMISSION_DENIED, denial)
+        if self.identity.may_use_session(run):
+            return True  # A retry must get its first result, even after a permission was revoked.
+        Responder(self.requests, run.id).result(UNKNOWN, 0)
+        return False
+
     def _check(self, frame: frames.Run | frames.Validate) -> Any:
         if isinstance(frame, frames.Run):
-            return self._service.admission.admit(frame)
-        return self._service.admission.examine(
+            return self._context.admission.admit(frame)
+        return self._context.admission.examine(
             frame.sql, Mode.STRICT if frame.strict else Mode.PINNED
         )
 
     def _run(self, run: frames.Run, admitted: AdmittedRequest | Failed) -> None:
         if isinstance(admitted, Failed):
-            self._service.request_metrics.rejected += 1
+            self._context.metrics.rejected += 1
             self.requests.respond(run.id, admitted)
-        elif run.transaction:
+            return
+        # The node keeps the body in both its encoded and its decoded form.
+        size = REQUEST_BYTES + 2 * len(run.body) + VALUE_BYTES * admitted.values
+        has_begun = run.transaction != 0 and run.transaction in self.transactions
+        self.requests.admit(self._quota_of(run), size, has_begun=has_begun)
+        if run.transaction:
             self.transactions.run(run, admitted)
         else:
             self._autocommit.run(run, admitted)
 
     def _fetch(self, fetch: frames.Fetch) -> None:
-        self.transactions.touch()
-        requests, cursor = self.requests, self.cursors.pop(fetch.cursor)
+        requests, (cursor, transaction) = self.requests, self.cursors.pop(fetch.cursor)
+        self.transactions.touch(transaction)
         if isinstance(cursor, RemoteCursor) and cursor.upstream.is_alive:
             requests.track(fetch.id, None, Kind.FORWARDED)
             cursor.upstream.forward(msgspec.structs.replace(fetch, cursor=cursor.cursor), self)
@@ -268,7 +339,7 @@ class ClientStream:
             self.reject(fetch.id, ErrorCode.CURSOR_CLOSED, "the cursor was closed or has expired")
         else:
             read = Read(
-                "", None, Responder(requests, fetch.id), page_rows=fetch.page_rows,
+                "", None, Responder(requests, fetch.id, transaction), page_rows=fetch.page_rows,
                 deadline_ms=requests.deadline_ms(fetch.timeout_ms),
             )  # fmt: skip
             requests.track(fetch.id, read, Kind.PAGE)
@@ -289,10 +360,6 @@ class ClientStream:
                 f"table and column names too long: {length} characters (maximum"
                 f" {MAX_WATCH_CHARACTERS}); watch fewer of them"
             )
-        if len(self.requests.polls) >= MAX_POLLS:
-            raise RequestError(
-                ErrorCode.OVERLOADED, f"too many watches for this client (maximum {MAX_POLLS})"
-            )
         user = self.identity.user(frame)
         if self._database.should_forward_watch(frame.since):
             short_watch = msgspec.structs.replace(frame, timeout_ms=FORWARDED_WATCH_MS)
@@ -304,38 +371,43 @@ class ClientStream:
         poll = Poll(
             Responder(self.requests, frame.id), frame.since, change_filter, user, deadline_ms
         )
-        self.requests.polls[frame.id] = poll
+        self.requests.track_poll(frame.id, poll)
         self._database.watch(poll)
 
-    # Forwarding. `Upstream` calls the public methods.
+    # Forwarding. The public methods implement `ForwardingClient`.
 
     def _forward(self, frame: Forwardable) -> bool:
         """Forward a request to the leader, unless the request was forwarded to this node by another
         node."""
         if self.forwarding_node is not None:
             return False
+        frame = self.identity.for_leader(frame)
         # Track the request first, because it may be rejected before `forward` returns.
         span = self.requests.track(frame.id, None, Kind.FORWARDED)
         if span is not None:
             frame = msgspec.structs.replace(frame, trace=span.header)
-        if self._service.forward(frame, self):
+        if self._context.forwarder.forward(frame, self):
             return True
         self.requests.untrack(frame.id)
         return False
 
     def _cancel_forwarded(self, frame: frames.Cancel | frames.Rollback) -> None:
-        self._service.cancel_forwarded(frame, self)
+        self._context.forwarder.cancel(frame, self)
 
     def relay(self, request: int, frame: frames.ServerFrame, upstream: Upstream) -> None:
         """Send the client the leader's response to a forwarded request."""
         Responder(self.requests, request).relay(frame, upstream)
+
+    def executing(self, request: int) -> None:
+        self.responses.put(frames.Executing(request))
 
     def reject(self, request: int, error_code: ErrorCode, message: str) -> None:
         self.requests.reject(request, error_code, message)
 
     def forget_transaction(self, number: int) -> None:
         """Stop tracking a forwarded transaction that no longer needs to be rolled back."""
-        self.transactions.forwarded.discard(number)
+        if number in self.transactions.forwarded:
+            self.transactions.forget(number)
 
 
 def is_long(frame: ClientFrame) -> bool:

@@ -13,7 +13,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Container
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, cast
+from typing import Protocol, cast
 
 import msgspec
 
@@ -25,14 +25,7 @@ from raftsql.session.responses import outcome_of
 from raftsql.sql.commands import ErrorCode
 from raftsql_common import frames
 
-if TYPE_CHECKING:
-    from raftsql.session.client_stream import ClientStream
-
 log = logging.getLogger("raftsql.net")
-
-MAX_PENDING = 16_384
-"""Maximum number of forwarded requests that are waiting for a response. The value equals the
-leader's limit on open requests per stream."""
 
 MAX_QUEUED_BYTES = 128 << 20
 """Maximum total size of unsent requests. The limit bounds memory use when clients send faster than
@@ -60,6 +53,74 @@ Forwardable = Numbered | frames.Cancel
 _Response = (
     frames.Result | frames.Page | frames.ErrorResponse | frames.ValidationResult | frames.Changes
 )
+
+
+class ForwardingClient(Protocol):
+    """Receives the outcomes of forwarded requests. All numbers are the client's own."""
+
+    def relay(self, request: int, frame: frames.ServerFrame, upstream: Upstream) -> None:
+        """Deliver the leader's response, which arrived through `upstream`."""
+
+    def executing(self, request: int) -> None:
+        """Report that the leader is still executing a request."""
+
+    def reject(self, request: int, error_code: ErrorCode, message: str) -> None:
+        """Deliver an error in place of the leader's response."""
+
+    def forget_transaction(self, number: int) -> None:
+        """Report that a transaction no longer needs to be rolled back."""
+
+
+class Forwarder:
+    """Sends requests to the current leader, and keeps one connection to it."""
+
+    def __init__(self, group: RaftGroup, dialer: Dialer) -> None:
+        self._group = group
+        self._dialer = dialer
+        self._upstream: Upstream | None = None
+
+    def leader_address(self) -> str:
+        """Return the leader's address, or an empty string."""
+        return self._group.leader_address
+
+    def forward(self, frame: Forwardable, client: ForwardingClient) -> bool:
+        """Forward a request. Return False if no leader is known or this node is the leader."""
+        address = self._group.leader_address
+        if not address or self._group.leads:
+            return False
+        if self._upstream is None or self._upstream.address != address:
+            self.close()
+            self._upstream = Upstream(address, self._lost, self._dialer, self._group.node_id)
+        self._upstream.forward(frame, client)
+        return True
+
+    def cancel(self, frame: frames.Rollback | frames.Cancel, client: ForwardingClient) -> None:
+        """Cancel a forwarded request or transaction.
+
+        Cancellation works even if the leader is currently unresponsive, because the leader keeps
+        requests and transactions for as long as the connection is open.
+        """
+        if self._upstream is not None:
+            self._upstream.forward(frame, client)
+
+    def leader_changed(self) -> None:
+        """Fail the requests that the old leader may never respond to, so that clients retry."""
+        if self._upstream is None:
+            return
+        address = self._group.leader_address
+        if not address:
+            self._upstream.on_leader_unresponsive()
+        elif address != self._upstream.address:
+            self.close()
+
+    def close(self) -> None:
+        upstream, self._upstream = self._upstream, None
+        if upstream is not None:
+            upstream.close()
+
+    def _lost(self, upstream: Upstream) -> None:
+        if self._upstream is upstream:
+            self._upstream = None
 
 
 class Upstream:
@@ -90,7 +151,7 @@ class Upstream:
         """Upstream request numbers, keyed by (client, the client's request number)."""
         self._ready = asyncio.Event()
         """An event that is set when there may be requests to send."""
-        self._pending: dict[int, tuple[ClientStream, int, int, int]] = {}
+        self._pending: dict[int, tuple[ForwardingClient, int, int, int]] = {}
         """The open requests, keyed by upstream request number. Each value is a tuple of (client,
         client request number, upstream transaction number, client transaction number). The last
         field applies only to a COMMIT."""
@@ -102,7 +163,7 @@ class Upstream:
         cursors when the connection closes."""
         self._task = asyncio.get_running_loop().create_task(self._run())
 
-    def forward(self, frame: Forwardable, client: ClientStream) -> None:
+    def forward(self, frame: Forwardable, client: ForwardingClient) -> None:
         """Assign a client's request a number that is unique on this connection, and queue the
         request for the leader."""
         if isinstance(frame, frames.Cancel):
@@ -111,9 +172,7 @@ class Upstream:
         # Nobody waits for the response to a rollback.
         expects_response = not isinstance(frame, frames.Rollback)
         size = _size_of(frame)
-        if expects_response and (
-            len(self._pending) >= MAX_PENDING or self._waiting_bytes + size > MAX_QUEUED_BYTES
-        ):
+        if expects_response and self._waiting_bytes + size > MAX_QUEUED_BYTES:
             client.reject(
                 frame.id, ErrorCode.OVERLOADED, "too many requests are waiting for the leader"
             )
@@ -138,7 +197,7 @@ class Upstream:
         self._waiting.append(msgspec.structs.replace(frame, **changes))
         self._ready.set()
 
-    def _cancel(self, request: int, client: ClientStream) -> None:
+    def _cancel(self, request: int, client: ForwardingClient) -> None:
         number = self._numbers.get((id(client), request))
         if number is not None:
             self._waiting.append(frames.Cancel(number))
@@ -187,7 +246,7 @@ class Upstream:
                 self._forget_transaction(client, committing)
             client.reject(request, error_code, reason)
 
-    def _forget_transaction(self, client: ClientStream, transaction: int) -> None:
+    def _forget_transaction(self, client: ForwardingClient, transaction: int) -> None:
         """Stop tracking a transaction that no longer needs to be rolled back."""
         self._transactions.pop((id(client), transaction), None)
         client.forget_transaction(transaction)
@@ -219,7 +278,7 @@ class Upstream:
             self._relay(frame)
         elif frame.id in self._pending:
             client, request, _, _ = self._pending[frame.id]
-            client.responses.put(frames.Executing(request))
+            client.executing(request)
 
     def _relay(self, frame: _Response) -> None:
         pending = self._pending.pop(frame.id, None)

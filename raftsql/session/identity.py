@@ -7,19 +7,15 @@ requests of that node's clients, so each forwarded request specifies a user.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import msgspec
 
 from raftsql.auth.authenticator import Authenticator, AuthError, Caller
 from raftsql.replica.database import Database, RequestError
+from raftsql.session.forwarding import Forwardable
 from raftsql.sql.access import Access, Role
 from raftsql.sql.admission import InvalidValue
 from raftsql.sql.commands import ErrorCode, Settings, of_user
 from raftsql_common import frames
-
-if TYPE_CHECKING:
-    from raftsql.session.forwarding import Forwardable
 
 _UserFrame = frames.Run | frames.Commit | frames.OpenSession | frames.Watch
 """The request types that carry a user number when a node forwards them."""
@@ -30,10 +26,12 @@ class StreamIdentity:
 
     __slots__ = ("_access", "_authenticator", "_database", "caller", "is_anonymous")
 
-    def __init__(self, authenticator: Authenticator, database: Database) -> None:
+    def __init__(
+        self, authenticator: Authenticator, database: Database, caller: Caller | None
+    ) -> None:
         self._authenticator = authenticator
         self._database = database
-        self.caller: Caller | None = None
+        self.caller = caller
         """The authenticated caller, or None if authentication is not required."""
         self.is_anonymous = not authenticator.is_required
         """Whether anonymous access was allowed when the last message arrived."""
@@ -92,9 +90,10 @@ class StreamIdentity:
         return policy.resolve(run.timeouts, may_raise=may_change_schema)
 
     def may_use_session(self, frame: frames.Run | frames.Commit) -> bool:
-        """Return False if the request names a session that belongs to another user.
+        """Return False if the request names a session that its user may not look up.
 
-        A session stores the results of writes, so no other user may access the session.
+        A session stores the results of writes, so no other user may access the session. Looking up
+        an unknown session takes a log entry, so it requires write permission.
         """
         if not frame.session or self.is_anonymous:
             return True
@@ -102,7 +101,7 @@ class StreamIdentity:
         # A write with a guessed number could be mistaken for the first write of the real owner.
         if owner is None and self._database.state.is_future_session(frame.session):
             raise RequestError(ErrorCode.OVERLOADED, "the session is not open yet")
-        return owner is None or owner == self.user(frame)
+        return not self.write_denial(frame) if owner is None else owner == self.user(frame)
 
     def owns(self, session: int) -> bool:
         """Return whether an open session belongs to the user that this stream is authenticated

@@ -59,6 +59,9 @@ class _LoopbackResponses(ResponseQueue):
         self._frames.append(frame)
         self.size += size
 
+    def close(self) -> None:
+        """Keep the responses, because they are always delivered in this iteration."""
+
     def flush(self) -> None:
         responses, self._frames, self.size = self._frames, [], 0
         self._leaving()

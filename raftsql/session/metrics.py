@@ -53,9 +53,6 @@ DONE, FAILED, REJECTED = Outcome.DONE, Outcome.FAILED, Outcome.REJECTED
 
 Request = Read | Write | TransactionRequest | None
 
-OpenRequest = tuple[Request, Kind, float]
-"""An open request, its kind, and the time of its arrival."""
-
 
 class Client(NamedTuple):
     name: str = ""

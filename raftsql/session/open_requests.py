@@ -2,7 +2,7 @@
 
 A request is open from `track` until its `Responder` sends the response. `OpenRequests` looks up the
 request if the client cancels it or disconnects. `OpenRequests` also records each request's metrics
-and trace span.
+and trace span, and charges the request to its user's quota while it is open.
 """
 
 from __future__ import annotations
@@ -17,28 +17,29 @@ from raftsql.engine.queries.reader import Page
 from raftsql.replica.database import Poll, RequestError
 from raftsql.session import responses
 from raftsql.session.cursors import OpenCursors, RemoteCursor
+from raftsql.session.forwarding import Upstream
 from raftsql.session.metrics import (
     DONE,
     FAILED,
     REJECTED,
     Client,
     Kind,
-    OpenRequest,
     Outcome,
     Request,
     RequestMetrics,
 )
+from raftsql.session.quota import QUOTA_EXCEEDED, Quota
 from raftsql.session.responses import FAILED_TAG, ResponseQueue, outcome_of, size_of
 from raftsql.sql.admission import InvalidValue
-from raftsql.sql.commands import CommandResult, ErrorCode, Failed, encode
+from raftsql.sql.commands import CommandResult, ErrorCode, Failed, encode, size_of_columns
 from raftsql_common import frames
 
 if TYPE_CHECKING:
-    from raftsql.session.forwarding import Upstream
     from raftsql.session.tracing import RequestSpan, Tracing
 
-MAX_OPEN_REQUESTS = 16_384
-"""Maximum number of open requests per client."""
+
+_OpenRequest = tuple[Request, Kind, float, Quota, int]
+"""An open request, its kind, its arrival time, and the quota and size of its charge."""
 
 
 class OpenRequests:
@@ -48,6 +49,7 @@ class OpenRequests:
         self,
         responses: ResponseQueue,
         cursors: OpenCursors,
+        quota: Quota,
         metrics: RequestMetrics,
         tracing: Tracing | None,
         leader_address: Callable[[], str],
@@ -64,31 +66,35 @@ class OpenRequests:
         are computed from this time."""
         self.trace = ""
         """The trace context of the current frame, if this node records traces."""
-        self.polls: dict[int, Poll] = {}
+        self.quota = quota
+        """The quota of the user who sent the current frame."""
+        self.size = 0
+        """The number of bytes to charge for the current frame if it becomes an open request."""
+        self._polls: dict[int, tuple[Poll, Quota, int]] = {}
         """The open Watch requests. Watch requests are excluded from the latency metrics, because
         they are expected to wait."""
-        self._open: dict[int, OpenRequest] = {}
+        self._open: dict[int, _OpenRequest] = {}
         self._spans: dict[int, RequestSpan] = {}
         self._record = metrics.completed.append
         self._tracing = tracing
 
     def __len__(self) -> int:
-        return len(self._open) + len(self.polls)
+        return len(self._open) + len(self._polls)
 
     def deadline_ms(self, timeout_ms: int) -> int:
         """Return the deadline for a request in the current message, or 0 if it has no timeout."""
         return self.arrived_ms + timeout_ms if timeout_ms else 0
 
-    def check_can_open(self, number: int) -> None:
-        """Raise InvalidValue if an open request already has this `number`, or RequestError if too
-        many requests are open."""
-        if number in self._open or number in self.polls:
+    def check_unused(self, number: int) -> None:
+        """Raise InvalidValue if an open request already has this `number`."""
+        if number in self._open or number in self._polls:
             raise InvalidValue(f"request ID {number} is already in use")
-        if len(self._open) >= MAX_OPEN_REQUESTS:
-            raise RequestError(
-                ErrorCode.OVERLOADED,
-                f"too many open requests for this client (maximum {MAX_OPEN_REQUESTS})",
-            )
+
+    def admit(self, quota: Quota, size: int, *, has_begun: bool = False) -> None:
+        """Set the charge for the current frame. Raises RequestError if it doesn't fit."""
+        if not quota.fits(size, has_begun=has_begun):
+            raise RequestError(ErrorCode.OVERLOADED, QUOTA_EXCEEDED)
+        self.quota, self.size = quota, size
 
     def track(self, number: int, request: Request, kind: Kind) -> RequestSpan | None:
         """Register an open request.
@@ -96,7 +102,8 @@ class OpenRequests:
         Return the request's trace span, or None if the request is not traced. `request` is None for
         a request that is forwarded to the leader.
         """
-        self._open[number] = (request, kind, self.arrived)
+        self._open[number] = (request, kind, self.arrived, self.quota, self.size)
+        self.quota.charge(self.size)
         if not self.trace or self._tracing is None:
             return None
         span = self._tracing.start_span(self.trace, kind, self.arrived)
@@ -106,21 +113,29 @@ class OpenRequests:
                 request.observer = span
         return span
 
+    def track_poll(self, number: int, poll: Poll) -> None:
+        self._polls[number] = (poll, self.quota, self.size)
+        self.quota.charge(self.size)
+
     def untrack(self, number: int) -> None:
         """Remove a request from the open requests without recording an outcome."""
-        self._open.pop(number, None)
+        if (opened := self._open.pop(number, None)) is not None:
+            *_, quota, size = opened
+            quota.release(size)
         self._end_span(number, None)
 
     def done(self, number: int, outcome: Outcome) -> None:
         """Remove a request from the open requests and record its outcome, because the response is
         being sent."""
         opened = self._open.pop(number, None)
-        if opened is None:
-            self.polls.pop(number, None)
-        else:
+        if opened is not None:
             trace = self._end_span(number, outcome) if self._spans else ""
-            request, kind, arrived = opened
+            request, kind, arrived, quota, size = opened
+            quota.release(size)
             self._record((kind, arrived, outcome, request, number, self.client, trace))
+        elif number in self._polls:
+            _, quota, size = self._polls.pop(number)
+            quota.release(size)
 
     def _end_span(self, number: int, outcome: Outcome | None) -> str:
         span = self._spans.pop(number, None)
@@ -130,8 +145,12 @@ class OpenRequests:
         return span.trace_id
 
     def respond(self, number: int, result: CommandResult) -> None:
-        """Send a result that needs neither the log nor the database."""
-        Responder(self, number).result(encode(result), 0)
+        """Send a result that needs neither the log nor the database.
+
+        The request never became open, so an open request with the same number is unaffected.
+        """
+        encoded = encode(result)
+        self.responses.put(frames.Result(number, msgspec.Raw(encoded), 0), len(encoded))
 
     def reject(self, number: int, error_code: ErrorCode, message: str) -> None:
         Responder(self, number).rejected(error_code, message)
@@ -139,11 +158,11 @@ class OpenRequests:
     def cancel(self, number: int, cancel_forwarded: Callable[[frames.Cancel], None]) -> None:
         """Try to cancel a request. The client still gets a response, which may be the normal
         result."""
-        if number in self.polls:
-            self.polls[number].cancelled = True
+        if number in self._polls:
+            self._polls[number][0].cancelled = True
             self.reject(number, ErrorCode.CANCELLED, "the watch was canceled")
         elif number in self._open:
-            request, _, _ = self._open[number]
+            request = self._open[number][0]
             if request is None:
                 cancel_forwarded(frames.Cancel(number))
             else:
@@ -154,8 +173,14 @@ class OpenRequests:
         for number in list(self._open):
             self.cancel(number, cancel_forwarded)
             self._end_span(number, None)
-        for poll in self.polls.values():
+        # The requests stay open until they end, so that the metrics record their outcomes.
+        for number, (request, kind, arrived, quota, size) in self._open.items():
+            self._open[number] = (request, kind, arrived, quota, 0)
+            quota.release(size)
+        for poll, quota, size in self._polls.values():
             poll.cancelled = True
+            quota.release(size)
+        self._polls.clear()
 
 
 class Responder(msgspec.Struct):
@@ -164,6 +189,8 @@ class Responder(msgspec.Struct):
     requests: OpenRequests
     request: int
     """The request ID that the client chose."""
+    transaction: int = 0
+    """For a read, the client's number for the transaction that the read belongs to."""
 
     def result(self, result: bytes, index: int) -> None:
         """Send a result that is already encoded."""
@@ -176,23 +203,23 @@ class Responder(msgspec.Struct):
 
     def page(self, page: Page, index: int, age_ms: int) -> None:
         """Send a page of encoded rows, and keep a cursor for the rest of the result."""
-        requests = self.requests
-        if requests.responses.size + len(page.rows) > responses.MAX_QUEUED_BYTES:
+        requests, size = self.requests, len(page.rows) + size_of_columns(page.columns)
+        if not requests.responses.has_room(size):
             if page.more is not None:
                 page.more.close()
-            self.overflow(len(page.rows), index)
+            self.overflow(size, index)
             return
         requests.done(self.request, DONE)
-        cursor = 0 if page.more is None else requests.cursors.add(page.more)
+        cursor = 0 if page.more is None else requests.cursors.add(page.more, self.transaction)
         requests.responses.put(
             frames.Page(self.request, page.columns, msgspec.Raw(page.rows), cursor, index, age_ms),
-            len(page.rows),
+            size,
         )
 
     def changes(self, position: str, commits: bytes) -> None:
         """Respond to a Watch request with `commits`, which are already encoded."""
         requests = self.requests
-        if requests.responses.size + len(commits) > responses.MAX_QUEUED_BYTES:
+        if not requests.responses.has_room(len(commits)):
             self.overflow(0, 0)
             return
         requests.done(self.request, DONE)
@@ -204,7 +231,7 @@ class Responder(msgspec.Struct):
         requests, size = self.requests, size_of(frame)
         if isinstance(frame, frames.Page):
             rest = RemoteCursor(upstream, frame.cursor) if frame.cursor else None
-            if requests.responses.size + size > responses.MAX_QUEUED_BYTES:
+            if not requests.responses.has_room(size):
                 if rest is not None:
                     rest.close()
                 self.overflow(size, frame.index)

@@ -45,9 +45,6 @@ REQUEST_BYTES: Final = 8 << 10
 CONNECTION_BYTES: Final = 24 << 10
 """The fixed charge for a client's connection."""
 
-MAX_WAIT_MS: Final = 60_000
-"""Maximum time that a read waits for a bookmark that is beyond the end of the node's log."""
-
 PARSER_THREADS: Final = 2
 """The number of threads that parse long requests. More threads would compete with the event loop
 for the GIL."""
@@ -59,14 +56,20 @@ BURST_SECONDS: Final = 0.02
 """The amount of such work that runs without a delay. Most responses take less time to encode."""
 
 
+VALUE_BYTES: Final = 64
+"""The charge for each decoded parameter, row or name, in addition to its encoded size."""
+
+QUOTA_EXCEEDED: Final = (
+    "quota exceeded: this user has too many connections, requests or unread responses on this node;"
+    " try again later"
+)
+
+
 class QuotaExceeded(CallRejected):
     default_status = grpc.StatusCode.RESOURCE_EXHAUSTED
 
     def __init__(self) -> None:
-        super().__init__(
-            "quota exceeded: this user has too many connections, requests or unread responses on"
-            " this node; try again later"
-        )
+        super().__init__(QUOTA_EXCEEDED)
 
 
 @dataclass(slots=True)

@@ -2,7 +2,7 @@
 
 Responses that are ready at the same time are batched into one message. If a client doesn't read its
 responses, the queue grows and the node applies backpressure by no longer reading the client's
-requests.
+requests. While the client isn't reading, the queue is charged to its user's quota.
 """
 
 from __future__ import annotations
@@ -11,6 +11,8 @@ import asyncio
 from collections.abc import Callable
 
 from raftsql.session.metrics import Outcome
+from raftsql.session.quota import REQUEST_BYTES, Quota
+from raftsql.sql.commands import size_of_columns
 from raftsql_common import frames
 
 MAX_MESSAGE_BYTES = 2 << 20
@@ -20,8 +22,7 @@ PAUSE_READING_BYTES = 8 << 20
 """Queue size above which the node stops reading the client's requests."""
 
 MAX_QUEUED_BYTES = 64 << 20
-"""Maximum size of the queue. Rows that don't fit are replaced by a retryable error. If other
-responses exceed the limit, the client is disconnected."""
+"""Queue size above which rows are replaced by a retryable error."""
 
 
 FAILED_TAG = 1
@@ -50,10 +51,27 @@ class ResponseQueue:
         """The size of the message that filled the transport's buffer."""
         self._is_flush_scheduled = False
         self._read = asyncio.Event()
+        self.quota: Quota | None = None
+        """The quota that pays for unread responses. The queue's stream sets it."""
+        self._charged_bytes = 0
         self.is_lost = False
-        """Whether the queue exceeded its limit and dropped its frames."""
+        """Whether the queue has dropped its frames, and accepts no more."""
         self.over = asyncio.Event()
         """An event that is set when the stream must be closed."""
+
+    def has_room(self, size: int) -> bool:
+        """Return whether `size` bytes of rows may be queued."""
+        if self.size + size > MAX_QUEUED_BYTES:
+            return False
+        # The fixed charge for the request has already paid for a small response.
+        return size <= REQUEST_BYTES or self.quota is None or self.quota.fits(size, has_begun=True)
+
+    @property
+    def is_backed_up(self) -> bool:
+        """Whether the client must read responses before the node reads more of its requests."""
+        if self.size > PAUSE_READING_BYTES:
+            return True
+        return self._charged_bytes > 0 and self.quota is not None and not self.quota.fits(0)
 
     def put(self, frame: frames.ServerFrame, size: int = 64) -> None:
         """Add a frame to the next message."""
@@ -62,13 +80,32 @@ class ResponseQueue:
         self._frames.append(frame)
         self._sizes.append(size)
         self.size += size
-        if self._write is not None and not self._is_flush_scheduled:
+        if self._write is None:
+            self._charge_unread()
+        elif not self._is_flush_scheduled:
             self._is_flush_scheduled = True
             self._after_turn(self.flush)
-        if self.size > MAX_QUEUED_BYTES:
-            self.is_lost = True
+
+    def _charge_unread(self) -> None:
+        """Charge the queue to the quota. End the stream if even the overdraft is used up."""
+        if self.quota is None or self.is_lost:
+            return
+        if self.quota.fits(0, has_begun=True):
+            self._set_charge(self.size)
+        else:
+            self.close()
             self.over.set()
-            self._frames, self._sizes = [], []
+
+    def _set_charge(self, size: int) -> None:
+        if self.quota is not None:
+            self.quota.charge(size - self._charged_bytes)
+            self._charged_bytes = size
+
+    def close(self) -> None:
+        """Drop the unread responses and all later ones."""
+        self.is_lost = True
+        self._frames, self._sizes = [], []
+        self._set_charge(0)
 
     def flush(self) -> None:
         """Send the queued frames until the transport's buffer is full."""
@@ -86,6 +123,7 @@ class ResponseQueue:
     def pause(self) -> None:
         """Stop sending, because the transport's buffer is full or the connection is closing."""
         self._write = None
+        self._charge_unread()
 
     def resume(self, write: Callable[[bytes], None]) -> None:
         """Resume sending.
@@ -99,11 +137,13 @@ class ResponseQueue:
     def _unblock(self) -> None:
         self.size -= self._blocked_bytes
         self._blocked_bytes = 0
+        if self._charged_bytes:
+            self._set_charge(0)
         self._read.set()
 
     async def wait_for_reader(self) -> None:
         """Wait until the client has read enough responses for the node to accept more requests."""
-        while self.size > PAUSE_READING_BYTES:
+        while self.is_backed_up:
             self._read.clear()
             await self._read.wait()
 
@@ -133,7 +173,7 @@ def size_of(frame: frames.ServerFrame) -> int:
     """Return the approximate size of a frame."""
     match frame:
         case frames.Page():
-            return len(memoryview(frame.rows))
+            return len(memoryview(frame.rows)) + size_of_columns(frame.columns or [])
         case frames.Changes():
             return len(memoryview(frame.commits))
         case frames.Result():

@@ -12,9 +12,10 @@ a transaction is in one of three states:
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from functools import partial
 
 from raftsql.engine.apply import NOT_APPLIED
+from raftsql.engine.transactions.concurrent import MAX_HISTORY_BYTES
 from raftsql.engine.writes.sessions import UNKNOWN
 from raftsql.replica.database import (
     ClientTransaction,
@@ -28,21 +29,17 @@ from raftsql.replica.database import (
 )
 from raftsql.session.admission import AdmittedRequest, settings_of, sql_error
 from raftsql.session.autocommit import NOTHING, counters_of, read_of, setting_result
+from raftsql.session.forwarding import Forwardable
 from raftsql.session.identity import StreamIdentity
 from raftsql.session.metrics import STEP, Kind
 from raftsql.session.open_requests import OpenRequests, Responder
+from raftsql.session.quota import QUOTA_EXCEEDED, REQUEST_BYTES, Quota
 from raftsql.sql.admission import InvalidValue
 from raftsql.sql.classify import StatementKind
 from raftsql.sql.commands import STATEMENT_SETTINGS, CommandKind, ErrorCode, Settings
 from raftsql_common import frames
 from raftsql_common.frames import Begin
 from raftsql_common.tokens import Control
-
-if TYPE_CHECKING:
-    from raftsql.session.forwarding import Forwardable
-
-MAX_TRANSACTIONS = 16_384
-"""Maximum number of open transactions per client."""
 
 _MODES: dict[int, Mode] = {
     Begin.DEFERRED: Mode.DEFERRED,
@@ -58,6 +55,16 @@ _ENDS = Control.COMMIT, Control.ROLLBACK
 _NO_SUCH_TRANSACTION = "the transaction does not exist or has already ended"
 
 _LEADER_LOST = "the leader that was running the transaction is no longer available"
+
+
+class _CommitResponder(Responder, kw_only=True):
+    """Sends the response to a COMMIT, and then lets the stream forget the transaction."""
+
+    responded: Callable[[], None]
+
+    def result(self, result: bytes, index: int) -> None:
+        Responder.result(self, result, index)
+        self.responded()
 
 
 class StreamTransactions:
@@ -85,6 +92,8 @@ class StreamTransactions:
         self._describe_client = describe_client
         self._local: dict[int, ClientTransaction] = {}
         self.forwarded: set[int] = set()
+        self._charges: dict[int, tuple[Quota, int]] = {}
+        """The quota and the size of the charge for each local or forwarded transaction."""
 
     def __contains__(self, number: int) -> bool:
         return number in self._local or number in self.forwarded
@@ -128,14 +137,14 @@ class StreamTransactions:
             return None
         if run.begin not in _MODES:
             raise InvalidValue(f"unknown transaction mode: {run.begin}")
-        if len(self._local) + len(self.forwarded) >= MAX_TRANSACTIONS:
-            raise RequestError(
-                ErrorCode.OVERLOADED,
-                f"too many open transactions for this client (maximum {MAX_TRANSACTIONS})",
-            )
+        # A concurrent transaction keeps its statements in memory, in order to replay them.
+        size = REQUEST_BYTES + (MAX_HISTORY_BYTES if run.begin == Begin.CONCURRENT else 0)
+        if not self._requests.quota.fits(size):
+            raise RequestError(ErrorCode.OVERLOADED, QUOTA_EXCEEDED)
         if not self._database.group.leads:
             if self._forward(run):
                 self.forwarded.add(run.transaction)
+                self._charge(run.transaction, REQUEST_BYTES)
             else:
                 self._requests.reject(
                     run.id,
@@ -154,7 +163,25 @@ class StreamTransactions:
         transaction = self._local[run.transaction] = self._database.begin(
             settings, mode=mode, client=self._describe_client(), counters=counters_of(run)
         )
+        self._charge(run.transaction, size)
         return transaction
+
+    def _charge(self, number: int, size: int) -> None:
+        self._charges[number] = self._requests.quota, size
+        self._requests.quota.charge(size)
+
+    def forget(self, number: int) -> None:
+        """Stop tracking a transaction, and release its charge."""
+        self._local.pop(number, None)
+        self.forwarded.discard(number)
+        if number in self._charges:
+            quota, size = self._charges.pop(number)
+            quota.release(size)
+
+    def _forget_if_committed(self, number: int) -> None:
+        transaction = self._local.get(number)
+        if transaction is not None and transaction.is_commit_accepted:
+            self.forget(number)
 
     def _execute(
         self, transaction: ClientTransaction, run: frames.Run, admitted: AdmittedRequest
@@ -200,7 +227,9 @@ class StreamTransactions:
 
     def commit(self, commit: frames.Commit) -> None:
         number, requests = commit.transaction, self._requests
-        reply = Responder(requests, commit.id)
+        reply = _CommitResponder(
+            requests, commit.id, responded=partial(self._forget_if_committed, number)
+        )
         if number in self.forwarded:
             if not self._forward(commit):
                 self._roll_back_forwarded(number)
@@ -217,8 +246,7 @@ class StreamTransactions:
         if transaction is not None and not (transaction.is_commit_accepted and commit.session):
             requests.track(commit.id, write, Kind.COMMIT)
             transaction.commit(write)
-            if transaction.is_commit_accepted:
-                self._local.pop(number, None)
+            self._forget_if_committed(number)
         elif not commit.session:
             reply.rejected(ErrorCode.TRANSACTION_ABORTED, _NO_SUCH_TRANSACTION)
         elif self._database.group.leads or not self._forward(commit):
@@ -229,32 +257,30 @@ class StreamTransactions:
     def rollback(self, rollback: frames.Rollback) -> None:
         if rollback.transaction in self.forwarded:
             self._roll_back_forwarded(rollback.transaction)
-        elif (transaction := self._local.pop(rollback.transaction, None)) is not None:
+        elif (transaction := self._local.get(rollback.transaction)) is not None:
+            self.forget(rollback.transaction)
             transaction.rollback()
         self._requests.respond(rollback.id, NOTHING)
 
     def _roll_back_forwarded(self, number: int) -> None:
-        self.forwarded.discard(number)
+        self.forget(number)
         self._cancel_forwarded(frames.Rollback(0, number))
 
-    def touch(self) -> None:
-        """Restart the idle timeouts of the local transactions, because the client is still reading
-        a result."""
-        for transaction in self._local.values():
-            transaction.touch()
+    def touch(self, number: int) -> None:
+        """Restart a transaction's idle timeout, because its client is still reading a result."""
+        if number in self._local:
+            self._local[number].touch()
 
     def forget_finished(self) -> None:
-        self._local = {
-            number: transaction
-            for number, transaction in self._local.items()
-            if not transaction.is_commit_accepted
-        }
+        """Forget the transactions whose COMMIT was accepted, but has not returned a result."""
+        for number in list(self._local):
+            self._forget_if_committed(number)
 
     def close(self) -> None:
         """Roll back all transactions, because the client has disconnected."""
-        for transaction in self._local.values():
+        for number, transaction in list(self._local.items()):
+            self.forget(number)
             transaction.rollback()
-        self._local.clear()
         for number in list(self.forwarded):
             self._roll_back_forwarded(number)
 

@@ -90,7 +90,6 @@ CONSTANTS = {
         "raftsql.engine.queries.inline_reader.MAX_PAGES"
     ),
     "Concurrent reads in workers": f"{SETTINGS}.max_read_workers",
-    "Reads waiting for a worker": "raftsql.replica.reads.worker_pool.MAX_WAITING",
     "Memory per worker": f"{SETTINGS}.max_read_memory_bytes",
     "Partly fetched results and read-only transactions": (
         "raftsql.replica.reads.worker_pool.MAX_HELD"
@@ -116,13 +115,6 @@ CONSTANTS = {
     "Size of one stored result": "raftsql.engine.writes.sessions.MAX_STORED_RESULT_BYTES",
     "Stored results per session": "raftsql.engine.writes.sessions.MAX_SESSION_BYTES",
     "Stored results per cluster": "raftsql.engine.writes.sessions.MAX_RETAINED_BYTES",
-    "Client processes per node": "raftsql.session.client_service.MAX_STREAMS",
-    "Requests in flight": "raftsql.session.open_requests.MAX_OPEN_REQUESTS",
-    "Open transactions": "raftsql.session.transactions.MAX_TRANSACTIONS",
-    "Open concurrent transactions": (
-        "raftsql.replica.writes.scheduler.MAX_CONCURRENT_TRANSACTIONS_PER_USER "
-        "raftsql.replica.writes.scheduler.MAX_CONCURRENT_TRANSACTIONS"
-    ),
     "Statements in a concurrent transaction": (
         "raftsql.engine.transactions.concurrent.MAX_HISTORY_STATEMENTS"
     ),
@@ -132,6 +124,14 @@ CONSTANTS = {
     ),
     "Length of an `INSERT`": "raftsql.engine.writes.reservations.MAX_REWRITTEN_CHARACTERS",
     "Reserved ids per request": "raftsql.engine.writes.reservations.MAX_REWRITTEN_ROWS",
+    "Time that a read waits for a bookmark": "raftsql.replica.requests.MAX_BOOKMARK_WAIT_MS",
+    "Memory for all users": "raftsql.session.quota.NODE_BYTES",
+    "Overdraft": "raftsql.session.quota.OVERDRAFT_BYTES",
+    "Charge for a connection": "raftsql.session.quota.CONNECTION_BYTES",
+    "Charge for a request": "raftsql.session.quota.REQUEST_BYTES",
+    "Charge for each parameter": "raftsql.session.quota.VALUE_BYTES",
+    "Additional charge": "raftsql.engine.transactions.concurrent.MAX_HISTORY_BYTES",
+    "Long requests being validated": "raftsql.session.quota.PARSER_THREADS",
     "Transactions holding the write lock": "",
     "Transactions waiting for the write lock": (
         "raftsql.replica.writes.lock.MAX_WAITING_TRANSACTIONS"
@@ -140,9 +140,6 @@ CONSTANTS = {
         "raftsql.replica.requests.MAX_QUEUED_WRITES raftsql.replica.requests.MAX_QUEUED_WRITE_BYTES"
     ),
     "Writes queued for forwarding": "raftsql.session.forwarding.MAX_QUEUED_BYTES",
-    "Reads waiting for their read index to be applied": (
-        "raftsql.replica.requests.MAX_WAITING_READS"
-    ),
     "Partly received messages": "raftsql.session.client_limits.MAX_PARTIAL_BYTES",
     "Unread responses per connection": "raftsql.session.responses.MAX_QUEUED_BYTES",
     "Concurrent backups per node": "raftsql.backup.backups.MAX_BACKUPS",

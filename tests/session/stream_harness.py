@@ -9,12 +9,14 @@ from typing import Any
 
 import msgspec
 
+from raftsql.auth.authenticator import Caller
 from raftsql.engine.queries.reader import Page, ServerCursor
 from raftsql.replica.database import Database
 from raftsql.replica.files.disk_space import DiskSpace
 from raftsql.session.admission import Admission
-from raftsql.session.client_stream import ClientStream
+from raftsql.session.client_stream import ClientStream, StreamContext
 from raftsql.session.metrics import RequestMetrics
+from raftsql.session.quota import Quotas
 from raftsql.sql.admission import StatementCache
 from raftsql.sql.commands import Done, Failed, SessionOpened, decode_result
 from raftsql.sql.timeouts import TimeoutPolicy
@@ -64,7 +66,7 @@ class FakeReplicaLoop:
 
 
 class FakeClientService:
-    """The parts of `ClientService` that a stream uses.
+    """The parts of a node that a stream uses, including the `Forwarder`.
 
     Forwarded frames are recorded instead of being sent.
     """
@@ -74,8 +76,7 @@ class FakeClientService:
         self.database = Database(self.replica_loop)  # type: ignore[arg-type]
         self.admission = Admission(StatementCache())
         self.request_metrics = RequestMetrics()
-        self.tracing = None
-        self.is_leaving = False
+        self.quotas = Quotas()
         self.authenticator = without_users()
         self.leader = ""
         self.forwarded: list[Any] = []
@@ -89,17 +90,22 @@ class FakeClientService:
         self.forwarded.append(frame)
         return True
 
-    def cancel_forwarded(self, frame: Any, client: ClientStream) -> None:
+    def cancel(self, frame: Any, client: ClientStream) -> None:
         self.forwarded.append(frame)
 
 
 class StreamHarness:
     """One client connected to one node."""
 
-    def __init__(self, stage: ReplicaHarness) -> None:
+    def __init__(self, stage: ReplicaHarness, caller: Caller | None = None) -> None:
         self.stage = stage
-        self.service = FakeClientService(stage)
-        self.stream = ClientStream(self.service)  # type: ignore[arg-type]
+        service = self.service = FakeClientService(stage)
+        forwarder: Any = service
+        context = StreamContext(
+            service.database, service.authenticator, service.admission, service.quotas, forwarder,
+            service.request_metrics, None,
+        )  # fmt: skip
+        self.stream = ClientStream(context, caller)
         self._id = 0
 
     def send(self, *batch: Any) -> list[Any]:
@@ -114,6 +120,7 @@ class StreamHarness:
         """Return the frames sent to the client since the last call, as the client decodes them."""
         responses = self.stream.responses
         waiting, responses._frames, responses._sizes, responses.size = responses._frames, [], [], 0
+        responses._set_charge(0)
         return frames.decode_server_frames(encode(waiting))
 
     def request(self, frame: Any) -> Any:

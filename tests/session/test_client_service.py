@@ -6,8 +6,8 @@ import asyncio
 import tracemalloc
 from collections import deque
 from collections.abc import AsyncIterator, Callable
+from functools import lru_cache
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any, cast
 
 import grpc
@@ -16,14 +16,15 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from raftsql.api.frames import connection as client_connection
-from raftsql.auth.authenticator import AuthError, Caller
+from raftsql.auth.authenticator import AuthError
 from raftsql.raft.leader import Leader
 from raftsql.raft.messages import NO_NODE
 from raftsql.raft.progress import Progress
-from raftsql.session import client_limits, client_service, responses
+from raftsql.session import client_limits, quota, responses
 from raftsql.session.client_service import ClientService
 from raftsql.session.client_stream import ClientStream
 from raftsql.session.forwarding import MAX_MISSED_CHECKS
+from raftsql.session.metrics import Client
 from raftsql_common import frames
 from raftsql_common.frames import PREAMBLE, CloseReason, Statement, encode
 from tests.support.grpc_calls import without_users
@@ -32,6 +33,11 @@ from tests.support.running_replica import RunningReplica, running
 from tests.support.waiting import until
 
 TIMEOUT_SECONDS = 10.0
+
+
+@lru_cache(maxsize=1)
+def server_of(service: ClientService) -> client_connection.FrameServer:
+    return client_connection.FrameServer(service)
 
 
 class FakeConnection:
@@ -49,7 +55,7 @@ class FakeConnection:
         self.unread: deque[bytes] = deque()
         """Chunks that the client has sent but the node has not read yet."""
         self._frames: asyncio.Queue[Any] = asyncio.Queue()
-        self.protocol = service.accept(cast("Any", self))
+        self.protocol = server_of(service).accept(cast("Any", self))
         self.protocol.connection_made(cast("Any", self))
 
     # The `Connection` interface.
@@ -134,6 +140,7 @@ async def service(node: RunningReplica) -> AsyncIterator[ClientService]:
     service = ClientService(without_users())
     service.attach(node.database)
     yield service
+    server_of(service).close()
     service.close()
 
 
@@ -165,8 +172,9 @@ async def test_serves_client_from_handshake_to_close(service: ClientService) -> 
     wire.abort()
     assert wire.is_closed
     assert not (service.streams)
-    assert not (service.connections)
-    assert not (service.partial_messages.size)
+    assert not (server_of(service).connections)
+    assert not (server_of(service).partial_messages.size)
+    assert service.quotas.used == 0
 
 
 async def test_second_hello_cannot_turn_client_into_node(service: ClientService) -> None:
@@ -272,7 +280,7 @@ async def test_rejected_client_is_no_longer_read_and_then_aborted(
         wire.send_bytes(b"\0" * 65_536)
     assert len(wire.unread) >= 8
     await until(lambda: wire.is_closed)
-    assert not service.connections
+    assert not server_of(service).connections
 
 
 VALUES = st.recursive(
@@ -314,8 +322,9 @@ async def test_arbitrary_input_causes_no_internal_error_and_leaks_nothing(
     wire.abort()
     assert not [record for record in caplog.records if record.levelname == "ERROR"]
     assert not (service.streams)
-    assert not (service.connections)
-    assert not (service.partial_messages.size)
+    assert not (server_of(service).connections)
+    assert not (server_of(service).partial_messages.size)
+    assert service.quotas.used == 0
 
 
 @pytest.mark.parametrize(
@@ -392,7 +401,7 @@ async def test_largest_partial_message_is_dropped_at_the_memory_limit(
     assert await large.close_reason() == CloseReason.UNAVAILABLE
     small.send_bytes(request[3_000:])
     assert (await small.next()).id == 1
-    assert service.partial_messages.size == 0
+    assert server_of(service).partial_messages.size == 0
 
 
 async def test_partial_message_times_out_but_a_completed_one_does_not(
@@ -448,7 +457,7 @@ class FakeUpstream:
 async def test_sends_rollbacks_to_unresponsive_leader(
     service: ClientService, node: RunningReplica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    upstream = service._upstream = cast("Any", FakeUpstream())
+    upstream = cast("Any", service._forwarder)._upstream = FakeUpstream()
     monkeypatch.setattr(node.replica_loop.replica, "known_leader", NO_NODE)
     ends: list[Callable[[ClientStream], Any]] = [
         lambda stream: stream.close(),
@@ -457,7 +466,7 @@ async def test_sends_rollbacks_to_unresponsive_leader(
         lambda stream: stream.receive([run(2, "SELECT 1", transaction=5)]),
     ]
     for end in ends:
-        stream = ClientStream(service)
+        stream = service.open_stream(None, Client())
         stream.transactions.forwarded.add(5)
         end(stream)
         assert upstream.sent.pop() == frames.Rollback(0, 5)
@@ -483,12 +492,14 @@ async def test_stops_reading_from_client_that_never_reads(
 async def test_disconnects_client_with_too_many_unread_responses(
     service: ClientService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(responses, "MAX_QUEUED_BYTES", 1_000)
+    monkeypatch.setattr(quota, "NODE_BYTES", quota.CONNECTION_BYTES + 1_000)
+    monkeypatch.setattr(quota, "OVERDRAFT_BYTES", 0)
     wire = await connect(service)
     wire.protocol.pause_writing()
     wire.send(*[frames.Validate(number, "SELECT 1") for number in range(50)])
     assert await wire.close_reason() == CloseReason.UNAVAILABLE
     assert not service.streams
+    assert service.quotas.used == 0
 
 
 async def test_responses_are_sent_before_the_error_that_closes_the_connection(
@@ -510,7 +521,7 @@ async def assert_unavailable(service: ClientService) -> None:
 async def test_limits_clients_per_node(
     service: ClientService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(client_service, "MAX_STREAMS", 0)
+    monkeypatch.setattr(quota, "NODE_BYTES", 0)
     await assert_unavailable(service)
 
 
@@ -518,9 +529,9 @@ async def test_rejects_clients_before_joining_cluster() -> None:
     await assert_unavailable(ClientService(without_users()))
 
 
-async def test_closing_the_service_closes_all_connections(service: ClientService) -> None:
+async def test_closing_the_server_closes_all_connections(service: ClientService) -> None:
     wires = [await connect(service), FakeConnection(service)]
-    service.close()
+    server_of(service).close()
     assert all(wire.is_closed for wire in wires)
 
 
@@ -549,26 +560,3 @@ async def test_drain_times_out_and_rejects_new_clients(
     await service.drain_clients(0.02)
     assert len(service.streams) == 1
     await assert_unavailable(service)
-
-
-class FakeStream:
-    """A fake stream that belongs to a user."""
-
-    def __init__(self, caller: Caller) -> None:
-        self.identity = SimpleNamespace(caller=caller)
-
-
-def test_user_gets_at_most_half_of_free_streams(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client_service, "MAX_STREAMS", 8)
-    service = ClientService(without_users())
-
-    def connects(number: int) -> int:
-        """Try to open ten streams for a user, and return the number of accepted streams."""
-        caller = Caller(f"user{number}", number)
-        accepted = 0
-        while accepted < 10 and service._is_within_share(caller):
-            service.streams.add(cast("ClientStream", FakeStream(caller)))
-            accepted += 1
-        return accepted
-
-    assert [connects(number) for number in (1, 2, 3)] == [4, 2, 1]

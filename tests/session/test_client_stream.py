@@ -18,8 +18,7 @@ from raftsql.raft.messages import Position
 from raftsql.replica.database import Database
 from raftsql.replica.replica import LONG_REPLAY_MS
 from raftsql.replica.requests import RequestError
-from raftsql.session import client_stream, cursors, open_requests, responses
-from raftsql.session import transactions as stream_transactions
+from raftsql.session import client_stream, cursors, responses
 from raftsql.session.forwarding import ForwardingNode
 from raftsql.session.identity import StreamIdentity
 from raftsql.sql.access import Access, Role, User
@@ -261,24 +260,6 @@ def test_duplicate_request_id_does_not_affect_first_request(harness: StreamHarne
     received = harness.received()
     assert [decode_response(f) for f in received] == [[[1]]]
     assert not harness.stream.requests
-
-
-def test_limits_open_requests(harness: StreamHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(open_requests, "MAX_OPEN_REQUESTS", 2)
-    harness.stage.io.readers_paused = True
-    harness.send(*[harness.run("SELECT 1") for _ in range(2)])
-    rejected = harness.request(harness.run("SELECT 1"))
-    assert rejected.error_code == ErrorCode.OVERLOADED
-    assert harness.request(OpenSession(90, b"n", 1)).error_code == ErrorCode.OVERLOADED
-    assert harness.request(Commit(91, 1)).error_code == ErrorCode.OVERLOADED
-
-
-def test_limits_open_transactions(harness: StreamHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(stream_transactions, "MAX_TRANSACTIONS", 1)
-    harness.execute("BEGIN", transaction=1, begin=Begin.DEFERRED)
-    rejected = harness.execute("BEGIN", transaction=2, begin=Begin.DEFERRED)
-    assert isinstance(rejected, ErrorResponse)
-    assert rejected.error_code == ErrorCode.OVERLOADED
 
 
 def test_sends_large_result_in_pages(harness: StreamHarness) -> None:
@@ -602,10 +583,9 @@ REA = User(3, "rea", b"", 1, Role.READ)
 
 def logged_in(user: User, stage: ReplicaHarness) -> StreamHarness:
     """Return a client that is authenticated as `user`."""
-    harness = StreamHarness(stage)
+    harness = StreamHarness(stage, Caller(user.name, user.number, user.since))
     access = Access({item.name: item for item in (ANN, EVE, REA)})
     harness.service.authenticator.attach(lambda: access)
-    harness.stream.identity.caller = Caller(user.name, user.number, user.since)
     harness.stream.identity.check()
     return harness
 
@@ -731,7 +711,9 @@ def test_new_leader_accepts_sessions_opened_in_earlier_terms(tmp_path: Path) -> 
     log = Log(base=Position(4, 1), runs=[Position(5, 1), Position(6, 2)], last_index=7)
     loop = Mock(node=Mock(log=log, term=2, config=stage.node.config), replica=Mock(leads=True))
     loop.machine.owner.return_value = None
-    identity = StreamIdentity(authenticator, Database(loop))
+    identity = StreamIdentity(
+        authenticator, Database(loop), Caller(ANN.name, ANN.number, ANN.since)
+    )
     for session in (4, 5):
         assert identity.may_use_session(Run(1, 1, b"", session=session))
     for session in (6, 7, 8):

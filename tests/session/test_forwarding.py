@@ -364,15 +364,6 @@ async def test_connection_times_out_only_when_nothing_arrives(
     assert not upstream.is_alive
 
 
-async def test_limits_pending_requests(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(forwarding, "MAX_PENDING", 2)
-    _, upstream = await start()
-    client = FakeClient()
-    for number in range(3):
-        upstream.forward(run(number + 1), client)  # type: ignore[arg-type]
-    assert client.responses == [(3, ErrorCode.OVERLOADED)]
-
-
 async def test_limits_unsent_bytes(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     """A request is rejected with OVERLOADED while the queue to the leader is full."""
     monkeypatch.setattr(forwarding, "MAX_QUEUED_BYTES", 10)

@@ -13,6 +13,7 @@ from raftsql.engine.queries.reader import Page
 from raftsql.session import responses
 from raftsql.session.metrics import Outcome
 from raftsql.session.open_requests import Responder
+from raftsql.session.quota import NODE_BYTES, OVERDRAFT_BYTES, Quotas
 from raftsql.session.responses import ResponseQueue
 from raftsql.sql.commands import Done, ErrorCode, Failed, decode_result, encode
 from raftsql_common import frames
@@ -89,14 +90,19 @@ async def test_wait_for_reader_blocks_until_client_reads(
     assert (len(transport.messages), pending.size) == (2, 0)
 
 
-async def test_drops_queue_that_exceeds_limit(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(responses, "MAX_QUEUED_BYTES", 100)
+async def test_drops_unread_responses_that_exceed_the_quota() -> None:
     pending, transport = queue(), FakeTransport()
-    for number in range(5):
-        pending.put(result(number), 60)
+    quota = pending.quota = Quotas()[1]
+    pending.put(result(0), 100)
+    assert (quota.used, pending.is_backed_up) == (100, False)
+    quota.charge(NODE_BYTES // 2)
+    assert pending.is_backed_up
+    assert not pending.is_lost
+    quota.charge(OVERDRAFT_BYTES // 2)
+    assert not pending.has_room(1 << 20)
+    pending.put(result(1), 100)
     assert pending.is_lost
+    assert quota.used == (NODE_BYTES + OVERDRAFT_BYTES) // 2
     pending.resume(transport.write)
     assert transport.messages == []
 

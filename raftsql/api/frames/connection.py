@@ -26,7 +26,7 @@ import msgspec
 from grpc import StatusCode
 
 from raftsql.auth.authenticator import NODE, AuthError, Caller, CallRejected, as_token
-from raftsql.session import responses
+from raftsql.session.client_limits import PartialMessages, RoundRobin
 from raftsql.session.client_stream import ClientStream, inline_count
 from raftsql.session.forwarding import ForwardingNode
 from raftsql.session.metrics import named_client
@@ -73,6 +73,26 @@ class _State(Enum):
     CLOSING = auto()
 
 
+class FrameServer:
+    """Accepts the connections of drivers, and holds the state that they share."""
+
+    def __init__(self, service: ClientService) -> None:
+        self.service = service
+        self.connections: set[ClientConnection] = set()
+        """All open sockets, including those that are not authenticated yet."""
+        self.partial_messages = PartialMessages()
+        self.round_robin = RoundRobin()
+
+    def accept(self, connection: Connection) -> asyncio.Protocol:
+        """Return the protocol for a connection that the listener has accepted."""
+        return ClientConnection(self, connection)
+
+    def close(self) -> None:
+        """Close all connections immediately."""
+        for connection in list(self.connections):
+            connection.abort()
+
+
 class ClientConnection(asyncio.Protocol):
     """An incoming connection from a driver, or from a node that forwards requests."""
 
@@ -80,8 +100,9 @@ class ClientConnection(asyncio.Protocol):
     _task: asyncio.Task[None]
     """The task that performs the handshake and then waits until the stream must be closed."""
 
-    def __init__(self, service: ClientService, connection: Connection) -> None:
-        self._service = service
+    def __init__(self, server: FrameServer, connection: Connection) -> None:
+        self._server = server
+        self._service = server.service
         self._connection = connection
         self._state = _State.HANDSHAKE
         self._reader = frames.MessageReader(MAX_HANDSHAKE_BYTES, frames.PREAMBLE)
@@ -106,7 +127,7 @@ class ClientConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
-        self._service.connections.add(self)
+        self._server.connections.add(self)
         self._task = asyncio.get_running_loop().create_task(self._serve())
 
     def data_received(self, data: bytes) -> None:
@@ -157,7 +178,7 @@ class ClientConnection(asyncio.Protocol):
         self._release()
         if self._linger is not None:
             self._linger.cancel()
-        self._service.connections.discard(self)
+        self._server.connections.discard(self)
         self._connection.mark_closed()
 
     def _write(self, data: bytes) -> None:
@@ -256,7 +277,7 @@ class ClientConnection(asyncio.Protocol):
         Pause reading from the socket if they can't all be handled immediately.
         """
         self._is_idle = False
-        self._service.round_robin.run(self._step)
+        self._server.round_robin.run(self._step)
         if self._state is _State.OPEN and not self._is_idle:
             self._set_reading(False)
 
@@ -272,7 +293,7 @@ class ClientConnection(asyncio.Protocol):
 
     def _handle_next(self, stream: ClientStream) -> bool:
         service = self._service
-        if stream.responses.size > responses.PAUSE_READING_BYTES:
+        if stream.responses.is_backed_up:
             return self._wait_for(stream.responses.wait_for_reader)
         if not self._frames and self._encoded:
             self._decode_portion()
@@ -280,7 +301,7 @@ class ClientConnection(asyncio.Protocol):
             message = self._reader.next_message()
             if message is None:
                 return self._become_idle()
-            service.partial_messages.release(self._disconnect)
+            self._server.partial_messages.release(self._disconnect)
             if len(message) > frames.MAX_BATCH_BYTES:  # Splitting it would take too long.
                 self._frames = _decode(frames.decode_large_message, message)
             elif len(message) > DECODE_BYTES:
@@ -308,7 +329,7 @@ class ClientConnection(asyncio.Protocol):
         self._is_idle = True
         self._set_reading(True)
         if size := self._reader.buffered:
-            self._service.partial_messages.hold(self._disconnect, size)
+            self._server.partial_messages.hold(self._disconnect, size)
         return False
 
     def _wait_for(self, work: Callable[[], Awaitable[None]]) -> bool:
@@ -378,7 +399,7 @@ class ClientConnection(asyncio.Protocol):
         self._frames = []
         self._encoded.clear()
         self._reader.clear()
-        self._service.partial_messages.release(self._disconnect)
+        self._server.partial_messages.release(self._disconnect)
         stream, self._stream = self._stream, None
         if stream is not None:
             stream.responses.pause()

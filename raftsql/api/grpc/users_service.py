@@ -169,16 +169,21 @@ class UsersService(LeaderService):
     ) -> users_pb2.ChangeResponse:
         """Propose a change to the users.
 
-        If a transaction blocks the change for `ABORT_AFTER_SECONDS`, roll the transaction back.
+        If a transaction blocks an administrator's change for `ABORT_AFTER_SECONDS`, roll the
+        transaction back. Other users wait for it.
         """
         database, change = self.running, await self._change_of(request)
         await self._check_table(change)
+        user = self._authenticator.access().user_by_number(actor)
+        may_preempt = actor == 0 or (user is not None and user.role is Role.ADMIN)
         index, encoded = await database.propose(
             CommandKind.ACCESS,
             encode(change),
             CHANGE_SECONDS,
             of_user(Settings.FOREIGN_KEYS, actor),
-            Preemption(ABORT_AFTER_SECONDS, "permissions are being changed"),
+            Preemption(ABORT_AFTER_SECONDS, "permissions are being changed")
+            if may_preempt
+            else None,
         )
         result = decode_result(encoded)
         if isinstance(result, Failed):

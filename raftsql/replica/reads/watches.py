@@ -45,9 +45,6 @@ TURN_SECONDS: Final = 0.02
 MAX_POLL_MS: Final = 60_000
 """Maximum duration of a poll in milliseconds. A poll without changes returns an empty response."""
 
-MAX_WAITING_POLLS: Final = 10_000
-"""Maximum number of concurrent polls on one node."""
-
 NO_CHANGES: Final = encode([])
 
 ResultCache = dict[tuple[int, ChangeFilter, int, bool], tuple[int, bytes | Failed]]
@@ -134,9 +131,6 @@ class Watches:
 
     def take(self, poll: Poll) -> None:
         """Accept a poll, and respond to it as soon as there are matching changes."""
-        if len(self.waiting) >= MAX_WAITING_POLLS:
-            poll.reply.rejected(ErrorCode.OVERLOADED, "too many clients are watching on this node")
-            return
         if self._replica.suspended:
             poll.reply.rejected(ErrorCode.SHUTTING_DOWN, self._replica.suspended)
         elif self._replica.leads and self.needs_leader(poll.since):

@@ -39,9 +39,6 @@ MAX_RUNNING: Final = 16
 MAX_MEMORY_BYTES: Final = 1 << 30
 """Default for the memory limit of a worker."""
 
-MAX_WAITING: Final = 20_000
-"""Maximum number of reads per user that may wait for a worker."""
-
 MAX_HELD: Final = 64
 """Maximum number of read snapshots that stay open between requests.
 
@@ -234,12 +231,6 @@ class WorkerPool:
         snapshot = job.snapshot
         if snapshot.state is _State.CLOSED:
             _reject_as_closed(job)
-        elif len(self._waiting.get(snapshot.user, ())) + len(snapshot.jobs) >= MAX_WAITING:
-            self._reject(
-                job,
-                ErrorCode.OVERLOADED,
-                "too many reads are waiting for a worker; try again later",
-            )
         else:
             snapshot.jobs.append(job)
             if len(snapshot.jobs) == 1:

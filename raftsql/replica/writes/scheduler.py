@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable
 
 from raftsql.replica.requests import PendingWrites
@@ -15,7 +14,6 @@ from raftsql.replica.writes.transactions import (
     TransactionContext,
 )
 from raftsql.sql.commands import (
-    USER_SHIFT,
     ZERO_COUNTERS,
     CommandKind,
     Counters,
@@ -33,12 +31,6 @@ timeout is longer, the longer timeout applies.
 
 MAX_SNAPSHOT_AGE_MS = 3_600_000
 """Maximum lifetime of a transaction's read snapshot. The WAL grows while a snapshot is open."""
-
-MAX_CONCURRENT_TRANSACTIONS = 2_000
-"""Maximum number of open concurrent transactions. Further ones are rejected."""
-
-MAX_CONCURRENT_TRANSACTIONS_PER_USER = 1_000
-"""Maximum number of open concurrent transactions of one user."""
 
 BACKGROUND_COMMANDS = frozenset(
     {
@@ -73,8 +65,6 @@ class TransactionScheduler:
         self._unavailable = unavailable
         self.timed_out = 0
         self.concurrency = context.concurrency
-        self._concurrent_by_user: Counter[int] = Counter()
-        """The number of open concurrent transactions, keyed by user ID."""
         self.transactions: dict[ClientTransaction, None] = {}
         """The transactions that have begun and not ended, in order."""
 
@@ -99,7 +89,7 @@ class TransactionScheduler:
     @property
     def concurrent_count(self) -> int:
         """The number of open concurrent transactions."""
-        return self._concurrent_by_user.total()
+        return sum(transaction.mode is Mode.CONCURRENT for transaction in self.transactions)
 
     @property
     def is_busy(self) -> bool:
@@ -142,31 +132,12 @@ class TransactionScheduler:
             counters=counters,
         )
         self.transactions[transaction] = None
-        if mode is Mode.CONCURRENT:
-            self._admit_concurrent(transaction)
         if reason := self._unavailable():
             transaction.end(ErrorCode.SHUTTING_DOWN, reason)
         return transaction
 
-    def _admit_concurrent(self, transaction: ClientTransaction) -> None:
-        user = transaction.settings >> USER_SHIFT
-        self._concurrent_by_user[user] += 1
-        if (
-            self._concurrent_by_user[user] > MAX_CONCURRENT_TRANSACTIONS_PER_USER
-            or self.concurrent_count > MAX_CONCURRENT_TRANSACTIONS
-        ):
-            transaction.end(
-                ErrorCode.OVERLOADED,
-                "too many concurrent transactions are open (maximum"
-                f" {MAX_CONCURRENT_TRANSACTIONS_PER_USER} per user and"
-                f" {MAX_CONCURRENT_TRANSACTIONS} in total); try again later",
-            )
-
     def _remove(self, transaction: ClientTransaction) -> None:
-        if transaction in self.transactions:
-            del self.transactions[transaction]
-            if transaction.mode is Mode.CONCURRENT:
-                self._concurrent_by_user[transaction.settings >> USER_SHIFT] -= 1
+        self.transactions.pop(transaction, None)
 
     def defers_apply(self, *, is_awaited: bool) -> bool:
         """Return whether to defer applying the committed COMMITs (see `commits.py`)."""

@@ -292,6 +292,26 @@ async def test_open_transaction_does_not_block_first_user(
     assert node.authenticator.is_required
 
 
+async def test_own_password_change_waits_for_open_transaction(
+    node: UsersNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await add_users(node)
+    monkeypatch.setattr(users_service, "ABORT_AFTER_SECONDS", 0)
+    replica, reply = node.solo.replica_loop.replica, FutureReply()
+    transaction = replica.scheduler.begin(of_user(Settings.FOREIGN_KEYS, 1), mode=Mode.IMMEDIATE)
+    transaction.execute(TransactionRequest([Statement("DELETE FROM mine")], 30, reply), None)
+    node.solo.replica_loop.wake()
+    await reply.future
+    change = asyncio.create_task(node.change(by="ann", user="ann", password=PASSWORD + "!"))
+    assert await until(lambda: bool(replica.writes.queued) or change.done(), 60)
+    await asyncio.sleep(0.01)  # A timer for the rollback would fire before this one.
+    assert not transaction.has_ended
+    assert replica.scheduler.blocked_writers == 0
+    transaction.rollback()
+    node.solo.replica_loop.wake()
+    await change
+
+
 @pytest.mark.parametrize(
     ("name", "error"),
     [

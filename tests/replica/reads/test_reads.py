@@ -231,15 +231,6 @@ def test_read_times_out(leader: ReplicaHarness, level: Consistency) -> None:
     assert len(leader.replica.reads) == 0
 
 
-def test_waiting_reads_are_limited(leader: ReplicaHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(requests, "MAX_WAITING_READS", 2)
-    reply = [leader.read(COUNT, Consistency.QUORUM) for _ in range(3)]
-    assert [h.error_codes for h in reply] == [[], [], [ErrorCode.OVERLOADED]]
-    leader.settle()
-    assert [h.response_count for h in reply] == [1, 1, 1]
-    assert len(leader.replica.reads) == 0
-
-
 def test_wait_for_bookmark_beyond_the_log_is_limited(leader: ReplicaHarness) -> None:
     leader.advance(1)
     reply = leader.read(COUNT, Consistency.SESSION, token=1 << 40)

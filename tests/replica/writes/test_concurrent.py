@@ -13,8 +13,6 @@ from raftsql.engine.transactions.concurrent import MAX_HISTORY_BYTES, MAX_HISTOR
 from raftsql.engine.writes.reservations import MAX_REWRITTEN_REQUEST_BYTES
 from raftsql.replica.requests import Write
 from raftsql.replica.writes.scheduler import (
-    MAX_CONCURRENT_TRANSACTIONS,
-    MAX_CONCURRENT_TRANSACTIONS_PER_USER,
     UNCONTENDED_IDLE_MS,
 )
 from raftsql.replica.writes.transactions import MAX_REPLAYABLE_MS, Mode, TransactionRequest
@@ -456,24 +454,3 @@ def test_abandoned_transaction_times_out_and_releases_rowids(node: ReplicaHarnes
     assert not node.io.machine.in_transaction
     assert node.wrote(INSERT).last_insert_rowid == 2
     assert client.commit().error_code is ErrorCode.TRANSACTION_TIMEOUT
-
-
-def test_limits_open_transactions_per_user(node: ReplicaHarness) -> None:
-    clients = [node.begin(concurrent=True) for _ in range(10_000)]
-    replies = [client.execute(INSERT) for client in clients]
-    limit = MAX_CONCURRENT_TRANSACTIONS_PER_USER
-    assert len({reply.done.last_insert_rowid for reply in replies[:limit]}) == limit
-    assert {reply.error_code for reply in replies[limit:]} == {ErrorCode.OVERLOADED}
-    assert clients[0].commit().done
-    assert started(node, INSERT).commit().done
-    assert node.rows("SELECT count(*) FROM t") == [[3]]
-
-
-def test_limits_open_transactions_in_total(node: ReplicaHarness) -> None:
-    scheduler = node.replica.scheduler
-    transactions = [
-        scheduler.begin(of_user(Settings.FOREIGN_KEYS, 1 + n % 10), mode=Mode.CONCURRENT)
-        for n in range(10_000)
-    ]
-    assert sum(not each.has_ended for each in transactions) == MAX_CONCURRENT_TRANSACTIONS
-    assert node.begin().execute(INSERT).done
