@@ -476,6 +476,11 @@ MAX_HISTORY_CHARACTERS: Final = 100
 MAX_LISTED_FILES: Final = 20
 """Maximum number of file names in an error message."""
 
+ARCHIVE_WAIT_SECONDS: Final = 60.0
+"""Maximum time that `--at` waits for a running cluster to archive the requested writes."""
+
+ARCHIVE_POLL_SECONDS: Final = 0.2
+
 
 def _point_in_time_flags(parser: argparse.ArgumentParser, *, required: bool) -> None:
     """Add the flags that select a point in time in an archive."""
@@ -592,10 +597,33 @@ def _time_range(files: list[BaseBackup | Segment]) -> str:
 
 
 def _point_in_time(admin: AdminClient, options: argparse.Namespace) -> tuple[Archive, PointInTime]:
-    archive, entry = _archive(admin, options), options.entry
-    return archive, archive.point_at_time(
-        options.at
-    ) if entry is None else archive.point_after_entry(entry)
+    if options.at is not None and options.source is None:
+        _wait_until_archived(admin, options.at)
+    archive = _archive(admin, options)
+    if options.at is None:
+        return archive, archive.point_after_entry(options.entry)
+    return archive, archive.point_at_time(options.at)
+
+
+def _wait_until_archived(admin: AdminClient, at_ms: int) -> None:
+    """Wait until the leader has archived the writes up to `at_ms`, or warn if it can't."""
+    deadline = time.monotonic() + ARCHIVE_WAIT_SECONDS
+    with Progress() as progress:
+        while True:
+            asked_at, leader = time.time(), admin.leader()
+            if not (archive := leader.get("archive")):
+                return
+            complete_at = asked_at - archive["age_seconds"] - 0.5  # The age is rounded.
+            if archive["index"] and complete_at * 1000 >= at_ms:
+                return
+            if archive["failure"] or leader["role"] != "leader" or time.monotonic() > deadline:
+                break
+            progress.show("waiting for the leader to archive the latest writes")
+            time.sleep(ARCHIVE_POLL_SECONDS)
+    print(
+        f"warning: the archive may lack writes before {format_time(at_ms)}; check `raftsql status`",
+        file=sys.stderr,
+    )
 
 
 @contextmanager

@@ -12,7 +12,7 @@ from pyrage.x25519 import Identity
 
 import raftsql
 from tests.backup.test_commands import PairWriter
-from tests.support.admin_cluster import AdminCluster
+from tests.support.admin_cluster import AdminCluster, query_file
 from tests.support.archive import archive_flags, write_key_file
 from tests.support.nodes import Node, wait_until_archived
 
@@ -110,6 +110,9 @@ def test_unavailable_archive_does_not_block_writes(tmp_path: Path) -> None:
         nodes.wait_until(lambda: nodes.status(1)["archive"]["failure"], "a failure in the status")
         for number in range(200):
             connection.execute("INSERT INTO t VALUES (?)", (number,))
+        with_gap = nodes.run("branch", tmp_path / "gap", "--at", "now", *key_flag(tmp_path))
+        assert "the archive may lack writes" in with_gap.err
+
         archive.unlink()
         (tmp_path / "moved").rename(archive)
         wait_for_archive(nodes)
@@ -118,6 +121,20 @@ def test_unavailable_archive_does_not_block_writes(tmp_path: Path) -> None:
         result = nodes.run("restore", "--at", "now", "--yes", *key_flag(tmp_path))
         assert result.code == 0, result.err
         assert table_checksums(nodes) == rows
+
+
+def test_recovery_of_present_waits_for_archive(tmp_path: Path) -> None:
+    """The state after a restore is in the archive only once a new base backup is uploaded."""
+    with archiving_cluster(tmp_path, 1) as nodes, closing(nodes.connect()) as connection:
+        wait_for_archive(nodes)
+        assert nodes.run("backup", tmp_path / "empty.db").code == 0
+        assert nodes.run("restore", tmp_path / "empty.db", "--yes").code == 0
+        connection.execute("CREATE TABLE t AS SELECT 42")
+
+        result = nodes.run("branch", tmp_path / "present", "--at", "now", *key_flag(tmp_path))
+
+        assert (result.code, result.err) == (0, "")
+        assert query_file(tmp_path / "present" / "database.db", "SELECT * FROM t") == [(42,)]
 
 
 def test_reports_invalid_recovery_target(tmp_path: Path) -> None:
