@@ -98,7 +98,9 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 
 @pytest.fixture(scope="module")
 def shared_nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[AdminCluster]:
-    with AdminCluster(tmp_path_factory.mktemp("shared") / "nodes", 3) as nodes:
+    with AdminCluster(
+        tmp_path_factory.mktemp("shared") / "nodes", 3, *real_nodes.NO_ELECTIONS
+    ) as nodes:
         yield nodes
 
 

@@ -15,6 +15,7 @@ import pytest
 import raftsql
 from tests.support.admin_cluster import AdminCluster, query_file
 from tests.support.nodes import shell_command
+from tests.support.waiting import WAIT_TIMEOUT_SECONDS
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(100)]
 
@@ -51,12 +52,12 @@ class PairWriter:
 
     def __enter__(self) -> PairWriter:
         self._thread.start()
-        assert self.started.wait(15), "the first write did not complete"
+        assert self.started.wait(WAIT_TIMEOUT_SECONDS), "the first write did not complete"
         return self
 
     def __exit__(self, *_: object) -> None:
         self._stop.set()
-        self._thread.join(20)
+        self._thread.join(WAIT_TIMEOUT_SECONDS)
         assert not self._thread.is_alive(), "the writer thread did not stop"
 
 

@@ -7,9 +7,9 @@ import random
 import sqlite3
 import subprocess
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
-from threading import Thread
+from threading import Event, Thread
 from typing import Any
 
 import pytest
@@ -19,8 +19,10 @@ from raftsql_driver.conninfo import parse
 from raftsql_shell.admin import AdminClient
 from raftsql_shell.backup import send
 from raftsql_shell.output import CommandError
+from tests.operations.fault_switches import SwitchedCluster
 from tests.support.admin_cluster import AdminCluster
 from tests.support.nodes import shell_command
+from tests.support.proxies import StallingProxy
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(110)]
 
@@ -72,16 +74,19 @@ def test_follower_killed_during_file_transfer_catches_up(
     tmp_path: Path,
 ) -> None:
     path = create_database(tmp_path / "f.db", 4000, "new")
-    # At this rate, sending the file to both followers takes two seconds.
-    with AdminCluster(tmp_path / "nodes", 3, "--transfer-bytes-per-second", "4000000") as nodes:
+    with SwitchedCluster(tmp_path / "nodes", 3) as nodes:
         nodes.connect().execute("CREATE TABLE old(a)")
         follower = nodes.follower()
-        process = start_restore(nodes, path)
-        nodes.wait_until(
-            lambda: bool(list(nodes.data(follower).glob("restores/*.part"))),
-            "the transfer to start",
-        )
-        nodes.kill(follower)
+        with nodes.fault(follower, "paused"):
+            process = start_restore(nodes, path)
+            nodes.wait_until(
+                lambda: any(
+                    part.stat().st_size for part in nodes.data(follower).glob("restores/*.part")
+                ),
+                "the transfer to start",
+            )
+            nodes.kill(follower)
+
         code, report, err = wait_for_result(process)
         assert code == 0, err
         assert report["unreachable"] == [follower]
@@ -105,6 +110,8 @@ def test_follower_that_missed_restore_installs_snapshot(tmp_path: Path) -> None:
         assert code == 0, err
         assert report["unreachable"] == [follower]
         connection.execute("INSERT INTO mark VALUES ('and a write after it')")
+        for number in {1, 2, 3} - {follower}:
+            nodes.wait_until_caught_up(number)
         nodes.start(follower)
         nodes.wait_until_caught_up(follower)
         assert "instead of a restore" in nodes.log(follower)
@@ -133,20 +140,22 @@ def test_learner_is_not_promoted_before_it_has_restored_data(tmp_path: Path) -> 
     have the only copies of the data.
     """
     path = create_database(tmp_path / "f.db", 3_000, "new")
-    with AdminCluster(tmp_path / "nodes", 1, "--transfer-bytes-per-second", "1000000") as nodes:
+    with SwitchedCluster(tmp_path / "nodes", 1) as nodes:
         assert wait_for_result(start_restore(nodes, path))[0] == 0
-        late = nodes.add_node()
+        late = 2
 
         def waiting() -> list[bool]:
             members = nodes.status(1)["members"]
-            # Query the learner second, so that it was still waiting when the leader responded.
             report = nodes.status(late)
             if not (report.get("waiting_for") or "").startswith("the restore file for entry"):
                 return []
             assert report["waiting_for"] in report["unready_reason"]
             return [member["voter"] for member in members]
 
-        assert nodes.wait_until(waiting, "the learner to need the file") in ([True], [True, False])
+        with nodes.fault(late, "paused"):
+            assert nodes.add_node() == late
+            nodes.wait_until(waiting, "the learner to need the file")
+            assert waiting() == [True, False]
         nodes.wait_for_leader(voters=2)
         assert nodes.status(late)["waiting_for"] is None
         assert mark(nodes) == "new"
@@ -181,26 +190,25 @@ def test_restore_fails_if_leader_cannot_commit(tmp_path: Path) -> None:
         writer.execute("CREATE TABLE mark(text)")
         with closing(raftsql.connect(address, autocommit=True, timeout=1.0)) as connection:
 
-            def write_forever() -> None:
-                while True:
-                    connection.execute("INSERT INTO mark VALUES ('more')")
-
             def write() -> None:
-                with pytest.raises(raftsql.Error):
-                    write_forever()
+                while not done.is_set():
+                    with suppress(raftsql.OperationalError):
+                        connection.execute("INSERT INTO mark VALUES ('more')")
 
             def has_unapplied_entries() -> bool:
                 status = nodes.status(leader)
                 return bool(status["last_index"] > status["applied_index"])
 
             # A write must be in flight when the followers die, because the leader soon steps down.
-            writing = Thread(target=write)
+            done = Event()
+            writing = Thread(target=write, daemon=True)
             writing.start()
             for number in {1, 2, 3} - {leader}:
                 nodes.kill(number)
             nodes.wait_until(has_unapplied_entries, "an entry that is not committed")
             with path.open("rb") as file, pytest.raises(CommandError, match="lead"):
                 send(AdminClient(parse(address)), file)
+            done.set()
             writing.join()
 
 
@@ -237,15 +245,19 @@ def test_interrupted_backup_leaves_no_files(tmp_path: Path) -> None:
     path = create_database(tmp_path / "f.db", 20000, "new")
     with AdminCluster(tmp_path / "nodes", 1) as nodes:
         assert wait_for_result(start_restore(nodes, path))[0] == 0
-        command = [*shell_command(), "backup", str(tmp_path / "b.db"), "--url", nodes.url]
-        process = subprocess.Popen(command, stderr=subprocess.PIPE, stdin=subprocess.DEVNULL)
-        nodes.wait_until(
-            lambda: bool(list(nodes.data(1).glob("backup-*.copy"))) or process.poll() is not None,
-            "the copy to begin",
-        )
-        process.terminate()
-        process.communicate(timeout=15)
-        nodes.wait_until(lambda: not list(nodes.data(1).glob("backup-*")), "the copy to be removed")
+        port = int(nodes.addresses[0].rpartition(":")[2])
+        with StallingProxy(port, offset=100_000) as proxy:
+            command = [*shell_command(), "backup", str(tmp_path / "b.db"), "--url", proxy.address]
+            process = subprocess.Popen(command, stderr=subprocess.PIPE, stdin=subprocess.DEVNULL)
+            nodes.wait_until(lambda: proxy.has_stalled, "the download to begin")
+            assert list(tmp_path.glob(".raftsql-backup-*"))
+
+            process.terminate()
+            process.communicate(timeout=60)
+
+            nodes.wait_until(
+                lambda: not list(nodes.data(1).glob("backup-*")), "the copy to be removed"
+            )
         left = sorted(p.name for p in tmp_path.iterdir())
         assert left == ["f.db", "nodes"], "the interrupted backup left a file behind"
         # The interrupted backup must not block the next one.

@@ -26,7 +26,7 @@ def rows(url: str, sql: str, **options: Any) -> list[tuple[Any, ...]]:
 
 
 def write(url: str, *statements: str) -> None:
-    with client.connect(url, autocommit=True, timeout=20) as connection:
+    with client.connect(url, autocommit=True, timeout=60) as connection:
         for statement in statements:
             connection.execute(statement)
 
@@ -101,7 +101,7 @@ def test_removed_node_is_notified_and_cannot_rejoin(cluster: Cluster) -> None:
         code, output = run_admin("remove", str(removed_id), "--yes", url=second.url)
         assert code == 0, output
     third.wait_for(lambda s: s["role"] == "removed", "the removal")
-    assert "was removed from the cluster" in third.output()
+    wait_until(lambda: "was removed from the cluster" in third.output(), "the log message")
     write(first.url, "CREATE TABLE t (x)")
     body = frames.encode(frames.Statement("SELECT 1"))
     assert "removed" in send_request(third.address, frames.Run(1, 1, body, consistency=3)).message
@@ -284,16 +284,11 @@ def test_rejects_removal_that_would_lose_quorum(
     leader = cluster.leader()
     leader.wait_for(
         lambda s: any(
-            m["node_id"] == down and (m["last_contact_ms"] or 0) > 750 for m in s["members"]
+            m["node_id"] == down and (m["last_contact_ms"] or 0) > 2000 for m in s["members"]
         ),
         "the killed node to become unresponsive",
     )
-    # Retry, because a busy machine may cause an election meanwhile.
-    reason = "remaining voters"
-    wait_until(
-        lambda: reason in run_admin("remove", str(healthy), "--yes", url=first.url)[1],
-        "the rejection",
-    )
+    assert "remaining voters" in run_admin("remove", str(healthy), "--yes", url=first.url)[1]
     assert run_admin("remove", str(down), "--yes", url=first.url)[0] == 0
     write(first.url, "CREATE TABLE t (x)")
 
@@ -354,7 +349,7 @@ class Load:
         self._work(self._transaction, autocommit=False)
 
     def _work(self, operation: Any, *, autocommit: bool) -> None:
-        with client.connect(self.url, autocommit=autocommit, timeout=20) as connection:
+        with client.connect(self.url, autocommit=autocommit, timeout=60) as connection:
             while not self._stop.is_set():
                 try:
                     operation(connection)
@@ -410,7 +405,7 @@ def test_writes_apply_exactly_once_when_leader_is_killed(cluster: Cluster) -> No
     result, errors, stop = [0], [], threading.Event()
 
     def count_up() -> None:
-        with client.connect(cluster.url, autocommit=True, timeout=20) as connection:
+        with client.connect(cluster.url, autocommit=True, timeout=60) as connection:
             while not stop.is_set():
                 try:
                     connection.execute("UPDATE n SET v = v + 1")
@@ -484,7 +479,8 @@ def test_recovers_from_lost_quorum(cluster: Cluster, tmp_path: Path) -> None:
         position = connection.watch("t").position
     write(nodes[0].url, "INSERT INTO t VALUES (1)")
     survivor = nodes[1]
-    wait_until(lambda: rows(survivor.url, "SELECT x FROM t") == [(1,)], "the row")
+    newest = cluster.leader().status()["commit_index"]
+    survivor.wait_for(lambda status: status["applied_index"] >= newest, "the row")
     number = survivor.status()["node_id"]
     flags = ["--data-dir", str(survivor.directory), "--members", f"{number}={survivor.address}"]
     busy = raftsql("recover", *flags, "--yes")

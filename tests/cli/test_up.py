@@ -17,10 +17,11 @@ import pytest
 import raftsql as client
 from raftsql.cli import up
 from raftsql_driver.conninfo import parse
+from tests.support.local_reads import read_locally
 from tests.support.nodes import raftsql
 from tests.support.ports import free_ports
 from tests.support.terminal import Terminal
-from tests.support.waiting import wait_until
+from tests.support.waiting import WAIT_TIMEOUT_SECONDS, wait_until
 
 pytestmark = pytest.mark.e2e
 
@@ -46,7 +47,7 @@ def start(
 
 def stop(process: subprocess.Popen[str], number: signal.Signals) -> int:
     process.send_signal(number)
-    process.communicate(timeout=20)
+    process.communicate(timeout=WAIT_TIMEOUT_SECONDS)
     return process.returncode
 
 
@@ -112,7 +113,7 @@ def test_reports_nodes_left_by_killed_run(tmp_path: Path) -> None:
     process.kill()
     process.communicate()
     again, _ = start(tmp_path, 0, "--nodes", "2")
-    stderr = again.communicate(timeout=20)[1]
+    stderr = again.communicate(timeout=WAIT_TIMEOUT_SECONDS)[1]
     pids = [int(word) for word in stderr.partition(": kill ")[2].split()]
     for number in pids:
         os.kill(number, signal.SIGKILL)
@@ -138,7 +139,7 @@ def test_shell_mode_restarts_killed_node_and_stops_on_sigterm(
     try:
         terminal.prompted()
         os.kill(int((tmp_path / "node1" / "lock").read_text()), signal.SIGKILL)
-        terminal.enter("SELECT 40 + 2;").see("42")
+        terminal.enter("SELECT 'o' || 'kay';").see("okay")
         node = int((tmp_path / "node1" / "lock").read_text())
         terminal.prompted().signal(signal.SIGTERM)
         assert terminal.end() == 0
@@ -172,7 +173,7 @@ def test_ignores_raftsql_package_in_working_directory(tmp_path: Path) -> None:
     (tmp_path / "raftsql").mkdir()
     (tmp_path / "raftsql" / "__init__.py").touch()
     process, url = start(tmp_path / "data", 0, "--nodes", "1", cwd=tmp_path)
-    assert url, process.communicate(timeout=20)[1]
+    assert url, process.communicate(timeout=WAIT_TIMEOUT_SECONDS)[1]
     assert stop(process, signal.SIGINT) == 0
 
 
@@ -208,7 +209,7 @@ def test_restarts_killed_node(tmp_path: Path) -> None:
         wait_until(
             lambda: (tmp_path / "node1" / "lock").read_text() not in ("", first), "the restart"
         )
-        with client.connect(url, autocommit=True, timeout=20) as connection:
+        with client.connect(url, autocommit=True, timeout=WAIT_TIMEOUT_SECONDS) as connection:
             connection.execute("CREATE TABLE t (x)")
     finally:
         assert stop(process, signal.SIGTERM) == 0
@@ -217,7 +218,7 @@ def test_restarts_killed_node(tmp_path: Path) -> None:
 def test_keeps_running_if_one_node_is_stopped(tmp_path: Path) -> None:
     process, url = start(tmp_path, three_free_ports())
     try:
-        with client.connect(url, autocommit=True, timeout=20) as connection:
+        with client.connect(url, autocommit=True, timeout=WAIT_TIMEOUT_SECONDS) as connection:
             connection.execute("CREATE TABLE t (x)")
             os.kill(int((tmp_path / "node1" / "lock").read_text()), signal.SIGTERM)
             connection.execute("INSERT INTO t VALUES (1)")
@@ -234,13 +235,13 @@ def test_keeps_running_if_one_node_is_stopped(tmp_path: Path) -> None:
 def test_prints_console_url(tmp_path: Path) -> None:
     process, url = start(tmp_path, 0, "--console")
     try:
-        assert url, process.communicate(timeout=20)[1]
+        assert url, process.communicate(timeout=WAIT_TIMEOUT_SECONDS)[1]
         assert process.stdout is not None
         name, _, page = process.stdout.readline().strip().partition(": ")
         assert "console" in name
         first = int(parse(url).nodes[0].rpartition(":")[2])
         assert page == f"http://127.0.0.1:{first + up.HTTP_PORT_OFFSET}/console/"
-        with urlopen(page.removesuffix("console/"), timeout=20) as response:
+        with urlopen(page.removesuffix("console/"), timeout=WAIT_TIMEOUT_SECONDS) as response:
             assert response.url == page, "the root must redirect to the console"
             assert b"<html" in response.read()
     finally:
@@ -250,15 +251,14 @@ def test_prints_console_url(tmp_path: Path) -> None:
 def test_enables_sql_over_http_and_local_reads(tmp_path: Path) -> None:
     process, url = start(tmp_path, 0, "--nodes", "1", "--http-sql", "--local-reads")
     try:
-        assert url, process.communicate(timeout=20)[1]
+        assert url, process.communicate(timeout=WAIT_TIMEOUT_SECONDS)[1]
         assert process.stdout is not None
         endpoint = process.stdout.readline().strip().partition(": ")[2]
         replica = process.stdout.readline().strip().partition("replica=")[2]
-        urlopen(endpoint, b'{"sql": "CREATE TABLE t AS SELECT 7"}', timeout=20).close()
+        urlopen(endpoint, b'{"sql": "CREATE TABLE t AS SELECT 7"}', timeout=60).close()
         with closing(client.connect(url, replica=replica, consistency="session")) as connection:
             connection.read_barrier()
-            cursor = connection.execute("SELECT * FROM t")
-            assert (cursor.fetchall(), cursor.is_local) == ([(7,)], True)
+            assert read_locally(connection, "SELECT * FROM t") == [(7,)]
     finally:
         assert stop(process, signal.SIGTERM) == 0
 
@@ -273,7 +273,7 @@ def test_restarts_cluster_with_users(tmp_path: Path) -> None:
         assert stop(process, signal.SIGINT) == 0
     process, again = start(tmp_path, port, "--nodes", "1")
     try:
-        assert again == url, process.communicate(timeout=20)[1]
+        assert again == url, process.communicate(timeout=WAIT_TIMEOUT_SECONDS)[1]
         login_url = url.replace("://", "://ann:long%20enough@")
         with client.connect(login_url, autocommit=True) as connection:
             connection.execute("CREATE TABLE t (x)")
@@ -303,6 +303,6 @@ def test_restarts_cluster_whose_first_node_was_removed(tmp_path: Path) -> None:
         assert stop(process, signal.SIGINT) == 0
     process, again = start(tmp_path, port, "--nodes", "2")
     try:
-        assert again == url, process.communicate(timeout=20)[1]
+        assert again == url, process.communicate(timeout=WAIT_TIMEOUT_SECONDS)[1]
     finally:
         assert stop(process, signal.SIGTERM) == 0

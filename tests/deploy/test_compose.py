@@ -93,6 +93,7 @@ def composed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ComposeCluste
 def test_compose_nodes_form_one_cluster(composed: ComposeCluster) -> None:
     clusters = {composed.status(name)["cluster"] for name in composed.sql}
     assert len(clusters) == 1
+    wait_until(lambda: len(composed.status("n1")["members"]) == 3, "all members")
     members = composed.status("n1")["members"]
     assert {member["address"] for member in members} == set(composed.sql.values())
     with raftsql.connect(f"raftsql://{','.join(composed.sql.values())}/") as connection:

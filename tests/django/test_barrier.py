@@ -18,13 +18,16 @@ pytest.importorskip("django")
 from django.db import connections, transaction
 
 from raftsql.django import ReadBarrierMiddleware, read_barrier, run_transaction
+from tests.support.nodes import NO_ELECTIONS
 
 pytestmark = [pytest.mark.e2e, pytest.mark.smoke]
 
 
 @pytest.fixture(scope="module")
 def shared_nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[AdminCluster]:
-    with AdminCluster(tmp_path_factory.mktemp("shared") / "nodes", 2, *LOCAL_READS) as nodes:
+    with AdminCluster(
+        tmp_path_factory.mktemp("shared") / "nodes", 2, *NO_ELECTIONS, *LOCAL_READS
+    ) as nodes:
         yield nodes
 
 

@@ -23,6 +23,7 @@ from django.db import OperationalError, connections, transaction  # isort: skip
 from django.http import HttpRequest, HttpResponse  # isort: skip
 from django.test import Client, RequestFactory  # isort: skip
 from django.urls import path  # isort: skip
+from tests.support.nodes import STABLE_LEADER
 
 pytestmark = pytest.mark.e2e
 
@@ -123,7 +124,7 @@ def test_request_with_writes_outside_transaction_is_not_retried(
 
 @pytest.mark.slow
 def test_transaction_survives_leader_failure() -> None:
-    with Nodes(3) as nodes:
+    with Nodes(3, *STABLE_LEADER) as nodes:
         connect_databases(nodes.url)
         models.create()
         concurrent_actions[:] = [lambda: nodes.kill(nodes.leader())]

@@ -22,7 +22,7 @@ from tests.docs.session import PEER_PORT_OFFSET, Session
 from tests.support.admin_cluster import modify_offline
 from tests.support.archive import write_key_file
 from tests.support.nodes import launch, wait_until_archived
-from tests.support.ports import consecutive_free_ports
+from tests.support.ports import consecutive_free_ports, free_port
 from tests.support.waiting import wait_until
 
 BOOKS = (
@@ -44,12 +44,14 @@ def create_library(session: Session) -> None:
 def local_node(session: Session) -> None:
     """Resolve the node's group and directory, because the page's code doesn't run in a shell."""
     session.substitutions["node1"] = str(session.directory / "node1")
+    session.substitutions["127.0.0.1:4001"] = f"127.0.0.1:{free_port()}"
+    session.hooks["raftsql serve"] = lambda _, line: line.replace("$(id -gn)", str(os.getgid()))
 
-    def serve(session: Session, line: str) -> None:
-        session.serve(line.replace("$(id -gn)", str(os.getgid())))
-        wait_until(lambda: session.status("raftsql://127.0.0.1:4001/").get("leader"), "a leader")
 
-    session.hooks["raftsql serve"] = serve
+def http_node(session: Session) -> None:
+    """Move the node of the HTTP guide to free ports."""
+    session.substitutions["127.0.0.1:8001"] = f"127.0.0.1:{free_port()}"
+    session.hooks["raftsql serve"] = lambda _, line: f"{line} --listen 127.0.0.1:{free_port()}"
 
 
 class Machines:
@@ -392,6 +394,7 @@ STARTS_OWN_NODES = (
     deleted_accounts,
     deleted_customers,
     encrypted_archive,
+    stuck_followers,
 )
 """Setup functions that start their own nodes.
 
@@ -402,6 +405,7 @@ SETUP: dict[str, Callable[[Session], object]] = {
     "docs/guides/fastapi.md": run_uvicorn_in_background,
     "docs/guides/from-postgresql.md": create_csv_export,
     "docs/guides/from-sqlite3.md": create_sqlite_file,
+    "docs/guides/http.md": http_node,
     "docs/guides/local-reads.md": local_node,
     "docs/guides/shell.md": create_library,
     "docs/operations/certificates.md": create_certificates,

@@ -83,6 +83,7 @@ class Session:
         python_path = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))
         environment |= {"PYTHONPATH": python_path, "NO_COLOR": "1", "TMPDIR": str(self.directory)}
         environment["PYTEST_ADDOPTS"] = "-p no:asyncio"  # This plugin warns unless configured.
+        environment["RAFTSQL_ELECTION_TIMEOUT_MS"] = "2000"  # See `nodes.STABLE_LEADER`.
         return environment
 
     def use_cluster(self, addresses: list[str]) -> None:
@@ -165,14 +166,16 @@ class Session:
         if words[1] == "up":
             self._up(words, line)
             return
-        self.serve_node(line)
+        address = self.serve_node(line)
+        wait_until(lambda: self.status(address).get("ready"), f"{line} to be ready")
 
-    def serve_node(self, line: str) -> None:
-        """Start one node, and wait until it responds."""
+    def serve_node(self, line: str) -> str:
+        """Start one node, wait until it responds, and return its address."""
         words = shlex.split(self.to_actual(line))
-        address = words[words.index("--listen") + 1] if "--listen" in words else ""
+        address = words[words.index("--listen") + 1]
         log = self._start(line, words)
         wait_until(lambda: self._serves(line, log, address), f"a response from {line}")
+        return address
 
     def _serves(self, line: str, log: Path, address: str) -> bool:
         code = self.services[line].poll()

@@ -21,7 +21,7 @@ from tests.docs.markdown import ROOT, Block, blocks, name_of, pages
 from tests.docs.scenarios import SETUP, STARTS_OWN_NODES
 from tests.docs.session import PROGRAMS, Session, logical_lines
 from tests.docs.skipped import SKIPPED
-from tests.support.nodes import Cluster
+from tests.support.nodes import NO_ELECTIONS, Cluster
 from tests.support.ports import consecutive_free_ports
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
@@ -37,9 +37,10 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """A three-node cluster for the pages that don't start their own."""
     with Cluster(tmp_path_factory.mktemp("nodes")) as cluster:
         addresses = [f"127.0.0.1:{port}" for port in consecutive_free_ports(3)]
-        cluster.node(address=addresses[0]).start().wait_until_ready()
+        cluster.node(*NO_ELECTIONS, address=addresses[0]).start().wait_until_ready()
         for address in addresses[1:]:  # One at a time, so that the node IDs follow the ports.
-            cluster.node("--join", addresses[0], address=address).start().wait_until_ready()
+            node = cluster.node(*NO_ELECTIONS, "--join", addresses[0], address=address)
+            node.start().wait_until_ready()
         cluster.start()
         yield cluster
 

@@ -25,6 +25,7 @@ from raftsql_driver.constants import BUILT_IN_FUNCTIONS
 from raftsql_driver.local import replica
 from tests.support.admin_cluster import AdminCluster
 from tests.support.local_reads import LOCAL_READS, read_locally
+from tests.support.nodes import NO_ELECTIONS
 
 pytestmark = pytest.mark.e2e
 
@@ -33,7 +34,9 @@ ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELEC
 
 @pytest.fixture(scope="module")
 def shared_nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[AdminCluster]:
-    with AdminCluster(tmp_path_factory.mktemp("shared") / "nodes", 2, *LOCAL_READS) as nodes:
+    with AdminCluster(
+        tmp_path_factory.mktemp("shared") / "nodes", 2, *NO_ELECTIONS, *LOCAL_READS
+    ) as nodes:
         yield nodes
 
 

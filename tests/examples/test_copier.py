@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 import raftsql
-from tests.support.nodes import Nodes, kill_all, launch
+from tests.support.nodes import STABLE_LEADER, Nodes, kill_all, launch
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
@@ -40,7 +40,7 @@ def run(seed: int, directory: Path) -> str:
     Then check that the copy matches the source table.
     """
     rng, copier, kills = random.Random(seed), None, [0, 0]
-    with Nodes(3, directory=directory / "nodes") as nodes:
+    with Nodes(3, *STABLE_LEADER, directory=directory / "nodes") as nodes:
         nodes.wait_for_leader(voters=3)
         file = directory / "copy.db"
         command = [sys.executable, "-m", "examples.copier", nodes.url, "stock", str(file)]

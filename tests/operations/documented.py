@@ -6,8 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.support.admin_cluster import FAST
-from tests.support.nodes import Cluster, Node
+from tests.support.nodes import STABLE_LEADER, Cluster, Node
 
 
 def voters(node: Node) -> list[int]:
@@ -20,7 +19,7 @@ def documented(directory: Path) -> Iterator[Cluster]:
     """Run a cluster that keeps only a short log, which forces new nodes to join from a snapshot."""
     cluster = Cluster(directory)
     for _ in range(3):
-        cluster.node(*FAST, "--bootstrap-expect", "3", "--log-tail-entries", "1")
+        cluster.node(*STABLE_LEADER, "--bootstrap-expect", "3", "--log-tail-entries", "1")
     for node in cluster.nodes:
         node.flags += ["--join", ",".join(peer.address for peer in cluster.nodes)]
     with cluster:

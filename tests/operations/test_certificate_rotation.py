@@ -15,9 +15,8 @@ import pytest
 import raftsql as driver
 from tests.operations.load import Load
 from tests.operations.page import Operator, block
-from tests.support.admin_cluster import FAST
 from tests.support.certificates import Authority
-from tests.support.nodes import Node
+from tests.support.nodes import STABLE_LEADER, Node
 from tests.support.secure_cluster import OFFSET, free_port_pair
 from tests.support.waiting import wait_until
 
@@ -47,7 +46,8 @@ class Machine(Node):
     def configure(self, addresses: list[str]) -> None:
         etc = self.etc
         self.flags = [
-            *FAST, "--join", ",".join(addresses), "--bootstrap-expect", str(len(addresses)),
+            *STABLE_LEADER,
+            "--join", ",".join(addresses), "--bootstrap-expect", str(len(addresses)),
             "--tls-cert", str(etc / "node.crt"), "--tls-key", str(etc / "node.key"),
             "--tls-ca", str(etc / "ca.crt"),
         ]  # fmt: skip

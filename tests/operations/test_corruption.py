@@ -17,13 +17,12 @@ import pytest
 import raftsql as driver
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.server.logs import NEEDS_REPLACEMENT
-from tests.operations.corrupting_proxy import CorruptingProxy
 from tests.operations.documented import documented, voters
 from tests.operations.page import Operator, block
 from tests.operations.read_checker import ROWS, ReadChecker, body
-from tests.support.admin_cluster import FAST
-from tests.support.nodes import Cluster, Node, raftsql
+from tests.support.nodes import STABLE_LEADER, Cluster, Node, raftsql
 from tests.support.ports import free_port
+from tests.support.proxies import CorruptingProxy
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(180)]
@@ -163,9 +162,10 @@ def test_running_node_detects_corrupted_page(cluster: Cluster, leads: bool) -> N
     drill = Drill(cluster, victim)
     with ReadChecker([node.address for node in cluster.nodes]) as checker:
         checker.wait_for_progress(wait_until)
-        # Checkpoint, so that the row is in the database file as well as the WAL.
+        # Checkpoint, so that the row is in the database file. The WAL may still have a copy.
         assert raftsql("snapshot", "--url", victim.address).returncode == 0
-        assert corrupt_row(victim, CORRUPTED_ROW) >= 2
+        assert find_offsets(victim.directory / "database.db", body(CORRUPTED_ROW).encode())
+        corrupt_row(victim, CORRUPTED_ROW)
         drill.assert_repairs_itself()
         checker.wait_for_progress(wait_until)
     assert checker.wrong == []
@@ -243,7 +243,7 @@ def test_snapshot_transfer_resumes_after_corrupted_chunks(tmp_path: Path) -> Non
     with CorruptingProxy(port, offset=100_000, times=2) as proxy:
         try:
             first = cluster.node(
-                *FAST, "--advertise", proxy.address, "--log-tail-entries", "1",
+                *STABLE_LEADER, "--advertise", proxy.address, "--log-tail-entries", "1",
                 address=f"127.0.0.1:{port}",
             )  # fmt: skip
             with driver.connect(
@@ -256,7 +256,7 @@ def test_snapshot_transfer_resumes_after_corrupted_chunks(tmp_path: Path) -> Non
                     connection.execute("INSERT INTO row VALUES('later')")
             assert raftsql("snapshot", "--url", first.address).returncode == 0
             wait_until(lambda: first.status()["first_index"] > 20, "the log to be compacted")
-            cluster.node(*FAST, "--join", first.address).start()
+            cluster.node(*STABLE_LEADER, "--join", first.address).start()
             wait_until(lambda: len(voters(first)) == 2, "the new node to become a voter")
             result = raftsql("verify", "--url", first.address)
             assert result.returncode == 0, result.stdout

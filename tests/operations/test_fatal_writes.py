@@ -16,6 +16,7 @@ import raftsql
 from raftsql_proto import database_pb2
 from raftsql_proto.database_pb2_grpc import DatabaseStub
 from tests.operations.crashing_node import INSTANT_CRASH, SLOW_CRASH
+from tests.operations.fault_switches import SwitchedCluster
 from tests.support.admin_cluster import AdminCluster
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(150)]
@@ -113,17 +114,13 @@ def test_write_that_crashes_leader_is_not_carried_to_every_leader(nodes: Crashin
 
 
 def test_acknowledged_write_survives_repeated_kills_during_replay(tmp_path: Path) -> None:
-    slow = (
-        "INSERT INTO t WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 500000)"
-        " SELECT count(printf('%.*c', 400 + i % 2, 'a')) FROM n"
-    )
-    with AdminCluster(tmp_path / "nodes", 1) as nodes:
+    with SwitchedCluster(tmp_path / "nodes", 1) as nodes:
         nodes.connect().execute("CREATE TABLE t(x)")
         nodes.stop(1)
         old_files = [shutil.copy(item, tmp_path) for item in nodes.data(1).glob("database.db*")]
         nodes.start(1)
         nodes.leader()
-        nodes.connect().execute(slow)
+        nodes.connect().execute("INSERT INTO t VALUES (sin(1))")
         nodes.kill(1)
         # A power failure loses the database's commits that were not synced. The journal has them.
         for item in nodes.data(1).glob("database.db*"):
@@ -131,9 +128,12 @@ def test_acknowledged_write_survives_repeated_kills_during_replay(tmp_path: Path
         for item in old_files:
             shutil.copy(item, nodes.data(1))
         for _ in range(2):
-            nodes.start(1)
-            nodes.wait_until(lambda: nodes.status(1).get("applying_seconds"), "the replay")
-            nodes.kill(1)
+            with nodes.fault(1, "paused"):
+                nodes.start(1)
+                nodes.wait_until(
+                    lambda: nodes.status(1).get("applying_seconds", 0) > 0.5, "the replay"
+                )
+                nodes.kill(1)
         nodes.start(1)
         nodes.leader()
-        assert nodes.connect().execute("SELECT x FROM t").fetchall() == [(500_000,)]
+        assert nodes.connect().execute("SELECT x FROM t").fetchall() == [(0,)]

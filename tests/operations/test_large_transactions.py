@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 import raftsql
+from tests.operations.fault_switches import SwitchedCluster
 from tests.support.admin_cluster import AdminCluster
 
 pytestmark = pytest.mark.e2e
@@ -90,20 +92,14 @@ def test_autocommit_executemany_is_atomic_and_keeps_counters(nodes: AdminCluster
         assert connection.execute(counters).fetchone() == (15_000, 14_999, 1, 15_000)
 
 
-def test_autocommit_executemany_is_applied_once_if_leader_is_killed(
-    own_nodes: AdminCluster,
-) -> None:
-    slow_insert = "INSERT INTO t VALUES (?, length(hex(zeroblob(length(?) * 1000))))"
-    leader = own_nodes.leader()
-    with raftsql.connect(own_nodes.url, autocommit=True, timeout=60) as connection:
+def test_autocommit_executemany_is_applied_once_if_leader_is_killed(tmp_path: Path) -> None:
+    insert = "INSERT INTO t VALUES (?1, iif(?1 = 40000, sin(?1), ?2))"
+    with SwitchedCluster(tmp_path / "nodes", 3) as nodes, closing(nodes.connect()) as connection:
         connection.execute("CREATE TABLE t(a, b)")
-        with ThreadPoolExecutor(1) as pool:
-            load = pool.submit(connection.executemany, slow_insert, rows(0, 50_000))
-            own_nodes.wait_until(
-                lambda: own_nodes.status(leader).get("write_lock_holder"), "the load's transaction"
-            )
-            own_nodes.kill(leader)
-            assert load.result().rowcount == 50_000
+        leader = nodes.leader()
+        with nodes.fault(leader, "crashes"):
+            assert connection.executemany(insert, rows(0, 50_000)).rowcount == 50_000
+        assert nodes.processes[leader].wait(60) == -signal.SIGKILL
         counts = connection.execute("SELECT count(*), count(DISTINCT a) FROM t").fetchone()
         assert counts == (50_000, 50_000)
 

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.admin_cluster import AdminCluster
+from tests.support.nodes import STABLE_LEADER
 from tests.support.ports import free_ports
 
 pytestmark = [pytest.mark.e2e, pytest.mark.smoke]
@@ -25,15 +26,7 @@ class HttpCluster(AdminCluster):
 
     def start(self, number: int) -> None:
         place = f"127.0.0.1:{self.ports[number - 1]}"
-        # The long election timeout prevents elections that are caused only by a busy machine.
-        self._flags = (
-            "--http",
-            place,
-            "--slow-statement-ms",
-            "10",
-            "--election-timeout-ms",
-            "2000",
-        )
+        self._flags = (*STABLE_LEADER, "--http", place, "--slow-statement-ms", "10")
         super().start(number)
 
     def get(self, number: int, path: str) -> tuple[int, str]:
@@ -97,7 +90,9 @@ def test_node_without_majority_is_live_but_not_ready(nodes: HttpCluster) -> None
     assert nodes.status(survivor)["unready_reason"] == "no leader is known"
     for number in others:
         nodes.start(number)
-    nodes.wait_until(lambda: nodes.get(survivor, "/readyz")[0] == 200, "/readyz to succeed")
+    nodes.wait_until(
+        lambda: all(nodes.get(n, "/readyz")[0] == 200 for n in (1, 2, 3)), "/readyz to succeed"
+    )
 
 
 def test_concurrent_scrapes_cause_no_election(nodes: HttpCluster) -> None:

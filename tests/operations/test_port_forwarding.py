@@ -23,7 +23,7 @@ from raftsql_shell import admin
 from raftsql_shell.admin import AdminClient, Unreachable
 from raftsql_shell.channels import open_channel
 from raftsql_shell.output import CommandError
-from tests.support.nodes import Cluster, Nodes
+from tests.support.nodes import NO_ELECTIONS, STABLE_LEADER, Cluster, Nodes
 from tests.support.secure_cluster import Secured
 from tests.support.waiting import WAIT_TIMEOUT_SECONDS, wait_until
 
@@ -67,7 +67,7 @@ def follower_of(nodes: Nodes) -> int:
 
 @pytest.fixture(scope="module")
 def nodes() -> Iterator[Nodes]:
-    with Nodes(3) as nodes:
+    with Nodes(3, *NO_ELECTIONS) as nodes:
         yield nodes
 
 
@@ -184,7 +184,7 @@ def test_leader_failure_during_relayed_upload_restores_nothing(
             yield bytes(1024)
 
     finished = Event()
-    with Nodes(3) as nodes:
+    with Nodes(3, *STABLE_LEADER) as nodes:
         leader = nodes.wait_for_leader()
         forward_port(monkeypatch, nodes.addresses[follower_of(nodes) - 1])
         stages = AdminClient(parse(FORWARDED)).restore(endless_chunks())
@@ -200,7 +200,7 @@ def test_leader_failure_during_relayed_upload_restores_nothing(
 def test_backup_and_restore_with_tls_and_users(
     run: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    secured = Secured(tmp_path, 2)
+    secured = Secured(tmp_path, 2, *NO_ELECTIONS)
     try:
         secured.start().with_users()
         (follower,) = (node for node in secured.nodes if not node.is_leader())

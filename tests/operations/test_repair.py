@@ -21,8 +21,9 @@ from raftsql.storage.files import Files, read_metadata
 from raftsql_proto import admin_pb2, database_pb2
 from raftsql_proto.database_pb2_grpc import DatabaseStub
 from tests.api.http.client import Client
+from tests.operations.fault_switches import SwitchedCluster
 from tests.support.admin_cluster import AdminCluster, modify_offline, query_file
-from tests.support.nodes import PROGRAM, call_admin
+from tests.support.nodes import call_admin
 from tests.support.nodes import raftsql as run_raftsql
 from tests.support.ports import free_ports
 from tests.support.snapshots import take_snapshot
@@ -35,10 +36,8 @@ INSERT = "INSERT INTO notes VALUES (0)"
 DIVERGE = "INSERT INTO sines SELECT 1 FROM accounts WHERE id <= sin(1)"
 
 
-class FaultyCluster(AdminCluster):
+class FaultyCluster(SwitchedCluster):
     """A cluster of `faulty_node` processes that serve SQL over HTTP too."""
-
-    program = (*PROGRAM[:2], "tests.operations.faulty_node")
 
     def __init__(self, directory: Path, count: int = 3, *flags: str) -> None:
         super().__init__(directory / "nodes", count, *flags)
@@ -331,6 +330,7 @@ def test_stuck_node_follows_changes_to_users_and_remembers_them(tmp_path: Path) 
             return run_raftsql(*arguments, "--url", url, stdin="password\n")
 
         assert run("", leader, "user", "add", "root", "--role", "admin").returncode == 0
+        nodes.wait_until(lambda: not nodes.status(stuck), "the stuck node to require a login")
         assert run("root", stuck, "user", "add", "ann", "--role", "read").returncode == 0
         with closing(
             raftsql.connect(f"raftsql://ann:password@{nodes.addresses[stuck - 1]}/")

@@ -17,8 +17,7 @@ import raftsql as driver
 from tests.docs.markdown import ROOT
 from tests.operations.load import Load
 from tests.operations.page import Operator, block, environment
-from tests.support.admin_cluster import FAST
-from tests.support.nodes import Cluster, Node, launch
+from tests.support.nodes import STABLE_LEADER, Cluster, Node, launch
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(180)]
@@ -71,7 +70,7 @@ class Machine(Node):
 
     def configure(self, addresses: list[str]) -> None:
         self.config.write_text(f"join = {addresses}\nbootstrap_expect = {len(addresses)}\n")
-        self.flags = ["--config", str(self.config), *FAST]
+        self.flags = ["--config", str(self.config), *STABLE_LEADER]
 
     def start(self) -> Machine:
         assert self.process is None, "the node is already running"

@@ -95,7 +95,7 @@ def test_replaces_node_after_machine_is_lost(cluster: Cluster) -> None:
     operator = operator_on(cluster, lost, substitutions)
     for prefix in ("raftsql members", "raftsql remove", "systemctl stop"):
         operator.run_all(block(REPLACE_NODE, prefix))
-    wait_until(lambda: len(voters(first)) == 3, "the new node to become a voter")
+    wait_until(lambda: len(set(voters(first)) - {node_id}) == 3, "the new node to become a voter")
     assert node_id not in voters(first)
     assert_complete_and_writable(cluster)
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 import raftsql
-from tests.support.nodes import PROGRAM, Nodes
+from tests.support.nodes import PROGRAM, STABLE_LEADER, Nodes
 
 pytestmark = [pytest.mark.e2e, pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")]
 
@@ -38,7 +38,7 @@ class MacNodes(Nodes):
 
 @pytest.fixture
 def mac_nodes(tmp_path: Path) -> Iterator[Nodes]:
-    with MacNodes(3, directory=tmp_path) as nodes:
+    with MacNodes(3, *STABLE_LEADER, directory=tmp_path) as nodes:
         yield nodes
 
 

@@ -69,19 +69,19 @@ async def test_saves_move_to_thread_when_disk_is_slow(
 
 
 async def test_long_write_does_not_block_event_loop(tmp_path: Path) -> None:
-    heavy = (
-        "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 1000000) "
-        "INSERT INTO t SELECT i FROM n WHERE i < 0"
-    )
+    started, resume = threading.Event(), threading.Event()
+
+    def block(_: object) -> bool:
+        started.set()
+        return resume.wait(60)
+
     async with running(tmp_path / "d") as node:
+        node.replica_loop.machine.connection.create_scalar_function("abs", block, 1)
         await node.write("CREATE TABLE t (x)")
-        writing = asyncio.create_task(node.write(heavy))
-        turns = 0
-        while not writing.done():
-            await asyncio.sleep(0.001)
-            turns += 1
-        assert turns > 20, "the event loop was blocked"
-        assert (await writing).changes == 0
+        writing = asyncio.create_task(node.write("INSERT INTO t SELECT 1 WHERE abs(1)"))
+        await until(started.is_set)
+        resume.set()
+        assert (await writing).changes == 1, "the event loop was blocked"
 
 
 async def test_long_apply_is_logged_once(

@@ -18,7 +18,7 @@ import pytest
 
 import raftsql as driver
 from raftsql_proto import admin_pb2
-from tests.support.nodes import call_admin, raftsql
+from tests.support.nodes import NO_ELECTIONS, call_admin, raftsql
 from tests.support.secure_cluster import Secured
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
@@ -119,7 +119,7 @@ HARMLESS = [
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
-    created = Secured(tmp_path_factory.mktemp("three"), 3)
+    created = Secured(tmp_path_factory.mktemp("three"), 3, *NO_ELECTIONS)
     try:
         created.start().with_users()
         with created.connect("root") as root:

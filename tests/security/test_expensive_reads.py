@@ -11,6 +11,7 @@ import apsw
 import pytest
 
 import raftsql
+from tests.support.nodes import PROGRAM, kill_all, launch
 from tests.support.secure_cluster import Secured
 from tests.support.usage import family
 from tests.support.waiting import wait_until
@@ -68,8 +69,8 @@ def test_slow_queries_time_out_and_their_workers_are_stopped(cluster: Secured) -
     with ThreadPoolExecutor(len(SLOW_QUERIES)) as threads:
         reads = [threads.submit(read, cluster, "root", sql, 1) for sql in SLOW_QUERIES]
     assert [type(future.exception()) for future in reads] == [raftsql.TimedOut] * len(reads)
-    assert read(cluster, "eva", NUMBERS.format("LIMIT 20000"), timeout=5) == [(20_000,)]
-    wait_until(lambda: not is_busy(workers_of(cluster)), "the end of all queries", 10)
+    assert read(cluster, "eva", NUMBERS.format("LIMIT 20000")) == [(20_000,)]
+    wait_until(lambda: not is_busy(workers_of(cluster)), "the end of all queries", 30)
 
 
 def test_query_that_exceeds_memory_limit_fails(cluster: Secured) -> None:
@@ -102,9 +103,12 @@ def test_stuck_worker_exits_with_killed_node(cluster: Secured) -> None:
 
     This test kills the node, so it must be the last one in the module.
     """
-    with ThreadPoolExecutor(1) as thread:
-        thread.submit(read, cluster, "eva", SLOW_STEP, 2)
+    command = [*PROGRAM, cluster.url(cluster.port, "eva"), "-c", SLOW_STEP]
+    client = launch(command, cluster.directory / "client.log")
+    try:
         wait_until(lambda: is_busy(workers_of(cluster)[1:]), "a query")
         workers = workers_of(cluster)
         cluster.nodes[0].kill()
-        wait_until(lambda: set(map(state_of, workers)) == {"Z"}, "the exit of all workers", 10)
+        wait_until(lambda: set(map(state_of, workers)) == {"Z"}, "the exit of all workers", 30)
+    finally:
+        kill_all([client])

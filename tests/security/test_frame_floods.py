@@ -56,7 +56,7 @@ def target(
         if request.param == "plain":
             cluster = Cluster(directory)
             stack.callback(cluster.close)
-            yield Target(cluster.start_nodes(3))
+            yield Target(cluster.start_nodes(3, "--election-timeout-ms", "750"))
         else:
             secured = Secured(directory, 3)
             stack.callback(secured.stop)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import http.client
 import os
+import random
 import socket
 import threading
 import time
@@ -113,10 +114,14 @@ def violation(node: Node, data: bytes, *, handshake: bool = True) -> str:
     return fatal.message
 
 
+def noise(size: int) -> bytes:
+    return random.Random(size).randbytes(size)
+
+
 def test_closes_connection_that_sends_garbage(node: Node) -> None:
     host, port = node.address.split(":")
     with other_clients_work(node):
-        for garbage in (b"GET / HTTP/1.1\r\n\r\n", b"\x00" * 100, os.urandom(100_000), b"PRI * "):
+        for garbage in (b"GET / HTTP/1.1\r\n\r\n", b"\x00" * 100, noise(100_000), b"PRI * "):
             peer = socket.create_connection((host, int(port)), timeout=10)
             with peer, suppress(OSError):
                 peer.sendall(garbage)
@@ -138,7 +143,7 @@ def test_http_request_gets_an_http_response(node: Node) -> None:
 
 
 def test_malformed_frame_closes_connection(node: Node) -> None:
-    bad = [b"", b"\xc1", os.urandom(1000), msgspec.msgpack.encode([[99, 1]]), b"\x91" * 5000]
+    bad = [b"", b"\xc1", noise(1000), msgspec.msgpack.encode([[99, 1]]), b"\x91" * 5000]
     with other_clients_work(node):
         for payload in bad:
             assert "invalid message" in violation(node, message(payload))

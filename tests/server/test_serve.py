@@ -47,7 +47,7 @@ def test_reports_all_services_as_serving(tmp_path: Path) -> None:
     try:
         node.wait_until_ready()
         for service in ("", *SERVICES):
-            assert health(node.address, service) == SERVING
+            wait_until(lambda s=service: health(node.address, s) == SERVING, "SERVING")
     finally:
         node.stop()
 

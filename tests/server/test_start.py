@@ -12,6 +12,7 @@ import pytest
 import raftsql as client
 from tests.support.nodes import Cluster, raftsql
 from tests.support.ports import free_port
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 
@@ -150,10 +151,10 @@ def test_reports_directory_that_cannot_be_created(tmp_path: Path) -> None:
 def test_joining_node_reports_what_it_is_waiting_for(cluster: Cluster) -> None:
     unused_address = f"127.0.0.1:{free_port()}"
     node = cluster.node("--join", unused_address).start()
-    status = node.wait_for(lambda s: unused_address in s["waiting_for"], "the join attempt")
+    status = node.wait_for(lambda s: unused_address in str(s["waiting_for"]), "the join attempt")
     assert status["node_id"] is None
     assert status["members"] == []
-    assert unused_address in node.output()
+    wait_until(lambda: unused_address in node.output(), "the log message")
     result = raftsql("status", "--json", "--url", node.url)
     assert result.returncode == 0
     assert unused_address in json.loads(result.stdout)["waiting_for"]

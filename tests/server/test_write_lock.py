@@ -68,6 +68,7 @@ def test_status_shows_lock_holder_and_unlock_rolls_it_back(nodes: AdminCluster) 
     leader = nodes.leader()
     url = f"raftsql://{nodes.addresses[leader - 1]}/"
     with client.connect(url, autocommit=True) as other, client.connect(url) as holder:
+        holder.execute("PRAGMA idle_transaction_timeout = 60000")
         other.execute("CREATE TABLE t(a)")
         holder.execute("INSERT INTO t VALUES(?)", ("a secret",))
         waiting = threading.Thread(target=other.execute, args=("INSERT INTO t VALUES(2)",))
@@ -133,13 +134,14 @@ ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)"
 
 @pytest.mark.parametrize("autocommit", [True, False])
 def test_statement_timeout_stops_endless_write(nodes: AdminCluster, autocommit: bool) -> None:
-    url = f"{nodes.url}?statement_timeout=0.3"
-    with client.connect(url, autocommit=autocommit) as connection:
+    with client.connect(nodes.url, autocommit=autocommit) as connection:
         connection.execute("CREATE TABLE t(a)")
+        connection.execute("PRAGMA statement_timeout = 300")
         connection.execute("INSERT INTO t VALUES(0)")
         with pytest.raises(client.TimedOut, match="statement_timeout_ms"):
             connection.execute(f"{ENDLESS} INSERT INTO t SELECT i FROM n WHERE i % 1000 = 0")
         connection.rollback()
+        connection.execute("PRAGMA statement_timeout = 0")
         assert connection.execute("SELECT count(*) FROM t").fetchone() == (int(autocommit),)
 
 

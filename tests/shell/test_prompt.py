@@ -142,7 +142,7 @@ def test_ctrl_c_clears_input(server: ShellServer, open_terminal: Open) -> None:
     terminal = open_terminal(server.url)
     terminal.type("SELECT 'never").see("never")
     terminal.type(CTRL_C)
-    terminal.enter("SELECT 7 * 6;").see("42")
+    terminal.enter("SELECT 7 * 6;").see("│    42 │")
 
 
 def test_ctrl_c_cancels_statement_on_node(server: ShellServer, open_terminal: Open) -> None:
@@ -257,26 +257,26 @@ def test_config_file_sets_key_bindings_and_format(
 
 def test_status_watch_refreshes_until_ctrl_c(cluster: ShellServer, open_terminal: Open) -> None:
     terminal = open_terminal(cluster.url)
-    terminal.enter(".status --watch 0.1").see("every 0.1 s")
-    assert [row[2:6] for row in _rows(terminal)] == [
+    rows = _rows(terminal.enter(".status --watch 0.1").screen_with("every 0.1 s"))
+    assert [row[2:6] for row in rows] == [
         ("leader", "3", "41", "2"),
         ("follower", "3", "42", "1"),
         ("follower", "3", "43", "0"),
     ]
-    assert all(float(row[6]) > 0 for row in _rows(terminal))
+    assert all(float(row[6]) > 0 for row in rows)
     cluster.leader, cluster.term, cluster.extra_entries = 2, 9, 1000
     terminal.see("│ leader   │    9 │    1042 │   1 │")
     cluster.kill(3)
     terminal.see("(no response from")
     # Each refresh replaces the previous table.
-    assert terminal.screen().count("│ node │") == 1
+    assert terminal.screen_with("every 0.1 s").count("│ node │") == 1
     terminal.type(CTRL_C).prompted()
     cluster.revive(3)
 
 
-def _rows(terminal: Terminal) -> list[tuple[str, ...]]:
+def _rows(screen: str) -> list[tuple[str, ...]]:
     """Return the cells of the table on the screen, without the header."""
-    lines = [line for line in terminal.screen().splitlines() if line.startswith("│")]
+    lines = [line for line in screen.splitlines() if line.startswith("│")]
     return [tuple(cell.strip() for cell in line.strip("│").split("│")) for line in lines[1:]]
 
 

@@ -15,8 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.shell.test_scripting import run
-from tests.support.admin_cluster import STABLE_LEADER
-from tests.support.nodes import Cluster
+from tests.support.nodes import NO_ELECTIONS, Cluster
 from tests.support.ports import consecutive_free_ports
 from tests.support.terminal import Terminal
 
@@ -45,7 +44,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Three nodes, with node 3 as the leader."""
     with Cluster(tmp_path_factory.mktemp("screens")) as cluster:
         addresses = [f"127.0.0.1:{port}" for port in consecutive_free_ports(3)]
-        flags = (*STABLE_LEADER, "--join", ",".join(addresses), "--bootstrap-expect", "3")
+        flags = (*NO_ELECTIONS, "--join", ",".join(addresses), "--bootstrap-expect", "3")
         for address in addresses:
             cluster.node(*flags, address=address)
         cluster.start()
@@ -130,10 +129,10 @@ def _compare(name: str, shown: str, request: pytest.FixtureRequest) -> None:
 def test_documented_screen_matches_output(
     name: str, cluster: Cluster, terminal: Terminal, request: pytest.FixtureRequest
 ) -> None:
-    terminal = SCREENS[name](terminal)
-    if name != "status":
-        terminal.see("│ linearizable")  # Wait until the status line has been drawn.
-    _compare(name, normalize(terminal.screen(), cluster), request)
+    # The last line is drawn last.
+    last_line = "Ctrl-C to stop" if name == "status" else "│ linearizable"
+    screen = SCREENS[name](terminal).screen_with(last_line)
+    _compare(name, normalize(screen, cluster), request)
 
 
 def test_every_screen_in_guide_is_generated() -> None:

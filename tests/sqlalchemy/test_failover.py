@@ -13,7 +13,7 @@ from sqlalchemy.exc import DBAPIError
 
 import raftsql
 from raftsql.sqlalchemy import run_transaction
-from tests.support.nodes import Nodes
+from tests.support.nodes import STABLE_LEADER, Nodes
 
 pytestmark = pytest.mark.e2e
 ADD = text("UPDATE counter SET n = n + 1")
@@ -21,7 +21,7 @@ ADD = text("UPDATE counter SET n = n + 1")
 
 @pytest.mark.slow
 def test_leader_failure_aborts_only_open_transaction() -> None:
-    with Nodes(3) as nodes:
+    with Nodes(3, *STABLE_LEADER) as nodes:
         hosts = "&".join(f"host={address}" for address in nodes.addresses)
         engine = create_engine(f"raftsql://?{hosts}")
         with engine.begin() as connection:

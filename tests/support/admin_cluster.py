@@ -14,23 +14,7 @@ import raftsql
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql_driver.testing import clean
 from tests.support import nodes
-
-FAST = (
-    "--heartbeat-interval-ms",
-    "50",
-    "--election-timeout-ms",
-    "400",
-    "--lease-ms",
-    "350",
-    "--max-drift-ms",
-    "20",
-)
-"""Flags for short Raft timeouts, which make failover tests fast."""
-STABLE_LEADER = (*FAST, "--election-timeout-ms", "2000")
-"""Flags that prevent an election when the leader stalls briefly.
-
-An unplanned election would abort restores and transactions, and lose the last `verify` result.
-"""
+from tests.support.waiting import WAIT_TIMEOUT_SECONDS
 
 
 class CommandResult(NamedTuple):
@@ -45,7 +29,7 @@ class AdminCluster(nodes.Nodes):
     """A cluster with methods that run admin commands and connect the driver."""
 
     def __init__(self, directory: Path, count: int, *flags: str) -> None:
-        super().__init__(count, *STABLE_LEADER, *flags, directory=directory)
+        super().__init__(count, *nodes.STABLE_LEADER, *flags, directory=directory)
         self._initial_count = count
 
     def add_node(self) -> int:
@@ -70,20 +54,18 @@ class AdminCluster(nodes.Nodes):
         return next(number for number in sorted(self.processes) if number != leader)
 
     def wait_until_caught_up(self, number: int) -> None:
-        """Wait until a node's applied index equals the leader's."""
+        """Wait until a node is in contact with the leader, and has the same applied index."""
         leader = self.leader()
 
         def is_caught_up() -> bool:
             leader_index = self.status(leader).get("applied_index")
-            return (
-                leader_index is not None
-                and self.status(number).get("applied_index") == leader_index
-            )
+            status = self.status(number)
+            return bool(status.get("leader")) and status["applied_index"] == leader_index
 
         self.wait_until(is_caught_up, f"node {number} to catch up")
 
     def connect(self) -> Any:
-        return raftsql.connect(self.url, autocommit=True, timeout=15.0)
+        return raftsql.connect(self.url, autocommit=True, timeout=WAIT_TIMEOUT_SECONDS)
 
     def drop_all(self) -> None:
         """Drop all tables and views."""

@@ -33,6 +33,16 @@ Process: TypeAlias = subprocess.Popen[bytes] | ForkedProcess
 
 PROGRAM: Final = (sys.executable, "-m", "raftsql")
 
+STABLE_LEADER: Final = ("--heartbeat-interval-ms", "50", "--election-timeout-ms", "2000")
+"""Flags that prevent an election when a node stalls briefly.
+
+An unplanned election would abort restores and transactions. The failover after a crash is still
+fast, because the followers notice that the leader's port is closed.
+"""
+
+NO_ELECTIONS: Final = (*STABLE_LEADER, "--election-timeout-ms", "60000")
+"""Flags for a cluster whose nodes are never stopped or paused."""
+
 fork_server: ForkServer | None = None
 """The fork server that starts nodes and commands under pytest.
 
@@ -145,6 +155,8 @@ def raftsql(
 class Node:
     """A node's data directory, address and flags, and its process while it is running."""
 
+    program: tuple[str, ...] = PROGRAM
+
     def __init__(self, directory: Path, *flags: str, address: str = "", url: str = "") -> None:
         self.directory = directory
         self.address = address or f"127.0.0.1:{free_port()}"
@@ -161,7 +173,7 @@ class Node:
     def command(self) -> list[str]:
         """Return the node's command line."""
         location = ["--data-dir", str(self.directory), "--listen", self.address]
-        return [*PROGRAM, "serve", *location, *self.flags]
+        return [*self.program, "serve", *location, *self.flags]
 
     def start(self) -> Node:
         """Start the process without waiting for it to accept requests."""
@@ -285,6 +297,7 @@ class Cluster:
 
     def start_nodes(self, count: int, *flags: str) -> list[Node]:
         """Start `count` nodes with the same flags, and wait until all of them are voters."""
+        flags = (*STABLE_LEADER, *flags)
         first = self.node(*flags)
         others = [self.node(*flags, "--join", first.address) for _ in range(count - 1)]
         self.start()

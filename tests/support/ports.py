@@ -8,7 +8,7 @@ import os
 import random
 import socket
 
-LOWEST, HIGHEST = 10_000, 32_767
+LOWEST, HIGHEST = 10_000, 31_999
 """The range of ports to allocate, which is below the ephemeral ports of outgoing connections."""
 
 
@@ -26,14 +26,18 @@ def consecutive_free_ports(count: int, *, offset: int = 0) -> list[int]:
 
     If `offset` is given, `port + offset` is also free for each port.
     """
-    # The odd thousands are left for the peer ports, which are 1,000 above the client ports.
-    starts = [start for start in range(4100, 9000, 10) if start // 1000 % 2 == 0][_worker::_workers]
+    starts = [start for start in range(4100, 9000, 10) if _is_client_port(start)][_worker::_workers]
     random.SystemRandom().shuffle(starts)
     for start in starts:
         ports = list(range(start, start + count))
         if all(is_free(port) and is_free(port + offset) for port in ports):
             return ports
     raise AssertionError("no free ports")
+
+
+def _is_client_port(port: int) -> bool:
+    """The odd thousands are left for the peer ports, which are 1,000 above the client ports."""
+    return port // 1000 % 2 == 0
 
 
 def is_free(port: int) -> bool:
@@ -61,11 +65,10 @@ async def stop_listening(server: asyncio.Server) -> None:
 
 _worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0")[2:])
 _workers = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
-_ports_per_worker = (HIGHEST + 1 - LOWEST) // _workers
-_worker_ports = range(
-    LOWEST + _worker * _ports_per_worker, LOWEST + (_worker + 1) * _ports_per_worker
-)
-"""The ports reserved for this pytest-xdist worker. The range is consecutive, because some tests
+_ports = list(filter(_is_client_port, range(LOWEST, HIGHEST + 1)))
+_ports_per_worker = len(_ports) // _workers
+_worker_ports = _ports[_worker * _ports_per_worker : (_worker + 1) * _ports_per_worker]
+"""The ports reserved for this pytest-xdist worker. They are mostly consecutive, because some tests
 need adjacent ports."""
 _first = random.SystemRandom().randrange(len(_worker_ports))
 """A random starting offset, which makes collisions with other processes unlikely."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +13,7 @@ from raftsql_proto import users_pb2
 from raftsql_shell.admin import AdminClient
 from tests.support.certificates import Authority
 from tests.support.nodes import Cluster, call_admin
-from tests.support.ports import free_port
+from tests.support.ports import free_port, is_free
 
 PASSWORDS = {"root": "root's own word", "ann": "ann's own word", "eva": "eva's own word"}
 OFFSET = 1_000
@@ -22,23 +21,14 @@ OFFSET = 1_000
 
 def free_port_pair() -> int:
     """Return a free client port for which the corresponding peer port is also free."""
-    while True:
-        port = free_port()
-        if port + OFFSET > 65_535:
-            continue
-        with socket.socket() as probe:
-            try:
-                probe.bind(("127.0.0.1", port + OFFSET))
-            except OSError:
-                continue
-        return port
+    return next(port for port in iter(free_port, 0) if is_free(port + OFFSET))
 
 
 class Secured:
     """A cluster with three users. `root` is an admin, `ann` can write to `orders` and read
     `prices`, and `eva` has no permissions."""
 
-    def __init__(self, directory: Path, count: int = 1, *, tls: bool = True) -> None:
+    def __init__(self, directory: Path, count: int = 1, *common: str, tls: bool = True) -> None:
         self.directory = directory
         self.has_tls = tls
         self.clients = Authority(directory, "for-clients")
@@ -49,7 +39,7 @@ class Secured:
         self._cluster = Cluster(directory)
         self.nodes = self._cluster.nodes
         for number, port in enumerate(ports, start=1):
-            flags = self.flags(number)
+            flags = [*self.flags(number), *common]
             if number > 1:
                 flags += ["--join", joins]
             address, url = f"127.0.0.1:{port}", self.url(port, "root")
@@ -112,6 +102,15 @@ class Secured:
         """Change the user `name`, logged in as `actor`."""
         request = users_pb2.ChangeRequest(user=name, **fields)
         call_admin(self.url(port or self.port, actor), "Change", request)
+        if len(self.nodes) > 1:
+            self._wait_until_replicated()
+
+    def _wait_until_replicated(self) -> None:
+        """Wait until the running nodes have applied all entries, and so know the same users."""
+        running = [node for node in self.nodes if node.process is not None]
+        index = max(node.status().get("applied_index", 0) for node in running)
+        for node in running:
+            node.wait_for(lambda status: status["applied_index"] >= index, "the new users")
 
     def token(self, user: str, password: str | None = None) -> str:
         """Log in and return the token."""

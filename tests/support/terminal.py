@@ -96,6 +96,11 @@ class Terminal:
         """Wait until `text` appears on the screen at least `times` times."""
         return self._until(lambda: self.screen().count(text) >= times, f"{text!r} to appear")
 
+    def screen_with(self, text: str) -> str:
+        """Wait until `text` appears, and return that screen, even if the program redraws it."""
+        with self._drawn:
+            return self.see(text).screen()
+
     def insist(self, key: str, text: str) -> Terminal:
         """Press a key repeatedly until `text` appears.
 

@@ -24,6 +24,7 @@ from raftsql.server import tracing
 from raftsql.server.node import NodeServer, Tls
 from raftsql.server.settings import ServeSettings
 from raftsql.storage.files import Files
+from tests.support.nodes import NO_ELECTIONS
 from tests.support.ports import free_port
 from tests.support.server import parse_settings
 from tests.support.waiting import until
@@ -61,7 +62,12 @@ async def cluster(
         for number, address in enumerate(addresses, 1):
             join = [] if number == 1 else ["--join", addresses[0]]
             settings = parse_settings(
-                "--data-dir", str(directory / f"node{number}"), "--listen", address, *join
+                "--data-dir",
+                str(directory / f"node{number}"),
+                "--listen",
+                address,
+                *join,
+                *NO_ELECTIONS,
             )
             servers.append(await stack.enter_async_context(_node(settings, spans, tls)))
         await until(lambda: _is_ready(servers))

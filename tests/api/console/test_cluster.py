@@ -14,7 +14,7 @@ import pytest
 from raftsql_proto import admin_pb2
 from tests.support.admin_cluster import AdminCluster
 from tests.support.console import Browser, abort_connections
-from tests.support.nodes import call_admin
+from tests.support.nodes import STABLE_LEADER, call_admin
 from tests.support.ports import free_ports
 from tests.support.waiting import until
 
@@ -29,14 +29,7 @@ class Consoles(AdminCluster):
         self.console_addresses = [f"127.0.0.1:{port}" for port in free_ports(count)]
 
     def start(self, number: int) -> None:
-        # Use a long election timeout, so that load on the machine doesn't trigger an election.
-        self._flags = (
-            "--http",
-            self.console_addresses[number - 1],
-            "--console",
-            "--election-timeout-ms",
-            "1000",
-        )
+        self._flags = (*STABLE_LEADER, "--http", self.console_addresses[number - 1], "--console")
         super().start(number)
 
     async def browser(self, number: int) -> Browser:

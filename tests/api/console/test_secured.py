@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.console import Browser, abort_connections
+from tests.support.nodes import NO_ELECTIONS
 from tests.support.ports import free_ports
 from tests.support.secure_cluster import PASSWORDS, Secured
 
@@ -22,7 +23,7 @@ class Consoles(Secured):
 
     def __init__(self, directory: Path) -> None:
         self.console_addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]
-        super().__init__(directory, 3)
+        super().__init__(directory, 3, *NO_ELECTIONS)
 
     def flags(self, number: int) -> list[str]:
         return [*super().flags(number), "--console", "--http", self.console_addresses[number - 1]]

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.api.http.client import SECONDS, Client, execute
-from tests.support.nodes import Nodes
+from tests.support.nodes import STABLE_LEADER, Nodes
 from tests.support.ports import free_ports
 
 pytestmark = pytest.mark.e2e
@@ -25,7 +25,7 @@ class HttpNodes(Nodes):
         self.clients = [Client(f"127.0.0.1:{port}") for port in free_ports(count)]
 
     def start(self, number: int) -> None:
-        self._flags = ("--http", self.clients[number - 1].address, "--http-sql")
+        self._flags = (*STABLE_LEADER, "--http", self.clients[number - 1].address, "--http-sql")
         super().start(number)
 
 

@@ -162,7 +162,7 @@ def test_connection_survives_interrupt_at_any_point(server: FakeServer) -> None:
     connection.execute("CREATE TABLE t(a)")
     signal.signal(signal.SIGALRM, _interrupt)
     rng, interrupted = random.Random(5), 0
-    for _ in range(150):
+    while interrupted < 60:
         try:
             try:
                 signal.setitimer(signal.ITIMER_REAL, rng.uniform(0.00001, 0.004))
@@ -176,7 +176,6 @@ def test_connection_survives_interrupt_at_any_point(server: FakeServer) -> None:
             interrupted += 1
         connection.rollback()
         assert connection.execute("SELECT 1").fetchone() == (1,)
-    assert interrupted > 20
     assert server.database.writer is None
     connection.close()
 

@@ -19,13 +19,12 @@ READ = "SELECT n FROM counter"
 
 @pytest.fixture
 def other(nodes: AdminCluster) -> Iterator[Connection]:
-    """Another client, whose writes time out if a transaction holds the write lock."""
+    """Another client. If its write had to wait for a transaction, that would be aborted as idle."""
     with closing(raftsql.connect(nodes.url, autocommit=True)) as other:
         other.executescript(
             "CREATE TABLE counter(n); INSERT INTO counter VALUES (0);"
             "CREATE TABLE item(id INTEGER PRIMARY KEY, name)"
         )
-        other.timeout = 3
         yield other
 
 

@@ -136,11 +136,11 @@ def test_for_update_and_serializable_prevent_lost_updates(url: str) -> None:
 
     In SERIALIZABLE mode, a concurrent write causes a conflict.
     """
-    one, two = raftsql.connect(url), raftsql.connect(url, timeout=1)
+    one, two = raftsql.connect(url), raftsql.connect(url)
     one.executescript("CREATE TABLE stock(n); INSERT INTO stock VALUES(10)")
     assert one.execute("SELECT n FROM stock FOR UPDATE").fetchone() == (10,)
     with pytest.raises(raftsql.OperationalError):
-        two.execute("UPDATE stock SET n = 1")
+        two.execute("UPDATE stock SET n = 1", timeout=0.3)
     two.rollback()
     one.execute("UPDATE stock SET n = 7")
     one.commit()
@@ -159,7 +159,7 @@ def test_for_update_and_serializable_prevent_lost_updates(url: str) -> None:
 
 
 def test_transaction_after_conflict_holds_write_lock(url: str) -> None:
-    one = raftsql.connect(url, isolation_level="SERIALIZABLE", timeout=1)
+    one = raftsql.connect(url, isolation_level="SERIALIZABLE")
     two = raftsql.connect(url, isolation_level="SERIALIZABLE")
     one.executescript("CREATE TABLE seat(free); INSERT INTO seat VALUES(10)")
     one.commit()
@@ -174,7 +174,7 @@ def test_transaction_after_conflict_holds_write_lock(url: str) -> None:
 
     assert two.execute(read).fetchone() == (9,)
     with pytest.raises(raftsql.OperationalError):
-        one.execute(take)
+        one.execute(take, timeout=0.3)
     one.rollback()
     two.execute(take)
     two.commit()

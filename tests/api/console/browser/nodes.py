@@ -7,7 +7,7 @@ from pathlib import Path
 from urllib.request import urlopen
 
 import raftsql
-from tests.support.nodes import Cluster, Node
+from tests.support.nodes import STABLE_LEADER, Cluster, Node
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 
@@ -30,7 +30,7 @@ class Consoles:
 
     def _start(self) -> None:
         page = f"127.0.0.1:{free_port()}"
-        flags = ["--http", page, "--console", *self.flags]
+        flags = [*STABLE_LEADER, "--http", page, "--console", *self.flags]
         if self.pages:
             flags += ["--join", self.nodes[0].address]
         self.cluster.node(*flags).start().wait_until_ready()
