@@ -12,7 +12,9 @@ import grpc
 import pytest
 from grpc_tools import protoc
 
+from tests.api.grpc import impatient_node
 from tests.api.grpc.client import Client, Failure, failure
+from tests.api.grpc.impatient_node import MARGIN_SECONDS
 from tests.support.nodes import Cluster, Node
 from tests.support.waiting import WAIT_TIMEOUT_SECONDS, wait_until
 
@@ -22,8 +24,9 @@ PROTO = Path(__file__).parents[3] / "proto"
 
 
 @pytest.fixture
-def nodes(tmp_path: Path) -> Iterator[list[Node]]:
+def nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Node]]:
     """Three voters, with the leader first."""
+    monkeypatch.setattr(Node, "program", impatient_node.PROGRAM)
     cluster = Cluster(tmp_path)
     try:
         voters, leader = cluster.start_nodes(3), cluster.leader()
@@ -58,10 +61,10 @@ def test_outcomes_and_consistency_levels_without_quorum(nodes: list[Node]) -> No
             node.kill()
 
         # The leader appends this write to its log, and can't commit it.
-        in_doubt = failure(client.execute, "INSERT INTO t VALUES (2)", timeout=2)
+        in_doubt = failure(client.execute, "INSERT INTO t VALUES (2)", timeout=MARGIN_SECONDS + 2)
         assert in_doubt == Failure("UNKNOWN", "unknown")
         wait_until(lambda: not leader.is_leader(), "the end of its leadership")
-        rejected = failure(client.execute, "INSERT INTO t VALUES (3)", timeout=1.5)
+        rejected = failure(client.execute, "INSERT INTO t VALUES (3)", timeout=MARGIN_SECONDS + 1.5)
         assert rejected in (Failure("UNAVAILABLE"), Failure("DEADLINE_EXCEEDED"))
 
         for level in ("LINEARIZABLE", "QUORUM"):

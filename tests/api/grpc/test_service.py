@@ -13,7 +13,9 @@ import pytest
 from raftsql.api.grpc.database_messages import MAX_REQUEST_BYTES, MAX_STATEMENTS
 from raftsql.sql.admission import MAX_PARAMETERS
 from raftsql_proto import database_pb2 as wire
+from tests.api.grpc import impatient_node
 from tests.api.grpc.client import SECONDS, Client, Failure, failure, rows_of, value
+from tests.api.grpc.impatient_node import MARGIN_SECONDS
 from tests.support import usage
 from tests.support.nodes import Node
 
@@ -26,9 +28,10 @@ SQL_ERROR = Failure("INVALID_ARGUMENT", "not-applied", "1", "SQLITE_ERROR")
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    node = Node(tmp_path_factory.mktemp("database") / "node").start()
+    node = Node(tmp_path_factory.mktemp("database") / "node")
+    node.program = impatient_node.PROGRAM
     try:
-        yield node.wait_until_ready()
+        yield node.start().wait_until_ready()
         assert "Traceback" not in node.output()
     finally:
         node.close()
@@ -195,7 +198,7 @@ def test_deadline_stops_the_statement(client: Client) -> None:
     timer.
     """
     endless = NUMBERS + "SELECT count(*) FROM n"
-    assert failure(client.rows, endless, timeout=2) == Failure("DEADLINE_EXCEEDED")
+    assert failure(client.rows, endless, timeout=MARGIN_SECONDS + 1) == Failure("DEADLINE_EXCEEDED")
 
 
 def test_session_read_waits_for_its_bookmark(client: Client) -> None:
