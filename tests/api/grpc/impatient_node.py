@@ -3,6 +3,9 @@
 A node normally responds 0.2 s before a call's deadline. On a busy machine, the deadline can pass
 first, and the client then gets no trailers. To make this node give up after two seconds, call it
 with a timeout of `MARGIN_SECONDS + 2`. The client's default timeout is not affected.
+
+This node never expires sessions. A leader first does so about a second after its election. If that
+entry can't commit, later writes time out in the queue, and never reach the log.
 """
 
 import sys
@@ -10,6 +13,7 @@ from unittest.mock import patch
 
 from raftsql.api.grpc import database_service
 from raftsql.cli.main import main
+from raftsql.replica.maintenance import SessionExpiry
 from raftsql_driver.network.generators import budget_ms
 from tests.api.grpc.client import SECONDS
 
@@ -22,5 +26,8 @@ def impatient_budget_ms(seconds: float) -> int:
 
 
 if __name__ == "__main__":
-    with patch.object(database_service, "budget_ms", impatient_budget_ms):
+    with (
+        patch.object(database_service, "budget_ms", impatient_budget_ms),
+        patch.object(SessionExpiry, "check", lambda *_: None),
+    ):
         sys.exit(main(sys.argv[1:]))
