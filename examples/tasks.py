@@ -119,7 +119,7 @@ def run(url: str, *, tasks: int, workers: int, kills: int, lease: float) -> None
             processes.append(spawn.Process(target=work, args=(url, name, lease), daemon=True))
             processes[-1].start()
         time.sleep(0.3)
-        if kills and remaining < tasks:
+        if kills and 0 < remaining < tasks:
             kills -= 1
             random.choice(processes).kill()
             print(f"{remaining} tasks left; killed a worker", flush=True)

@@ -65,23 +65,31 @@ def test_tasks_complete_once_despite_worker_and_leader_crashes(
 ) -> None:
     cluster.start_nodes(3)
     flags = ["--tasks", str(TASKS), "--workers", "3", "--kills", "2", "--lease", "1"]
-    process = start("tasks", *flags, url=cluster.url)
     with raftsql.connect(cluster.url, autocommit=True) as connection:
 
         def done() -> int:
-            try:
-                (count,) = connection.execute("SELECT count(done_by) FROM task").fetchone()
-            except raftsql.OperationalError:
-                return 0  # The table doesn't exist yet.
+            (count,) = connection.execute("SELECT count(done_by) FROM task").fetchone()
             assert isinstance(count, int)
             return count
 
+        # The example can't finish while this test holds the lease of an additional task.
+        connection.executescript(tasks.SCHEMA)
+        tasks.fill(connection, 1)
+        held = tasks.claim(connection, 3_600)
+        assert held is not None
+        process = start("tasks", *flags, url=cluster.url)
+        assert process.stdout is not None
+
         wait_until(lambda: done() > 5, "some tasks done")
         cluster.leader().kill()
-        output, _ = process.communicate(timeout=90)
-        assert process.returncode == 0, output
-        assert output.count("killed a worker") == 2
+        for _ in range(2):
+            assert "killed a worker" in process.stdout.readline()
+        assert tasks.finish(connection, held, "test")
+
+        output = process.stdout.read()
+        assert process.wait() == 0, output
+        assert "killed a worker" not in output
         assert "equal" in output
-        assert done() == TASKS
+        assert done() == TASKS + 1
         owed = connection.execute("SELECT sum(cents) FROM task").fetchone()
         assert owed == (paid(connection),)
