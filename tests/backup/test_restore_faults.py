@@ -255,9 +255,6 @@ def test_interrupted_backup_leaves_no_files(tmp_path: Path) -> None:
             process.terminate()
             process.communicate(timeout=60)
 
-            nodes.wait_until(
-                lambda: not list(nodes.data(1).glob("backup-*")), "the copy to be removed"
-            )
         left = sorted(p.name for p in tmp_path.iterdir())
         assert left == ["f.db", "nodes"], "the interrupted backup left a file behind"
         # The interrupted backup must not block the next one.

@@ -13,7 +13,8 @@ import raftsql as client
 from raftsql.storage.datadir import DataDir, Identity
 from raftsql.storage.files import Files
 from raftsql_common import frames
-from tests.support.nodes import Cluster, Node, raftsql, send_request
+from tests.cli import patient_node
+from tests.support.nodes import NO_ELECTIONS, Cluster, Node, raftsql, send_request
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 
@@ -334,6 +335,7 @@ class Load:
         self.url = url
         self.count = 0
         self.errors: list[BaseException] = []
+        self._counting = threading.Lock()
         self._stop = threading.Event()
         self._threads = [
             threading.Thread(target=self._singles),
@@ -353,7 +355,8 @@ class Load:
             while not self._stop.is_set():
                 try:
                     operation(connection)
-                    self.count += 1
+                    with self._counting:
+                        self.count += 1
                 except BaseException as error:
                     self.errors.append(error)
                     if not autocommit:
@@ -380,8 +383,11 @@ class Load:
 
 
 @pytest.mark.slow
-def test_graceful_leader_stop_fails_no_requests(cluster: Cluster) -> None:
-    nodes = cluster.start_nodes(3)
+def test_graceful_leader_stop_fails_no_requests(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Node, "program", patient_node.PROGRAM)
+    nodes = cluster.start_nodes(3, *NO_ELECTIONS, "--idle-transaction-timeout-ms", "45000")
     write(nodes[0].url, "CREATE TABLE t (x)")
     load = Load(cluster.url)
     try:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from typing import Any
 
 import pytest
@@ -45,13 +45,16 @@ def other(nodes: AdminCluster) -> Iterator[raftsql.Connection]:
     connection.close()
 
 
-def is_blocked(client: raftsql.Connection) -> bool:
-    """Return whether a write by `client` would block."""
-    try:
-        client.execute("BEGIN IMMEDIATE", timeout=1.0)
-    except raftsql.TimedOut:
-        return True
-    client.rollback()
+def is_blocked(nodes: AdminCluster) -> bool:
+    """Return whether another client's write has to wait for a transaction."""
+    is_locked = nodes.status(nodes.leader())["write_lock_holder"]
+    with closing(nodes.connect()) as client:
+        try:
+            # Without a lock, a short timeout could expire only because the machine is busy.
+            client.execute("BEGIN IMMEDIATE", timeout=0.3 if is_locked else None)
+        except raftsql.TimedOut:
+            return True
+        client.execute("COMMIT")
     return False
 
 
@@ -76,7 +79,7 @@ def rolled_back(block: AbstractContextManager[Any]) -> Iterator[Any]:
 
 
 def test_reads_and_savepoints_before_first_write_do_not_block_writers(
-    database: Any, account: models.Account, other: raftsql.Connection
+    database: Any, account: models.Account, other: raftsql.Connection, nodes: AdminCluster
 ) -> None:
     with transaction.atomic(), transaction.atomic():
         assert cents() == 100
@@ -87,7 +90,7 @@ def test_reads_and_savepoints_before_first_write_do_not_block_writers(
         assert not database.connection.in_transaction
         account.save()
         assert database.connection.in_transaction
-        assert is_blocked(other)
+        assert is_blocked(nodes)
     assert cents() == 100
 
 
@@ -152,11 +155,11 @@ def test_atomic_block_does_not_end_manual_transaction(
 
 @pytest.mark.parametrize("skip_locked", [False, True])
 def test_select_for_update_blocks_other_writers(
-    account: models.Account, other: raftsql.Connection, skip_locked: bool
+    account: models.Account, nodes: AdminCluster, skip_locked: bool
 ) -> None:
     with transaction.atomic():
         locked = models.Account.objects.select_for_update(skip_locked=skip_locked).get()
-        assert is_blocked(other)
+        assert is_blocked(nodes)
         locked.cents += 1
         locked.save()
     assert cents() == 101
@@ -178,7 +181,7 @@ def test_rejects_nowait(account: models.Account) -> None:
 def test_transaction_mode_decides_whether_reads_lock(
     database: Any,
     account: models.Account,
-    other: raftsql.Connection,
+    nodes: AdminCluster,
     monkeypatch: pytest.MonkeyPatch,
     options: dict[str, str],
     locks: bool,
@@ -187,16 +190,16 @@ def test_transaction_mode_decides_whether_reads_lock(
     monkeypatch.setitem(database.settings_dict, "OPTIONS", options)
     with transaction.atomic():
         assert cents() == 100
-        assert is_blocked(other) == locks
+        assert is_blocked(nodes) == locks
         with rolled_back(transaction.atomic()):
             add(5)
         add(1)
     assert cents() == 101
-    assert not is_blocked(other)
+    assert not is_blocked(nodes)
 
 
 def test_transaction_mode_can_change_between_transactions(
-    database: Any, account: models.Account, other: raftsql.Connection
+    database: Any, account: models.Account, nodes: AdminCluster
 ) -> None:
     """A change of `transaction_mode` applies to the next transaction.
 
@@ -206,7 +209,7 @@ def test_transaction_mode_can_change_between_transactions(
         database.transaction_mode = mode
         with transaction.atomic():
             cents()
-            assert is_blocked(other) == (mode == "EXCLUSIVE")
+            assert is_blocked(nodes) == (mode == "EXCLUSIVE")
 
 
 def test_rejects_invalid_transaction_mode(database: Any, monkeypatch: pytest.MonkeyPatch) -> None:

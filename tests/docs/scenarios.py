@@ -388,6 +388,20 @@ def run_uvicorn_in_background(session: Session) -> None:
     session.hooks["uvicorn "] = start
 
 
+def healthy_machines(session: Session) -> None:
+    """Wait for a healthy status, because one second of silence makes the cluster degraded."""
+
+    def run_until_healthy(session: Session, line: str) -> None:
+        def is_healthy() -> bool:
+            session.finish(line)
+            return session.output.startswith("healthy")
+
+        wait_until(is_healthy, "a healthy cluster")
+
+    shared_machines(session)
+    session.hooks["raftsql status --url"] = run_until_healthy
+
+
 STARTS_OWN_NODES = (
     replaced_machine,
     running_machines,
@@ -409,7 +423,7 @@ SETUP: dict[str, Callable[[Session], object]] = {
     "docs/guides/local-reads.md": local_node,
     "docs/guides/shell.md": create_library,
     "docs/operations/certificates.md": create_certificates,
-    "docs/operations/monitoring.md": shared_machines,
+    "docs/operations/monitoring.md": healthy_machines,
     "docs/operations/runbooks/disk-full.md": shared_machines,
     "docs/operations/runbooks/blocked-writes.md": blocking_transaction,
     "docs/operations/upgrade.md": running_machines,

@@ -5,12 +5,9 @@ The client's node is partitioned from the leader.
 
 from __future__ import annotations
 
-import time
-
 import pytest
 
 import raftsql
-from raftsql.sql.timeouts import DEFAULT_TIMEOUTS
 from tests.faults.network import halves
 from tests.faults.networks import network
 from tests.faults.nodes import FaultyNodes
@@ -33,13 +30,14 @@ def test_releases_write_lock_of_partitioned_client() -> None:
             direct = raftsql.connect(f"raftsql://{nodes.addresses[leader - 1]}/", autocommit=True)
             direct.execute("CREATE TABLE t(a)")
             via_follower._cluster.state.routes.leader = ""  # Force the driver to use the follower.
+            # No timeout may release the lock, so the leader has to notice the partition.
+            via_follower.execute("PRAGMA idle_transaction_timeout = 3600000")
+            via_follower.execute("PRAGMA transaction_timeout = 3600000")
             via_follower.execute("BEGIN IMMEDIATE")
             via_follower.execute("INSERT INTO t VALUES (1)")
             assert direct.execute("SELECT count(*) FROM t").fetchone() == (0,)
             nodes.cut(halves([follower, *others], 1))
-            started_at = time.monotonic()
             direct.execute("INSERT INTO t VALUES (2)", timeout=60)
-            assert time.monotonic() - started_at < 2 * DEFAULT_TIMEOUTS.idle_ms / 1000
             nodes.cut(set())
             with pytest.raises(raftsql.Error):
                 via_follower.execute("INSERT INTO t VALUES (3)")

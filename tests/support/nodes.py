@@ -41,7 +41,7 @@ fast, because the followers notice that the leader's port is closed.
 """
 
 NO_ELECTIONS: Final = (*STABLE_LEADER, "--election-timeout-ms", "60000")
-"""Flags for a cluster whose nodes are never stopped or paused."""
+"""Flags for a cluster whose nodes are never killed or paused."""
 
 fork_server: ForkServer | None = None
 """The fork server that starts nodes and commands under pytest.

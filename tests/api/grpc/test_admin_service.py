@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -17,6 +18,7 @@ from raftsql.server.status import NodeStatus
 from raftsql.sql.access import NO_USERS
 from raftsql_proto import admin_pb2
 from tests.raft.helpers import leading
+from tests.raft.network import Pattern
 from tests.support.grpc_calls import call_method, without_users
 from tests.support.running_replica import running
 
@@ -54,6 +56,22 @@ async def test_rejects_leadership_transfer_to_non_member(tmp_path: Path) -> None
             await node.database.group.transfer_leadership(9, seconds=1)
         assert raised.value.reason is DropReason.NOT_A_VOTER
         assert node.database.group.best_successor() == 0, "there is no other node"
+
+
+async def test_stops_waiting_when_raft_abandons_leadership_transfer() -> None:
+    cluster = leading(1, 2, 3)
+    cluster.network.hold(Pattern(kinds=frozenset({"TimeoutNow"})))
+    replica = Mock(leads=False, known_leader=1)
+    woken = asyncio.Event()
+    group = RaftGroup(Mock(node=cluster[1], replica=replica, wake=woken.set), Mock())
+    transfer = asyncio.create_task(group.transfer_leadership(2, seconds=3_600))
+    await woken.wait()
+    assert not transfer.done()
+
+    cluster.advance(cluster[1].config.election_timeout_ms + 150, stabilize=True)
+
+    assert not await asyncio.wait_for(transfer, 60)
+    replica.scheduler.reopen.assert_called_once()
 
 
 async def test_rejected_membership_change_names_the_node(tmp_path: Path) -> None:

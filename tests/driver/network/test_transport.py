@@ -6,6 +6,7 @@ The tests also cover cleanup after Ctrl-C, fork() and interpreter exit.
 from __future__ import annotations
 
 import _thread
+import math
 import os
 import signal
 import socket
@@ -21,12 +22,14 @@ from typing import Any
 
 import pytest
 
-from raftsql_common.frames import Leader
+from raftsql_common.frames import Leader, Validate
 from raftsql_driver.connection.blocking import connect
 from raftsql_driver.conninfo import parse
 from raftsql_driver.errors import InterfaceError, Unavailable
 from raftsql_driver.network import cluster as raftsql_driver_cluster
-from raftsql_driver.network.transport import open_stream
+from raftsql_driver.network import transport
+from raftsql_driver.network.generators import next_id
+from raftsql_driver.network.transport import ThreadTicket, open_stream
 from raftsql_driver.steps import Lost, Pause
 from tests.driver.fake import FakeServer
 
@@ -126,23 +129,42 @@ def test_thread_does_not_consume_response_of_thread_blocked_on_socket(
     connection.close()
 
 
-def test_threads_woken_together_batch_next_requests(server: FakeServer) -> None:
+def test_expects_new_request_from_each_woken_thread(server: FakeServer) -> None:
     connection = connect(server.url, autocommit=True)
+    (stream,) = connection._cluster.streams.values()
+    tickets = [ThreadTicket() for _ in range(16)]
+    for ticket in tickets:
+        stream.enqueue(Validate(next_id(), "SELECT 1"), ticket)
+        stream._sleepers[ticket] = None
+
+    expected = 0
+    while not all(ticket.done() for ticket in tickets):
+        stream._expected = 0
+        stream.poll()
+        expected += stream._expected
+
+    assert expected == 16
+    connection.close()
+
+
+def test_threads_woken_together_batch_next_requests(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # No limit may end the batch early, however late a thread is scheduled.
+    for limit in ("MAX_IDLE_YIELDS", "WAIT_SLICE_S", "IDLE_S"):
+        monkeypatch.setattr(transport, limit, math.inf)
+    connection = connect(server.url, autocommit=True)
+    connection.execute("SELECT 1")
     (stream,) = connection._cluster.streams.values()
     messages = []
     original = stream.next_message
     stream.next_message = lambda: messages.append(len(stream._waiting)) or original()  # type: ignore
-    barrier = threading.Barrier(16)
-
-    def request(_: int) -> None:
-        barrier.wait()
-        for _ in range(50):
-            connection.execute("SELECT 1")
+    stream._expected = 16
 
     with ThreadPoolExecutor(16) as threads:
-        list(threads.map(request, range(16)))
-    assert sum(messages) >= 16 * 50
-    assert len(messages) < 16 * 50 * 0.7, "most left alone"
+        list(threads.map(connection.execute, ["SELECT 1"] * 16))
+
+    assert messages == [16]
     connection.close()
 
 
