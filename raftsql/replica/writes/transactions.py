@@ -247,7 +247,8 @@ class ClientTransaction:
 
     @property
     def is_committing(self) -> bool:
-        return self._commit is not None
+        """Whether only the COMMIT is left. Until then, it may be queued behind slow requests."""
+        return self._commit is not None and not self._requests
 
     @property
     def reads_snapshot(self) -> bool:

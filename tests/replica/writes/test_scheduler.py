@@ -632,6 +632,29 @@ def test_transaction_timeout_limits_time_blocking_others(single_node: ReplicaHar
     assert single_node.replica.scheduler.timed_out == 1
 
 
+@pytest.mark.parametrize("has_queued_statement", [True, False])
+def test_commit_suspends_transaction_timeout_only_after_last_statement(
+    single_node: ReplicaHarness, has_queued_statement: bool
+) -> None:
+    client = single_node.begin()
+    client.execute("INSERT INTO t (y) VALUES ('a')")
+    single_node.io.database_paused = True
+    if has_queued_statement:
+        client.execute("INSERT INTO t (y) VALUES ('slow')")
+    commit = client.commit()
+    single = single_node.write("INSERT INTO t (y) VALUES ('single')")
+    single_node.advance(DEFAULT_TIMEOUTS.transaction_ms + 1)
+    single_node.io.database_paused = False
+    single_node.settle()
+    assert single.done.changes == 1
+    if has_queued_statement:
+        assert commit.error_codes == [ErrorCode.TRANSACTION_TIMEOUT]
+        assert single_node.rows("SELECT y FROM t") == [["single"]]
+    else:
+        assert commit.done
+        assert single_node.rows("SELECT y FROM t") == [["a"], ["single"]]
+
+
 @pytest.mark.parametrize(
     ("kind", "body"),
     [
