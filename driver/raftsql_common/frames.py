@@ -295,6 +295,9 @@ class Fetch(_Strict, frozen=True, tag=2):
     cursor: Number
     page_rows: Number = 0
     timeout_ms: Number = 0
+    transaction: Number = 0
+    """The open transaction of the cursor's connection, or 0. A fetch restarts that transaction's
+    idle timeout, even if the query ran before the transaction began."""
 
 
 class Release(_Strict, frozen=True, tag=3):

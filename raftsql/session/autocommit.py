@@ -188,7 +188,7 @@ def read_of(
     return Read(
         statement.sql,
         statement.parameters,
-        Responder(requests, run.id, run.transaction),
+        Responder(requests, run.id),
         consistency,
         ConnectionCounters(run.last_insert_rowid, run.changes, run.total_changes, user),
         run.token,

@@ -330,8 +330,8 @@ class ClientStream:
             self._autocommit.run(run, admitted)
 
     def _fetch(self, fetch: frames.Fetch) -> None:
-        requests, (cursor, transaction) = self.requests, self.cursors.pop(fetch.cursor)
-        self.transactions.touch(transaction)
+        self.transactions.touch(fetch.transaction)
+        requests, cursor = self.requests, self.cursors.pop(fetch.cursor)
         if isinstance(cursor, RemoteCursor) and cursor.upstream.is_alive:
             requests.track(fetch.id, None, Kind.FORWARDED)
             cursor.upstream.forward(msgspec.structs.replace(fetch, cursor=cursor.cursor), self)
@@ -339,7 +339,7 @@ class ClientStream:
             self.reject(fetch.id, ErrorCode.CURSOR_CLOSED, "the cursor was closed or has expired")
         else:
             read = Read(
-                "", None, Responder(requests, fetch.id, transaction), page_rows=fetch.page_rows,
+                "", None, Responder(requests, fetch.id), page_rows=fetch.page_rows,
                 deadline_ms=requests.deadline_ms(fetch.timeout_ms),
             )  # fmt: skip
             requests.track(fetch.id, read, Kind.PAGE)

@@ -39,15 +39,15 @@ class OpenCursors:
 
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self._now_ms = now_ms
-        self._cursors: dict[int, tuple[Cursor, int, int]] = {}
-        """Each cursor with its transaction's number and the time of its last fetch, by number."""
+        self._cursors: dict[int, tuple[Cursor, int]] = {}
+        """A map from each cursor number to the cursor and the time of its last fetch."""
         self._last_number = 0
         self._is_closed = False
 
     def __len__(self) -> int:
         return len(self._cursors)
 
-    def add(self, cursor: Cursor, transaction: int = 0) -> int:
+    def add(self, cursor: Cursor) -> int:
         """Store a cursor and return its number. If the client has disconnected, close the cursor
         and return 0."""
         if self._is_closed:
@@ -57,22 +57,21 @@ class OpenCursors:
         if isinstance(cursor, ServerCursor) and cursor.began_ms is None:
             cursor.began_ms = now_ms
         self._last_number += 1
-        self._cursors[self._last_number] = cursor, transaction, now_ms
+        self._cursors[self._last_number] = cursor, now_ms
         return self._last_number
 
-    def pop(self, number: int) -> tuple[Cursor | None, int]:
-        """Remove a cursor without closing it, and return it with its transaction's number."""
-        cursor, transaction, _ = self._cursors.pop(number, (None, 0, 0))
-        return cursor, transaction
+    def pop(self, number: int) -> Cursor | None:
+        """Remove a cursor without closing it."""
+        cursor, _ = self._cursors.pop(number, (None, 0))
+        return cursor
 
     def release(self, number: int) -> None:
-        cursor, _ = self.pop(number)
-        if cursor is not None:
+        if (cursor := self.pop(number)) is not None:
             cursor.close()
 
     def expire(self, now_ms: int) -> None:
         """Close the cursors that are idle or too old."""
-        for number, (cursor, _, used_ms) in list(self._cursors.items()):
+        for number, (cursor, used_ms) in list(self._cursors.items()):
             began_ms = cursor.began_ms if isinstance(cursor, ServerCursor) else None
             is_old = began_ms is not None and now_ms - began_ms > MAX_CURSOR_AGE_MS
             if is_old or now_ms - used_ms > MAX_CURSOR_IDLE_MS:

@@ -194,6 +194,8 @@ class Upstream:
             transaction = changes.get("transaction", 0)
             self._pending[self._number] = (client, frame.id, transaction, committing)
             self._numbers[id(client), frame.id] = self._number
+        if isinstance(frame, frames.Fetch):
+            changes["transaction"] = self._transactions.get((id(client), frame.transaction), 0)
         self._waiting.append(msgspec.structs.replace(frame, **changes))
         self._ready.set()
 

@@ -189,8 +189,6 @@ class Responder(msgspec.Struct):
     requests: OpenRequests
     request: int
     """The request ID that the client chose."""
-    transaction: int = 0
-    """For a read, the client's number for the transaction that the read belongs to."""
 
     def result(self, result: bytes, index: int) -> None:
         """Send a result that is already encoded."""
@@ -210,7 +208,7 @@ class Responder(msgspec.Struct):
             self.overflow(size, index)
             return
         requests.done(self.request, DONE)
-        cursor = 0 if page.more is None else requests.cursors.add(page.more, self.transaction)
+        cursor = 0 if page.more is None else requests.cursors.add(page.more)
         requests.responses.put(
             frames.Page(self.request, page.columns, msgspec.Raw(page.rows), cursor, index, age_ms),
             size,

@@ -209,6 +209,16 @@ async def test_transaction_keeps_upstream_number_until_it_ends(start: Start) -> 
     assert len({numbers[0], numbers[3], numbers[6]}) == 3
 
 
+async def test_fetch_names_only_its_own_clients_transaction(start: Start) -> None:
+    leader, upstream = await start()
+    one, two = cast(Any, FakeClient()), cast(Any, FakeClient())
+    upstream.forward(run(1, transaction=5), one)
+    upstream.forward(frames.Fetch(2, 9, transaction=5), one)
+    upstream.forward(frames.Fetch(2, 8, transaction=1), two)
+    _, begun, own, other = await leader.wait_for_frames(4)
+    assert (own.transaction, other.transaction) == (begun.transaction, 0)
+
+
 async def committing(leader: Any, upstream: Any, client: Any) -> tuple[Any, Any]:
     """Forward a statement and a COMMIT of transaction 5, and return the frames that the leader
     got."""

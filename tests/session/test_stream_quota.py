@@ -137,14 +137,12 @@ def test_error_of_a_read_is_small(client: StreamHarness) -> None:
 def test_fetch_resets_idle_timeout_of_its_own_transaction_only(
     client: StreamHarness, is_own_cursor: bool
 ) -> None:
-    number = 1 if is_own_cursor else 2
-    query = client.run(f"{NUMBERS} SELECT i FROM n", transaction=number, begin=Begin.DEFERRED)
-    page = client.request(query)
+    page = client.request(client.run(f"{NUMBERS} SELECT i FROM n"))
     client.execute("BEGIN IMMEDIATE", transaction=1, begin=Begin.IMMEDIATE)
     client.stage.write(INSERT)
     for _ in range(2):
         client.stage.advance(DEFAULT_TIMEOUTS.idle_ms * 2 // 5)
-        page = client.request(Fetch(client.next_id(), page.cursor))
+        page = client.request(Fetch(client.next_id(), page.cursor, transaction=int(is_own_cursor)))
     client.stage.advance(DEFAULT_TIMEOUTS.idle_ms * 4 // 5)
     assert isinstance(client.execute("COMMIT", transaction=1), Done) is is_own_cursor
 

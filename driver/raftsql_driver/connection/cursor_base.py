@@ -55,6 +55,7 @@ from raftsql_driver.sql.conversion import Converter
 from raftsql_driver.sql.statements import StatementTraits
 from raftsql_driver.state import ConnectionState
 from raftsql_driver.steps import LocalRows, Lost, Request, Send, Steps, Wait
+from raftsql_driver.transactions.control import TransactionControl
 
 _decode_rows: Final = msgspec.msgpack.Decoder(list[tuple[Any, ...]]).decode
 
@@ -77,8 +78,8 @@ class RemainingRows:
     prefetched: Wait | None = None
     """The request for the next page, if it has already been sent."""
 
-    def next_page(self, timeout: float) -> Steps[Page]:
-        """Return the next page.
+    def next_page(self, timeout: float, transaction: int = 0) -> Steps[Page]:
+        """Return the next page. `transaction` is the number of the connection's open transaction.
 
         If the request fails, the cursor ID in `number` stays set. Later fetches then fail too,
         instead of reporting the end of an incomplete result.
@@ -86,7 +87,9 @@ class RemainingRows:
         step, self.prefetched = self.prefetched, None
         deadline = self.cluster.state.clock() + timeout
         if step is None:
-            outcome = yield Request(self.node, self._fetch(timeout), deadline, self.serial)
+            outcome = yield Request(
+                self.node, self._fetch(timeout, transaction), deadline, self.serial
+            )
         else:
             step.deadline = deadline
             outcome = yield step
@@ -108,9 +111,9 @@ class RemainingRows:
             reason = outcome.reason
         raise OperationalError(f"cannot fetch the remaining rows: {reason}; run the query again")
 
-    def prefetch(self, timeout: float) -> None:
+    def prefetch(self, timeout: float, transaction: int = 0) -> None:
         """Request the next page while the application processes the current one."""
-        frame = self._fetch(timeout)
+        frame = self._fetch(timeout, transaction)
         self.prefetched = Wait(self._send(frame), frame, self.node, self.serial, 0.0)
 
     def release(self) -> None:
@@ -127,8 +130,8 @@ class RemainingRows:
         if number:
             self._send(Release(number))
 
-    def _fetch(self, timeout: float) -> Fetch:
-        return Fetch(next_id(), self.number, timeout_ms=budget_ms(timeout))
+    def _fetch(self, timeout: float, transaction: int) -> Fetch:
+        return Fetch(next_id(), self.number, timeout_ms=budget_ms(timeout), transaction=transaction)
 
     def _send(self, frame: Any) -> Any:
         return self.cluster.send(Send(self.node, frame, self.serial))
@@ -145,6 +148,9 @@ class HasState(Protocol):
     """The part of a connection that cursors and watches use."""
 
     _state: ConnectionState
+
+    @property
+    def _transactions(self) -> TransactionControl: ...
 
     @property
     def text_factory(self) -> Callable[[bytes], Any]: ...
@@ -375,10 +381,12 @@ class BaseCursor(Generic[ConnectionT]):
         state, remaining = self._connection._state, self._remaining
         state.check_open()
         assert remaining is not None, "the caller checks that more rows exist"
-        page = yield from remaining.next_page(state.call_timeout)
+        current = self._connection._transactions.current
+        transaction = 0 if current is None else current.number
+        page = yield from remaining.next_page(state.call_timeout, transaction)
         self._load(_decode_rows(page.rows))
         if remaining.number:
-            remaining.prefetch(state.call_timeout)
+            remaining.prefetch(state.call_timeout, transaction)
         else:
             self._remaining = None
 

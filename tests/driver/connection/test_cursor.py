@@ -21,7 +21,12 @@ def reading(script: Script, *rows: Any, cursor: int) -> BaseCursor:
     state = SimpleNamespace(
         detect_types=0, call_timeout=5.0, check_open=lambda: None, cluster=script
     )
-    connection = SimpleNamespace(row_factory=None, text_factory=str, _state=state)
+    connection = SimpleNamespace(
+        row_factory=None,
+        text_factory=str,
+        _state=state,
+        _transactions=SimpleNamespace(current=None),
+    )
     base = BaseCursor(connection)
     base._set_result(
         statement_traits("SELECT x"),
