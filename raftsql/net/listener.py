@@ -1,20 +1,15 @@
-"""Accepts the connections to a node's ports, and limits those that have not authenticated.
+"""Accepts the connections to a node's ports, and passes each one to its protocol.
 
 One URL serves the driver, the shell and gRPC clients, so one port carries two protocols. The
-listener terminates TLS and looks at the first bytes of each connection. A connection that begins
-like HTTP/2 goes to a gRPC server. Any other connection goes to the driver's frame protocol.
+listener terminates TLS and chooses the protocol from the first bytes of each connection. The HTTP
+ports use the same code with a single protocol.
 
 Nodes always connect to each other with mutual TLS. If the cluster has certificates, nodes use a
 separate port. Otherwise they use the clients' port, where the server name in their TLS
 handshake distinguishes them from clients.
 
-Until its protocol calls `Connection.mark_authenticated`, a connection counts against
-`MAX_UNAUTHENTICATED_CONNECTIONS`, and is closed after `AUTHENTICATION_TIMEOUT_SECONDS`.
-
-Accepting a socket is cheap, but serving it is not. So accepted sockets wait in a queue for each
-host, and the hosts take turns. Unlike the kernel's single backlog, these queues prevent a flood
-from one host from delaying the clients and nodes on other hosts. The listener admits only one
-socket in each iteration of the event loop, because every Raft message takes several iterations.
+A connection is limited by the node's `Budget` until its protocol calls
+`Connection.mark_authenticated`.
 """
 
 from __future__ import annotations
@@ -22,42 +17,27 @@ from __future__ import annotations
 import asyncio
 import errno
 import logging
-import resource
 import socket
 import ssl
-import sys
-from collections import Counter, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from enum import Enum, auto
+from functools import partial
 from ipaddress import IPv6Address, ip_address
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, cast
 
+import grpc
+
+from raftsql.auth.authenticator import CallRejected
 from raftsql.auth.derived_certificates import NODE_NAME
 from raftsql.auth.log_limit import LogLimit
+from raftsql.auth.login_guards import network_of
+from raftsql.net.budget import Budget, Guest, max_open_files
 from raftsql.net.dialer import host_and_port
+from raftsql.net.tls_transport import TlsTransport
 from raftsql_common import platform
 
 log = logging.getLogger("raftsql.net")
-
-AUTHENTICATION_TIMEOUT_SECONDS: Final = 10.0
-"""Maximum time from accepting a connection until its client has authenticated."""
-
-MAX_UNAUTHENTICATED_CONNECTIONS: Final = 256
-"""Maximum number of connections that have not authenticated yet. The limit also bounds the number
-of TLS handshakes that clients can force into one iteration of the event loop."""
-
-EVICTION_AGE_SECONDS: Final = 0.5
-"""Minimum age at which an unauthenticated connection may be closed to make room for a new
-connection. If no connection is old enough, new connections wait."""
-
-MAX_WAITING_CONNECTIONS: Final = 4_096
-"""Maximum number of accepted sockets that are waiting to be admitted. Waiting sockets are also
-limited to a quarter of the process's file descriptors."""
-
-FAILURE_PAUSE_SECONDS: Final = 0.005
-"""Delay between admissions after a connection has closed without authenticating. Each such
-connection causes one delay. The delay limits the event loop time that a client can use by
-reconnecting repeatedly."""
 
 MAX_WARNINGS: Final = 5
 """Maximum number of warnings about connections in ten seconds."""
@@ -92,6 +72,10 @@ certificates can be rotated."""
 
 ProtocolFactory = Callable[["Connection"], asyncio.Protocol]
 
+ProtocolChooser = Callable[["Connection", bytes], asyncio.Protocol | None]
+"""A callback that returns the protocol for a connection that begins with the given bytes, or None
+if it needs more bytes."""
+
 
 class PortKind(Enum):
     """The kinds of connections that a port accepts."""
@@ -99,7 +83,7 @@ class PortKind(Enum):
     SHARED = auto()
     """The port accepts clients in plain text, and nodes with mutual TLS."""
     CLIENTS = auto()
-    """The port accepts clients with TLS."""
+    """The port accepts only clients, with TLS if it has a TLS context."""
     NODES = auto()
     """The port accepts nodes with mutual TLS."""
 
@@ -113,78 +97,76 @@ class Connection:
         *,
         is_local: bool = False,
         is_node: bool = False,
-        release: Callable[[Connection], None] = lambda _: None,
+        guest: Guest | None = None,
     ) -> None:
         self.peer = peer
         """The client's address in gRPC's notation, for example `ipv4:10.0.0.9:5123`."""
-        self.host = peer.rpartition(":")[0]
         self.is_local = is_local
         """Whether the client runs on this machine."""
         self.is_node = is_node
         """Whether the client presented a node's certificate."""
         self.is_authenticated = False
-        self._release = release
+        self._guest = guest
 
     def mark_authenticated(self) -> None:
-        """Lift the limits for unauthenticated connections."""
+        """Lift the budget's limits. The protocol may receive data during this call."""
         self.is_authenticated = True
-        self._release(self)
+        guest, self._guest = self._guest, None
+        if guest is not None:
+            guest.mark_authenticated()
 
-    def mark_closed(self) -> None:
-        """Stop counting the connection toward the listener's limits.
+    def charge(self, seconds: float) -> None:
+        """Charge estimated CPU time that the budget can't measure, unless the client has
+        authenticated."""
+        if self._guest is not None:
+            self._guest.charge(seconds)
 
-        Protocols call this method from `connection_lost`.
+    @contextmanager
+    def call(self) -> Iterator[None]:
+        """Count a gRPC call toward the budget until the client has authenticated.
+
+        Raises CallRejected.
         """
-        self._release(self)
+        guest = self._guest
+        if guest is None:
+            yield
+            return
+        if not guest.may_call():
+            raise CallRejected(
+                "too many concurrent calls before a login; try again later",
+                grpc.StatusCode.RESOURCE_EXHAUSTED,
+            )
+        guest.calls += 1
+        try:
+            yield
+        finally:
+            guest.calls -= 1
 
 
-class _Waiting(NamedTuple):
-    """An accepted socket that the listener has not read yet."""
+def frames_or_grpc(*, frames: ProtocolFactory, grpc: ProtocolFactory) -> ProtocolChooser:
+    """Return a chooser that passes HTTP/2 to `grpc`, and any other connection to `frames`."""
 
-    accepted: socket.socket
-    address: Any
-    kind: PortKind
-    tls: TlsSource
+    def choose(connection: Connection, received: bytes) -> asyncio.Protocol | None:
+        if len(received) < len(HTTP2_PREFACE):
+            return None
+        return (grpc if received.startswith(HTTP2_PREFACE) else frames)(connection)
 
-
-class _Unauthenticated:
-    """The listener's record of a connection that has not authenticated."""
-
-    def __init__(self, task: asyncio.Task[None], deadline: asyncio.TimerHandle) -> None:
-        self.task = task
-        """The task that performs the TLS handshake and creates the transport."""
-        self.deadline = deadline
-        self.admitted_at = asyncio.get_running_loop().time()
-        self.transport: asyncio.Transport | None = None
+    return choose
 
 
 class Listener:
-    """The listening sockets of a node."""
+    """Listening sockets that serve the same protocols."""
 
-    def __init__(self, *, frames: ProtocolFactory, grpc: ProtocolFactory) -> None:
-        """Create a listener that has no ports until `bind` is called.
-
-        `frames` creates the protocol for each driver connection, and `grpc` creates the protocol
-        for each gRPC connection.
-        """
-        self._frames = frames
-        self._grpc = grpc
+    def __init__(self, budget: Budget, choose: ProtocolChooser) -> None:
+        """Create a listener that has no ports until `bind` is called."""
+        self._budget = budget
+        self._choose = choose
         self._loop = asyncio.get_running_loop()
-        self._ports: dict[socket.socket, tuple[PortKind, TlsSource]] = {}
-        self._unauthenticated: dict[Connection, _Unauthenticated] = {}
-        """The connections that have not authenticated yet, oldest first."""
-        self._waiting: dict[str, deque[_Waiting]] = {}
-        """The queue of waiting sockets for each client host. Hosts are served in the order of this
-        dict."""
-        self._waiting_count = 0
-        self._failures = 0
-        """The number of pending `FAILURE_PAUSE_SECONDS` delays. Each connection that closes without
-        authenticating adds one delay."""
-        self._admitting: asyncio.Task[None] | None = None
+        self._ports: dict[socket.socket, tuple[PortKind, TlsSource | None]] = {}
         self._resume: asyncio.TimerHandle | None = None
         self._warnings = LogLimit(MAX_WARNINGS)
 
-    def bind(self, address: str, kind: PortKind, tls: TlsSource) -> int:
+    def bind(self, address: str, kind: PortKind, tls: TlsSource | None) -> int:
         """Bind host:port and return the port number. Connections wait until `start`.
 
         Raises OSError if the address is in use or does not belong to this machine.
@@ -215,22 +197,17 @@ class Listener:
     def close(self) -> None:
         """Stop listening, and close the connections that have not authenticated."""
         self._stop_accepting()
+        for guest in self._budget.guests():
+            if guest.port in self._ports:
+                guest.abort()
         for listening in self._ports:
             listening.close()
         self._ports.clear()
-        if self._admitting is not None:
-            self._admitting.cancel()
-        while self._waiting:
-            self._take(next(iter(self._waiting))).accepted.close()
-        for connection in list(self._unauthenticated):
-            self._abort(connection)
 
     # Accepting.
 
     def _accept(self, listening: socket.socket) -> None:
-        max_files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        if max_files == resource.RLIM_INFINITY:
-            max_files = sys.maxsize
+        max_files = max_open_files()
         for _ in range(ACCEPTS_PER_ITERATION):
             try:
                 accepted, address = listening.accept()
@@ -245,50 +222,21 @@ class Listener:
                 self._warn("too many open files: rejected a connection. Raise `ulimit -n`")
                 accepted.close()
                 continue
-            self._enqueue(_Waiting(accepted, address, *self._ports[listening]))
-            if self._waiting_count > min(MAX_WAITING_CONNECTIONS, max_files // 4):
-                longest = max(self._waiting, key=lambda host: len(self._waiting[host]))
-                self._take(longest).accepted.close()
+            self._add(listening, accepted, address)
 
-    def _enqueue(self, waiting: _Waiting) -> None:
-        self._waiting.setdefault(waiting.address[0], deque()).append(waiting)
-        self._waiting_count += 1
-        if self._admitting is None or self._admitting.done():
-            self._admitting = self._loop.create_task(self._admit_waiting())
-
-    def _take(self, host: str) -> _Waiting:
-        """Remove and return the oldest waiting socket of `host`, and move the host to the end of
-        the round-robin order."""
-        queue = self._waiting.pop(host)
-        if len(queue) > 1:
-            self._waiting[host] = queue
-        self._waiting_count -= 1
-        return queue.popleft()
-
-    async def _admit_waiting(self) -> None:
-        while self._waiting:
-            if len(self._unauthenticated) >= MAX_UNAUTHENTICATED_CONNECTIONS:
-                victim = self._eviction_candidate()
-                if victim is None:
-                    await asyncio.sleep(ACCEPT_PAUSE_SECONDS)
-                    continue
-                self._abort(victim)
-            self._admit(*self._take(next(iter(self._waiting))))
-            await asyncio.sleep(FAILURE_PAUSE_SECONDS if self._failures else 0)
-            self._failures = max(0, self._failures - 1)
-
-    def _eviction_candidate(self) -> Connection | None:
-        """Return the unauthenticated connection to close to make room for a new connection.
-
-        The candidate is the oldest connection of the host with the most unauthenticated
-        connections. Return None if the candidate is younger than `EVICTION_AGE_SECONDS`.
-        """
-        ((host, _),) = Counter(connection.host for connection in self._unauthenticated).most_common(
-            1
-        )
-        oldest = next(connection for connection in self._unauthenticated if connection.host == host)
-        age = self._loop.time() - self._unauthenticated[oldest].admitted_at
-        return oldest if age >= EVICTION_AGE_SECONDS else None
+    def _add(self, listening: socket.socket, accepted: socket.socket, address: Any) -> None:
+        """Queue an accepted socket in the budget, which decides when to read it."""
+        try:
+            _configure(accepted)
+            is_local = _is_local(address[0], accepted.getsockname()[0])
+        except OSError:  # The client has already reset the connection.
+            accepted.close()
+            return
+        guest = Guest(self._budget, accepted, listening)
+        connection = Connection(_peer_name(address), is_local=is_local, guest=guest)
+        choose = partial(self._choose_first_layer, connection, *self._ports[listening])
+        guest.set_protocol(_Sniffer(choose, guest.set_protocol))
+        self._budget.add(guest, (listening, network_of(connection.peer)))
 
     def _stop_accepting(self) -> None:
         if self._resume is not None:
@@ -300,77 +248,45 @@ class Listener:
         self._stop_accepting()
         self._resume = self._loop.call_later(ACCEPT_PAUSE_SECONDS, self.start)
 
-    def _admit(self, accepted: socket.socket, address: Any, kind: PortKind, tls: TlsSource) -> None:
-        try:
-            _configure(accepted)
-            is_local = _is_local(address[0], accepted.getsockname()[0])
-        except OSError:  # The client has already reset the connection.
-            accepted.close()
-            return
-        connection = Connection(_peer_name(address), is_local=is_local, release=self._release)
-        task = self._loop.create_task(self._open(accepted, connection, kind, tls))
-        deadline = self._loop.call_later(AUTHENTICATION_TIMEOUT_SECONDS, self._abort, connection)
-        self._unauthenticated[connection] = _Unauthenticated(task, deadline)
-        # A task that is canceled before its first step would leave the socket open.
-        task.add_done_callback(lambda _: accepted.close())
-
-    def _release(self, connection: Connection) -> None:
-        record = self._unauthenticated.pop(connection, None)
-        if record is not None:
-            record.deadline.cancel()
-            if not connection.is_authenticated:
-                self._failures = min(self._failures + 1, MAX_UNAUTHENTICATED_CONNECTIONS)
-
-    def _abort(self, connection: Connection) -> None:
-        record = self._unauthenticated[connection]
-        self._release(connection)
-        record.task.cancel()
-        if record.transport is not None:
-            record.transport.abort()
-
     def _warn(self, message: str, *arguments: object) -> None:
         if self._warnings.allows():
             log.warning(message, *arguments)
 
     # Choosing the protocol.
 
-    async def _open(
-        self, accepted: socket.socket, connection: Connection, kind: PortKind, tls: TlsSource
-    ) -> None:
-        """Perform the TLS handshake if the connection uses TLS, and pass the socket to a
-        `_Sniffer`."""
-        record = self._unauthenticated[connection]
-        try:
-            if not await _peek(accepted, 1):
-                connection.mark_closed()
-                return
-            uses_tls = kind is not PortKind.SHARED or await _is_from_node(accepted)
-            # A protocol sees the connection only after the handshake has verified the certificate.
-            connection.is_node = uses_tls and kind is not PortKind.CLIENTS
-            transport, _ = await self._loop.connect_accepted_socket(
-                lambda: _Sniffer(connection, self._frames, self._grpc),
-                socket.socket(fileno=accepted.detach()),
-                ssl=tls() if uses_tls else None,
-            )
-            record.transport = transport
-        except ssl.SSLCertVerificationError as error:
+    def _choose_first_layer(
+        self, connection: Connection, kind: PortKind, tls: TlsSource | None, received: bytes
+    ) -> asyncio.Protocol | None:
+        """Return a connection's TLS layer or protocol, or None if more bytes are needed."""
+        uses_tls = _is_from_node(received) if kind is PortKind.SHARED else True
+        if uses_tls is None:
+            return None
+        if tls is None or not uses_tls:
+            return self._choose(connection, received)
+        # A protocol sees the connection only after the handshake has verified the certificate.
+        connection.is_node = kind is not PortKind.CLIENTS
+        layer = TlsTransport(tls(), partial(self._log_failed_handshake, connection))
+        layer.set_protocol(_Sniffer(partial(self._choose, connection), layer.set_protocol))
+        return layer
+
+    def _log_failed_handshake(self, connection: Connection, error: ssl.SSLError) -> None:
+        if isinstance(error, ssl.SSLCertVerificationError):
             self._warn("rejected the certificate of %s: %s", connection.peer, error.verify_message)
-            connection.mark_closed()
-        except OSError as error:
+        else:
             log.debug("the connection from %s failed: %r", connection.peer, error)
-            connection.mark_closed()
 
 
 class _Sniffer(asyncio.Protocol):
-    """Detects a connection's protocol from its first bytes, and passes the connection to that
-    protocol."""
+    """Collects a connection's first bytes until `choose` returns a protocol, and then replaces
+    itself with that protocol."""
 
     def __init__(
-        self, connection: Connection, frames: ProtocolFactory, grpc: ProtocolFactory
+        self,
+        choose: Callable[[bytes], asyncio.Protocol | None],
+        replace: Callable[[asyncio.Protocol], None],
     ) -> None:
-        self._connection = connection
-        self._frames = frames
-        self._grpc = grpc
+        self._choose = choose
+        self._replace = replace
         self._received = b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -378,45 +294,25 @@ class _Sniffer(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._received += data
-        if len(self._received) < len(HTTP2_PREFACE):
-            return
-        factory = self._grpc if self._received.startswith(HTTP2_PREFACE) else self._frames
-        protocol = factory(self._connection)
-        self._transport.set_protocol(protocol)
-        protocol.connection_made(self._transport)
-        protocol.data_received(self._received)
-
-    def connection_lost(self, error: Exception | None) -> None:
-        self._connection.mark_closed()
+        protocol = self._choose(self._received)
+        if protocol is not None:
+            self._replace(protocol)
+            protocol.connection_made(self._transport)
+            protocol.data_received(self._received)
 
 
-async def _is_from_node(accepted: socket.socket) -> bool:
-    """Return whether a connection begins with a TLS handshake for the nodes' server name.
+def _is_from_node(received: bytes) -> bool | None:
+    """Return whether a connection begins with a TLS handshake for the nodes' server name, or None
+    if the first record is incomplete.
 
     A client that uses TLS by mistake receives a plain-text response, which lets the client report a
     clear error.
     """
-    if await _peek(accepted, 1) != TLS_HANDSHAKE:
+    if not received.startswith(TLS_HANDSHAKE):
         return False
-    header = await _peek(accepted, TLS_HEADER_BYTES)
-    record = await _peek(accepted, TLS_HEADER_BYTES + int.from_bytes(header[3:]))
-    return NODE_NAME.encode() in record
-
-
-async def _peek(accepted: socket.socket, size: int) -> bytes:
-    """Return the first `size` bytes of a connection without consuming them.
-
-    Return fewer bytes if the connection was closed.
-    """
-    loop, readable = asyncio.get_running_loop(), asyncio.Event()
-    accepted.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size)
-    loop.add_reader(accepted.fileno(), readable.set)
-    try:
-        await readable.wait()
-    finally:
-        loop.remove_reader(accepted.fileno())
-    accepted.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
-    return accepted.recv(size, socket.MSG_PEEK)
+    if len(received) < TLS_HEADER_BYTES + int.from_bytes(received[3:TLS_HEADER_BYTES]):
+        return None
+    return NODE_NAME.encode() in received
 
 
 def _configure(accepted: socket.socket) -> None:

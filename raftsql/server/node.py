@@ -18,6 +18,7 @@ from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+import grpc
 import msgspec
 from grpc_health.v1 import health, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
@@ -35,8 +36,9 @@ from raftsql.cluster.file_transfer import FileTransfer
 from raftsql.cluster.peer_service import PeerService
 from raftsql.cluster.peers import Peers
 from raftsql.cluster.upgrades import track_cluster_version
+from raftsql.net.budget import Budget
 from raftsql.net.dialer import Dialer, host_and_port
-from raftsql.net.listener import Connection, Listener, PortKind
+from raftsql.net.listener import Connection, Listener, PortKind, frames_or_grpc
 from raftsql.raft.config import Config
 from raftsql.replica.database import (
     Database,
@@ -113,7 +115,7 @@ class NodeServer:
         self.admin = AdminService(lambda: describe(self), self.authenticator)
         self.admin.metrics = self.metrics
         self.clients = ClientService(self.authenticator, settings.mode)
-        self._frame_server = FrameServer(self.clients)
+        self.frame_server = FrameServer(self.clients)
         self.idempotency_keys = IdempotencyKeys()
         self.database_service = DatabaseService(self.clients, self.idempotency_keys)
         self.users = UsersService(self.authenticator)
@@ -123,29 +125,37 @@ class NodeServer:
         self._tasks: set[asyncio.Task[None]] = set()
         self.archiver: Archiver | None = None
         self._archiving: asyncio.Task[None] | None = None
+        self.budget = Budget()
+        """Limits the unauthenticated connections of all ports together."""
         self._listener: Listener | None = None
         self._grpc_servers: list[GrpcServer] = []
 
     async def listen(self, health_service: health.aio.HealthServicer) -> None:
         """Open the node's ports. Raises OSError."""
-        for_clients = GrpcServer(self.authenticator, CLIENT_OPTIONS)
-        for_nodes = GrpcServer(self.authenticator, NODE_OPTIONS)
-        for grpc_server in (
-            for_clients,
-            for_nodes,
-        ):  # Nodes forward administrative calls to the leader.
-            add_AdminServicer_to_server(self.admin, grpc_server.server)
-            add_UsersServicer_to_server(self.users, grpc_server.server)
-        add_PeersServicer_to_server(self.peer_service, for_nodes.server)
-        for_clients.server.add_generic_rpc_handlers([self.database_service.handler()])
-        health_pb2_grpc.add_HealthServicer_to_server(health_service, for_clients.server)
-        names = (*SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME)
-        reflection.enable_server_reflection(names, for_clients.server)
+
+        def add_admin_services(server: grpc.aio.Server) -> None:
+            add_AdminServicer_to_server(self.admin, server)
+            add_UsersServicer_to_server(self.users, server)
+
+        def add_client_services(server: grpc.aio.Server) -> None:
+            add_admin_services(server)
+            server.add_generic_rpc_handlers([self.database_service.handler()])
+            health_pb2_grpc.add_HealthServicer_to_server(health_service, server)
+            names = (*SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME)
+            reflection.enable_server_reflection(names, server)
+
+        def add_node_services(server: grpc.aio.Server) -> None:
+            add_admin_services(server)  # Nodes forward administrative calls to the leader.
+            add_PeersServicer_to_server(self.peer_service, server)
+
+        for_clients = GrpcServer(self.authenticator, CLIENT_OPTIONS, add_client_services)
+        for_nodes = GrpcServer(self.authenticator, NODE_OPTIONS, add_node_services)
 
         def accept_grpc(connection: Connection) -> asyncio.Protocol:
             return (for_nodes if connection.is_node else for_clients).accept(connection)
 
-        listener = self._listener = Listener(frames=self._frame_server.accept, grpc=accept_grpc)
+        choose = frames_or_grpc(frames=self.frame_server.accept, grpc=accept_grpc)
+        listener = self._listener = Listener(self.budget, choose)
         address, dialer = self.settings.listen, self.tls.dialer
         if self.tls.clients is None:
             listener.bind(address, PortKind.SHARED, dialer.tls.server_context)
@@ -365,7 +375,7 @@ class NodeServer:
         for task in self._tasks:
             task.cancel()
         await self.database_service.close()
-        self._frame_server.close()
+        self.frame_server.close()
         self.clients.close()
         self.authenticator.close()
         self.audit.close()

@@ -1,7 +1,7 @@
 """The HTTP server of a node: /metrics, /livez, /readyz, the console and SQL over HTTP.
 
 The server runs on the node's event loop, so a response from /livez proves that the loop is not
-blocked. `http_connections` adds the limits that uvicorn has no settings for.
+blocked. The node's listener accepts the connections, and uvicorn only parses and responds.
 """
 
 from __future__ import annotations
@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import signal
-import socket
 from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakSet
 
 import uvicorn
 from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
@@ -21,7 +21,8 @@ from starlette.routing import BaseRoute, Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from raftsql.auth.tls import HTTP1
-from raftsql.net.http_connections import HttpConnections
+from raftsql.net.http_connections import HttpConnection, track_requests
+from raftsql.net.listener import Connection, Listener, PortKind
 from raftsql.server.node import NodeServer, client_certificates
 from raftsql.server.status import failure, unready_reason
 
@@ -41,17 +42,12 @@ Common clients use a shorter timeout and close the connection first. Otherwise a
 request on a connection that the node has just closed.
 """
 
-MAX_HEADER_BYTES: Final = 64 << 10
+MAX_HEADER_BYTES: Final = 32 << 10
 """Maximum size of a request line and its headers."""
 
-MAX_PROBE_CONNECTIONS = 100
-"""Maximum number of connections if the port serves only metrics and health checks."""
-
-MAX_CLIENT_CONNECTIONS = 1_000
-"""Maximum number of connections if the console or SQL over HTTP is enabled.
-
-The higher limit leaves room for health checks when many clients are connected.
-"""
+MAX_CONNECTIONS: Final = 2_000
+"""Maximum number of connections, and of running requests. Unauthenticated clients can occupy only
+a part of them, because the budget limits those clients."""
 
 STOPPED: Final = "the node has stopped; see its log"
 REPAIRING: Final = "the node is repairing its database; see its log or `raftsql status`"
@@ -120,31 +116,38 @@ class HttpServer:
 
         With `monitoring_only`, the server omits the console and SQL, and therefore needs no TLS.
         """
-        name, _, port = address.rpartition(":")
-        try:
-            self._socket = socket.create_server(
-                (name.strip("[]"), int(port)),
-                family=socket.AF_INET6 if ":" in name else socket.AF_INET,
-            )
-        except OSError as error:
-            raise OSError(error.errno, f"cannot listen on {address}: {error.strerror}") from None
         self.console, self.sql = (None, None) if monitoring_only else _services(node)
         self._services = [service for service in (self.console, self.sql) if service is not None]
         tls = None
         if self._services and node.settings.tls_cert:
             tls = client_certificates(node.settings, HTTP1).server_context
         self.url = f"{'http' if tls is None else 'https'}://{address}"
-        max_connections = MAX_CLIENT_CONNECTIONS if self._services else MAX_PROBE_CONNECTIONS
-        self._connections = HttpConnections(max_connections, tls)
-        app = self._connections.middleware(application(node, self.console, self.sql))
-        self._server = uvicorn.Server(_config(app, self._connections, max_connections))
+        self._server = uvicorn.Server(
+            _config(track_requests(application(node, self.console, self.sql)))
+        )
+        self._schedule = node.frame_server.round_robin.run
+        self._connections: WeakSet[HttpConnection] = WeakSet()
         self._task: asyncio.Task[None] | None = None
+        self._listener = Listener(node.budget, self._accept)
+        self._listener.bind(address, PortKind.CLIENTS, tls)
+
+    def _accept(self, accepted: Connection, _: bytes) -> HttpConnection:
+        connection = HttpConnection(accepted, self._create_http, self._schedule)
+        self._connections.add(connection)
+        return connection
+
+    def _create_http(self, state: dict[str, Any]) -> asyncio.Protocol:
+        config = self._server.config
+        create: Any = config.http_protocol_class
+        http: asyncio.Protocol = create(config, self._server.server_state, state)
+        return http
 
     def start(self) -> None:
         for service in self._services:
             service.start()
         handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
         self._task = asyncio.create_task(self._serve(handlers))
+        self._listener.start()
 
     async def _serve(self, handlers: dict[signal.Signals, Any]) -> None:
         """Run uvicorn. An error in the HTTP server is logged and does not stop the node."""
@@ -152,44 +155,41 @@ class HttpServer:
         # serves HTTP until its clients have finished.
         asyncio.get_running_loop().call_soon(_restore_signal_handlers, handlers)
         try:
-            await self._server.serve(sockets=[self._socket])
+            await self._server.serve(sockets=[])
         except Exception:
             log.exception("the HTTP server has stopped")
 
     async def close(self) -> None:
         # Interrupted responses are expected at shutdown, so do not log them.
         logging.getLogger("uvicorn.error").setLevel(logging.CRITICAL)
+        self._listener.close()
         self._server.should_exit = True
         for service in self._services:
             await service.close()
         if self._task is not None:
             await self._task
-        await self._connections.close()
-        self._socket.close()
+        for connection in list(self._connections):
+            connection.abort()
 
 
-def _config(app: ASGIApp, connections: HttpConnections, max_connections: int) -> uvicorn.Config:
-    """Return uvicorn's settings, with its h11 protocol wrapped in the connection limits."""
-    options: dict[str, Any] = {
-        "ws": "none",
-        "log_config": None,
-        "log_level": "error",  # Any client could cause any number of warnings.
-        "access_log": False,
-        "lifespan": "off",
-        "server_header": False,
-        "proxy_headers": False,  # Otherwise a client on this machine could fake its address.
-        "limit_concurrency": max_connections + 1,  # Requests can outlive their connections.
-        "h11_max_incomplete_event_size": MAX_HEADER_BYTES,
-        "timeout_keep_alive": KEEP_ALIVE_SECONDS,
-        "timeout_graceful_shutdown": STOP_SECONDS,
-    }
-    standard = uvicorn.Config(app, http="h11", **options)
-    standard.load()
-
-    def protocol(**arguments: Any) -> asyncio.Protocol:
-        return connections.protocol(standard.http_protocol_class(**arguments))
-
-    return uvicorn.Config(app, http=protocol, **options)  # type: ignore[arg-type]
+def _config(app: ASGIApp) -> uvicorn.Config:
+    config = uvicorn.Config(
+        app,
+        http="h11",
+        ws="none",
+        log_config=None,
+        log_level="error",  # Any client could cause any number of warnings.
+        access_log=False,
+        lifespan="off",
+        server_header=False,
+        proxy_headers=False,  # Otherwise a client on this machine could fake its address.
+        limit_concurrency=MAX_CONNECTIONS,
+        h11_max_incomplete_event_size=MAX_HEADER_BYTES,
+        timeout_keep_alive=KEEP_ALIVE_SECONDS,
+        timeout_graceful_shutdown=STOP_SECONDS,
+    )
+    config.load()
+    return config
 
 
 def _restore_signal_handlers(handlers: dict[signal.Signals, Any]) -> None:

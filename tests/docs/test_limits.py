@@ -144,10 +144,12 @@ CONSTANTS = {
     "Unread responses per connection": "raftsql.session.responses.MAX_QUEUED_BYTES",
     "Concurrent backups per node": "raftsql.backup.backups.MAX_BACKUPS",
     "Connections per node": "raftsql.net.listener.RESERVED_FILE_DESCRIPTORS",
-    "Unauthenticated connections per node": "raftsql.net.listener.MAX_UNAUTHENTICATED_CONNECTIONS",
-    "Connections waiting to be served": "raftsql.net.listener.MAX_WAITING_CONNECTIONS",
-    "Time to authenticate": "raftsql.net.listener.AUTHENTICATION_TIMEOUT_SECONDS",
-    "Bytes from a driver before authentication": "raftsql_common.frames.MAX_HANDSHAKE_BYTES",
+    "Unauthenticated connections per node": "raftsql.net.budget.MAX_ADMITTED",
+    "Connections waiting to be served": "raftsql.net.budget.MAX_WAITING",
+    "Time to authenticate": "raftsql.net.budget.TIMEOUT_SECONDS",
+    "Bytes per connection before authentication": "raftsql.net.budget.MAX_BYTES",
+    "Unauthenticated gRPC calls per node": "raftsql.net.budget.MAX_CALLS",
+    "Size of a driver's handshake message": "raftsql_common.frames.MAX_HANDSHAKE_BYTES",
     "Users per cluster": "raftsql.sql.access.MAX_USER_NUMBER",
     "Length of a user name": "raftsql.sql.access.MAX_NAME_LENGTH",
     "Length of a password": "raftsql_common.scram.MAX_PASSWORD_BYTES",
@@ -161,10 +163,6 @@ CONSTANTS = {
     "Records of failed logins": (
         "raftsql.auth.login_guards.MAX_FAILURE_RECORDS raftsql.auth.login_guards.UNKNOWN_NAME_SLOTS"
     ),
-    "Bytes per gRPC connection before authentication": (
-        "raftsql.api.grpc.server.MAX_UNAUTHENTICATED_BYTES"
-    ),
-    "Unauthenticated gRPC calls per address": "raftsql.api.grpc.quota.MAX_PUBLIC_CALLS",
     "gRPC connections per user and node": "raftsql.api.grpc.quota.MAX_CONNECTIONS_PER_USER",
     "gRPC calls in flight": "raftsql.api.grpc.quota.MAX_CALLS_PER_USER",
     "gRPC requests being received": "raftsql.api.grpc.quota.MAX_READS_PER_USER",
@@ -175,11 +173,8 @@ CONSTANTS = {
         "raftsql.api.grpc.database_messages.MAX_STATEMENTS"
     ),
     "Size of a read's result in `Execute`": "raftsql.api.grpc.database_service.MAX_READ_BYTES",
-    "HTTP connections per node": (
-        "raftsql.server.web.MAX_PROBE_CONNECTIONS raftsql.server.web.MAX_CLIENT_CONNECTIONS"
-    ),
+    "HTTP connections per node": "raftsql.server.web.MAX_CONNECTIONS",
     "Size of the request headers": "raftsql.server.web.MAX_HEADER_BYTES",
-    "Time to send the request headers": "raftsql.net.http_connections.HEADER_TIMEOUT_SECONDS",
     "Time to send the request body": "raftsql.api.web.messages.BODY_SECONDS",
     "Idle time between HTTP requests": "raftsql.server.web.KEEP_ALIVE_SECONDS",
     "Time that a client may leave a response unread": (

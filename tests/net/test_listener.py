@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import os
 import resource
+import shutil
 import socket
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import grpc
 import pytest
@@ -20,10 +22,11 @@ from raftsql.api.grpc.server import CLIENT_OPTIONS, GrpcServer
 from raftsql.auth.authenticator import Audit, Authenticator
 from raftsql.auth.derived_certificates import NODE_NAME
 from raftsql.auth.secret import new_secret
-from raftsql.net import listener as limits
+from raftsql.net import budget, listener
+from raftsql.net.budget import Budget
 from raftsql.net.calls import STATUS
 from raftsql.net.dialer import Dialer, bearer
-from raftsql.net.listener import Connection, Listener, PortKind
+from raftsql.net.listener import Connection, Listener, PortKind, frames_or_grpc
 from raftsql.sql.access import Access, AddUser, Role, apply_change
 from raftsql.util.clock import until
 from tests.support import raw_http2 as http2
@@ -39,19 +42,18 @@ Run = Callable[[Callable[["Port"], Awaitable[None]]], None]
 class Echo(asyncio.Protocol):
     """A protocol that echoes its input. A client authenticates by sending `login`."""
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: Connection, record: Callable[[int], None]) -> None:
         self._connection = connection
+        self._record = record
 
     def connection_made(self, transport: Any) -> None:
         self._transport = transport
 
     def data_received(self, data: bytes) -> None:
+        self._record(len(data))
         if data == b"login":
             self._connection.mark_authenticated()
         self._transport.write(data)
-
-    def connection_lost(self, error: Exception | None) -> None:
-        self._connection.mark_closed()
 
 
 class Port:
@@ -60,6 +62,9 @@ class Port:
     def __init__(self, sockets: ExitStack) -> None:
         self.loop = asyncio.get_running_loop()
         self.connections: list[Connection] = []
+        self.received: list[int] = []
+        """The number of bytes that each of `connections` has received."""
+        self.largest_input = 0
         self.megabytes_sent = 0
         self._sockets = sockets
         self.authenticator = Authenticator(Audit(), DIALER.secret)
@@ -67,26 +72,37 @@ class Port:
         for index, name in enumerate(("root", "other"), start=1):
             access = apply_change(access, AddUser(name, b"", Role.ADMIN), by=1, index=index)
         self.authenticator.attach(lambda: access)
-        self.server = GrpcServer(self.authenticator, CLIENT_OPTIONS)
+        self.server = GrpcServer(self.authenticator, CLIENT_OPTIONS, self._add_services)
+        self.budget = Budget()
+        choose = frames_or_grpc(frames=self._echo, grpc=self.server.accept)
+        self.listener = Listener(self.budget, choose)
+        self.number = self.listener.bind("127.0.0.1:0", PortKind.SHARED, DIALER.tls.server_context)
+
+    def _add_services(self, server: grpc.aio.Server) -> None:
         admin = {"Status": grpc.unary_unary_rpc_method_handler(self._measure, bytes)}
         database = {
             "Execute": grpc.stream_unary_rpc_method_handler(self._count, bytes),
             "Query": grpc.unary_stream_rpc_method_handler(self._download, bytes),
         }
         health = {"Watch": grpc.unary_stream_rpc_method_handler(self._watch, bytes)}
-        self.server.server.add_generic_rpc_handlers(
+        server.add_generic_rpc_handlers(
             [
                 grpc.method_handlers_generic_handler("raftsql.v1.Admin", admin),
                 grpc.method_handlers_generic_handler("raftsql.v1.Database", database),
                 grpc.method_handlers_generic_handler("grpc.health.v1.Health", health),
             ]
         )
-        self.listener = Listener(frames=self._echo, grpc=self.server.accept)
-        self.number = self.listener.bind("127.0.0.1:0", PortKind.SHARED, DIALER.tls.server_context)
 
     def _echo(self, connection: Connection) -> Echo:
+        number = len(self.connections)
         self.connections.append(connection)
-        return Echo(connection)
+        self.received.append(0)
+
+        def record(size: int) -> None:
+            self.received[number] += size
+            self.largest_input = max(self.largest_input, size)
+
+        return Echo(connection, record)
 
     async def _measure(self, request: bytes, _: object) -> bytes:
         return b"%d" % len(request)
@@ -116,6 +132,11 @@ class Port:
         await self.loop.sock_connect(client, ("127.0.0.1", self.number))
         client.send(first)
         return client
+
+    async def connect_as_node(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        return await asyncio.open_connection(
+            "127.0.0.1", self.number, ssl=DIALER.tls.client_context(), server_hostname=NODE_NAME
+        )
 
     async def echoes(self, client: socket.socket, data: bytes = b"ping") -> bool:
         with suppress(ConnectionError):
@@ -200,10 +221,11 @@ def test_closes_unauthenticated_connections_in_every_state(
 ) -> None:
     async def scenario(port: Port) -> None:
         before = open_sockets()
-        monkeypatch.setattr(limits, "AUTHENTICATION_TIMEOUT_SECONDS", 0.5)
         user = await port.connect()
         assert await port.echoes(user, b"login")
-        stalled = http2.PREFACE + http2.frame(0x42) * 3_000
+        monkeypatch.setattr(budget, "TIMEOUT_SECONDS", 0.5)
+        monkeypatch.setattr(budget, "MAX_BYTES", 4_096)
+        stalled = http2.PREFACE + http2.frame(0x42) * 1_000
         starts = (
             b"",
             b"P",
@@ -226,8 +248,9 @@ def test_closes_unauthenticated_connections_in_every_state(
 def test_evicts_the_oldest_connection_of_the_busiest_host(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "MAX_UNAUTHENTICATED_CONNECTIONS", 3)
-    monkeypatch.setattr(limits, "EVICTION_AGE_SECONDS", 0.05)
+    monkeypatch.setattr(budget, "MAX_ADMITTED", 3)
+    monkeypatch.setattr(budget, "EVICTION_AGE_SECONDS", 0.05)
+    monkeypatch.setattr(budget, "TIMEOUT_SECONDS", 60)
 
     async def scenario(port: Port) -> None:
         clients = []
@@ -242,9 +265,9 @@ def test_evicts_the_oldest_connection_of_the_busiest_host(
 def test_admits_another_host_before_a_queued_flood(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "MAX_UNAUTHENTICATED_CONNECTIONS", 2)
-    monkeypatch.setattr(limits, "MAX_WAITING_CONNECTIONS", 50)
-    monkeypatch.setattr(limits, "EVICTION_AGE_SECONDS", 0.2)
+    monkeypatch.setattr(budget, "MAX_ADMITTED", 2)
+    monkeypatch.setattr(budget, "MAX_WAITING", 50)
+    monkeypatch.setattr(budget, "EVICTION_AGE_SECONDS", 0.2)
 
     async def scenario(port: Port) -> None:
         for _ in range(100):
@@ -258,12 +281,59 @@ def test_admits_another_host_before_a_queued_flood(
 def test_burst_of_logins_waits_instead_of_evicting(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "MAX_UNAUTHENTICATED_CONNECTIONS", 2)
-    monkeypatch.setattr(limits, "EVICTION_AGE_SECONDS", 60)
+    monkeypatch.setattr(budget, "MAX_ADMITTED", 2)
+    monkeypatch.setattr(budget, "EVICTION_AGE_SECONDS", 60)
 
     async def scenario(port: Port) -> None:
         for client in [await port.connect() for _ in range(20)]:
             assert await port.echoes(client, b"login")
+
+    run(scenario)
+
+
+def test_stops_reading_at_the_byte_limit_until_the_client_authenticates(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(budget, "MAX_BYTES", 4 * budget.TURN_BYTES)
+    monkeypatch.setattr(budget, "TIMEOUT_SECONDS", 60)
+
+    async def scenario(port: Port) -> None:
+        data = os.urandom(10 * budget.TURN_BYTES)
+        client, echoed = await port.connect(b"x" + data), b""
+        while len(echoed) < budget.MAX_BYTES:
+            echoed += await port.loop.sock_recv(client, len(data))
+        for _ in range(3):  # A flood would be read while this other client has its turns.
+            assert await port.echoes(await port.connect())
+        assert port.received[0] == budget.MAX_BYTES
+        port.connections[0].mark_authenticated()
+        while len(echoed) <= len(data):
+            echoed += await port.loop.sock_recv(client, len(data))
+        assert echoed == b"x" + data
+
+    run(scenario)
+
+
+def test_decrypts_tiny_tls_records_in_small_steps(run: Run) -> None:
+    async def scenario(port: Port) -> None:
+        reader, writer = await port.connect_as_node()
+        for _ in range(500):
+            writer.write(b"x")
+        await reader.readexactly(500)
+        assert port.largest_input <= budget.TURN_BYTES // 20  # A record takes more than 20 bytes.
+        writer.transport.abort()
+
+    run(scenario)
+
+
+def test_tls_carries_large_messages_and_closes_cleanly(run: Run) -> None:
+    async def scenario(port: Port) -> None:
+        reader, writer = await port.connect_as_node()
+        data = os.urandom(3 << 20)
+        for message in (b"login", data):
+            writer.write(message)
+            assert await reader.readexactly(len(message)) == message
+        writer.close()
+        await writer.wait_closed()
 
     run(scenario)
 
@@ -317,7 +387,8 @@ def test_listens_on_ipv6(run: Run) -> None:
             client.setblocking(False)
             assert await port.echoes(client)
         (connection,) = port.connections
-        assert (connection.host, connection.is_local) == ("ipv6:[::1]", True)
+        assert connection.peer.startswith("ipv6:[::1]:")
+        assert connection.is_local
 
     run(scenario)
 
@@ -326,9 +397,7 @@ async def test_reports_an_address_in_use() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         with pytest.raises(OSError, match=f"{address}: address already in use"):
-            Listener(frames=Echo, grpc=Echo).bind(
-                address, PortKind.SHARED, DIALER.tls.server_context
-            )
+            Listener(Budget(), lambda *_: None).bind(address, PortKind.CLIENTS, None)
 
 
 @pytest.mark.parametrize(
@@ -343,7 +412,7 @@ async def test_reports_an_address_in_use() -> None:
     ],
 )
 def test_recognizes_local_clients(client: str, server: str, is_local: bool) -> None:
-    assert limits._is_local(client, server) is is_local
+    assert listener._is_local(client, server) is is_local
 
 
 # The gRPC server.
@@ -359,6 +428,66 @@ def test_first_request_may_be_large_only_with_valid_credentials(run: Run) -> Non
         async with port.channel() as channel:
             rejected = channel.unary_unary(STATUS)(MEGABYTE, metadata=bearer("rt1.forged"))
             assert await rejected.code() is grpc.StatusCode.UNAUTHENTICATED
+
+    run(scenario)
+
+
+def test_unauthenticated_calls_are_limited_but_cannot_prevent_a_login(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(budget, "MAX_CALLS", 3)
+    monkeypatch.setattr(budget, "TIMEOUT_SECONDS", 60)
+
+    async def scenario(port: Port) -> None:
+        async with port.channel() as first, port.channel() as second, port.channel() as user:
+            watches = []
+            for channel in (first, first, second):
+                watches.append(channel.unary_stream(WATCH)(b""))
+                assert await watches[-1].read() == b"serving"
+            rejected = second.unary_stream(WATCH)(b"")
+            assert await rejected.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+            assert await user.unary_unary(STATUS)(b"", metadata=bearer(port.token())) == b"0"
+
+    run(scenario)
+
+
+def test_unauthenticated_frames_are_charged_to_the_budget(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(budget, "thread_time", lambda: 0.0)
+
+    async def scenario(port: Port) -> None:
+        await port.connect(http2.PREFACE + http2.frame(0x42) * 200)
+        assert await until(lambda: bool(port.budget.guests()), 20)
+        (guest,) = port.budget.guests()
+        assert await until(lambda: guest.source.used_seconds > 200 * grpc_quota.FRAME_SECONDS, 20)
+
+    run(scenario)
+
+
+def test_rejects_compressed_requests(run: Run) -> None:
+    async def scenario(port: Port) -> None:
+        async with port.channel() as channel:
+            compressed = channel.unary_stream(WATCH)(MEGABYTE, compression=grpc.Compression.Gzip)
+            assert await compressed.code() is grpc.StatusCode.UNIMPLEMENTED
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("is_replaced", [False, True], ids=["deleted", "replaced"])
+def test_serves_after_a_cleanup_of_the_temporary_directory(run: Run, is_replaced: bool) -> None:
+    async def scenario(port: Port) -> None:
+        login, path = bearer(port.token()), await port.server._socket_path()
+        async with port.channel() as before, port.channel() as after:
+            assert await before.unary_unary(STATUS)(b"", metadata=login) == b"0"
+            shutil.rmtree(path.parent)
+            with socket.socket(socket.AF_UNIX) as impostor:
+                if is_replaced:
+                    path.parent.mkdir()
+                    impostor.bind(str(path))
+                    impostor.listen()
+                for channel in (after, before):
+                    assert await channel.unary_unary(STATUS)(b"", metadata=login) == b"0"
 
     run(scenario)
 
@@ -388,11 +517,13 @@ def test_stops_sending_to_a_client_that_does_not_read(run: Run) -> None:
     run(scenario)
 
 
-def test_stops_reading_while_the_server_does_not_read(run: Run, tmp_path: Path) -> None:
+def test_stops_reading_while_the_server_does_not_read(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def scenario(port: Port) -> None:
         with socket.create_server(str(tmp_path / "s"), family=socket.AF_UNIX) as server:
             server.setblocking(False)
-            port.server._path = tmp_path / "s"
+            monkeypatch.setattr(port.server, "_socket_path", AsyncMock(return_value=tmp_path / "s"))
             client = await port.connect(http2.PREFACE)
             with (await port.loop.sock_accept(server))[0] as accepted:
                 (splice,) = port.server._splices.values()
@@ -426,17 +557,14 @@ def test_half_close_ends_the_connection(run: Run) -> None:
     run(scenario)
 
 
-@pytest.mark.parametrize("user", ["", "root"])
-def test_limits_concurrent_calls(run: Run, monkeypatch: pytest.MonkeyPatch, user: str) -> None:
+def test_limits_concurrent_calls(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(grpc_quota, "MAX_CALLS_PER_USER", 6)
-    monkeypatch.setattr(grpc_quota, "MAX_PUBLIC_CALLS", 4)
 
     async def scenario(port: Port) -> None:
         async with port.channel() as channel:
-            if user:
-                await channel.unary_unary(STATUS)(b"", metadata=bearer(port.token()))
+            await channel.unary_unary(STATUS)(b"", metadata=bearer(port.token()))
             watches = []
-            for _ in range(6 if user else 4):
+            for _ in range(6):
                 watches.append(channel.unary_stream(WATCH)(b""))
                 assert await watches[-1].read() == b"serving"
             rejected = channel.unary_stream(WATCH)(b"")

@@ -10,12 +10,11 @@ from contextlib import asynccontextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from raftsql.net import http_connections
+from raftsql.net import budget
 from raftsql.raft.ready import RoleChange, RoleName
 from raftsql.server import web
 from raftsql.server.metrics import METRICS
@@ -186,7 +185,7 @@ async def test_counts_elections(tmp_path: Path) -> None:
         assert f"raftsql_raft_elections_total {before + 1}.0" in host.metrics()
 
 
-def test_reports_port_in_use(tmp_path: Path) -> None:
+async def test_reports_port_in_use(tmp_path: Path) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
@@ -198,7 +197,6 @@ def test_reports_port_in_use(tmp_path: Path) -> None:
 
 PARTIAL_REQUEST = b"GET /livez HTTP/1.1\r\nHost: x\r\n"
 TIMEOUT_SECONDS = 20.0
-CREATE_SERVER = socket.create_server
 
 
 @asynccontextmanager
@@ -227,60 +225,56 @@ async def read_until_closed(reader: asyncio.StreamReader) -> bytes:
 async def test_times_out_incomplete_headers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sent: bytes
 ) -> None:
-    monkeypatch.setattr(http_connections, "HEADER_TIMEOUT_SECONDS", 0.05)
+    monkeypatch.setattr(budget, "EVICTION_AGE_SECONDS", 0.01)
+    monkeypatch.setattr(budget, "TIMEOUT_SECONDS", 0.05)
     async with http_client(tmp_path) as (reader, writer):
         writer.write(sent)
         assert await read_until_closed(reader) == b""
 
 
-@pytest.mark.parametrize("pipelined", [b"", PARTIAL_REQUEST])
-async def test_closes_idle_connection(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pipelined: bytes
-) -> None:
-    monkeypatch.setattr(web, "KEEP_ALIVE_SECONDS", 0.05)
+async def test_unauthenticated_request_is_the_last_on_its_connection(tmp_path: Path) -> None:
+    """Otherwise, one turn from the budget could render the metrics many times."""
     async with http_client(tmp_path) as (reader, writer):
-        writer.write(PARTIAL_REQUEST + b"\r\n" + pipelined)
-        assert (await read_until_closed(reader)).count(b"200 OK") == 1
+        writer.write(b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n" * 50)
+        response = await read_until_closed(reader)
+        assert response.count(b"200 OK") == 1
+        assert b"connection: close" in response
 
 
-async def test_header_timeout_applies_to_later_requests(
+async def test_budget_is_charged_for_rendering_metrics(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with http_client(tmp_path) as (reader, writer):
-        writer.write(PARTIAL_REQUEST + b"\r\n")
-        await reader.readuntil(b"alive\n")
-        monkeypatch.setattr(http_connections, "HEADER_TIMEOUT_SECONDS", 0.05)
-        writer.write(PARTIAL_REQUEST)
-        assert await read_until_closed(reader) == b""
+    cpu_seconds, charged = [0.0], list[float]()
+
+    def render() -> str:
+        cpu_seconds[0] += 7
+        return ""
+
+    host = create_server(tmp_path)
+    monkeypatch.setattr(host, "metrics", render)
+    monkeypatch.setattr(host.budget, "charge", lambda _, seconds: charged.append(seconds))
+    monkeypatch.setattr(budget, "thread_time", lambda: cpu_seconds[0])
+    async with served(host) as address:
+        await fetch(address, "/metrics")
+    assert sum(charged) == 7
+    await host.close()
 
 
-async def test_trickled_headers_do_not_extend_timeout(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(http_connections, "HEADER_TIMEOUT_SECONDS", 0.2)
-    async with http_client(tmp_path) as (reader, writer):
-        writer.write(PARTIAL_REQUEST)
-        ended = asyncio.ensure_future(reader.read())
-        headers = 0
-        while not ended.done() and headers < 1_000:
-            writer.write(b"X-%d: y\r\n" % headers)
-            headers += 1
-            await asyncio.wait([ended], timeout=0.02)
-        assert ended.done()
-        with suppress(ConnectionError):
-            await ended
+@pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
+def test_responds_to_probe_that_half_closes(tmp_path: Path, loop: str) -> None:
+    async def probe() -> bytes:
+        async with http_client(tmp_path) as (reader, writer):
+            writer.write(PARTIAL_REQUEST + b"\r\n")
+            writer.write_eof()
+            return await read_until_closed(reader)
 
-
-async def test_responds_to_probe_that_half_closes(tmp_path: Path) -> None:
-    async with http_client(tmp_path) as (reader, writer):
-        writer.write(PARTIAL_REQUEST + b"\r\n")
-        writer.write_eof()
-        assert (await read_until_closed(reader)).endswith(b"alive\n")
+    with asyncio.Runner(loop_factory=pytest.importorskip(loop).new_event_loop) as runner:
+        assert runner.run(probe()).endswith(b"alive\n")
 
 
 async def test_rejects_oversized_headers(tmp_path: Path) -> None:
     async with http_client(tmp_path) as (reader, writer):
-        writer.write(PARTIAL_REQUEST + b"X: " + b"y" * 2 * web.MAX_HEADER_BYTES + b"\r\n\r\n")
+        writer.write(PARTIAL_REQUEST + b"X: " + b"y" * (web.MAX_HEADER_BYTES + 4_096) + b"\r\n\r\n")
         assert b"200 OK" not in await read_until_closed(reader)
 
 
@@ -292,34 +286,16 @@ async def test_rejects_content_length_with_transfer_encoding(tmp_path: Path) -> 
         assert (await read_until_closed(reader)).startswith(b"HTTP/1.1 400 ")
 
 
-async def test_closes_connections_beyond_the_limit(
+async def test_idle_connections_do_not_lock_out_a_probe(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(web, "MAX_PROBE_CONNECTIONS", 1)
-    monkeypatch.setattr(http_connections, "HEADER_TIMEOUT_SECONDS", 10 * TIMEOUT_SECONDS)
-    async with http_client(tmp_path) as (reader, writer):
-        extra, extra_writer = await asyncio.open_connection(*writer.get_extra_info("peername"))
-        assert await read_until_closed(extra) == b""
-        extra_writer.close()
-        writer.write(PARTIAL_REQUEST + b"\r\n")
-        assert (await reader.readline()).startswith(b"HTTP/1.1 200 ")
-
-
-async def test_parses_a_flood_of_tiny_chunks_over_many_loop_iterations(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Parsing everything that has arrived in one step would delay heartbeats."""
-    monkeypatch.setattr(http_connections, "PARSE_BYTES", 100)
-    body = b"1\r\nx\r\n" * 2_000 + b"0\r\n\r\n"
-    async with http_client(tmp_path) as (reader, writer):
-        writer.write(PARTIAL_REQUEST + b"Transfer-Encoding: chunked\r\n\r\n" + body)
-        writer.write(PARTIAL_REQUEST + b"Connection: close\r\n\r\n")
-        responses, iterations = asyncio.ensure_future(read_until_closed(reader)), 0
-        while not responses.done():
-            await asyncio.sleep(0)
-            iterations += 1
-        assert responses.result().count(b"200 OK") == 2
-        assert iterations >= len(body) // 100
+    monkeypatch.setattr(budget, "MAX_ADMITTED", 1)
+    monkeypatch.setattr(budget, "EVICTION_AGE_SECONDS", 0.01)
+    monkeypatch.setattr(budget, "TIMEOUT_SECONDS", 10 * TIMEOUT_SECONDS)
+    async with http_client(tmp_path) as (idle, writer):
+        host, port = writer.get_extra_info("peername")
+        assert (await fetch(f"{host}:{port}", "/livez"))[0] == 200
+        assert await read_until_closed(idle) == b""
 
 
 async def test_http_server_leaves_signal_handlers_to_the_node(tmp_path: Path) -> None:
@@ -328,37 +304,6 @@ async def test_http_server_leaves_signal_handlers_to_the_node(tmp_path: Path) ->
         writer.write(PARTIAL_REQUEST + b"\r\n")
         await reader.readline()
         assert signal.getsignal(signal.SIGTERM) is before
-
-
-async def test_disconnects_client_that_never_reads(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(http_connections, "SEND_TIMEOUT_SECONDS", 0.05)
-    disconnected = asyncio.Event()
-
-    class Watched(http_connections._Connection):
-        def connection_lost(self, exc: Exception | None) -> None:
-            super().connection_lost(exc)
-            disconnected.set()
-
-    monkeypatch.setattr(http_connections, "_Connection", Watched)
-    monkeypatch.setattr(socket, "create_server", create_server_with_tiny_buffer)
-    host = create_server(tmp_path)
-    async with served(host) as address:
-        hostname, _, port = address.rpartition(":")
-        with socket.socket() as http_client:
-            http_client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1)
-            http_client.connect((hostname, int(port)))
-            http_client.sendall(b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n" * 20)
-            await asyncio.wait_for(disconnected.wait(), TIMEOUT_SECONDS)
-    await host.close()
-
-
-def create_server_with_tiny_buffer(hostname: tuple[str, int], **options: Any) -> socket.socket:
-    """Create a listener with a tiny kernel send buffer, so responses queue in the process."""
-    listener = CREATE_SERVER(hostname, **options)
-    listener.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1)
-    return listener
 
 
 async def test_malformed_requests_are_not_logged(

@@ -63,10 +63,6 @@ class FakeConnection:
     def mark_authenticated(self) -> None:
         self.is_authenticated = True
 
-    def mark_closed(self) -> None:
-        assert not self.is_closed
-        self.is_closed = True
-
     # The transport.
 
     def write(self, data: bytes) -> None:
@@ -93,6 +89,7 @@ class FakeConnection:
 
     def abort(self) -> None:
         if not self.is_closed:
+            self.is_closed = True
             self.protocol.connection_lost(None)
 
     # The client.
@@ -259,7 +256,6 @@ async def test_rolls_back_transactions_of_unresponsive_forwarding_node(
         PREAMBLE + message(b"\xc1\xc1"),
         PREAMBLE + message(b"\x91" * 4_000),
         PREAMBLE + (frames.MAX_HANDSHAKE_BYTES + 1).to_bytes(4, "big"),
-        greeting() + frames.encode_message([]) * 1_000,
     ],
     ids=lambda data: repr(data[:20]),
 )

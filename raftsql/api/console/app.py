@@ -33,6 +33,7 @@ from raftsql.api.web.messages import (
     read_body,
     too_slow,
 )
+from raftsql.net.http_connections import mark_authenticated
 from raftsql.sql.access import Role
 
 MAX_BODY_BYTES: Final = 4 << 20
@@ -140,6 +141,7 @@ def endpoint(console: Console, route: Route) -> Callable[[Request], Awaitable[Re
             request = ConsoleRequest(console, http, cookie, console.logins.find(cookie))
             if route.role is not None:
                 console.host.authenticator.check_role(request.login.caller, route.role)
+                mark_authenticated(http.scope)
             if is_mutation:
                 request.body = await _body(http.receive, route)
             return await route.serve(request)

@@ -3,7 +3,7 @@
 A connection passes through three states:
 
 1. HANDSHAKE. A task reads `Hello`, and `Proof` if there is a password. The client is unknown, so it
-   may send only those two messages, and `MAX_HANDSHAKE_BYTES` in total.
+   may send only those two messages, of at most `MAX_HANDSHAKE_BYTES` each.
 2. OPEN. Frames go to the client's `ClientStream` in small steps, which `RoundRobin` schedules. The
    socket is read only while there is nothing left to handle and the client reads its responses, so
    TCP applies backpressure to a client that sends too fast.
@@ -106,8 +106,7 @@ class ClientConnection(asyncio.Protocol):
         self._connection = connection
         self._state = _State.HANDSHAKE
         self._reader = frames.MessageReader(MAX_HANDSHAKE_BYTES, frames.PREAMBLE)
-        self._untrusted_bytes = 0
-        """The number of bytes received while the connection was not in the OPEN state."""
+        self._has_received = False
         self._handshake_input = asyncio.Event()
         self._stream: ClientStream | None = None
         """The client's stream, or None unless the state is OPEN."""
@@ -139,21 +138,14 @@ class ClientConnection(asyncio.Protocol):
                 self._set_reading(False)
                 asyncio.get_running_loop().call_soon(self._read_more)
             return
-        is_first = not self._untrusted_bytes
-        self._untrusted_bytes += len(data)
-        is_excessive = self._untrusted_bytes > MAX_HANDSHAKE_BYTES
+        is_first, self._has_received = not self._has_received, True
         if self._state is _State.CLOSING:
-            self._set_reading(not is_excessive)  # Discarding input would cost time too.
+            self._set_reading(False)  # Discarding input would cost time too.
         elif is_first and data[:1].isupper():  # An HTTP method. The preamble is in lowercase.
             self._close_with(HTTP_RESPONSE)
         else:
             try:
-                self._reader.feed(data[:MAX_HANDSHAKE_BYTES])
-                if is_excessive:
-                    raise FramingError(
-                        f"handshake too large; send at most {MAX_HANDSHAKE_BYTES} bytes before"
-                        " receiving Welcome"
-                    )
+                self._reader.feed(data)
             except FramingError as error:
                 self._fail(error)
             self._handshake_input.set()
@@ -179,7 +171,6 @@ class ClientConnection(asyncio.Protocol):
         if self._linger is not None:
             self._linger.cancel()
         self._server.connections.discard(self)
-        self._connection.mark_closed()
 
     def _write(self, data: bytes) -> None:
         if not self._transport.is_closing():

@@ -1,4 +1,4 @@
-"""Limits that are shared by all gRPC connections of one user or of one unauthenticated host.
+"""Limits that are shared by all gRPC connections of one user.
 
 grpcio parses HTTP/2 on its own threads as fast as it arrives, and those threads also carry Raft. A
 few megabytes of tiny frames keep the threads busy for long enough to cause an election. A limit on
@@ -25,12 +25,6 @@ MAX_CALLS_PER_USER: Final = 1_000
 
 MAX_READS_PER_USER: Final = 8
 """Maximum number of a user's requests that are received concurrently. Further requests wait."""
-
-MAX_PUBLIC_CALLS: Final = 100
-"""Maximum number of concurrent calls, such as health checks, from an unauthenticated host."""
-
-UNAUTHENTICATED_SLOWDOWN: Final = 8
-"""The factor by which an unauthenticated host's frame rate limit is lower than a user's."""
 
 BURST_SECONDS: Final = 0.1
 """Maximum estimated CPU time that a previously idle client can use without a delay."""
@@ -114,10 +108,6 @@ class Quota:
     @classmethod
     def of_user(cls) -> Quota:
         return cls(MAX_CONNECTIONS_PER_USER, MAX_CALLS_PER_USER, MAX_READS_PER_USER, slowdown=1)
-
-    @classmethod
-    def of_unauthenticated_host(cls) -> Quota:
-        return cls(max_calls=MAX_PUBLIC_CALLS, slowdown=UNAUTHENTICATED_SLOWDOWN)
 
     def charge(self, seconds: float) -> float:
         """Charge `seconds` of estimated CPU time to the quota.

@@ -2,8 +2,8 @@
 
 grpcio can't adopt a socket that was accepted outside grpcio. So the server listens on a Unix socket
 in a private directory, and `_Splice` copies the bytes of each connection to and from that socket.
-The splice stops reading from a client that has sent `MAX_UNAUTHENTICATED_BYTES` without
-authenticating, and delays the frames of a client that exceeds its `Quota`.
+The node can't measure the time that grpcio's threads spend on a client. So the splice charges an
+estimate to the budget of unauthenticated connections, or to the user's `Quota`.
 
 Each splice binds its end of the Unix connection to a unique name. grpcio reports that name as the
 peer of a call, which lets the interceptor find the client's real connection.
@@ -14,8 +14,9 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+import os
 import socket
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from contextlib import aclosing, suppress
 from functools import partial
 from itertools import count
@@ -37,9 +38,6 @@ from raftsql.util.clock import until
 
 log = logging.getLogger("raftsql.net")
 
-MAX_UNAUTHENTICATED_BYTES: Final = 16 << 10
-"""Maximum number of bytes that are read from a connection before one of its calls authenticates."""
-
 MAX_CONCURRENT_CALLS: Final = 100
 """Maximum number of concurrent calls on one connection. gRPC clients queue further calls."""
 
@@ -60,6 +58,8 @@ _COMMON_OPTIONS: Final[Options] = (
 CLIENT_OPTIONS: Final[Options] = (
     *_COMMON_OPTIONS,
     ("grpc.max_receive_message_length", MAX_REQUEST_BYTES),
+    # Allow only the identity encoding. A few kilobytes of gzip can expand to the maximum size.
+    ("grpc.compression_enabled_algorithms_bitset", 1),
     # By default, grpcio buffers 4 MiB or more for every call until its request is read.
     ("grpc.http2.bdp_probe", 0),
     ("grpc.http2.lookahead_bytes", CLIENT_WINDOW_BYTES),
@@ -79,51 +79,100 @@ NODE_OPTIONS: Final[Options] = (
 class GrpcServer:
     """A grpcio server that serves the connections passed to `accept`."""
 
-    def __init__(self, authenticator: Authenticator, options: Options) -> None:
-        self._splices: dict[str, _Splice] = {}
-        """The open connections, by the peer name that grpcio reports."""
+    def __init__(
+        self,
+        authenticator: Authenticator,
+        options: Options,
+        add_services: Callable[[grpc.aio.Server], None],
+    ) -> None:
+        self._splices: dict[int, _Splice] = {}
+        """The open connections, by the name of their Unix socket."""
         self._numbers = count(1)
-        self._host_quotas: WeakValueDictionary[str, Quota] = WeakValueDictionary()
-        self.server = grpc.aio.server(
-            interceptors=[_Guard(authenticator, self._splices.get)], options=options
-        )
-        """The grpcio server. Add services to it before calling `start`."""
+        self._guard = _Guard(authenticator, self._find_splice)
+        self._options = options
+        self._add_services = add_services
+        self._backends: list[_Backend] = []
+        """The last backend receives new connections. Earlier ones have lost their socket file."""
+        self._starting = asyncio.Lock()
+        self._is_stopping = False
 
     async def start(self) -> None:
         """Start the server. Raises OSError if its socket can't be created."""
-        self._directory = TemporaryDirectory(prefix="raftsql-")
-        self._path = Path(self._directory.name, "grpc")
-        try:
-            self.server.add_insecure_port(f"unix:{self._path}")
-        except RuntimeError as error:
-            self._directory.cleanup()
-            raise OSError(
-                f"cannot create the Unix socket {self._path}; set TMPDIR to a shorter path"
-            ) from error
-        await self.server.start()
+        await self._socket_path()
+
+    async def _socket_path(self) -> Path:
+        """Return the path of grpcio's socket.
+
+        A cleanup of the temporary directory may delete the socket, and a running grpcio server
+        can't open another. In that case, start a new grpcio server. Raises OSError.
+        """
+        async with self._starting:
+            if not (self._backends and self._backends[-1].is_reachable()):
+                if self._is_stopping:
+                    raise OSError("the server is stopping")
+                if self._backends:
+                    log.warning("replacing the deleted socket %s", self._backends[-1].path)
+                server = grpc.aio.server(interceptors=[self._guard], options=self._options)
+                self._add_services(server)
+                backend = _Backend(server)
+                await server.start()
+                self._backends.append(backend)
+            return self._backends[-1].path
 
     async def stop(self, grace_seconds: float | None) -> None:
         """Reject new calls, wait for running calls, and cancel those that outlast the grace
         period."""
-        await self.server.stop(grace_seconds)
+        async with self._starting:
+            self._is_stopping = True
+        await asyncio.gather(*(backend.server.stop(grace_seconds) for backend in self._backends))
         # grpcio has closed its ends. Each splice closes when its client has the last response.
         await until(lambda: not self._splices, FLUSH_SECONDS)
         for splice in list(self._splices.values()):
             splice.client.abort()
         await until(lambda: not self._splices, FLUSH_SECONDS)
-        self._directory.cleanup()
+        for backend in self._backends:
+            backend.directory.cleanup()
 
     def accept(self, connection: Connection) -> asyncio.Protocol:
         """Return the protocol that connects a client to this server."""
-        own_path = self._path.with_name(str(next(self._numbers)))
-        peer = f"unix:{own_path}"
-        closed = partial(self._splices.pop, peer)
-        quota = Quota()
-        if not connection.is_node:
-            quota = self._host_quotas.setdefault(connection.host, Quota.of_unauthenticated_host())
-        splice = _Splice(connection, own_path, self._path, quota, closed)
-        self._splices[peer] = splice
+        number = next(self._numbers)
+        closed = partial(self._splices.pop, number)
+        splice = self._splices[number] = _Splice(connection, number, self._socket_path, closed)
         return splice
+
+    def _find_splice(self, peer: str) -> _Splice | None:
+        """Return the splice for the peer name that grpcio reports."""
+        for backend in self._backends:
+            if peer.startswith(backend.peer_prefix):
+                return self._splices.get(int(peer.removeprefix(backend.peer_prefix)))
+        return None
+
+
+class _Backend:
+    """A grpcio server, and its Unix socket in a private directory."""
+
+    def __init__(self, server: grpc.aio.Server) -> None:
+        """Bind the socket. Raises OSError."""
+        self.server = server
+        self.directory = TemporaryDirectory(prefix="raftsql-", ignore_cleanup_errors=True)
+        self.path = Path(self.directory.name, "grpc")
+        self.peer_prefix = f"unix:{self.directory.name}/"
+        try:
+            server.add_insecure_port(f"unix:{self.path}")
+        except RuntimeError as error:
+            self.directory.cleanup()
+            raise OSError(
+                f"cannot create the Unix socket {self.path}; set TMPDIR to a shorter path"
+            ) from error
+        self._file = self.path.lstat()
+
+    def is_reachable(self) -> bool:
+        """Return whether the socket is still at its path. After a cleanup, another user of the
+        machine could create a socket there."""
+        try:
+            return os.path.samestat(self.path.lstat(), self._file)
+        except OSError:
+            return False
 
 
 class _Splice(asyncio.Protocol):
@@ -132,24 +181,19 @@ class _Splice(asyncio.Protocol):
     def __init__(
         self,
         connection: Connection,
-        own_path: Path,
-        server_path: Path,
-        quota: Quota,
+        number: int,
+        server_path: Callable[[], Coroutine[Any, Any, Path]],
         closed: Callable[[], Any],
     ) -> None:
         self.connection = connection
-        self.quota = quota
-        """The quota that limits this connection. The connection uses its host's quota until a user
-        authenticates, and the user's quota afterward."""
-        self._own_path = own_path
+        self.quota = Quota()
+        """The user's quota. Until the client has authenticated, the budget applies instead."""
+        self._number = number
         self._server_path = server_path
         self._closed = closed
         self._server: asyncio.Transport | None = None
         self._held = bytearray()
         """Bytes from the client that have not been forwarded to the gRPC server yet."""
-        self._allowance: int | None = MAX_UNAUTHENTICATED_BYTES
-        """The number of bytes that the client may still send before authenticating, or None once
-        the client has authenticated."""
         self._server_is_full = False
         self._meter = FrameMeter()
         self._delayed: asyncio.TimerHandle | None = None
@@ -157,9 +201,9 @@ class _Splice(asyncio.Protocol):
 
     def mark_authenticated(self, quota: Quota) -> None:
         """Lift the limits for unauthenticated connections. Raises CallRejected."""
-        if self._allowance is not None and not self.client.is_closing():
+        if not (self.connection.is_authenticated or self.client.is_closing()):
             quota.add_connection(self)
-            self.quota, self._allowance = quota, None
+            self.quota = quota
             self.connection.mark_authenticated()
             self._pass_on()
 
@@ -192,7 +236,6 @@ class _Splice(asyncio.Protocol):
             self._delayed.cancel()
         self._held.clear()
         self.quota.remove_connection(self)
-        self.connection.mark_closed()
         self._closed()
 
     def _pass_on(self) -> None:
@@ -203,8 +246,7 @@ class _Splice(asyncio.Protocol):
                 break
             step = self._held[:size]
             del self._held[:size]
-            if self._allowance is not None:
-                self._allowance -= size
+            self.connection.charge(seconds)
             if delay := self.quota.charge(seconds):
                 self._delayed = asyncio.get_running_loop().call_later(delay, self._resume, step)
             else:
@@ -217,8 +259,7 @@ class _Splice(asyncio.Protocol):
             self.client.pause_reading()
 
     def _can_send(self) -> bool:
-        is_allowed = self._delayed is None and (self._allowance is None or self._allowance > 0)
-        return is_allowed and self._server is not None and not self._server_is_full
+        return self._delayed is None and self._server is not None and not self._server_is_full
 
     def _resume(self, step: bytearray) -> None:
         self._send(step)
@@ -234,11 +275,13 @@ class _Splice(asyncio.Protocol):
     async def _connect(self) -> None:
         loop = asyncio.get_running_loop()
         try:
+            server_path = await asyncio.shield(self._server_path())
+            own_path = server_path.with_name(str(self._number))
             with socket.socket(socket.AF_UNIX) as unix:
                 unix.setblocking(False)
-                unix.bind(str(self._own_path))
-                self._own_path.unlink()  # The socket keeps its name.
-                unix.connect(str(self._server_path))
+                unix.bind(str(own_path))
+                own_path.unlink()  # The socket keeps its name.
+                unix.connect(str(server_path))
                 connected = socket.socket(fileno=unix.detach())
             await loop.create_unix_connection(lambda: _ServerSide(self), sock=connected)
         except OSError as error:
@@ -327,7 +370,7 @@ class _Guard(grpc.aio.ServerInterceptor):
         splice = self._find_splice(context.peer())
         if splice is None:
             raise CallRejected("the connection is closed", grpc.StatusCode.UNAVAILABLE)
-        with Call(self._authenticator, method, splice.connection) as call:
+        with splice.connection.call(), Call(self._authenticator, method, splice.connection) as call:
             if await call.authenticate(credentials_in(context)):
                 splice.mark_authenticated(self._quota_of(call))
             call.authorize()

@@ -30,6 +30,7 @@ from raftsql.api.web.messages import (
     client_address,
     is_cross_site,
 )
+from raftsql.net.http_connections import mark_authenticated
 from raftsql.net.throttle import Throttle
 from raftsql.server.node import NodeServer
 from raftsql.session.loopback import LoopbackClusters
@@ -161,6 +162,7 @@ class Api:
             credentials, client_address(scope)
         )
         self._server.authenticator.user_of(exchange.caller)
+        mark_authenticated(scope)
         return await endpoint.serve(exchange, await exchange.body(endpoint.body))
 
     def start(self) -> None:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
-from raftsql.net import http_connections
-from raftsql.server import web
+from raftsql.net import budget
 from tests.support.certificates import Authority
 from tests.support.console import Browser, served
 
@@ -81,15 +81,12 @@ async def test_stops_trusting_replaced_client_ca(tmp_path: Path) -> None:
             await Browser(node.address, tls=before).get("/api/me")
 
 
-@pytest.mark.parametrize("limit", ["time", "connections"])
-async def test_limits_apply_to_unfinished_handshakes(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: str
-) -> None:
-    monkeypatch.setattr(http_connections, "HEADER_TIMEOUT_SECONDS", 0.05 if limit == "time" else 60)
-    monkeypatch.setattr(web, "MAX_CLIENT_CONNECTIONS", 1 if limit == "connections" else 10)
+async def test_closes_unfinished_handshake(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(budget, "EVICTION_AGE_SECONDS", 0.01)
+    monkeypatch.setattr(budget, "TIMEOUT_SECONDS", 0.05)
     async with served(tmp_path, *flags(Authority(tmp_path, "ca"))) as node:
-        _, first = await asyncio.open_connection(*node.address.split(":"))
-        reader, second = await asyncio.open_connection(*node.address.split(":"))
-        assert await asyncio.wait_for(reader.read(), 20) == b""
-        first.close()
-        second.close()
+        reader, writer = await asyncio.open_connection(*node.address.split(":"))
+        writer.write(b"\x16\x03\x01")
+        with suppress(ConnectionError):
+            assert await asyncio.wait_for(reader.read(), 20) == b""
+        writer.close()

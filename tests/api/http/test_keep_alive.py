@@ -52,6 +52,13 @@ class KeepAliveConnection:
         self.send(path, body)
         return await self.response()
 
+    async def is_closed(self) -> bool:
+        """Wait until the node sends more or closes the connection, and return whether it closed."""
+        try:
+            return not await self.reader.read(1)
+        except ConnectionError:
+            return True
+
 
 def pipeline(*requests: Any) -> Any:
     return {"requests": requests}
@@ -85,9 +92,9 @@ async def test_open_connection_is_rejected_after_password_change(
             for _ in range(3):
                 assert "200" in (await connection.request("/query", {"sql": "SELECT 1"}))[0][0]
             await node.change("root", password="another word")
-            for _ in range(3):
-                head, content = await connection.request("/query", {"sql": "SELECT 1"})
-                assert ("401" in head[0], b"UNAUTHORIZED" in content) == (True, True)
+            head, content = await connection.request("/query", {"sql": "SELECT 1"})
+            assert ("401" in head[0], b"UNAUTHORIZED" in content) == (True, True)
+            assert await connection.is_closed()
 
 
 async def test_body_of_rejected_request_does_not_run_as_a_request(tmp_path: Path) -> None:
@@ -108,10 +115,7 @@ async def test_body_of_rejected_request_does_not_run_as_a_request(tmp_path: Path
         )
         assert "403" in (await connection.response())[0][0]
         connection.writer.write(smuggled.encode())
-        async with KeepAliveConnection(node) as other:
-            await other.request("/query", {"sql": "SELECT 1"})  # The node has now read both parts.
-        _, content = await connection.request("/query", {"sql": "SELECT 3"})
-        assert json.loads(content)["rows"] == [[3]]
+        assert await connection.is_closed()
 
 
 async def test_body_of_upgrade_request_does_not_run_as_a_request(tmp_path: Path) -> None:
@@ -143,8 +147,8 @@ async def test_anonymous_connection_is_rejected_once_users_exist(
         for _ in range(3):
             assert "200" in (await connection.request("/query", {"sql": "SELECT 1"}))[0][0]
         await node.add("root", role="admin")
-        for _ in range(3):
-            assert "401" in (await connection.request("/query", {"sql": "SELECT 1"}))[0][0]
+        assert "401" in (await connection.request("/query", {"sql": "SELECT 1"}))[0][0]
+        assert await connection.is_closed()
 
 
 @pytest.mark.slow

@@ -10,11 +10,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from raftsql.api.http import exchange
 from raftsql.api.http.api import Api
-from raftsql.net import http_connections
+from raftsql.net import budget, http_connections
+from raftsql.server import web
 from raftsql.server.settings import SettingsError
+from raftsql.session import client_limits
 from raftsql_common import tokens
 from tests.api.http.client import Client, execute
 from tests.security.test_attacks import ATTACKS
@@ -209,6 +212,56 @@ async def test_disconnects_client_that_never_reads(
         await until(lambda: not (sql_of(node).held_bytes or sql_of(node).running))
         with pytest.raises((ConnectionError, asyncio.IncompleteReadError)):
             await reader.readexactly(10 * 12_000_000)
+        writer.close()
+
+
+async def test_keeps_connection_open_until_it_is_idle(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(web, "KEEP_ALIVE_SECONDS", 0.05)
+    async with served(tmp_path, "--http-sql") as node:
+        reader, writer = await asyncio.open_connection(*node.address.split(":"))
+        writer.write(request_of(node, "/query", {"sql": "SELECT 1"}))
+        response = await reader.read()
+        assert response.startswith(b"HTTP/1.1 200 ")
+        assert b"connection: close" not in response
+        writer.close()
+
+
+async def test_authenticated_requests_are_not_limited_by_the_budget(tmp_path: Path) -> None:
+    async with served(tmp_path, "--http-sql") as node:
+        large = request_of(node, "/query", {"sql": f"SELECT 1 -- {'x' * 2 * budget.MAX_BYTES}"})
+        reader, writer = await asyncio.open_connection(*node.address.split(":"))
+        writer.write(2 * large + b"GET /livez HTTP/1.1\r\nhost: x\r\n\r\n")
+        assert (await reader.read()).count(b"200 OK") == 3
+        writer.close()
+
+
+async def test_parses_tiny_chunks_over_many_loop_iterations(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Parsing everything that has arrived in one step would delay heartbeats."""
+    monkeypatch.setattr(http_connections, "PARSE_BYTES", 100)
+    monkeypatch.setattr(client_limits, "SLICE_SECONDS", 0)
+    parsed, parse = [0], H11Protocol.data_received
+
+    def record(protocol: H11Protocol, data: bytes) -> None:
+        parsed[-1] += len(data)
+        parse(protocol, data)
+
+    monkeypatch.setattr(H11Protocol, "data_received", record)
+    text = b'{"sql": "SELECT 1"}'.ljust(2_000)
+    body = b"".join(b"1\r\n%c\r\n" % byte for byte in text) + b"0\r\n\r\n"
+    async with served(tmp_path, "--http-sql") as node:
+        head = f"POST /query HTTP/1.1\r\nhost: {node.address}\r\ntransfer-encoding: chunked"
+        reader, writer = await asyncio.open_connection(*node.address.split(":"))
+        writer.write(f"{head}\r\nconnection: close\r\n\r\n".encode() + body)
+        response = asyncio.ensure_future(reader.read())
+        while not response.done():
+            await asyncio.sleep(0)
+            parsed.append(0)
+        assert response.result().startswith(b"HTTP/1.1 200 ")
+        assert max(parsed) <= 2 * budget.TURN_BYTES < len(body)
         writer.close()
 
 

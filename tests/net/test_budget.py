@@ -1,0 +1,122 @@
+"""How the budget divides the event loop's time, with fake clocks and fake guests."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Callable
+from heapq import heappop, heappush
+from itertools import count
+from typing import Any, cast
+
+import pytest
+
+from raftsql.net import budget
+from raftsql.net.budget import LOOP_SHARE, Budget, Guest
+
+
+class Loop:
+    """An event loop in which time passes only when a guest uses it, or when the loop is idle."""
+
+    def __init__(self) -> None:
+        self.now = 100.0
+        self.cpu_seconds = 0.0
+        self.iteration = 0
+        self.budget = Budget()
+        self._ready: list[Callable[[], None]] = []
+        self._timers: list[tuple[float, int, Callable[[], None]]] = []
+        self._order = count()
+
+    def call_soon(self, callback: Callable[[], None]) -> None:
+        self._ready.append(callback)
+
+    def call_later(self, seconds: float, callback: Callable[[], None]) -> None:
+        heappush(self._timers, (self.now + seconds, next(self._order), callback))
+
+    def work(self, seconds: float) -> None:
+        self.now += seconds
+        self.cpu_seconds += seconds
+
+    def run(self, seconds: float) -> None:
+        end = self.now + seconds
+        while self.now < end and (self._ready or self._timers):
+            if not self._ready:
+                self.now = max(self.now, self._timers[0][0])
+            while self._timers and self._timers[0][0] <= self.now:
+                self._ready.append(heappop(self._timers)[2])
+            ready, self._ready = self._ready, []
+            self.iteration += 1
+            for callback in ready:
+                callback()
+
+
+class Client(Guest):
+    """A guest that always has input, and whose turns each cause `seconds` of work in a task."""
+
+    def __init__(self, loop: Loop, source: object, seconds: float, turns: int = -1) -> None:
+        super().__init__(loop.budget, cast(socket.socket, None), None)
+        self.iterations: list[int] = []
+        """The iteration of the event loop in which each turn ran."""
+        self.on_finished: Callable[[], Any] = lambda: None
+        self._loop, self._seconds, self._turns = loop, seconds, turns
+        loop.budget.add(self, source)
+
+    def admit(self) -> None:
+        self.take_turn()
+
+    def take_turn(self) -> None:
+        self.iterations.append(self._loop.iteration)
+        self._loop.call_soon(lambda: self._loop.work(self._seconds))
+        if len(self.iterations) == self._turns:
+            self._loop.budget.remove(self)
+            self.on_finished()
+        else:
+            self.source.readable[self] = None
+
+
+@pytest.fixture
+def loop(monkeypatch: pytest.MonkeyPatch) -> Loop:
+    loop = Loop()
+    monkeypatch.setattr(asyncio, "get_running_loop", lambda: loop)
+    monkeypatch.setattr(budget, "monotonic", lambda: loop.now)
+    monkeypatch.setattr(budget, "thread_time", lambda: loop.cpu_seconds)
+    return loop
+
+
+@pytest.mark.parametrize("sources", [1, 200])
+def test_all_guests_together_use_a_fixed_share_of_the_time(loop: Loop, sources: int) -> None:
+    clients = [Client(loop, number % sources, 0.005) for number in range(200)]
+    loop.run(20)
+    assert loop.cpu_seconds == pytest.approx(20 * LOOP_SHARE, rel=0.05)
+    iterations = [iteration for client in clients for iteration in client.iterations]
+    assert len(set(iterations)) == len(iterations), "at most one turn in each iteration"
+
+
+def test_expensive_turns_of_other_sources_do_not_delay_each_step_of_a_login(loop: Loop) -> None:
+    for source in range(4):
+        Client(loop, source, 0.025)
+    loop.run(10)
+    login = Client(loop, "user", 0.0005, turns=10)
+    loop.run(1)  # One turn for each of the other sources takes 0.4 s.
+    assert len(login.iterations) == 10
+
+
+def test_changing_the_address_does_not_starve_other_sources(loop: Loop) -> None:
+    addresses = count()
+
+    def reconnect() -> None:
+        Client(loop, next(addresses), 0.001, turns=1).on_finished = reconnect
+
+    for _ in range(10):
+        reconnect()
+    login = Client(loop, "user", 0.001, turns=10)
+    loop.run(2)
+    assert len(login.iterations) == 10
+
+
+def test_one_slow_turn_pauses_the_others_only_briefly(loop: Loop) -> None:
+    Client(loop, "first", 5, turns=1)
+    loop.run(1)
+    login = Client(loop, "user", 0.0005, turns=3)
+    loop.run(2 * budget.MAX_PAUSE_SECONDS)
+    assert len(login.iterations) == 3
