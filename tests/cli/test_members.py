@@ -14,7 +14,7 @@ from raftsql.storage.datadir import DataDir, Identity
 from raftsql.storage.files import Files
 from raftsql_common import frames
 from tests.cli import patient_node
-from tests.support.nodes import NO_ELECTIONS, Cluster, Node, raftsql, send_request
+from tests.support.nodes import Cluster, Node, raftsql, send_request
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 
@@ -387,7 +387,8 @@ def test_graceful_leader_stop_fails_no_requests(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Node, "program", patient_node.PROGRAM)
-    nodes = cluster.start_nodes(3, *NO_ELECTIONS, "--idle-transaction-timeout-ms", "45000")
+    flags = ("--election-timeout-ms", "10000", "--idle-transaction-timeout-ms", "45000")
+    nodes = cluster.start_nodes(3, *flags)
     write(nodes[0].url, "CREATE TABLE t (x)")
     load = Load(cluster.url)
     try:

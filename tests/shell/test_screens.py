@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.shell.test_scripting import run
-from tests.support.nodes import NO_ELECTIONS, Cluster
+from tests.support.nodes import STABLE_LEADER, Cluster
 from tests.support.ports import consecutive_free_ports
 from tests.support.terminal import Terminal
 
@@ -44,7 +44,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Three nodes, with node 3 as the leader."""
     with Cluster(tmp_path_factory.mktemp("screens")) as cluster:
         addresses = [f"127.0.0.1:{port}" for port in consecutive_free_ports(3)]
-        flags = (*NO_ELECTIONS, "--join", ",".join(addresses), "--bootstrap-expect", "3")
+        flags = (*STABLE_LEADER, "--join", ",".join(addresses), "--bootstrap-expect", "3")
         for address in addresses:
             cluster.node(*flags, address=address)
         cluster.start()

@@ -36,12 +36,15 @@ PROGRAM: Final = (sys.executable, "-m", "raftsql")
 STABLE_LEADER: Final = ("--heartbeat-interval-ms", "50", "--election-timeout-ms", "2000")
 """Flags that prevent an election when a node stalls briefly.
 
-An unplanned election would abort restores and transactions. The failover after a crash is still
-fast, because the followers notice that the leader's port is closed.
+An unplanned election would abort restores and transactions. The failover after a crash is usually
+still fast, because the followers notice that the leader's port is closed.
 """
 
 NO_ELECTIONS: Final = (*STABLE_LEADER, "--election-timeout-ms", "60000")
-"""Flags for a cluster whose nodes are never killed or paused."""
+"""Flags for a cluster that starts from one node, and whose nodes are never stopped or paused.
+
+An election that fails at the first attempt would take a minute.
+"""
 
 fork_server: ForkServer | None = None
 """The fork server that starts nodes and commands under pytest.
