@@ -7,14 +7,17 @@ This module provides those operations, so that the node never uses the driver's 
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from raftsql_common.frames import Column, Work
+from raftsql_common.frames import Column, Parameters, Statement, Work, encode
 from raftsql_driver.connection.aio import AsyncConnection, AsyncCursor
-from raftsql_driver.connection.executor import Parser
+from raftsql_driver.conninfo import ConsistencyLevel
 from raftsql_driver.errors import Error
-from raftsql_driver.sql.statements import StatementTraits
+from raftsql_driver.sql import conversion
+from raftsql_driver.sql.statements import Control, StatementTraits
 from raftsql_driver.state import DEFAULT_SETTINGS
+from raftsql_driver.steps import Steps
 
 
 class Counters(NamedTuple):
@@ -25,9 +28,27 @@ class Counters(NamedTuple):
     total_changes: int
 
 
-def set_parser(connection: AsyncConnection, parser: Parser) -> None:
-    """Make a connection use `parser` for the statements that don't take the fast path."""
-    connection._executor.parser = parser
+class Prepared(NamedTuple):
+    """A classified and encoded request. Preparing needs no connection, so any thread can do it."""
+
+    sql: str
+    traits: StatementTraits
+    body: bytes
+    work: Work = Work.EXECUTE
+
+
+def prepare(sql: str, traits: StatementTraits, parameters: Parameters) -> Prepared:
+    """Encode one statement, whose traits are `traits`, with its parameters."""
+    if traits.control is not Control.NONE:
+        return Prepared(sql, traits, b"")
+    values = conversion.parameters(sql, parameters)
+    return Prepared(sql, traits, conversion.pack(sql[: traits.end], values))
+
+
+def prepare_script(statements: Sequence[Statement]) -> Prepared:
+    """Encode statements as one atomic write."""
+    traits = StatementTraits("SCRIPT", reads=False, counts=True, inserts=True)
+    return Prepared("", traits, encode(statements), Work.SCRIPT)
 
 
 def counters(connection: AsyncConnection) -> Counters:
@@ -47,14 +68,24 @@ def has_custom_settings(connection: AsyncConnection) -> bool:
     return connection._state.settings != DEFAULT_SETTINGS or connection._state.timeouts is not None
 
 
-async def execute_body(
-    connection: AsyncConnection, work: Work, body: bytes, traits: StatementTraits
+async def execute(
+    connection: AsyncConnection,
+    statement: Prepared,
+    consistency: ConsistencyLevel | None = None,
+    timeout: float | None = None,  # noqa: ASYNC109 - as in `AsyncConnection.execute`
 ) -> AsyncCursor:
-    """Execute an already encoded request with the usual retries, without beginning a
-    transaction."""
-    cursor, run = connection.cursor(), connection._state.make_run(body, None, work)
-    steps = connection._transactions.send(run, traits, connection._state.deadline(None), alone=True)
-    await connection._run(connection._executor.complete(traits, steps, cursor))
+    """Execute a prepared request with the usual retries, without beginning a transaction."""
+    sql, traits, body, work = statement
+    cursor, executor, state = connection.cursor(), connection._executor, connection._state
+
+    def steps() -> Steps[None]:
+        state.check_open()
+        deadline = state.deadline(timeout)
+        if (yield from executor.start(cursor, sql, traits, deadline)):
+            run = state.make_run(body, consistency, work)
+            yield from executor.submit(cursor, sql, traits, run, deadline, alone=True)
+
+    await connection._run(steps())
     return cursor
 
 

@@ -52,7 +52,7 @@ from raftsql.server.logs import ExitContext, LogContext
 from raftsql.server.settings import ServeSettings, group_id, is_loopback, requires_login
 from raftsql.server.status import describe
 from raftsql.session.client_service import ClientService
-from raftsql.session.idempotency import IdempotencyKeys
+from raftsql.session.sql.service import SqlSessions
 from raftsql.sql.classify import Mode
 from raftsql.sql.timeouts import TimeoutPolicy
 from raftsql.storage.datadir import DataDir
@@ -116,8 +116,8 @@ class NodeServer:
         self.admin.metrics = self.metrics
         self.clients = ClientService(self.authenticator, settings.mode)
         self.frame_server = FrameServer(self.clients)
-        self.idempotency_keys = IdempotencyKeys()
-        self.database_service = DatabaseService(self.clients, self.idempotency_keys)
+        self.sql_sessions = SqlSessions(self.clients)
+        self.database_service = DatabaseService(self.sql_sessions, self.clients.admission)
         self.users = UsersService(self.authenticator)
         self.peers = Peers(settings, bootstrap, self.clients.role_changed, self._spawn)
         self.peer_service = PeerService(bootstrap.me, self.peers, settings.data_dir)
@@ -214,6 +214,7 @@ class NodeServer:
         self.clients.attach(database, me.dialer)
         self.users.attach(database, me.dialer)
         database.start()
+        self._spawn(self.sql_sessions.run())
         self._restart_archiver(database)
         self._spawn(self._verify_periodically(database))
         self._spawn(track_cluster_version(database))
@@ -374,7 +375,7 @@ class NodeServer:
         """Shut down all components, in an order that keeps the next startup fast."""
         for task in self._tasks:
             task.cancel()
-        await self.database_service.close()
+        await self.sql_sessions.close()
         self.frame_server.close()
         self.clients.close()
         self.authenticator.close()

@@ -17,7 +17,7 @@ from typing import Final
 import grpc
 
 from raftsql.auth.authenticator import Caller, CallRejected
-from raftsql.session.loopback import LoopbackCluster, LoopbackClusters
+from raftsql.session.loopback import LoopbackCluster
 from raftsql_driver.network.generators import ClusterState
 from raftsql_driver.network.session import KEEP_MS, Routes, Session
 
@@ -36,10 +36,8 @@ class IdempotencyKeys:
         """The time at which each key was accepted, by user number and key hash, oldest first."""
         self._per_user: Counter[int] = Counter()
 
-    def new_cluster(
-        self, clusters: LoopbackClusters, caller: Caller | None, key: bytes
-    ) -> LoopbackCluster:
-        """Return an in-process client whose session is identified by the idempotency key `key`.
+    def bind(self, cluster: LoopbackCluster, caller: Caller | None, key: bytes) -> None:
+        """Make a new in-process client use the session that the idempotency key `key` identifies.
 
         Use the client for a single write, and then close the client. Raises CallRejected if the key
         is invalid, or if the user has too many keys.
@@ -51,9 +49,7 @@ class IdempotencyKeys:
             )
         nonce = hashlib.sha256(b"Idempotency-Key:" + key).digest()
         self.take(0 if caller is None else caller.number, nonce)
-        cluster = clusters.new(caller)
         cluster.state = _KeyedState(cluster.state.routes, cluster.state.clock, nonce)
-        return cluster
 
     def take(self, user: int, nonce: bytes) -> None:
         """Count an idempotency key toward the user's limit. `nonce` is the key's hash.

@@ -1,4 +1,4 @@
-"""An in-process driver client, used by the Database service, SQL over HTTP and the console.
+"""An in-process driver client, on which every `SqlSession` runs.
 
 In-process statements go through the same admission and permission checks as those of other clients.
 No socket is involved, so frames are passed without encoding. The caller has already been
@@ -10,32 +10,23 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Set
-from contextlib import suppress
+from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, cast
 
 import grpc
 
 from raftsql.auth.authenticator import AuthError, Caller, CallRejected
-from raftsql.session.admission import LONG_BYTES, Admission
 from raftsql.session.client_service import ClientService
 from raftsql.session.client_stream import ClientStream, inline_count
 from raftsql.session.responses import ResponseQueue
-from raftsql.sql.access import Role
-from raftsql_common.frames import ServerFrame, Statement, Work, encode
-from raftsql_driver import embedded
-from raftsql_driver.connection.aio import AsyncConnection, AsyncCursor, Closing
-from raftsql_driver.connection.executor import Parser
+from raftsql_common.frames import ServerFrame
+from raftsql_driver.connection.aio import AsyncConnection
 from raftsql_driver.conninfo import ConnInfo
-from raftsql_driver.errors import AuthenticationFailed, Error, Unavailable
+from raftsql_driver.errors import AuthenticationFailed, Unavailable
 from raftsql_driver.network.generators import ClusterState
 from raftsql_driver.network.session import Routes
 from raftsql_driver.network.transport_async import AsyncCluster, AsyncStream
-from raftsql_driver.sql import conversion
-from raftsql_driver.sql.statements import Control, StatementTraits, statement_traits
-
-T = TypeVar("T")
 
 log = logging.getLogger("raftsql.server")
 
@@ -162,71 +153,6 @@ class _OneNode(Routes):
         pass
 
 
-class _Parsed(Parser):
-    """Gives the driver the results that `LoopbackConnection` has computed off the event loop."""
-
-    scanned: tuple[str, StatementTraits] | None = None
-    converted: Any = None
-    """The named parameters that `execute` has converted for the running statement."""
-
-    def traits(self, sql: str) -> StatementTraits:
-        last = self.scanned
-        return last[1] if last is not None and last[0] is sql else super().traits(sql)
-
-    def values(self, sql: str, given: Any) -> Any:
-        return given if given is self.converted else super().values(sql, given)
-
-
-class LoopbackConnection(AsyncConnection):
-    """An in-process connection that parses SQL without blocking the node's event loop.
-
-    The driver tokenizes each statement before sending it, which takes about a second per megabyte.
-    Only one task may use the connection.
-    """
-
-    def __init__(self, cluster: LoopbackCluster, admission: Admission) -> None:
-        super().__init__(cluster.address, cluster)
-        self._admission = admission
-        self._inline_characters = 0
-        """The number of SQL characters scanned since this connection last yielded to the event
-        loop."""
-        self._parsed = _Parsed()
-        embedded.set_parser(self, self._parsed)
-
-    async def scan(self, sql: str, function: Callable[[str], T]) -> T:
-        """Return `function(sql)`.
-
-        Long statements are scanned in a thread. Short statements are scanned inline, periodically
-        yielding to the event loop.
-        """
-        if len(sql) > LONG_BYTES:
-            return await self._admission.in_thread(partial(function, sql))
-        self._inline_characters += len(sql)
-        if self._inline_characters > LONG_BYTES:
-            self._inline_characters = 0
-            await asyncio.sleep(0)
-        return function(sql)
-
-    async def traits(self, sql: str) -> StatementTraits:
-        """Classify a statement, and cache the resulting traits for the next call to `execute`."""
-        if self._parsed.scanned is None or self._parsed.scanned[0] is not sql:
-            self._parsed.scanned = sql, await self.scan(sql, statement_traits)
-        return self._parsed.scanned[1]
-
-    def execute(self, sql: str, parameters: Any = (), **options: Any) -> Closing[AsyncCursor]:
-        return Closing(self._scan_and_execute(sql, parameters, **options))
-
-    async def _scan_and_execute(self, sql: str, parameters: Any, **options: Any) -> AsyncCursor:
-        traits = await self.traits(sql)
-        if isinstance(parameters, dict) and traits.control is Control.NONE:
-            convert = partial(conversion.parameters, given=parameters)
-            parameters = self._parsed.converted = await self.scan(sql, convert)
-        try:
-            return await super().execute(sql, parameters, **options)
-        finally:
-            self._parsed.scanned = self._parsed.converted = None
-
-
 class LoopbackCluster(AsyncCluster):
     """An in-process client that runs one user's requests through this node."""
 
@@ -244,8 +170,8 @@ class LoopbackCluster(AsyncCluster):
         self._service = service
         self._caller = caller
 
-    def connection(self) -> LoopbackConnection:
-        return LoopbackConnection(self, self._service.admission)
+    def connection(self) -> AsyncConnection:
+        return AsyncConnection(self.address, self)
 
     async def _handshake(self, node: str, seconds: float) -> AsyncStream:
         try:
@@ -256,71 +182,3 @@ class LoopbackCluster(AsyncCluster):
             if error.status is grpc.StatusCode.UNAUTHENTICATED:
                 raise AuthenticationFailed(str(error)) from error
             raise Unavailable(str(error)) from error
-
-
-class LoopbackClusters(dict[Caller | None, LoopbackCluster]):
-    """One in-process client for each user, created by the user's first request."""
-
-    def __init__(self, service: ClientService, client: str) -> None:
-        super().__init__()
-        self._service = service
-        self._client = client
-
-    def __missing__(self, caller: Caller | None) -> LoopbackCluster:
-        cluster = self[caller] = self.new(caller)
-        cluster.use()  # Keep the client open between connections.
-        return cluster
-
-    def new(self, caller: Caller | None) -> LoopbackCluster:
-        """Create a separate client for `caller`, which is not shared with the caller's other
-        requests."""
-        return LoopbackCluster(self._service, caller, self._client)
-
-    def valid_callers(self) -> set[Caller | None]:
-        """Return the callers whose user still exists and has the same password."""
-        has_role = self._service.authenticator.has_role
-        return {caller for caller in self if has_role(caller, Role.NONE)}
-
-    async def keep(self, used: Callable[[], Set[Caller | None]]) -> None:
-        """Close the clients of callers that are no longer active.
-
-        `used` returns the active callers, and is called again after each client is closed.
-        """
-        while unused := self.keys() - used():
-            await self.pop(unused.pop()).close()
-
-
-class EncodedRequest(NamedTuple):
-    """An encoded SQL request that is ready to be sent.
-
-    Encoding needs no connection, so the request can be built in another thread.
-    """
-
-    work: Work
-    body: bytes
-    traits: StatementTraits
-
-
-def encode_statement(statement: Statement, traits: StatementTraits) -> EncodedRequest:
-    return EncodedRequest(Work.EXECUTE, encode(statement), traits)
-
-
-def encode_script(statements: list[Statement]) -> EncodedRequest:
-    """Encode statements as one atomic write.
-
-    The result of the write contains the total number of changed rows, but no result rows.
-    """
-    traits = StatementTraits("", reads=False, counts=True, inserts=True)
-    return EncodedRequest(Work.SCRIPT, encode(statements), traits)
-
-
-async def execute_encoded(connection: AsyncConnection, request: EncodedRequest) -> AsyncCursor:
-    """Run a request outside a transaction, with the driver's retries, and return its result."""
-    return await embedded.execute_body(connection, request.work, request.body, request.traits)
-
-
-async def release(cursor: AsyncCursor) -> None:
-    """Release the unfetched rows of a result on the node."""
-    if embedded.has_more_pages(cursor):
-        with suppress(Error):
-            await cursor.close()

@@ -17,6 +17,7 @@ NUMBER = re.compile(r"(?P<number>\d[\d,]*\d|\d)(?: (?P<unit>KiB|MiB|GiB|s)\b)?")
 ROWS = list(ROW.finditer((ROOT / "docs/reference/limits.md").read_text(encoding="utf-8")))
 
 SETTINGS = "raftsql.server.settings.ServeSettings"
+SQL_LIMITS = "raftsql.session.sql.limits"
 CONSTANTS = {
     "Statement timeout": f"{SETTINGS}.statement_timeout_ms",
     "Transaction timeout": f"{SETTINGS}.transaction_timeout_ms",
@@ -167,11 +168,6 @@ CONSTANTS = {
     "gRPC calls in flight": "raftsql.api.grpc.quota.MAX_CALLS_PER_USER",
     "gRPC requests being received": "raftsql.api.grpc.quota.MAX_READS_PER_USER",
     "gRPC calls in flight per connection": "raftsql.api.grpc.server.MAX_CONCURRENT_CALLS",
-    "`Database` calls in flight per node": "raftsql.api.grpc.database_service.MAX_CALLS",
-    "Size of a `Database` request": (
-        "raftsql.api.grpc.database_messages.MAX_REQUEST_BYTES "
-        "raftsql.api.grpc.database_messages.MAX_STATEMENTS"
-    ),
     "Size of a read's result in `Execute`": "raftsql.api.grpc.database_service.MAX_READ_BYTES",
     "HTTP connections per node": "raftsql.server.web.MAX_CONNECTIONS",
     "Size of the request headers": "raftsql.server.web.MAX_HEADER_BYTES",
@@ -181,11 +177,13 @@ CONSTANTS = {
         "raftsql.net.http_connections.SEND_TIMEOUT_SECONDS"
     ),
     "JSON values per request": "raftsql.api.web.messages.MAX_JSON_VALUES",
-    "Memory for SQL requests and responses": "raftsql.api.http.exchange.MAX_MEMORY_BYTES",
-    "Open SQL streams per node": "raftsql.api.http.pipeline.MAX_STREAMS",
     "Open console tabs per node": "raftsql.api.console.events.MAX_LISTENERS",
-    "Concurrent console queries": (
-        "raftsql.api.console.sql.MAX_QUERIES raftsql.api.console.sql.MAX_QUERIES_PER_LOGIN"
+    "Size of a SQL request": f"{SQL_LIMITS}.MAX_REQUEST_BYTES {SQL_LIMITS}.MAX_STATEMENTS",
+    "Size of a read's result, unless": f"{SQL_LIMITS}.MAX_RESULT_BYTES",
+    "Idle time of a session": f"{SQL_LIMITS}.IDLE_SECONDS {SQL_LIMITS}.STATELESS_IDLE_SECONDS",
+    "Charge for a partly read result": f"{SQL_LIMITS}.PAGE_BYTES",
+    "Stored SQL per session": (
+        f"{SQL_LIMITS}.MAX_STORED_STATEMENTS {SQL_LIMITS}.MAX_STORED_CHARACTERS"
     ),
     "Entries in the Raft log": f"{SETTINGS}.max_log_entries",
     "Size of the Raft log": f"{SETTINGS}.max_log_bytes",

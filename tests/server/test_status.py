@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from raftsql.api.grpc.admin_service import redact_status
+from raftsql.api.redaction import redact_status
 from raftsql.net.messages import to_message
 from raftsql.raft.progress import StateProbe, StateReplicate, StateSnapshot
 from raftsql.raft.ready import RoleName

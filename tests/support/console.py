@@ -174,6 +174,16 @@ class Served:
     address: str
     sql: Api | None = None
 
+    @property
+    def queries(self) -> int:
+        """The number of running console queries."""
+        return sum(len(login.queries) for login in self.console.logins._logins.values())
+
+    @property
+    def charged(self) -> int:
+        """The number of bytes that are charged to all users."""
+        return self.host.clients.quotas.used
+
     async def browser(self, user: str = "") -> Browser:
         browser = Browser(self.address)
         if user:

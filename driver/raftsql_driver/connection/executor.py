@@ -15,6 +15,7 @@ from typing import Any, Literal, NamedTuple, TypeAlias, cast
 from raftsql_common.frames import (
     TIMEOUT_PRAGMAS,
     Column,
+    Run,
     Settings,
     Statement,
     Work,
@@ -68,53 +69,62 @@ class ValidationResult(NamedTuple):
     """The length of that part in characters."""
 
 
-class Parser:
-    """Classifies statements, and matches parameters to their placeholders.
-
-    A connection inside a node uses a subclass, which keeps this work off the node's event loop.
-    """
-
-    def traits(self, sql: str) -> StatementTraits:
-        return statement_traits(sql)
-
-    def values(self, sql: str, given: Any) -> Any:
-        return conversion.parameters(sql, given)
-
-
 class Executor:
     """Executes a connection's statements, and stores their results in cursors."""
 
     def __init__(self, state: ConnectionState, transactions: TransactionControl) -> None:
         self.state = state
         self.transactions = transactions
-        self.parser = Parser()
         self._cache_size = -2000
         """The value that PRAGMA cache_size returns. The nodes ignore this setting."""
 
     def execute(self, cursor: AnyCursor, *arguments: *ExecuteArguments) -> Steps[None]:
         """Execute one statement, and store its result in the cursor."""
-        state, transactions = self.state, self.transactions
+        state = self.state
         sql, parameters, consistency, timeout = arguments
         cursor._check_open()
         deadline = state.deadline(timeout)
-        traits = self.parser.traits(state.check_sql(sql))
-        if transactions.queue and not (traits.reads or traits.counts):
-            yield from transactions.sync()
-        cursor._reset_result()
-        if traits.control is not Control.NONE:
-            yield from self._control(cursor, traits, sql, deadline)
-            cursor._lastrowid = state.last_rowid
-        elif traits.keyword:
-            without_lock = sql if traits.end is None else sql[: traits.end]
-            values = self.parser.values(sql, parameters)
+        traits = statement_traits(state.check_sql(sql))
+        if (yield from self.start(cursor, sql, traits, deadline)):
+            values = conversion.parameters(sql, parameters)
             state.check_parameter_count(values)
-            run = state.make_run(conversion.pack(without_lock, values), consistency)
-            if transactions.queue is not None and (traits.reads or traits.counts):
-                state.trace_statement(sql)
-                cursor._expect_result()
-                transactions.queue.append(Queued(run, traits, cursor._deliver))
-                return
+            run = state.make_run(conversion.pack(sql[: traits.end], values), consistency)
             alone = traits.reads and consistency is not None
+            yield from self.submit(cursor, sql, traits, run, deadline, alone=alone)
+
+    def start(
+        self, cursor: AnyCursor, sql: str, traits: StatementTraits, deadline: float
+    ) -> Steps[bool]:
+        """Reset the cursor, and return whether the caller must `submit` the statement.
+
+        A statement that the driver handles itself is executed here.
+        """
+        if self.transactions.queue and not (traits.reads or traits.counts):
+            yield from self.transactions.sync()
+        cursor._reset_result()
+        if traits.control is Control.NONE:
+            return bool(traits.keyword)
+        yield from self._control(cursor, traits, sql, deadline)
+        cursor._lastrowid = self.state.last_rowid
+        return False
+
+    def submit(
+        self,
+        cursor: AnyCursor,
+        sql: str,
+        traits: StatementTraits,
+        run: Run,
+        deadline: float,
+        *,
+        alone: bool,
+    ) -> Steps[None]:
+        """Send an encoded statement to a node, or add it to the open pipeline."""
+        transactions = self.transactions
+        if transactions.queue is not None and (traits.reads or traits.counts):
+            self.state.trace_statement(sql)
+            cursor._expect_result()
+            transactions.queue.append(Queued(run, traits, cursor._deliver))
+        else:
             steps = transactions.send(run, traits, deadline, sql, alone=alone)
             yield from self.complete(traits, steps, cursor)
 

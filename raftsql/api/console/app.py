@@ -34,9 +34,9 @@ from raftsql.api.web.messages import (
     too_slow,
 )
 from raftsql.net.http_connections import mark_authenticated
+from raftsql.session.sql.limits import MAX_REQUEST_BYTES, Reservation
 from raftsql.sql.access import Role
 
-MAX_BODY_BYTES: Final = 4 << 20
 MAX_LOGIN_BYTES: Final = 16 << 10
 HEADERS: Final = {
     "content-security-policy": (
@@ -80,7 +80,7 @@ class Route:
     serve: Callable[[ConsoleRequest], Awaitable[Response]]
     body: type[Any] | None = None
     """The type into which the JSON request body is decoded."""
-    max_body_bytes: int = MAX_BODY_BYTES
+    max_body_bytes: int = MAX_REQUEST_BYTES
 
 
 PUBLIC, USER, ADMIN = None, Role.NONE, Role.ADMIN
@@ -129,6 +129,7 @@ def endpoint(console: Console, route: Route) -> Callable[[Request], Awaitable[Re
     """Wrap a route's handler with the host, CSRF and permission checks."""
 
     async def serve(http: Request) -> Response:
+        memory: Reservation | None = None
         try:
             is_mutation = route.method != "GET"
             headers = dict(http.scope["headers"])
@@ -142,14 +143,35 @@ def endpoint(console: Console, route: Route) -> Callable[[Request], Awaitable[Re
             if route.role is not None:
                 console.host.authenticator.check_role(request.login.caller, route.role)
                 mark_authenticated(http.scope)
+                memory = console.sessions.reservation(request.login.caller)
             if is_mutation:
-                request.body = await _body(http.receive, route)
-            return await route.serve(request)
-        except Exception as error:
+                request.body = await _body(http.receive, route, memory)
+            response = await route.serve(request)
+        except BaseException as error:
+            if memory is not None:
+                memory.release()
+            if not isinstance(error, Exception):
+                raise
             return error_response(error)
+        return response if memory is None else ChargedResponse(response, memory)
 
     serve.route = route  # type: ignore[attr-defined]
     return serve
+
+
+class ChargedResponse(Response):
+    """A response that is charged to its user, together with its request, until it has been sent."""
+
+    def __init__(self, response: Response, memory: Reservation) -> None:
+        self._response = response
+        self._memory = memory
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        self._memory.force(len(self._response.body))
+        try:
+            await self._response(scope, receive, send)
+        finally:
+            self._memory.release()
 
 
 def _check_csrf_headers(request: Request) -> None:
@@ -160,10 +182,11 @@ def _check_csrf_headers(request: Request) -> None:
         raise HttpError(403, "csrf", "the Content-Type must be application/json")
 
 
-async def _body(receive: Receive, route: Route) -> Any:
+async def _body(receive: Receive, route: Route, memory: Reservation | None) -> Any:
+    reserve = None if memory is None else memory.add
     try:
         async with asyncio.timeout(BODY_SECONDS):
-            content = await read_body(receive, route.max_body_bytes)
+            content = await read_body(receive, route.max_body_bytes, reserve)
     except TimeoutError:
         raise too_slow() from None
     return None if route.body is None else decode_body(content, route.body)

@@ -11,17 +11,15 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import secrets
-from collections.abc import AsyncGenerator, Callable, Mapping
+from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
-from time import monotonic
 from typing import Final, Protocol
 
-from raftsql.api.web.errors import HttpError, busy
+from raftsql.api.web.errors import HttpError
 from raftsql.auth.authenticator import Authenticator, Caller
-from raftsql.session.loopback import LoopbackCluster
+from raftsql.session.sql.service import SqlSessions
+from raftsql.session.sql.session import SqlSession
 from raftsql.sql.access import Role
-from raftsql_driver.connection.aio import AsyncConnection
 
 MAX_LOGINS: Final = 512
 """Maximum number of logins on a node. At the limit, the least recently used login is closed."""
@@ -29,11 +27,6 @@ MAX_LOGINS_PER_USER: Final = 64
 """Maximum number of logins per user, so that one user cannot evict everyone else."""
 MAX_LOGIN_SECONDS: Final = 12 * 3600.0
 """Maximum lifetime of a login, even if it is in use."""
-MAX_TRANSACTIONS: Final = 4
-"""Maximum number of open transactions per login."""
-TRANSACTION_IDLE_SECONDS: Final = 60.0
-"""Idle time after which the console rolls back a transaction. The leader rolls a transaction back
-sooner if the transaction holds the write lock and other writers are waiting."""
 
 
 class Cancelable(Protocol):
@@ -45,22 +38,11 @@ class Cancelable(Protocol):
     def cancel(self) -> None: ...
 
 
-@dataclass(slots=True)
-class OpenTransaction:
-    """A transaction that stays open across requests, on a dedicated connection."""
-
-    name: str
-    connection: AsyncConnection
-    touched: float
-    busy: int = 0
-    """The number of statements that are running or waiting to run in the transaction."""
-
-
 class Login:
     """A logged-in browser, with its running queries and open transactions."""
 
     def __init__(
-        self, key: bytes, caller: Caller | None, cluster: LoopbackCluster, now: float
+        self, key: bytes, caller: Caller | None, sessions: SqlSessions, now: float
     ) -> None:
         self.key = key
         """The hash of the login cookie."""
@@ -70,79 +52,56 @@ class Login:
         self.touched = now
         self.queries: dict[str, Cancelable] = {}
         """The running queries, by the ID that the browser assigned."""
-        self.transactions: dict[str, OpenTransaction] = {}
         self.bookmark = ""
         """The login's latest bookmark, which ensures that a read never returns older data than an
         earlier read."""
         self.ended = asyncio.Event()
         self.listeners: set[asyncio.Event] = set()
         """Events that are set when the login closes, to wake up its event streams."""
-        self._cluster = cluster
+        self.parser = sessions.parser(caller)
+        self._sessions = sessions
 
-    def connection(self) -> AsyncConnection:
+    def _open_session(self) -> SqlSession:
         self._check()
-        connection = self._cluster.connection()
-        if self.bookmark:
-            connection.bookmark = self.bookmark
-        return connection
+        session = self._sessions.open(self.caller, "console")
+        session.configure(bookmark=self.bookmark)
+        return session
+
+    def keep(self, session: SqlSession) -> str:
+        """Keep a session's transaction open for later requests, and return the transaction's ID."""
+        self._check()
+        return self._sessions.store.keep(session, self)
+
+    def borrow(self, transaction: str | None) -> SqlSession:
+        """Return the session of a transaction, or a new session if `transaction` is None."""
+        if transaction is None:
+            return self._open_session()
+        return self._sessions.store.borrow(transaction, self)
+
+    async def give_back(self, session: SqlSession, transaction: str | None) -> None:
+        """Finish using a session, and close it unless it has a kept, open transaction."""
+        session.configure(bookmark=self.bookmark)  # The session keeps the later bookmark.
+        self.bookmark = session.bookmark
+        if transaction is None:
+            await session.close()
+        elif session.in_transaction and not session.transaction_lost:
+            self._sessions.store.give_back(transaction)
+        else:
+            await self._sessions.store.drop(transaction)
 
     @asynccontextmanager
-    async def lend(self, transaction: str | None = None) -> AsyncGenerator[AsyncConnection, None]:
-        """Yield the connection of the transaction with the ID `transaction`.
-
-        If `transaction` is None, yield a temporary connection.
-        """
-        if transaction is None:
-            connection = self.connection()
-            try:
-                yield connection
-            finally:
-                await connection.close()
-            return
-        entry = self.transaction(transaction)
-        entry.busy += 1
+    async def lend(self, transaction: str | None = None) -> AsyncGenerator[SqlSession, None]:
+        """Borrow a session for the duration of a block."""
+        session = self.borrow(transaction)
         try:
-            yield entry.connection
+            yield session
         finally:
-            entry.busy -= 1
-            entry.touched = monotonic()
+            await self.give_back(session, transaction)
 
     def _check(self) -> None:
         """Reject a request whose login was closed after the request was authorized."""
         if self.ended.is_set():
             raise HttpError(401, "expired", "the login has expired; log in again")
-
-    def keep_bookmark(self, connection: AsyncConnection) -> None:
-        """Advance the login's bookmark to the connection's bookmark."""
-        if self.bookmark:
-            connection.bookmark = self.bookmark  # The setter keeps the later of the two bookmarks.
-        self.bookmark = connection.bookmark
-
-    def transaction(self, name: str) -> OpenTransaction:
-        transaction = self.transactions.get(name)
-        if transaction is None:
-            raise HttpError(
-                404, "transaction_lost", "the transaction is no longer open; start a new one"
-            )
-        return transaction
-
-    def adopt(self, connection: AsyncConnection) -> OpenTransaction:
-        """Take ownership of a connection with an open transaction, for use by later requests."""
-        self._check()
-        if len(self.transactions) >= MAX_TRANSACTIONS:
-            raise busy(
-                f"too many open transactions (limit: {MAX_TRANSACTIONS}); commit or roll back one "
-                "of them"
-            )
-        name = secrets.token_urlsafe(12)
-        self.transactions[name] = OpenTransaction(name, connection, monotonic())
-        return self.transactions[name]
-
-    async def close_transaction(self, name: str) -> None:
-        """Close a transaction's connection, which rolls back any uncommitted changes."""
-        transaction = self.transactions.pop(name, None)
-        if transaction is not None:
-            await transaction.connection.close()
 
     async def end(self) -> None:
         """Cancel the running queries and roll back the open transactions."""
@@ -151,8 +110,7 @@ class Login:
             listener.set()
         for query in list(self.queries.values()):
             query.cancel()
-        for name in list(self.transactions):
-            await self.close_transaction(name)
+        await self._sessions.store.drop_owned_by(self)
 
 
 class Logins:
@@ -161,13 +119,13 @@ class Logins:
     def __init__(
         self,
         authenticator: Authenticator,
-        clusters: Mapping[Caller | None, LoopbackCluster],
+        sessions: SqlSessions,
         *,
         idle_seconds: float,
         clock: Callable[[], float],
     ) -> None:
         self._authenticator = authenticator
-        self._clusters = clusters
+        self._sessions = sessions
         self._clock = clock
         self._idle_seconds = idle_seconds
         self._logins: dict[bytes, Login] = {}
@@ -175,9 +133,6 @@ class Logins:
 
     def __len__(self) -> int:
         return len(self._logins)
-
-    def callers(self) -> set[Caller | None]:
-        return {login.caller for login in self._logins.values()}
 
     async def begin(self, caller: Caller | None) -> tuple[str, Login]:
         """Create a login, and return it with its cookie. Only a hash of the cookie is stored."""
@@ -188,7 +143,7 @@ class Logins:
         if len(self._logins) >= MAX_LOGINS:
             await self.end(next(iter(self._logins.values())))
         cookie = secrets.token_urlsafe(32)
-        login = Login(_hashed(cookie), caller, self._clusters[caller], self._clock())
+        login = Login(_hashed(cookie), caller, self._sessions, self._clock())
         self._logins[login.key] = login
         return cookie, login
 
@@ -217,17 +172,12 @@ class Logins:
         await login.end()
 
     async def sweep(self) -> None:
-        """Close expired logins and roll back idle transactions."""
+        """Close expired logins."""
         for login in list(self._logins.values()):
             if login.queries:
                 login.touched = self._clock()  # A login with a running query is not idle.
             if self._has_expired(login):
                 await self.end(login)
-                continue
-            for transaction in list(login.transactions.values()):
-                idle = self._clock() - transaction.touched
-                if not transaction.busy and idle > TRANSACTION_IDLE_SECONDS:
-                    await login.close_transaction(transaction.name)
 
     def has_user(self, login: Login) -> bool:
         """Return whether the login's user still exists and has not changed their password."""

@@ -27,11 +27,10 @@ import msgspec
 
 from raftsql.api.console.logins import Login, Logins
 from raftsql.api.console.preview import live_table
-from raftsql.api.grpc.admin_service import redact_status
+from raftsql.api.redaction import redact_status
 from raftsql.api.web.errors import as_http_error
 from raftsql.auth.authenticator import Caller
 from raftsql.net.dialer import Dialer
-from raftsql.net.throttle import Throttle
 from raftsql.raft.messages import NO_NODE
 from raftsql.raft.ready import RoleChange, RoleName
 from raftsql.replica.database import MemberStatus
@@ -280,10 +279,9 @@ class Listener:
 class Monitor:
     """Polls the cluster, keeps a timeline of recent events, and publishes both to listeners."""
 
-    def __init__(self, host: NodeServer, logins: Logins, throttle: Throttle) -> None:
+    def __init__(self, host: NodeServer, logins: Logins) -> None:
         self._host = host
         self._logins = logins
-        self._throttle = throttle
         self._poller = StatusPoller(host)
         self.events: deque[dict[str, Any]] = deque(maxlen=MAX_EVENTS)
         self.listeners: set[Listener] = set()
@@ -410,7 +408,7 @@ class Monitor:
             listener.changed.set()
 
         try:
-            async for rows in live_table(self._throttle, login, table):
+            async for rows in live_table(login, table):
                 send(rows)
         except Exception as error:
             send({"error": as_http_error(error).as_json()})

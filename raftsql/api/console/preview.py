@@ -14,9 +14,8 @@ from typing import Any, Final
 from raftsql.api.console import results
 from raftsql.api.console.logins import Login
 from raftsql.api.web.errors import HttpError
-from raftsql.net.throttle import Throttle
+from raftsql.session.sql.session import SqlSession
 from raftsql_common.tokens import quoted
-from raftsql_driver.connection.aio import AsyncConnection
 from raftsql_driver.errors import (
     ChangesLost,
     NotSupportedError,
@@ -34,49 +33,43 @@ LIVE_SHARE: Final = 0.1
 TIMEOUT_SECONDS: Final = 10.0
 
 
-async def live_table(
-    throttle: Throttle, login: Login, name: str
-) -> AsyncGenerator[dict[str, Any], None]:
+async def live_table(login: Login, name: str) -> AsyncGenerator[dict[str, Any], None]:
     """Yield a preview of a table immediately, and again after every change to the table."""
-    async with login.lend() as connection:
-        await connection.watch(name).begin()
+    async with login.lend() as session:
+        await session.watch(name).begin()
         while True:
             started = perf_counter()
             # Read the position before the rows, so that no change is missed.
-            cursor = await connection.execute("SELECT raftsql_position()")
-            ((position,),) = await cursor.fetchall()
-            yield await first_rows(throttle, connection, name)
+            ((position,),) = await session.read("SELECT raftsql_position()")
+            yield await first_rows(session, name)
             elapsed = perf_counter() - started
             await asyncio.sleep(max(LIVE_SECONDS, elapsed / LIVE_SHARE))
             with suppress(ChangesLost):  # Harmless, because the rows are reloaded anyway.
-                changes = connection.watch(name, since=position)
+                changes = session.watch(name, since=position)
                 while not await anext(changes):
                     pass
 
 
-async def first_rows(throttle: Throttle, connection: AsyncConnection, name: str) -> dict[str, Any]:
+async def first_rows(session: SqlSession, name: str) -> dict[str, Any]:
     """Return a table's first rows and its row count. The count is None if counting times out."""
     sql = f"SELECT * FROM {quoted(name)} LIMIT {FIRST_ROWS}"
     try:
-        cursor = await connection.execute(sql, consistency="session", timeout=TIMEOUT_SECONDS)
-        first = []
-        for values in await cursor.fetchall():
-            started = perf_counter()
-            first.append(results.row(values)[0])
-            await throttle.pause(started)
-        count = await _count(connection, name)
+        first: list[Any] = []
+        statement = await session.prepare(sql)
+        async with await session.stream(statement, "session", TIMEOUT_SECONDS) as result:
+            while chunk := await result.fetch(lambda rows: list(map(results.row, rows))):
+                first += chunk
+        count = await _count(session, name)
     except (NotSupportedError, OperationalError) as error:
         if isinstance(error, NotSupportedError) or str(error).startswith("no such table"):
             raise HttpError(404, "not_found", str(error)) from error
         raise
-    return {"rows": count, "columns": results.column_names(cursor), "first": first}
+    return {"rows": count, "columns": results.column_names(result.summary), "first": first}
 
 
-async def _count(connection: AsyncConnection, name: str) -> int | None:
+async def _count(session: SqlSession, name: str) -> int | None:
     with suppress(TimedOut, Unavailable):
-        cursor = await connection.execute(
-            f"SELECT count(*) FROM {quoted(name)}", consistency="session", timeout=COUNT_SECONDS
-        )
-        ((count,),) = await cursor.fetchall()
+        sql = f"SELECT count(*) FROM {quoted(name)}"
+        ((count,),) = await session.read(sql, None, "session", COUNT_SECONDS)
         return int(count)
     return None

@@ -10,12 +10,12 @@ from __future__ import annotations
 import base64
 import math
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from types import NoneType
 from typing import Any, Final
 
 from raftsql.api.web.messages import json_line
-from raftsql_driver.connection.aio import AsyncCursor
+from raftsql.session.sql.results import Summary
 from raftsql_shell.formats import DisplayOptions, Row, formatted
 
 MAX_EXACT_INTEGER: Final = 1 << 53
@@ -29,10 +29,6 @@ MAX_NAME_LENGTH: Final = 1024
 after its expression."""
 MAX_DEFINITION_LENGTH: Final = 20_000
 """Maximum number of characters to send from a CREATE statement."""
-CHUNK_BYTES: Final = 128 << 10
-"""Target size of a chunk of rows. A chunk of this size takes about a millisecond to encode."""
-CHUNK_CELLS: Final = 4096
-CHUNK_ROWS: Final = 256
 MAX_ROW_BYTES: Final = 256 << 10
 """Approximate maximum size of a wide row. Each column gets an equal share of this size."""
 WIDE_ROW_COLUMNS: Final = 64
@@ -44,8 +40,8 @@ def truncate(text: str | None, limit: int = MAX_DEFINITION_LENGTH) -> str | None
     return text if text is None or len(text) <= limit else f"{text[:limit]}…"
 
 
-def column_names(cursor: AsyncCursor) -> list[str | None]:
-    return [truncate(column[0], MAX_NAME_LENGTH) for column in cursor.description or ()]
+def column_names(summary: Summary) -> list[str | None]:
+    return [truncate(column.name, MAX_NAME_LENGTH) for column in summary.columns or ()]
 
 
 def cell(value: Any, max_length: int = MAX_TEXT_LENGTH) -> Any:
@@ -68,31 +64,23 @@ def cell(value: Any, max_length: int = MAX_TEXT_LENGTH) -> Any:
     return value
 
 
-def row(values: Sequence[Any]) -> tuple[list[Any], int]:
-    """Convert a row to its JSON representation, and estimate its encoded size."""
+def row(values: Sequence[Any]) -> list[Any]:
+    """Convert a row to its JSON representation."""
     max_length = (
         MAX_TEXT_LENGTH
         if len(values) <= WIDE_ROW_COLUMNS
         else max(64, MAX_ROW_BYTES // len(values))
     )
-    cells = [cell(value, max_length) for value in values]
-    size = 8 * len(cells)
-    for item in cells:
-        if type(item) is str:
-            size += len(item)
-        elif type(item) is dict:
-            size += len(item.get("text") or item.get("blob") or "")
-    return cells, size
+    return [cell(value, max_length) for value in values]
 
 
 def _simple_rows(rows: Sequence[Sequence[Any]]) -> list[Any] | None:
-    """Convert rows to their JSON representation. Return None if the rows don't fit in one chunk or
-    need truncation.
+    """Convert rows to their JSON representation. Return None if the rows may need truncation.
 
     This fast path checks whole columns, which is two to three times faster than checking cells.
     """
     width = len(rows[0]) if rows else 0
-    if not 0 < width <= WIDE_ROW_COLUMNS or len(rows) > min(CHUNK_ROWS, CHUNK_CELLS // width):
+    if not 0 < width <= WIDE_ROW_COLUMNS:
         return None
     columns: list[Iterable[Any]] = []
     for column in zip(*rows, strict=True):
@@ -101,34 +89,16 @@ def _simple_rows(rows: Sequence[Sequence[Any]]) -> list[Any] | None:
             columns.append(column)
         elif kinds <= {int, float}:
             columns.append(map(cell, column))
-        elif kinds == {str} and _is_short(list(map(len, filter(None, column))), width):
+        elif kinds == {str} and max(map(len, filter(None, column)), default=0) <= MAX_TEXT_LENGTH:
             columns.append(column)
         else:
             return None
     return list(zip(*columns, strict=True))
 
 
-def _is_short(lengths: list[int], width: int) -> bool:
-    return max(lengths, default=0) <= MAX_TEXT_LENGTH and sum(lengths) <= CHUNK_BYTES // width
-
-
-def chunks(rows: Sequence[Sequence[Any]]) -> Iterator[bytes]:
-    """Yield the rows as newline-delimited JSON, in chunks of limited size."""
-    if converted := _simple_rows(rows):
-        yield json_line({"rows": converted})
-        return
-    pending: list[list[Any]] = []
-    size = cells = 0
-    for values in rows:
-        encoded, length = row(values)
-        pending.append(encoded)
-        size += length
-        cells += len(encoded)
-        if size >= CHUNK_BYTES or cells >= CHUNK_CELLS or len(pending) >= CHUNK_ROWS:
-            yield json_line({"rows": pending})
-            pending, size, cells = [], 0, 0
-    if pending:
-        yield json_line({"rows": pending})
+def rows_line(rows: Sequence[Sequence[Any]]) -> bytes:
+    """Encode a chunk of rows as one line of JSON."""
+    return json_line({"rows": _simple_rows(rows) or [row(values) for values in rows]})
 
 
 class ResultFile:

@@ -12,7 +12,7 @@ from raftsql.api.console.preview import first_rows
 from raftsql.api.console.service import ConsoleRequest
 from raftsql.api.console.sql import read_recent
 from raftsql.api.web.messages import JsonResponse
-from raftsql_driver.connection.aio import AsyncConnection
+from raftsql.session.sql.session import SqlSession
 from raftsql_driver.errors import (
     OperationalError,
     TimedOut,
@@ -48,34 +48,34 @@ INDEXES: Final = (
 
 
 async def schema(request: ConsoleRequest) -> Response:
-    async with request.login.lend() as connection:
-        tables = await _read(connection, TABLES)
-        objects = await _read(connection, OBJECTS)
-        columns = await _columns(connection, tables)
-        unique = dict(await _read(connection, INDEXES))
+    async with request.login.lend() as session:
+        tables = await _read(session, TABLES)
+        objects = await _read(session, OBJECTS)
+        columns = await _columns(session, tables)
+        unique = dict(await _read(session, INDEXES))
 
     def encoded() -> bytes:
         return msgspec.json.encode({"tables": _assemble(tables, objects, columns, unique)})
 
     # Encoding thousands of tables would block the event loop.
-    return JsonResponse(msgspec.Raw(await request.console.run_in_thread(encoded)))
+    return JsonResponse(msgspec.Raw(await request.login.parser.in_thread(encoded)))
 
 
-async def _columns(connection: AsyncConnection, tables: list[Any]) -> list[Any]:
+async def _columns(session: SqlSession, tables: list[Any]) -> list[Any]:
     """Return the columns of all tables and views.
 
     If one view is invalid, for example because its table was dropped, the combined query fails. In
     that case, each view and virtual table is queried separately.
     """
     try:
-        return await _read(connection, COLUMNS)
+        return await _read(session, COLUMNS)
     except (TimedOut, Unavailable):
         raise
     except OperationalError:
-        columns = await _read(connection, COLUMNS_OF_TABLES)
+        columns = await _read(session, COLUMNS_OF_TABLES)
     for name in [name for name, kind in tables if kind != "table"]:
         try:
-            columns += await _read(connection, COLUMNS_OF_ONE, [name])
+            columns += await _read(session, COLUMNS_OF_ONE, [name])
         except (TimedOut, Unavailable):
             raise
         except OperationalError:
@@ -83,8 +83,8 @@ async def _columns(connection: AsyncConnection, tables: list[Any]) -> list[Any]:
     return columns
 
 
-async def _read(connection: AsyncConnection, sql: str, values: Any = None) -> list[Any]:
-    return await (await read_recent(connection, sql, values, TIMEOUT_SECONDS)).fetchall()
+async def _read(session: SqlSession, sql: str, values: Any = None) -> list[Any]:
+    return await read_recent(session, sql, values, TIMEOUT_SECONDS)
 
 
 def _assemble(
@@ -121,5 +121,5 @@ def _assemble(
 async def table(request: ConsoleRequest) -> Response:
     # The name is a query parameter, because a name such as ".." would be misread in a URL path.
     name = request.http.query_params.get("name", "")
-    async with request.login.lend() as connection:
-        return JsonResponse(await first_rows(request.console.throttle, connection, name))
+    async with request.login.lend() as session:
+        return JsonResponse(await first_rows(session, name))

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
 from time import monotonic
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from starlette.requests import Request
 
@@ -17,21 +15,12 @@ from raftsql.api.console.logins import Login, Logins
 from raftsql.api.console.monitor import Monitor
 from raftsql.api.web.errors import HttpError
 from raftsql.api.web.messages import client_address
-from raftsql.net.throttle import Throttle
 from raftsql.server.node import NodeServer
 from raftsql.server.status import console_url
-from raftsql.session.loopback import LoopbackClusters
-from raftsql.util.threads import JobThread
-
-T = TypeVar("T")
 
 log = logging.getLogger("raftsql.console")
 
 SWEEP_SECONDS: Final = 1.0
-MAX_LOOP_SHARE: Final = 0.2
-"""Maximum fraction of the event loop's time that the console may spend encoding results."""
-LONG_CHARACTERS: Final = 8 << 10
-"""Length above which SQL is parsed in a thread instead of on the event loop."""
 
 
 class Console:
@@ -40,23 +29,17 @@ class Console:
     def __init__(self, host: NodeServer) -> None:
         settings = host.settings
         self.host = host
-        self.throttle = Throttle(MAX_LOOP_SHARE)
-        self.queries = 0
-        """The number of running queries across all logins."""
-        self.held_results = 0
-        """The number of queries that hold a cursor open for a partially read result."""
+        self.sessions = host.sql_sessions
         # Cookies are not scoped by port, so nodes on the same host need different cookie names.
         self.cookie_name = f"raftsql_console_{settings.http.rpartition(':')[2]}"
         self.admin = AdminCalls(host.admin, host.authenticator)
-        self.clusters = LoopbackClusters(host.clients, "console")
         self.logins = Logins(
             host.authenticator,
-            self.clusters,
+            self.sessions,
             idle_seconds=settings.console_idle_timeout_seconds,
             clock=monotonic,
         )
-        self.monitor = Monitor(host, self.logins, self.throttle)
-        self._thread = JobThread("console")
+        self.monitor = Monitor(host, self.logins)
         self._sweeper: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -64,22 +47,11 @@ class Console:
         self.monitor.start()
         log.info("serving the console at %s", console_url(self.host))
 
-    async def run_in_thread(self, work: Callable[[], T]) -> T:
-        """Run CPU-intensive work in the console's single worker thread."""
-        return await self._thread.run(work)
-
-    async def run_if_long(self, text: str, work: Callable[[str], T]) -> T:
-        """Call `work(text)`, in the worker thread if the text is long enough to block the loop."""
-        if len(text) <= LONG_CHARACTERS:
-            return work(text)
-        return await self.run_in_thread(partial(work, text))
-
     async def _sweep(self) -> None:
         while True:
             await asyncio.sleep(SWEEP_SECONDS)
             try:
                 await self.logins.sweep()
-                await self.clusters.keep(self.logins.callers)
             except Exception:
                 log.exception("failed to clean up expired console logins")
 
@@ -88,8 +60,6 @@ class Console:
             self._sweeper.cancel()
         await self.monitor.close()
         await self.logins.close()
-        await self.clusters.keep(frozenset)
-        self._thread.shutdown(wait=False, cancel_futures=True)
 
 
 @dataclass(slots=True)

@@ -1,6 +1,6 @@
 """Request handlers that run, cancel, validate, explain and export SQL, and manage transactions.
 
-Each query outside a transaction uses a separate connection, so browser tabs don't interfere with
+Each query outside a transaction uses a separate session, so browser tabs don't interfere with
 each other. Rows are fetched only as fast as the browser reads them, so memory use doesn't depend on
 the size of the result.
 """
@@ -8,20 +8,19 @@ the size of the result.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Coroutine
+from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import aclosing, suppress
 from functools import partial
 from itertools import islice
-from time import monotonic, perf_counter
+from time import perf_counter
 from typing import Annotated, Any, Final, Literal, TypeVar
 
 import msgspec
 from starlette.responses import Response
 
 from raftsql.api.console import results
-from raftsql.api.console.logins import OpenTransaction
 from raftsql.api.console.service import ConsoleRequest
-from raftsql.api.web.errors import HttpError, as_http_error, bad_request, busy
+from raftsql.api.web.errors import HttpError, as_http_error, bad_request
 from raftsql.api.web.messages import (
     JsonResponse,
     Parameters,
@@ -31,7 +30,9 @@ from raftsql.api.web.messages import (
     parameters,
     while_connected,
 )
-from raftsql.session.loopback import release
+from raftsql.session.sql import limits
+from raftsql.session.sql.results import Rows, RowStream
+from raftsql.session.sql.session import SqlSession
 from raftsql.sql.admission import statement_info
 from raftsql.sql.classify import (
     Deterministic,
@@ -43,11 +44,9 @@ from raftsql.sql.classify import (
     rejection_message,
 )
 from raftsql_common.tokens import WORD, ScriptStatement, split, tokenize
-from raftsql_driver import embedded
-from raftsql_driver.connection.aio import AsyncConnection, AsyncCursor
 from raftsql_driver.conninfo import consistency_level
 from raftsql_driver.errors import Error, TimedOut, Unavailable
-from raftsql_driver.sql.statements import numbered_parameters, statement_traits
+from raftsql_driver.sql.statements import numbered_parameters
 from raftsql_shell.output import find_position
 
 T = TypeVar("T")
@@ -55,13 +54,6 @@ T = TypeVar("T")
 TIMEOUT_SECONDS: Final = 60.0
 """Default timeout for executing a statement, and for fetching each further page of its rows."""
 MAX_TIMEOUT_SECONDS: Final = 3600.0
-MAX_QUERIES_PER_LOGIN: Final = 16
-"""Maximum number of running queries per login."""
-MAX_QUERIES: Final = 64
-"""Maximum number of running queries per node."""
-MAX_HELD_RESULTS: Final = 6
-"""Maximum number of partially read results across all logins. A node allows 64 open cursors for
-all of its clients, and slow browsers must not use them up."""
 
 
 Seconds = Annotated[float, msgspec.Meta(gt=0, lt=1e9)]
@@ -96,46 +88,38 @@ async def cancel(request: ConsoleRequest) -> Response:
 
 
 class RunningQuery:
-    """The statements of one request, and the connection that they run on."""
+    """The statements of one request, and the session that they run in."""
 
     def __init__(self, request: ConsoleRequest, statements: list[ScriptStatement]) -> None:
-        self.console, self.login = request.console, request.login
+        self.login = request.login
         self.options: QueryOptions = request.body
         self.statements = statements
         self._name = self.options.id or f"unnamed-{id(self)}"
         self._parameters = parameters(self.options.parameters)
         self._current = ScriptStatement("", 0, 0)
         """The statement that is currently running."""
-        self._cursor: AsyncCursor | None = None
-        self._is_canceled = self._is_closed = self._holds_result = False
+        self._rows: RowStream | None = None
+        self._is_canceled = self._is_closed = False
         self._waiting: asyncio.Timeout | None = None
         """The timeout that wraps the current driver call. `cancel` interrupts the call by making
         this timeout expire immediately."""
         self._summary: dict[str, Any] = {"rows": 0, "changes": None, "seconds": 0.0}
         """The row count, change count and duration of the last statement."""
-        self._transaction: OpenTransaction | None = None
-        if self.options.transaction is not None:
-            self._transaction = self.login.transaction(self.options.transaction)
-            self._transaction.busy += 1
-            self.connection = self._transaction.connection
-        else:
-            self.connection = self.login.connection()
-        self.connection.timeout = self._timeout = min(self.options.timeout, MAX_TIMEOUT_SECONDS)
-        self.connection.max_staleness = self.options.max_staleness or 0.0
+        self._transaction: str | None = self.options.transaction
+        self._timeout = min(self.options.timeout, MAX_TIMEOUT_SECONDS)
+        self._session = self.login.borrow(self._transaction)
+        staleness = self.options.max_staleness or 0.0
+        self._session.configure(timeout=self._timeout, max_staleness=staleness)
         self.login.queries[self._name] = self
-        self.console.queries += 1
 
     @classmethod
     async def begin(cls, request: ConsoleRequest) -> RunningQuery:
-        """Create a query for a request. Raises HttpError if it is invalid or exceeds a limit."""
+        """Create a query for a request. Raises an error if it is invalid or exceeds a limit."""
         options = request.body
-        statements = await request.console.run_if_long(options.sql, _split_script)
-        running = request.login.queries
-        if len(running) >= MAX_QUERIES_PER_LOGIN or request.console.queries >= MAX_QUERIES:
-            raise busy("too many queries are running; wait for one to finish, or cancel one")
+        statements = await _parse(request, options.sql, _split_script)
         if options.parameters and len(statements) > 1:
             raise bad_request("parameters can be used only with a single statement")
-        if options.id in running:
+        if options.id in request.login.queries:
             raise HttpError(409, "conflict", "a query with this ID is already running")
         return cls(request, statements)
 
@@ -169,50 +153,35 @@ class RunningQuery:
         Raises HttpError if the statement fails.
         """
         started, count = perf_counter(), 0
-        cursor = await self.execute(statement)
-        if cursor.description is not None:
-            yield json_line({"columns": results.column_names(cursor)})
-            while rows := await self.fetch(cursor):
-                count += len(rows)
-                encoding_started = perf_counter()
-                for line in results.chunks(rows):
-                    await self.console.throttle.pause(encoding_started)
+
+        def encode(rows: Rows) -> bytes:
+            nonlocal count
+            count += len(rows)
+            return results.rows_line(rows)
+
+        async with await self.execute(statement) as rows:
+            if rows.summary.columns is not None:
+                yield json_line({"columns": results.column_names(rows.summary)})
+                while line := await self.wait(rows.next(encode)):
                     yield line
-                    encoding_started = perf_counter()
-        self._summary = {
-            "rows": count,
-            "changes": cursor.rowcount if cursor.rowcount >= 0 else None,
-            "seconds": round(perf_counter() - started, 6),
-        }
+        seconds = round(perf_counter() - started, 6)
+        self._summary = {"rows": count, "changes": rows.summary.changes, "seconds": seconds}
 
-    async def execute(self, statement: ScriptStatement) -> AsyncCursor:
-        """Execute a statement, and return a cursor that holds the first page of rows."""
-        cursor = self.connection.cursor()
-        self._current, self._cursor = statement, cursor
-        level, timeout = self.options.consistency, self._timeout
-        consistency = consistency_level(level) if level else None
-        await self._wait(
-            cursor.execute(
-                statement.text, self._parameters, consistency=consistency, timeout=timeout
-            )
-        )
-        if (
-            embedded.has_more_pages(cursor) and not self._holds_result
-        ):  # The node keeps a read snapshot.
-            if self.console.held_results >= MAX_HELD_RESULTS:
-                raise busy(
-                    "too many large results are being read; wait for one to finish, or cancel one"
-                )
-            self._holds_result = True
-            self.console.held_results += 1
-        return cursor
+    async def execute(self, statement: ScriptStatement) -> RowStream:
+        """Execute a statement, and return its result, which stays open until `close` at most."""
 
-    async def fetch(self, cursor: AsyncCursor) -> list[Any]:
-        """Return the next batch of rows, or an empty list at the end of the result."""
-        return await self._wait(cursor.fetchmany(results.CHUNK_ROWS))
+        async def start() -> RowStream:
+            level = self.options.consistency
+            consistency = consistency_level(level) if level else None
+            prepared = await self._session.prepare(statement.text, self._parameters)
+            return await self._session.stream(prepared, consistency, self._timeout)
 
-    async def _wait(self, step: Coroutine[Any, Any, T]) -> T:
-        """Await a driver call. Raises HttpError if the call fails or the query is canceled."""
+        self._current, self._session.may_have_written = statement, False
+        self._rows = await self.wait(start())
+        return self._rows
+
+    async def wait(self, step: Coroutine[Any, Any, T]) -> T:
+        """Await a session's call. Raises HttpError if the call fails or the query is canceled."""
         if self._is_canceled:
             step.close()
             raise self._canceled_error()
@@ -235,11 +204,11 @@ class RunningQuery:
         self._is_canceled = True
 
     def _canceled_error(self) -> HttpError:
-        if self.connection.transaction_lost:
+        if self._session.transaction_lost:
             outcome = ", and its transaction was rolled back"
-        elif self.connection.in_transaction:
+        elif self._session.in_transaction:
             outcome = "; the transaction is still open"
-        elif statement_traits(self._current.text).reads:
+        elif not self._session.may_have_written:
             outcome = ""
         else:
             outcome = ", but it may have been applied; check the data before retrying"
@@ -250,41 +219,28 @@ class RunningQuery:
 
         If this query began the transaction, register the transaction with the login first.
         """
-        connection = self.connection
-        if connection.transaction_lost or not connection.in_transaction:
-            if self._transaction is not None:
-                self.login.transactions.pop(self._transaction.name, None)
-                if connection.transaction_lost:
-                    with suppress(Error):
-                        await connection.rollback()
+        session = self._session
+        if session.transaction_lost:
+            with suppress(Error):
+                await session.run("ROLLBACK")
+        if not session.in_transaction or self.login.ended.is_set():
             return None
         if self._transaction is None:
-            try:
-                self._transaction = self.login.adopt(connection)
-            except HttpError:
-                await connection.rollback()
-                raise
-            self._transaction.busy += 1
-        return self._transaction.name
+            self._transaction = self.login.keep(session)
+            self.login.borrow(self._transaction)
+        return self._transaction
 
     async def close(self) -> None:
         """Release the query's resources. An open transaction stays open."""
         if self._is_closed:
             return
         self._is_closed = True
-        self.console.queries -= 1
-        self.console.held_results -= self._holds_result
         self.login.queries.pop(self._name, None)
-        self.login.keep_bookmark(self.connection)
-        if self._transaction is not None:
-            self._transaction.busy -= 1
-            self._transaction.touched = monotonic()
         try:
-            if self._cursor is not None:
-                await release(self._cursor)
+            if self._rows is not None:
+                await self._rows.close()
         finally:
-            if self._transaction is None or self._transaction.name not in self.login.transactions:
-                await self.connection.close()
+            await self.login.give_back(self._session, self._transaction)
 
 
 def locate_error(statement: ScriptStatement, error: Error) -> HttpError:
@@ -301,7 +257,7 @@ def locate_error(statement: ScriptStatement, error: Error) -> HttpError:
 
 # Validation and query plans, neither of which runs the statement.
 
-MAX_STATEMENTS: Final = 500
+MAX_VALIDATED_STATEMENTS: Final = 500
 MAX_VALIDATED_LENGTH: Final = 512 << 10
 """Maximum length of SQL to validate or explain. Longer SQL is validated only when it runs."""
 MAX_PLAN_ROWS: Final = 5_000
@@ -324,13 +280,13 @@ async def check(request: ConsoleRequest) -> Response:
             f"the SQL is too long to validate in advance (limit: {MAX_VALIDATED_LENGTH:,} "
             "characters)",
         )
-    validated = await request.console.run_if_long(sql, lambda text: validate_script(text, mode))
+    validated = await _parse(request, sql, lambda text: validate_script(text, mode))
     return JsonResponse({"statements": validated})
 
 
 def validate_script(sql: str, mode: Mode) -> list[dict[str, Any]]:
     validated = []
-    for statement in islice(split(sql), MAX_STATEMENTS):
+    for statement in islice(split(sql), MAX_VALIDATED_STATEMENTS):
         info = statement_info(statement.text, mode)
         validation = info.validation
         if isinstance(validation, Pinned) and info.kind is StatementKind.READ:
@@ -368,7 +324,14 @@ def _spans(validation: ValidationResult, statement: ScriptStatement) -> list[dic
 
 
 def _split_script(sql: str) -> list[ScriptStatement]:
-    return list(split(sql))
+    statements = list(islice(split(sql), limits.MAX_STATEMENTS + 1))
+    limits.check_statement_count(len(statements))
+    return statements
+
+
+async def _parse(request: ConsoleRequest, sql: str, work: Callable[[str], T]) -> T:
+    """Return `work(sql)`, without blocking the event loop."""
+    return await request.login.parser.run(len(sql), partial(work, sql))
 
 
 async def explain(request: ConsoleRequest) -> Response:
@@ -380,42 +343,38 @@ async def explain(request: ConsoleRequest) -> Response:
             "too_large",
             f"the SQL is too long to explain (limit: {MAX_VALIDATED_LENGTH:,} characters)",
         )
-    statements = await console.run_if_long(options.sql, _split_script)
+    statements = await _parse(request, options.sql, _split_script)
     if len(statements) != 1:
         raise bad_request("only one statement can be explained at a time")
     statement, prefix = statements[0], "EXPLAIN QUERY PLAN "
     values = parameters(options.parameters)
     if not values:  # A query plan doesn't need real values.
-        values = [None] * len(await console.run_if_long(statement.text, numbered_parameters))
+        values = [None] * len(await _parse(request, statement.text, numbered_parameters))
     try:
-        async with request.login.lend(options.transaction) as connection:
-            cursor = await read_recent(connection, prefix + statement.text, values, PLAN_SECONDS)
-            rows = await cursor.fetchmany(MAX_PLAN_ROWS)
+        async with request.login.lend(options.transaction) as session:
+            rows = await read_recent(session, prefix + statement.text, values, PLAN_SECONDS)
     except Error as error:
         if error.position >= 0:
             error.position -= len(prefix)
         http_error = locate_error(statement, error)
         mode = Mode(console.host.settings.mode)
-        info = await console.run_if_long(statement.text, lambda text: statement_info(text, mode))
+        info = await _parse(request, statement.text, lambda text: statement_info(text, mode))
         if http_error.status == 400 and isinstance(info.validation, Rejected):
             # Rebuild the message, because the node's line and column include the prefix.
             http_error.args = (rejection_message(statement.text, info.validation),)
         raise http_error from error
-    return JsonResponse(
-        {"nodes": [{"id": row[0], "parent": row[1], "detail": row[3]} for row in rows]}
-    )
+    nodes = [{"id": row[0], "parent": row[1], "detail": row[3]} for row in rows[:MAX_PLAN_ROWS]]
+    return JsonResponse({"nodes": nodes})
 
 
-async def read_recent(
-    connection: AsyncConnection, sql: str, values: Any, seconds: float
-) -> AsyncCursor:
+async def read_recent(session: SqlSession, sql: str, values: Any, seconds: float) -> Rows:
     """Run a query with session consistency, falling back to a stale read if there is no leader."""
     try:
-        return await connection.execute(sql, values, consistency="session", timeout=seconds)
+        return await session.read(sql, values, "session", seconds)
     except (TimedOut, Unavailable):
-        if connection.in_transaction:
+        if session.in_transaction:
             raise
-        return await connection.execute(sql, values, consistency="stale", timeout=seconds)
+        return await session.read(sql, values, "stale", seconds)
 
 
 # Transactions that span several requests.
@@ -423,33 +382,26 @@ async def read_recent(
 
 async def begin(request: ConsoleRequest) -> Response:
     """Begin a transaction. Nothing is sent to the cluster until its first statement."""
-    connection = request.login.connection()
+    session = request.login.borrow(None)
     try:
-        await connection.execute("BEGIN")
-        transaction = request.login.adopt(connection)
+        await session.run("BEGIN")
+        return JsonResponse({"transaction": request.login.keep(session)})
     except BaseException:
-        await connection.close()
+        await session.close()
         raise
-    return JsonResponse({"transaction": transaction.name})
 
 
 async def commit(request: ConsoleRequest) -> Response:
     """Commit a transaction. If a deferred constraint fails, the transaction stays open."""
-    login, name = request.login, request.http.path_params["id"]
-    async with login.lend(name) as connection:
-        connection.timeout = TIMEOUT_SECONDS  # The last statement may have set a far longer one.
-        try:
-            await connection.commit()
-        finally:
-            login.keep_bookmark(connection)
-            if connection.transaction_lost or not connection.in_transaction:
-                await login.close_transaction(name)
+    async with request.login.lend(request.http.path_params["id"]) as session:
+        session.configure(timeout=TIMEOUT_SECONDS)  # The last statement may have set a longer one.
+        await session.run("COMMIT")
     return JsonResponse({"transaction": None})
 
 
 async def rollback(request: ConsoleRequest) -> Response:
-    transaction = request.login.transaction(request.http.path_params["id"])
-    await request.login.close_transaction(transaction.name)
+    async with request.login.lend(request.http.path_params["id"]) as session:
+        await session.close()
     return JsonResponse({"transaction": None})
 
 
@@ -466,30 +418,30 @@ async def export(request: ConsoleRequest) -> Response:
     """Run one statement that returns rows, and send all of them as a file."""
     kind, query = request.body.format, await RunningQuery.begin(request)
     try:
-        cursor = await while_connected(request.http.receive, _exported_cursor(query))
+        rows = await while_connected(request.http.receive, _exported_rows(request, query))
     except BaseException:
         await query.close()
         raise
     headers = {"content-disposition": f'attachment; filename="result.{kind}"'}
-    content = _file(query, cursor, kind)
+    content = _file(query, rows, kind)
     return StreamedResponse(
         content, EXPORT_MEDIA_TYPES[kind], headers, until=query.login.ended, done=query.close
     )
 
 
-async def _exported_cursor(query: RunningQuery) -> AsyncCursor:
-    """Execute the statement to export, and return its cursor.
+async def _exported_rows(request: ConsoleRequest, query: RunningQuery) -> RowStream:
+    """Execute the statement to export, and return its result.
 
     Execution happens before the response starts, so an error can still set the HTTP status.
     """
     if len(query.statements) != 1:
         raise bad_request("only one statement can be exported at a time")
-    if await query.console.run_if_long(query.statements[0].text, _returns_no_rows):
+    if await _parse(request, query.statements[0].text, _returns_no_rows):
         raise bad_request("cannot export a statement that returns no rows; it was not run")
-    cursor = await query.execute(query.statements[0])
-    if cursor.description is None:
+    rows = await query.execute(query.statements[0])
+    if rows.summary.columns is None:
         raise bad_request("cannot export a statement that returns no rows")
-    return cursor
+    return rows
 
 
 def _returns_no_rows(sql: str) -> bool:
@@ -502,17 +454,15 @@ def _returns_no_rows(sql: str) -> bool:
 _WITHOUT_ROWS: Final = (StatementKind.DDL, StatementKind.MAINTENANCE, StatementKind.TRANSACTION)
 
 
-async def _file(query: RunningQuery, cursor: AsyncCursor, kind: str) -> AsyncGenerator[bytes, None]:
+async def _file(query: RunningQuery, rows: RowStream, kind: str) -> AsyncGenerator[bytes, None]:
     """Yield the file's content. On an error, abort the response so that the download fails."""
-    console = query.console
-    file = results.ResultFile([column[0] for column in cursor.description or ()], kind)
+    file = results.ResultFile([column.name for column in rows.summary.columns or ()], kind)
     try:
         yield file.head
-        while rows := await query.fetch(cursor):
-            started = perf_counter()
-            part = await console.run_in_thread(partial(file.write, rows))
-            await console.throttle.pause(started)
+        while chunk := await query.wait(rows.fetch(list)):
+            part = await query.login.parser.in_thread(partial(file.write, chunk))
+            rows.hold(len(part))
             yield part
         yield file.end()
-    except HttpError as error:
+    except (Error, HttpError) as error:
         raise ResponseAborted from error

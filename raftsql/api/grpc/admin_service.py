@@ -8,10 +8,11 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
 from functools import partial, wraps
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 
+from raftsql.api.redaction import redact_status
 from raftsql.auth.authenticator import NODE, Authenticator, CallRejected
 from raftsql.backup import backups as backup_service
 from raftsql.backup.backups import Backups
@@ -284,16 +285,3 @@ class AdminService(LeaderService):
 
     def _members(self) -> admin_pb2.MembersResponse:
         return to_message(admin_pb2.MembersResponse, {"members": self._describe().members})
-
-
-_ADMIN_ONLY_FIELDS: Final = frozenset({"user", "client", "statement"})
-
-
-def redact_status(state: dict[str, Any]) -> dict[str, Any]:
-    """Return the status without the details of the write lock's holder, which only admins may
-    see."""
-    holder = state.get("write_lock_holder")
-    if not holder:
-        return state
-    kept = {name: value for name, value in holder.items() if name not in _ADMIN_ONLY_FIELDS}
-    return state | {"write_lock_holder": kept}

@@ -1,26 +1,22 @@
-"""Converts between the messages of database.proto and the driver's requests, rows and errors."""
+"""Converts between the messages of database.proto and a session's statements, rows and errors."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
-import apsw
 from google.protobuf.message import DecodeError, Message
 from grpc import StatusCode
 
 from raftsql.auth.authenticator import CallRejected
-from raftsql.session.loopback import EncodedRequest, encode_script, encode_statement
+from raftsql.session.sql import statements
+from raftsql.session.sql.errors import Category, category_of
+from raftsql.session.sql.limits import MAX_REQUEST_BYTES, check_statement_count
+from raftsql.session.sql.results import Rows, Summary
 from raftsql.sql.admission import MAX_PARAMETERS
-from raftsql_common.frames import Column, ErrorCode, Parameters, Statement
-from raftsql_driver import embedded, errors
-from raftsql_driver.sql.statements import Control, StatementTraits, statement_traits
+from raftsql_common.frames import Parameters, Statement
+from raftsql_driver import errors
+from raftsql_driver.embedded import Prepared
 from raftsql_proto import database_pb2 as wire
-
-MAX_REQUEST_BYTES: Final = 8 << 20
-
-MAX_STATEMENTS: Final = 20_000
-"""Maximum number of statements in one Execute request."""
 
 MAX_DETAILS_BYTES: Final = 2_000
 """Maximum size of an error message in a gRPC status. Longer messages are truncated. A message can
@@ -54,7 +50,7 @@ def parse(data: bytes, request: Message) -> None:
         raise InvalidRequest(f"malformed request: {error}") from None
 
 
-def decode_execute(data: bytes) -> tuple[EncodedRequest, str]:
+def decode_execute(data: bytes) -> tuple[Prepared, str]:
     """Decode and validate an Execute request.
 
     Return the encoded SQL and the idempotency key. For a read, the returned key is empty.
@@ -65,48 +61,19 @@ def decode_execute(data: bytes) -> tuple[EncodedRequest, str]:
     return encoded, "" if encoded.traits.reads else request.idempotency_key
 
 
-def _encode_batch(request: wire.ExecuteRequest) -> EncodedRequest:
+def _encode_batch(request: wire.ExecuteRequest) -> Prepared:
     if request.sql or request.parameters or request.named_parameters:
         raise InvalidRequest("set either sql and its parameters or statements, not both")
-    if len(request.statements) > MAX_STATEMENTS:
-        raise InvalidRequest(
-            f"too many statements: {len(request.statements)} (maximum {MAX_STATEMENTS}); split "
-            "them into several calls"
-        )
-    for statement in request.statements:
-        _checked_traits(statement.sql)
-    return encode_script([Statement(item.sql, _parameters(item)) for item in request.statements])
+    check_statement_count(len(request.statements))
+    batch = [Statement(item.sql, _parameters(item)) for item in request.statements]
+    return statements.prepare_script(batch)
 
 
-def encode_single(message: _HasStatement) -> EncodedRequest:
+def encode_single(message: _HasStatement) -> Prepared:
     """Validate and encode one statement with its parameters."""
-    traits = _checked_traits(message.sql)
-    return encode_statement(Statement(message.sql, _parameters(message)), traits)
-
-
-def _checked_traits(sql: str) -> StatementTraits:
-    try:
-        traits = statement_traits(sql)
-    except errors.InvalidValue:
-        raise
-    except errors.ProgrammingError:
-        raise InvalidRequest(
-            "sql contains several statements; to run them atomically, pass them to Execute in "
-            "the statements field"
-        ) from None
-    if not traits.keyword:
-        raise InvalidRequest("the 'sql' field contains no statement")
-    if traits.control is Control.SETTING:
-        raise InvalidRequest(
-            f"PRAGMA {traits.argument} is a connection setting, and gRPC calls have no connection "
-            "state"
-        )
-    if traits.control is not Control.NONE:
-        raise InvalidRequest(
-            f"{traits.keyword} is not supported, because a transaction can't span calls; pass its "
-            "statements to Execute in the statements field"
-        )
-    return traits
+    statement = statements.prepare(message.sql, _parameters(message))
+    statements.check_stateless(statement.traits)
+    return statement
 
 
 def _parameters(message: _HasStatement) -> Parameters:
@@ -125,19 +92,22 @@ def _python_value(value: wire.Value) -> Any:
     return None if kind is None or kind == "null" else getattr(value, kind)
 
 
-# Results.
+# Results. Concatenating encoded messages merges them, so a response is sent as a head and chunks.
 
 Response = wire.ExecuteResponse | wire.QueryResponse
 
 _FIELD_BY_TYPE: Final = {int: "integer", float: "real", str: "text", bytes: "blob"}
 
 
-def add_columns(response: Response, columns: Iterable[Column]) -> None:
-    for column in columns:
+def encode_head(response: Response, summary: Summary) -> bytes:
+    """Add a result's columns to a response without rows, and encode the response."""
+    for column in summary.columns or ():
         response.columns.add(name=column.name, declared_type=column.declared)
+    return response.SerializeToString()
 
 
-def add_rows(response: Response, rows: Iterable[Sequence[Any]]) -> None:
+def encode_rows(kind: type[Response], rows: Rows) -> bytes:
+    response = kind()
     for row in rows:
         values = response.rows.add().values
         for value in row:
@@ -145,6 +115,7 @@ def add_rows(response: Response, rows: Iterable[Sequence[Any]]) -> None:
                 values.add().null = True
             else:
                 setattr(values.add(), _FIELD_BY_TYPE[type(value)], value)
+    return response.SerializeToString()
 
 
 # Errors.
@@ -158,37 +129,33 @@ class Status(NamedTuple):
     trailers: tuple[tuple[str, str], ...]
 
 
-_STATUS_BY_ERROR_CODE: Final[dict[int | None, StatusCode]] = {
-    ErrorCode.PERMISSION_DENIED: StatusCode.PERMISSION_DENIED,
-    ErrorCode.TOO_MANY_SESSIONS: StatusCode.RESOURCE_EXHAUSTED,
+STATUS_CODES: Final = {
+    Category.RESULT_LOST: StatusCode.DATA_LOSS,
+    Category.OUTCOME_UNKNOWN: StatusCode.UNKNOWN,
+    Category.BAD_REQUEST: StatusCode.INVALID_ARGUMENT,
+    Category.NO_STATEMENT: StatusCode.INVALID_ARGUMENT,
+    Category.SEVERAL_STATEMENTS: StatusCode.INVALID_ARGUMENT,
+    Category.INVALID_SQL: StatusCode.INVALID_ARGUMENT,
+    Category.UNSUPPORTED: StatusCode.INVALID_ARGUMENT,
+    Category.DUPLICATE: StatusCode.ALREADY_EXISTS,
+    Category.CONSTRAINT: StatusCode.FAILED_PRECONDITION,
+    Category.UNAUTHENTICATED: StatusCode.UNAUTHENTICATED,
+    Category.PERMISSION_DENIED: StatusCode.PERMISSION_DENIED,
+    Category.CONFLICT: StatusCode.ABORTED,
+    Category.TRANSACTION_LOST: StatusCode.ABORTED,
+    Category.SESSION_EXPIRED: StatusCode.ABORTED,
+    Category.SESSION_NOT_FOUND: StatusCode.NOT_FOUND,
+    Category.CHANGES_LOST: StatusCode.ABORTED,
+    Category.OVER_QUOTA: StatusCode.RESOURCE_EXHAUSTED,
+    Category.RESULT_TOO_LARGE: StatusCode.RESOURCE_EXHAUSTED,
+    Category.EXHAUSTED: StatusCode.RESOURCE_EXHAUSTED,
+    Category.TIMEOUT: StatusCode.DEADLINE_EXCEEDED,
+    Category.CANCELED: StatusCode.CANCELLED,
+    Category.TOO_STALE: StatusCode.UNAVAILABLE,
+    Category.UNAVAILABLE: StatusCode.UNAVAILABLE,
+    Category.ABORTED: StatusCode.ABORTED,
+    Category.INTERNAL: StatusCode.INTERNAL,
 }
-
-_CODE_BY_SQLITE: Final[dict[int | None, StatusCode]] = {
-    apsw.SQLITE_CONSTRAINT_PRIMARYKEY: StatusCode.ALREADY_EXISTS,
-    apsw.SQLITE_CONSTRAINT_ROWID: StatusCode.ALREADY_EXISTS,
-    apsw.SQLITE_CONSTRAINT_UNIQUE: StatusCode.ALREADY_EXISTS,
-    apsw.SQLITE_FULL: StatusCode.RESOURCE_EXHAUSTED,
-    apsw.SQLITE_NOMEM: StatusCode.RESOURCE_EXHAUSTED,
-    apsw.SQLITE_ERROR: StatusCode.INVALID_ARGUMENT,
-    apsw.SQLITE_ERROR_MISSING_COLLSEQ: StatusCode.INVALID_ARGUMENT,
-}
-
-_CODE_BY_CLASS: Final[dict[type, StatusCode]] = {
-    errors.ResultLost: StatusCode.DATA_LOSS,
-    errors.OutcomeUnknown: StatusCode.UNKNOWN,
-    errors.AuthenticationFailed: StatusCode.UNAUTHENTICATED,
-    errors.TimedOut: StatusCode.DEADLINE_EXCEEDED,
-    errors.QueryCancelled: StatusCode.CANCELLED,
-    errors.Unavailable: StatusCode.UNAVAILABLE,
-    errors.TooStale: StatusCode.UNAVAILABLE,
-    errors.OperationalError: StatusCode.ABORTED,
-    errors.IntegrityError: StatusCode.FAILED_PRECONDITION,
-    errors.DataError: StatusCode.INVALID_ARGUMENT,
-    errors.NotSupportedError: StatusCode.INVALID_ARGUMENT,
-    errors.ProgrammingError: StatusCode.INVALID_ARGUMENT,
-    errors.Error: StatusCode.INTERNAL,
-}
-"""The status for each exception class. The most specific class applies."""
 
 
 def status_of(error: errors.Error | CallRejected) -> Status:
@@ -197,13 +164,8 @@ def status_of(error: errors.Error | CallRejected) -> Status:
     if isinstance(error, CallRejected):
         code = error.status
     else:
-        sqlite_code = getattr(error, "sqlite_errorcode", None)
-        code = (
-            _STATUS_BY_ERROR_CODE.get(embedded.error_code(error))
-            or _CODE_BY_SQLITE.get(sqlite_code)
-            or next(_CODE_BY_CLASS[base] for base in type(error).__mro__ if base in _CODE_BY_CLASS)
-        )
-        if sqlite_code is not None:
+        code = STATUS_CODES[category_of(error)]
+        if (sqlite_code := getattr(error, "sqlite_errorcode", None)) is not None:
             trailers.append(("sqlite-error-code", str(sqlite_code)))
             trailers.append(("sqlite-error-name", error.sqlite_errorname))
     details = str(error).encode(errors="replace")[:MAX_DETAILS_BYTES].decode(errors="ignore")

@@ -1,55 +1,38 @@
 """The `raftsql.v1.Database` gRPC service: SQL for clients in other languages.
 
-Like SQL over HTTP, each call runs through the driver inside the node (see `loopback`). The driver
-forwards writes to the leader and retries them across failovers, and the statements pass the same
-validation, permissions and limits as those of any other client.
+Each call runs in a `SqlSession` of its own.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
-from time import perf_counter
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import grpc
 import grpc.aio
 
 from raftsql.api.grpc import database_messages as messages
-from raftsql.auth.authenticator import Caller, CallRejected
+from raftsql.auth.authenticator import CallRejected
 from raftsql.net.calls import CALL, Context
-from raftsql.net.throttle import Throttle
-from raftsql.session.admission import LONG_BYTES
-from raftsql.session.client_service import ClientService
-from raftsql.session.idempotency import IdempotencyKeys
-from raftsql.session.loopback import EncodedRequest, LoopbackClusters, execute_encoded
+from raftsql.session.admission import Admission
+from raftsql.session.sql.limits import Reservation
+from raftsql.session.sql.service import SqlSessions
+from raftsql.session.sql.session import SqlSession
 from raftsql.sql.admission import InvalidValue
 from raftsql.sql.classify import StatementKind
-from raftsql_driver import embedded
-from raftsql_driver.connection.aio import AsyncConnection, AsyncCursor
 from raftsql_driver.conninfo import consistency_level
+from raftsql_driver.embedded import Prepared
 from raftsql_driver.errors import Error
 from raftsql_driver.network.generators import budget_ms
 from raftsql_proto import database_pb2 as wire
 
-T = TypeVar("T")
-
 SERVICE: Final = wire.DESCRIPTOR.services_by_name["Database"].full_name
 
-MAX_CALLS: Final = 2_000
-"""Maximum number of calls in flight on a node. One user may use at most half of the slots that are
-not in use by other users."""
-
 MAX_READ_BYTES: Final = 4 << 20
-"""Maximum size of the rows that Execute returns for a read. Query has no limit."""
-
-CHUNK_CELLS: Final = 2_048
-"""Maximum number of values that are converted to protobuf without yielding to the event loop."""
-
-ENCODING_SHARE: Final = 0.5
-"""Maximum fraction of the event loop's time that may be spent converting rows to protobuf."""
+"""Maximum size of the rows that Execute returns for a read. By default, a gRPC client accepts only
+messages of up to 4 MiB."""
 
 _LEVELS: Final = {number: name.lower() for name, number in wire.QueryRequest.Consistency.items()}
 """The driver's names of the consistency levels."""
@@ -58,74 +41,60 @@ _NEVER_WRITES: Final = (StatementKind.READ, StatementKind.SETTING, StatementKind
 """The statement kinds that the Query method accepts. REJECTED is included so that an invalid
 statement fails with its own validation error."""
 
+_encode_execute_rows: Final = partial(messages.encode_rows, wire.ExecuteResponse)
+_encode_query_rows: Final = partial(messages.encode_rows, wire.QueryResponse)
+
 
 class DatabaseService:
     """Serves Execute and Query on one node."""
 
-    def __init__(self, clients: ClientService, keys: IdempotencyKeys) -> None:
-        self._admission = clients.admission
-        self._clusters = LoopbackClusters(clients, "grpc")
-        self._keys = keys
-        self._throttle = Throttle(ENCODING_SHARE)
-        self._calls: Counter[Caller | None] = Counter()
+    def __init__(self, sessions: SqlSessions, admission: Admission) -> None:
+        self._sessions = sessions
+        self._admission = admission
 
     def handler(self) -> grpc.GenericRpcHandler:
         """Return the RPC handler to register with a gRPC server.
 
-        Unlike the generated handler, this handler passes requests as bytes. The methods can
-        therefore check the size of a request before parsing it.
+        Unlike the generated handler, this handler passes messages as bytes. The methods can
+        therefore check the size of a request before parsing it, and encode a response in chunks.
         """
-        execute: Any = grpc.unary_unary_rpc_method_handler(
-            self._execute,
-            request_deserializer=bytes,
-            response_serializer=wire.ExecuteResponse.SerializeToString,
-        )
-        query: Any = grpc.unary_stream_rpc_method_handler(
-            self._query,
-            request_deserializer=bytes,
-            response_serializer=wire.QueryResponse.SerializeToString,
-        )
+        execute: Any = grpc.unary_unary_rpc_method_handler(self._execute, bytes, bytes)
+        query: Any = grpc.unary_stream_rpc_method_handler(self._query, bytes, bytes)
         return grpc.method_handlers_generic_handler(SERVICE, {"Execute": execute, "Query": query})
 
-    async def close(self) -> None:
-        await self._clusters.keep(frozenset)
+    async def _execute(self, data: bytes, context: Context) -> bytes:
+        async with self._call(context, data) as memory:
+            parser = self._sessions.parser(CALL.get().caller)
+            statement, key = await parser.run(len(data), partial(messages.decode_execute, data))
+            async with self._session(context, key) as session:
+                rows = await session.stream(statement)
+                summary, chunks = await rows.collect(_encode_execute_rows, memory, MAX_READ_BYTES)
+                head = wire.ExecuteResponse(
+                    rows_affected=summary.changes,
+                    last_insert_rowid=session.counters.last_insert_rowid,
+                    bookmark=session.bookmark,
+                )
+                return b"".join([messages.encode_head(head, summary), *chunks])
 
-    async def _execute(self, data: bytes, context: Context) -> wire.ExecuteResponse:
-        async with self._call(context):
-            encoded, key = await self._decode(messages.decode_execute, data)
-            is_read = encoded.traits.reads
-            async with self._connect(context, key) as connection:
-                async with await execute_encoded(connection, encoded) as cursor:
-                    response = wire.ExecuteResponse(
-                        rows_affected=max(cursor.rowcount, 0),
-                        last_insert_rowid=cursor.lastrowid,
-                        bookmark=connection.bookmark,
-                    )
-                    messages.add_columns(response, embedded.result_columns(cursor) or ())
-                    # A write has been applied by now, so its rows must not cause an error.
-                    while await self._add_chunk(response, cursor):
-                        if is_read:
-                            _check_read_size(response)
-                return response
-
-    async def _query(self, data: bytes, context: Context) -> AsyncIterator[wire.QueryResponse]:
+    async def _query(self, data: bytes, context: Context) -> AsyncIterator[bytes]:
         """Stream a result. Rows are fetched only as fast as the client receives them."""
-        async with self._call(context):
-            encoded, request = await self._decode(self._decode_query, data)
-            async with self._connect(context) as connection:
-                connection.consistency = consistency_level(_LEVELS[request.consistency])
-                connection.max_staleness = request.max_staleness_ms / 1000
-                if request.bookmark:
-                    connection.bookmark = request.bookmark
-                async with await execute_encoded(connection, encoded) as cursor:
-                    response = wire.QueryResponse(bookmark=connection.bookmark)
-                    messages.add_columns(response, embedded.result_columns(cursor) or ())
-                    await self._add_chunk(response, cursor)
-                    yield response
-                    while await self._add_chunk(response := wire.QueryResponse(), cursor):
-                        yield response
+        async with self._call(context, data), self._session(context) as session:
+            decode = partial(self._decode_query, data)
+            if self._admission.is_ready:
+                statement, request = await session.parser.run(len(data), decode)
+            else:  # Validation may have to wait until the SQL parser is loaded.
+                statement, request = await session.parser.in_thread(decode)
+            staleness = request.max_staleness_ms / 1000
+            session.configure(max_staleness=staleness, bookmark=request.bookmark)
+            consistency = consistency_level(_LEVELS[request.consistency])
+            async with await session.stream(statement, consistency) as rows:
+                response = wire.QueryResponse(bookmark=session.bookmark)
+                head = messages.encode_head(response, rows.summary)
+                yield head + await rows.next(_encode_query_rows)
+                while chunk := await rows.next(_encode_query_rows):
+                    yield chunk
 
-    def _decode_query(self, data: bytes) -> tuple[EncodedRequest, wire.QueryRequest]:
+    def _decode_query(self, data: bytes) -> tuple[Prepared, wire.QueryRequest]:
         """Validate a Query request. Reject any statement that the node would treat as a write."""
         request = wire.QueryRequest()
         messages.parse(data, request)
@@ -140,78 +109,27 @@ class DatabaseService:
             raise messages.InvalidRequest("Query is read-only; use Execute for this statement")
         return encoded._replace(traits=encoded.traits._replace(reads=True)), request
 
-    async def _decode(self, decode: Callable[[bytes], T], data: bytes) -> T:
-        """Return `decode(data)`.
-
-        A large request is decoded in a thread, to avoid blocking the event loop.
-        """
-        if len(data) > LONG_BYTES or not self._admission.is_ready:
-            return await self._admission.in_thread(partial(decode, data))
-        return decode(data)
-
-    async def _add_chunk(self, response: messages.Response, cursor: AsyncCursor) -> bool:
-        """Add the next rows to a response. Return False if there are no more rows.
-
-        The rows come from a single page of the result, so their total size is limited.
-        """
-        first = await cursor.fetchone()
-        if first is None:
-            return False
-        began = perf_counter()
-        messages.add_rows(
-            response, [first, *embedded.take_buffered_rows(cursor, CHUNK_CELLS // len(first))]
-        )
-        await self._throttle.pause(began)
-        return True
-
     @asynccontextmanager
-    async def _call(self, context: Context) -> AsyncIterator[None]:
-        """Count a call toward `MAX_CALLS` while the call runs, and convert any error to a gRPC
-        status."""
-        caller = CALL.get().caller
-        is_over_limit = self._calls[caller] >= MAX_CALLS - self._calls.total()
-        self._calls[caller] += 1
+    async def _call(self, context: Context, request: bytes) -> AsyncIterator[Reservation]:
+        """Charge a request to the caller's quota, and convert any error to a gRPC status."""
+        memory = self._sessions.reservation(CALL.get().caller)
         try:
-            if is_over_limit:
-                raise CallRejected(
-                    "this user has too many calls in flight on this node; retry later",
-                    grpc.StatusCode.RESOURCE_EXHAUSTED,
-                )
-            yield
+            memory.add(len(request))
+            yield memory
         except (Error, CallRejected) as error:
             await context.abort(*messages.status_of(error))
         finally:
-            self._calls -= Counter([caller])
+            memory.release()
 
     @asynccontextmanager
-    async def _connect(self, context: Context, key: str = "") -> AsyncIterator[AsyncConnection]:
-        """Open an in-process connection for the caller.
+    async def _session(self, context: Context, key: str = "") -> AsyncIterator[SqlSession]:
+        """Open a session for the caller.
 
-        The connection's timeout expires shortly before the call's deadline. This margin gives the
+        The session's timeout expires shortly before the call's deadline. This margin gives the
         client time to receive the error status, which says whether a write was applied.
         """
-        caller = CALL.get().caller
-        if caller not in self._clusters:
-            await self._clusters.keep(self._clusters.valid_callers)
-        if key:
-            cluster = self._keys.new_cluster(self._clusters, caller, key.encode())
-        else:
-            cluster = self._clusters[caller]
-        connection = cluster.connection()
-        try:
-            await cluster.connect()  # Fails immediately if the node is starting or stopping.
+        async with self._sessions.open(CALL.get().caller, "grpc", key.encode() or None) as session:
+            await session.connect()
             if (seconds := context.time_remaining()) is not None:
-                connection.timeout = budget_ms(seconds) / 1000
-            yield connection
-        finally:
-            await connection.close()
-            if key:
-                await cluster.close()
-
-
-def _check_read_size(response: wire.ExecuteResponse) -> None:
-    if response.ByteSize() > MAX_READ_BYTES:
-        raise CallRejected(
-            f"result too large for Execute (maximum {MAX_READ_BYTES} bytes); use Query",
-            grpc.StatusCode.RESOURCE_EXHAUSTED,
-        )
+                session.configure(timeout=budget_ms(seconds) / 1000)
+            yield session

@@ -28,12 +28,12 @@ from weakref import WeakValueDictionary
 import grpc
 from google.protobuf.message import DecodeError
 
-from raftsql.api.grpc.database_messages import MAX_REQUEST_BYTES
 from raftsql.api.grpc.quota import FrameMeter, Quota
 from raftsql.auth.authenticator import Authenticator, CallRejected
 from raftsql.net.calls import Call, Context, credentials_in
 from raftsql.net.dialer import MAX_MESSAGE_BYTES, NODE_FLOW_CONTROL, Options
 from raftsql.net.listener import Connection
+from raftsql.session.sql.limits import MAX_REQUEST_BYTES
 from raftsql.util.clock import until
 
 log = logging.getLogger("raftsql.net")

@@ -1,8 +1,7 @@
 """SQL over HTTP: routing, authentication and the OpenAPI description.
 
-Like the console, this API is a driver client that runs inside the node. The API's statements
-therefore go through the same validation, permission checks and limits as those of any other client.
-Logins use the same authenticator and the same audit log.
+Statements run in a `SqlSession`. Logins use the same authenticator and the same audit log as those
+of any other client.
 """
 
 from __future__ import annotations
@@ -31,16 +30,12 @@ from raftsql.api.web.messages import (
     is_cross_site,
 )
 from raftsql.net.http_connections import mark_authenticated
-from raftsql.net.throttle import Throttle
 from raftsql.server.node import NodeServer
-from raftsql.session.loopback import LoopbackClusters
 from raftsql_driver.errors import Error
 
 log = logging.getLogger("raftsql.http")
 
-ENCODING_SHARE: Final = 0.5
-"""Maximum fraction of the event loop's time that is spent encoding large results."""
-SWEEP_SECONDS: Final = 1.0
+SUPERVISE_SECONDS: Final = 1.0
 
 
 class Endpoint(NamedTuple):
@@ -91,19 +86,11 @@ class Api:
     """SQL over HTTP on one node, from `start` to `close`."""
 
     def __init__(self, server: NodeServer) -> None:
-        self.held_bytes = 0
-        """The total size in bytes of the request bodies and results that are currently in
-        memory."""
-        self.held_results = 0
-        """The number of large results that are being streamed."""
-        self.throttle = Throttle(ENCODING_SHARE)
         self.running: set[Exchange] = set()
         self.ended = asyncio.Event()
-        self.streams = pipeline.Streams(self)
-        self.keys = server.idempotency_keys
+        self.sessions = server.sql_sessions
         self._server = server
-        self.clusters = LoopbackClusters(server.clients, "http")
-        self._tasks: list[asyncio.Task[None]] = []
+        self._supervisor: asyncio.Task[None] | None = None
         self.endpoints = {
             path: partial(self._serve, endpoint) for path, endpoint in ENDPOINTS.items()
         }
@@ -133,7 +120,7 @@ class Api:
         return JsonResponse(description())
 
     async def _serve(self, endpoint: Endpoint, scope: Scope, receive: Receive, send: Send) -> None:
-        exchange = Exchange(self, scope, receive)
+        exchange = Exchange(self.sessions, self.node_id, self.ended, scope, receive)
         self.running.add(exchange)
         try:
             try:
@@ -147,7 +134,7 @@ class Api:
                 exchange.finish()
             await response(scope, receive, send)
         finally:
-            exchange.release()
+            exchange.memory.release()
 
     async def _respond(self, exchange: Exchange, endpoint: Endpoint) -> ASGIApp:
         """Authenticate the caller before the body is read, and run the request."""
@@ -158,41 +145,30 @@ class Api:
             raise HttpError(403, "forbidden", "cross-site requests are not allowed")
         check_host(self._server, headers)
         credentials = _credentials(headers.get(b"authorization", b"").decode("latin-1"))
-        exchange.caller = await self._server.authenticator.identify(
-            credentials, client_address(scope)
-        )
-        self._server.authenticator.user_of(exchange.caller)
+        caller = await self._server.authenticator.identify(credentials, client_address(scope))
+        self._server.authenticator.user_of(caller)
+        exchange.identify(caller)
         mark_authenticated(scope)
         return await endpoint.serve(exchange, await exchange.body(endpoint.body))
 
     def start(self) -> None:
-        self._tasks = [asyncio.create_task(self._sweep()), asyncio.create_task(self._supervise())]
+        self._supervisor = asyncio.create_task(self._supervise())
         settings = self._server.settings
         log.info("serving SQL on http%s://%s", "s" if settings.tls_cert else "", settings.http)
 
     async def _supervise(self) -> None:
         """Periodically abort requests whose clients have disconnected or are too slow."""
         while True:
-            await asyncio.sleep(SWEEP_SECONDS)
+            await asyncio.sleep(SUPERVISE_SECONDS)
             for exchange in self.running:
                 exchange.supervise()
-
-    async def _sweep(self) -> None:
-        while True:
-            await asyncio.sleep(SWEEP_SECONDS)
-            try:
-                await self.streams.sweep()
-                await self.clusters.keep(self.clusters.valid_callers)
-            except Exception:
-                log.exception("cannot close idle streams")
 
     async def close(self) -> None:
         """Stop streaming responses, and roll back open transactions."""
         self.ended.set()
-        for task in self._tasks:
-            task.cancel()
-        await self.streams.close()
-        await self.clusters.keep(frozenset)
+        if self._supervisor is not None:
+            self._supervisor.cancel()
+        await self.sessions.store.close()
 
 
 def _error_response(error: Exception, path: str) -> ASGIApp:

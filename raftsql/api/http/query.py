@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import base64
 from collections.abc import AsyncGenerator
+from functools import partial
 from itertools import chain
 from typing import Any, Final, Literal
 from urllib.parse import parse_qs
@@ -17,22 +18,18 @@ from urllib.parse import parse_qs
 import msgspec
 from starlette.types import ASGIApp
 
-from raftsql.api.http.exchange import (
-    CHUNK_CELLS,
-    Exchange,
-    check_count,
-    effects,
-    single_statement_traits,
-)
+from raftsql.api.http.exchange import Exchange, json_array
 from raftsql.api.web.errors import HttpError, bad_request, error_body
 from raftsql.api.web.messages import JsonResponse, StreamedResponse, parameters
-from raftsql.session.loopback import LoopbackConnection, encode_script, execute_encoded
+from raftsql.session.sql import statements
+from raftsql.session.sql.limits import check_statement_count
+from raftsql.session.sql.results import Result
+from raftsql.session.sql.session import SqlSession
 from raftsql_common.frames import Statement
-from raftsql_driver import embedded
-from raftsql_driver.connection.aio import AsyncConnection, AsyncCursor, AsyncWatch
+from raftsql_driver.connection.aio import AsyncWatch
 from raftsql_driver.connection.watch import Changes
+from raftsql_driver.embedded import Prepared
 from raftsql_driver.errors import Error, OutcomeUnknown, ResultLost
-from raftsql_driver.sql.statements import Control, StatementTraits
 
 
 class Query(msgspec.Struct):
@@ -61,104 +58,73 @@ class QueryResults(msgspec.Struct):
 
 async def query(exchange: Exchange, body: Query | list[Query]) -> ASGIApp:
     """Run one statement, or a list of them as one transaction."""
-    queries = body if isinstance(body, list) else [body]
-    check_count(len(queries))
-    if sum(len(statement.params or ()) for statement in queries) > CHUNK_CELLS:
-        await asyncio.to_thread(_convert_parameters, queries)
-    else:
-        _convert_parameters(queries)
     key = exchange.headers.get(b"idempotency-key")
-    clusters, caller = exchange.api.clusters, exchange.caller
-    if key is None:
-        cluster = clusters[caller]
-    else:
-        cluster = exchange.api.keys.new_cluster(clusters, caller, key)
-    connection = cluster.connection()
     try:
-        traits = [
-            await _validate(connection, statement, has_key=key is not None) for statement in queries
-        ]
-        if isinstance(body, Query):
-            cursor = await exchange.execute(connection, body.sql, body.params, body.consistency)
-            return JsonResponse(await _result(exchange, traits[0], cursor))
-        if any(statement.consistency is not None for statement in body):
-            raise bad_request(
-                "consistency cannot be set in a list of statements; remove the field, or send the "
-                "statement in a request of its own"
-            )
-        exchange.may_write = True
-        if key is None:
-            return JsonResponse(await _transaction(exchange, connection, body, traits))
-        return JsonResponse(await _script(connection, body))
+        async with exchange.open_session(key) as session:
+            if isinstance(body, Query):
+                return JsonResponse(await _single(exchange, session, body, has_key=key is not None))
+            check_statement_count(len(body))
+            if any(item.consistency is not None for item in body):
+                raise bad_request(
+                    "consistency cannot be set in a list of statements; remove the field, or send "
+                    "the statement in a request of its own"
+                )
+            if key is None:
+                return JsonResponse(await _transaction(exchange, session, body))
+            return JsonResponse(await _script(session, body))
     except OutcomeUnknown as error:
         if key is None or isinstance(error, ResultLost):
             raise
         hint = "Retry with the same Idempotency-Key. The write is applied at most once."
         raise HttpError(500, "outcome_unknown", str(error), hint=hint) from error
-    finally:
-        await connection.close()
-        if key is not None:
-            await cluster.close()
 
 
-def _convert_parameters(queries: list[Query]) -> None:
-    for statement in queries:
-        statement.params = parameters(statement.params)
+def _size(query: Query) -> int:
+    return len(query.sql) + len(query.params or ())
 
 
-async def _validate(
-    connection: LoopbackConnection, query: Query, *, has_key: bool
-) -> StatementTraits:
-    """Classify a statement and return its traits.
+def _prepare(query: Query) -> Prepared:
+    statement = statements.prepare(query.sql, parameters(query.params))
+    statements.check_no_transaction_control(statement.traits)
+    return statement
 
-    Raises HttpError if the statement is not allowed in this request.
-    """
-    traits = await single_statement_traits(connection, query.sql)
-    if has_key and traits.control is Control.SETTING:
-        raise bad_request("a PRAGMA setting cannot be used with an Idempotency-Key")
-    if traits.control not in (Control.NONE, Control.SETTING):
-        raise bad_request(
-            "a transaction cannot span requests to /query; send its statements as a list, or use "
-            "/v3/pipeline"
-        )
-    return traits
+
+async def _single(
+    exchange: Exchange, session: SqlSession, query: Query, *, has_key: bool
+) -> QueryResult:
+    statement = await session.parser.run(_size(query), partial(_prepare, query))
+    if has_key:
+        statements.check_stateless(statement.traits)
+    return _result(await session.execute(statement, rows_json, exchange.memory, query.consistency))
 
 
 async def _transaction(
-    exchange: Exchange,
-    connection: AsyncConnection,
-    queries: list[Query],
-    traits: list[StatementTraits],
+    exchange: Exchange, session: SqlSession, queries: list[Query]
 ) -> QueryResults:
-    """Run the statements as one transaction, retrying it if a failover rolls it back."""
-
-    async def work(connection: AsyncConnection) -> list[QueryResult]:
-        async with connection.pipeline():
-            cursors = [
-                await connection.execute(statement.sql, statement.params) for statement in queries
-            ]
-        return [await _result(exchange, *pair) for pair in zip(traits, cursors, strict=True)]
-
-    return QueryResults(await connection.run_transaction(work))
+    size = sum(map(_size, queries))
+    prepared = await session.parser.run(size, lambda: [_prepare(item) for item in queries])
+    results = await session.execute_transaction(prepared, rows_json, exchange.memory)
+    return QueryResults([_result(result) for result in results])
 
 
-async def _script(connection: AsyncConnection, queries: list[Query]) -> QueryResult:
+async def _script(session: SqlSession, queries: list[Query]) -> QueryResult:
     """Run the statements as a single atomic write, and return the total number of changes."""
-    script = encode_script([Statement(statement.sql, statement.params) for statement in queries])
-    await execute_encoded(connection, script)
-    return QueryResult(changes=connection.total_changes)
+
+    def prepare() -> Prepared:
+        script = [Statement(item.sql, parameters(item.params)) for item in queries]
+        return statements.prepare_script(script)
+
+    script = await session.parser.run(sum(map(_size, queries)), prepare)
+    async with await session.stream(script):
+        return QueryResult(changes=session.counters.total_changes)
 
 
-async def _result(exchange: Exchange, traits: StatementTraits, cursor: AsyncCursor) -> QueryResult:
-    rows = await exchange.rows(cursor, rows_json)
-    columns = embedded.result_columns(cursor)
-    changes, rowid = effects(traits, cursor)
-    return QueryResult(
-        None if columns is None else [column.name for column in columns],
-        None if columns is None else rows,
-        None if changes < 0 else changes,
-        rowid,
-    )
+def _result(result: Result) -> QueryResult:
+    columns, changes, rowid = result.summary
+    if columns is None:
+        return QueryResult(None, None, changes, rowid)
+    names = [column.name for column in columns]
+    return QueryResult(names, json_array(result.chunks), changes, rowid)
 
 
 def rows_json(rows: list[Any]) -> bytes:
@@ -195,18 +161,17 @@ async def watch(exchange: Exchange, _: None) -> ASGIApp:
         raise bad_request(f"unknown parameter: {min(unknown)}; expected {', '.join(PARAMETERS)}")
     last = exchange.headers.get(b"last-event-id", b"").decode("latin-1")
     since = last or arguments.get("since", [None])[0]
-    connection = exchange.api.clusters[exchange.caller].connection()
-    changes = connection.watch(
-        *arguments.get("table", ()), since=since, columns=arguments.get("column")
-    )
-    if since is None:  # Start now, so that an invalid table is reported with an HTTP error status.
-        try:
+    session = exchange.open_session()
+    try:
+        tables = arguments.get("table", ())
+        changes = session.watch(*tables, since=since, columns=arguments.get("column"))
+        if since is None:  # Start now, so that an invalid table is reported with an error status.
             await changes.begin()
-        except BaseException:
-            await connection.close()
-            raise
+    except BaseException:
+        await session.close()
+        raise
     return StreamedResponse(
-        _events(changes), "text/event-stream", until=exchange.api.ended, done=connection.close
+        _events(changes), "text/event-stream", until=exchange.ended, done=session.close
     )
 
 

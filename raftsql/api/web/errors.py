@@ -1,13 +1,13 @@
 """Errors as HTTP clients see them: a status, a machine-readable kind and a message.
 
-The kind is derived from the class of a driver error, or from the gRPC status of a rejected call.
+The kind is derived from the category of a SQL error, or from the gRPC status of a rejected call.
 Responses never contain tracebacks, file paths or passwords.
 """
 
 from __future__ import annotations
 
 import logging
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import grpc
 import msgspec
@@ -15,6 +15,7 @@ from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect
 
 from raftsql.auth.authenticator import CallRejected
+from raftsql.session.sql.errors import Category, category_of
 from raftsql_driver import errors
 
 log = logging.getLogger("raftsql.http")
@@ -50,35 +51,56 @@ def busy(message: str) -> HttpError:
     return HttpError(429, "busy", message)
 
 
-ERROR_KINDS: Final[tuple[tuple[type[errors.Error], int, str, str, str], ...]] = (
-    (errors.ResultLost, 500, "unknown", "RESULT_LOST", ""),
-    (errors.OutcomeUnknown, 500, "unknown", "OUTCOME_UNKNOWN", ""),
-    (errors.TransactionLost, 409, "transaction_lost", "SQLITE_ABORT", "SQLITE_ABORT_ROLLBACK"),
-    (errors.TransactionTimeout, 409, "transaction_lost", "SQLITE_ABORT", "SQLITE_ABORT_ROLLBACK"),
-    (errors.SerializationFailure, 409, "serialization", "SQLITE_BUSY", "SQLITE_BUSY_SNAPSHOT"),
-    (errors.QueryCancelled, 409, "cancelled", "SQLITE_INTERRUPT", ""),
-    (errors.TimedOut, 504, "timeout", "SQLITE_BUSY", "SQLITE_BUSY_TIMEOUT"),
-    (errors.TooStale, 503, "too_stale", "SQLITE_BUSY", ""),
-    (errors.ChangesLost, 400, "sql", "CHANGES_LOST", ""),
-    (errors.AuthenticationFailed, 401, "expired", "SQLITE_AUTH", ""),
-    (errors.Unavailable, 503, "unavailable", "SQLITE_BUSY", ""),
-    (errors.NotSupportedError, 400, "rejected", "BLOCKED", ""),
-    (errors.IntegrityError, 409, "constraint", "SQLITE_ERROR", ""),
-    (errors.ProgrammingError, 400, "sql", "SQL_INPUT_ERROR", ""),
-    (errors.DataError, 400, "sql", "SQL_INPUT_ERROR", ""),
-    (errors.OperationalError, 400, "sql", "SQLITE_ERROR", ""),
-    (errors.Error, 500, "database", "SQLITE_ERROR", ""),
-)
-"""The table that translates driver errors to HTTP errors. The first row with a matching class
-applies. Each row contains the exception class, the HTTP status, the error kind, and a default code
-and extended code for errors that have no SQLite code."""
+class Translation(NamedTuple):
+    """How a category of SQL errors appears over HTTP."""
+
+    status: int
+    kind: str
+    """The name that the console uses."""
+    code: str
+    """The code that SQL over HTTP uses, unless the error has a SQLite code."""
+    extended_code: str = ""
+
+
+TRANSLATIONS: Final = {
+    Category.RESULT_LOST: Translation(500, "unknown", "RESULT_LOST"),
+    Category.OUTCOME_UNKNOWN: Translation(500, "unknown", "OUTCOME_UNKNOWN"),
+    Category.BAD_REQUEST: Translation(400, "bad_request", "BAD_REQUEST"),
+    Category.NO_STATEMENT: Translation(400, "sql", "SQL_PARSE_ERROR"),
+    Category.SEVERAL_STATEMENTS: Translation(400, "sql", "SQL_MANY_STATEMENTS"),
+    Category.INVALID_SQL: Translation(400, "sql", "SQL_INPUT_ERROR"),
+    Category.UNSUPPORTED: Translation(400, "rejected", "BLOCKED"),
+    Category.DUPLICATE: Translation(409, "constraint", "SQLITE_ERROR"),
+    Category.CONSTRAINT: Translation(409, "constraint", "SQLITE_ERROR"),
+    Category.UNAUTHENTICATED: Translation(401, "expired", "SQLITE_AUTH"),
+    Category.PERMISSION_DENIED: Translation(400, "sql", "SQLITE_AUTH"),
+    Category.CONFLICT: Translation(409, "serialization", "SQLITE_BUSY", "SQLITE_BUSY_SNAPSHOT"),
+    Category.TRANSACTION_LOST: Translation(
+        409, "transaction_lost", "SQLITE_ABORT", "SQLITE_ABORT_ROLLBACK"
+    ),
+    Category.SESSION_EXPIRED: Translation(404, "transaction_lost", "STREAM_EXPIRED"),
+    Category.SESSION_NOT_FOUND: Translation(404, "transaction_lost", "STREAM_NOT_FOUND"),
+    Category.CHANGES_LOST: Translation(400, "sql", "CHANGES_LOST"),
+    Category.OVER_QUOTA: Translation(429, "busy", "BUSY"),
+    Category.RESULT_TOO_LARGE: Translation(413, "too_large", "RESULT_TOO_LARGE"),
+    Category.EXHAUSTED: Translation(400, "sql", "SQLITE_ERROR"),
+    Category.TIMEOUT: Translation(504, "timeout", "SQLITE_BUSY", "SQLITE_BUSY_TIMEOUT"),
+    Category.CANCELED: Translation(409, "cancelled", "SQLITE_INTERRUPT"),
+    Category.TOO_STALE: Translation(503, "too_stale", "SQLITE_BUSY"),
+    Category.UNAVAILABLE: Translation(503, "unavailable", "SQLITE_BUSY"),
+    Category.ABORTED: Translation(400, "sql", "SQLITE_ERROR"),
+    Category.INTERNAL: Translation(500, "database", "SQLITE_ERROR"),
+}
 HINTS: Final = {
-    "unknown": "Check the data before you run the statement again.",
-    "transaction_lost": "The transaction was rolled back. Run it again from the start.",
-    "serialization": "The transaction was rolled back. Run it again from the start.",
-    "timeout": "Nothing was changed. Increase the timeout, or do less work in one statement.",
-    "unavailable": "Nothing was changed. Try again when the cluster has a leader.",
-    "too_stale": "Allow more staleness, or choose a different consistency level.",
+    Category.RESULT_LOST: "Check the data before you run the statement again.",
+    Category.OUTCOME_UNKNOWN: "Check the data before you run the statement again.",
+    Category.TRANSACTION_LOST: "The transaction was rolled back. Run it again from the start.",
+    Category.CONFLICT: "The transaction was rolled back. Run it again from the start.",
+    Category.TIMEOUT: (
+        "Nothing was changed. Increase the timeout, or do less work in one statement."
+    ),
+    Category.UNAVAILABLE: "Nothing was changed. Try again when the cluster has a leader.",
+    Category.TOO_STALE: "Allow more staleness, or choose a different consistency level.",
 }
 STATUSES: Final = {
     grpc.StatusCode.INVALID_ARGUMENT: (400, "bad_request"),
@@ -101,8 +123,9 @@ def as_http_error(error: Exception) -> HttpError:
             status, kind = STATUSES.get(error.status, (500, "failed"))
             return HttpError(status, kind, str(error))
         case errors.Error():
-            _, status, kind, *_ = next(row for row in ERROR_KINDS if isinstance(error, row[0]))
-            return HttpError(status, kind, str(error), HINTS.get(kind, ""))
+            category = category_of(error)
+            status, kind, *_ = TRANSLATIONS[category]
+            return HttpError(status, kind, str(error), HINTS.get(category, ""))
         case HTTPException():
             return HttpError(error.status_code, "not_found", error.detail)
         case ClientDisconnect():
@@ -135,5 +158,5 @@ def error_body(error: errors.Error | HttpError) -> ErrorResponse:
         code = error.sqlite_errorname
         extended = code if number > 0xFF else ""
     else:
-        *_, code, extended = next(row for row in ERROR_KINDS if isinstance(error, row[0]))
+        *_, code, extended = TRANSLATIONS[category_of(error)]
     return ErrorResponse(str(error), code, extended, as_http_error(error).hint)

@@ -15,6 +15,7 @@ from starlette.routing import Route
 from raftsql.api.console import app
 from raftsql.api.console.app import ROUTES
 from raftsql.net import http_connections
+from raftsql.session.sql.limits import MAX_REQUEST_BYTES
 from raftsql.sql.access import Role
 from raftsql_proto import users_pb2
 from tests.support.console import PASSWORD, Browser, Served, served
@@ -310,7 +311,7 @@ async def test_rejects_oversized_body(tmp_path: Path) -> None:
         browser = await node.browser("root")
         long = {"user": "x" * 20_000, "password": ""}
         assert (await browser.post("/api/login", long)).kind == "too_large"
-        text = {"sql": "SELECT '" + "x" * (4 << 20) + "'"}
+        text = {"sql": "SELECT '" + "x" * MAX_REQUEST_BYTES + "'"}
         response = await browser.post("/api/query", text)
         assert (response.status, response.kind) == (413, "too_large")
         # An unauthenticated request is rejected before its body is read.
@@ -382,5 +383,5 @@ async def test_disconnects_client_that_never_reads(
             "POST", "/api/query", {"sql": f"{many} SELECT printf('%.4000c', 'x') FROM c"}
         )
         response.writer.transport.pause_reading()  # type: ignore[attr-defined]
-        assert node.console.queries == 1
-        await until(lambda: not node.console.queries)
+        assert node.queries == 1
+        await until(lambda: not node.queries)

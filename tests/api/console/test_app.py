@@ -5,15 +5,14 @@ from __future__ import annotations
 import asyncio
 import json
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from raftsql.api.console.sql import MAX_HELD_RESULTS
-from raftsql.auth.authenticator import Caller
 from raftsql.server.web import HttpServer
+from raftsql.session import quota
+from raftsql.session.sql.limits import PAGE_BYTES
 from raftsql.sql import classify
 from raftsql_common import tokens as sql_tokens
 from raftsql_common.tokens import Token, iter_tokens
@@ -112,7 +111,7 @@ async def test_export_is_not_truncated(tmp_path: Path) -> None:
         ):
             response = await browser.post("/api/export", {"sql": sql, "format": "csv"})
             assert (response.status, response.kind) == (400, kind)
-        assert node.console.queries == 0
+        assert node.queries == 0
 
 
 async def test_rejected_export_does_not_run_statement(tmp_path: Path) -> None:
@@ -129,17 +128,19 @@ async def test_rejected_export_does_not_run_statement(tmp_path: Path) -> None:
         assert (await browser.post("/api/export", returning)).body == b"a\n1\n2\n"
 
 
-async def test_export_over_result_limit_returns_busy(tmp_path: Path) -> None:
+async def test_export_over_quota_returns_busy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The error must be sent before the download starts, because an aborted download can't show
     an error message."""
+    monkeypatch.setattr(quota, "NODE_BYTES", PAGE_BYTES)
     async with served(tmp_path) as node:
         browser = await node.browser()
-        node.console.held_results = MAX_HELD_RESULTS
         sql = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT i FROM n"
         response = await browser.post("/api/export", {"sql": sql, "format": "csv"})
         assert (response.status, response.kind) == (429, "busy")
         (stream,) = node.host.clients.streams
-        await until(lambda: not stream.cursors and not node.console.queries)
+        await until(lambda: not stream.cursors and not node.queries)
 
 
 @pytest.mark.parametrize(
@@ -185,8 +186,7 @@ async def test_canceled_export_aborts_response(tmp_path: Path) -> None:
 
         with pytest.raises((asyncio.IncompleteReadError, ValueError)):
             await read()
-        await until(lambda: not node.console.queries)
-        assert node.console.held_results == 0
+        await until(lambda: not node.queries)
 
 
 async def test_redirects_to_trailing_slash(tmp_path: Path) -> None:
@@ -196,42 +196,13 @@ async def test_redirects_to_trailing_slash(tmp_path: Path) -> None:
         assert response.headers["location"].endswith("/console/")
 
 
-class FakeCluster:
-    """A fake loopback cluster that runs a callback while it is being closed."""
-
-    def __init__(self, on_close: Callable[[], object]) -> None:
-        self.is_closed = False
-        self._on_close = on_close
-
-    async def close(self) -> None:
-        self.is_closed = True
-        self._on_close()
-
-
-@pytest.mark.slow
-async def test_login_during_sweep_keeps_its_cluster(
+async def test_charges_request_body_to_quota(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(quota, "NODE_BYTES", 20_000)
     async with served(tmp_path) as node:
-        ann, eva = Caller("ann", 1, 1), Caller("eva", 2, 1)
-        callers: set[Caller | None] = set()
-        monkeypatch.setattr(node.console.logins, "callers", lambda: callers)
-        clusters: Any = {
-            ann: FakeCluster(lambda: callers.add(eva)),
-            eva: FakeCluster(lambda: callers.add(ann)),
-        }
-        node.console.clusters.update(clusters)
-        await until(lambda: len(node.console.clusters) < 2)
-        assert [cluster.is_closed for cluster in clusters.values()].count(True) == 1
-
-
-async def test_login_during_shutdown_does_not_block_close(
-    tmp_path: Path,
-) -> None:
-    async with served(tmp_path) as node:
-        console = node.console
-        cluster: Any = FakeCluster(lambda: console.clusters[Caller("eva", 2, 1)])
-        console.clusters[Caller("ann", 1, 1)] = cluster
-        await console.close()
-        assert cluster.is_closed
-        assert not console.clusters
+        browser = await node.browser()
+        response = await browser.post("/api/check", {"sql": f"SELECT '{'x' * 20_000}'"})
+        assert (response.status, response.kind) == (429, "busy")
+        assert (await browser.post("/api/check", {"sql": "SELECT 1"})).status == 200
+        await until(lambda: not node.charged)

@@ -232,9 +232,8 @@ async def test_clients_that_never_read_use_limited_memory(nodes: Consoles) -> No
     )
     before = nodes.status(leader)["memory_bytes"]
     streams = [await browser.open("POST", "/api/query", {"sql": sql}) for _ in range(12)]
-    # The queries run concurrently, so any six of them can get the slots for large results.
     first_lines = [await anext(stream.lines()) for stream in streams]
-    assert sum(b'"busy"' in line for line in first_lines) == 6
+    assert all(line.startswith(b'{"columns"') for line in first_lines)
     assert await browser.rows("SELECT 1") == [[1]]
     with nodes.connect() as connection:
         connection.execute("CREATE TABLE t(a)")

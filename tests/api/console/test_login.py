@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +11,8 @@ from raftsql.api.console import logins as module
 from raftsql.api.console.logins import Logins
 from raftsql.api.web.errors import HttpError
 from raftsql.auth.authenticator import Audit, Authenticator, Caller
+from raftsql.session.client_service import ClientService
+from raftsql.session.sql.service import SqlSessions
 from raftsql.sql.access import Access, User
 from tests.support.console import Browser, served
 
@@ -54,9 +55,9 @@ class Harness:
         self.authenticator = Authenticator(Audit())
         self.authenticator.attach(lambda: Access(users=self.users))
         self.clock = Clock()
-        clusters: Any = defaultdict(lambda: None)
+        sessions = SqlSessions(ClientService(self.authenticator))
         self.logins = Logins(
-            self.authenticator, clusters, idle_seconds=idle_seconds, clock=self.clock
+            self.authenticator, sessions, idle_seconds=idle_seconds, clock=self.clock
         )
 
     def caller(self, name: str) -> Caller:
@@ -145,21 +146,6 @@ async def test_one_user_cannot_evict_all_other_logins(
     assert harness.logins.find(anns) is None, "the least recently used login is evicted"
 
 
-async def test_transactions_are_limited_and_private_to_login() -> None:
-    harness = Harness()
-    _, login = await harness.logins.begin(None)
-    connection: Any = None
-    opened = [login.adopt(connection) for _ in range(module.MAX_TRANSACTIONS)]
-    with pytest.raises(HttpError) as caught:
-        login.adopt(connection)
-    assert caught.value.status == 429
-    assert login.transaction(opened[0].name) is opened[0]
-    _, other = await harness.logins.begin(None)
-    with pytest.raises(HttpError) as caught:
-        other.transaction(opened[0].name)
-    assert caught.value.status == 404
-
-
 async def test_closed_login_rejects_new_work() -> None:
     """A request may have been authorized just before its login closed.
 
@@ -168,8 +154,8 @@ async def test_closed_login_rejects_new_work() -> None:
     harness = Harness()
     _, login = await harness.logins.begin(None)
     await harness.logins.end(login)
-    connection: Any = None
+    session: Any = None
     with pytest.raises(HttpError, match="log in again"):
-        login.adopt(connection)
+        login.keep(session)
     with pytest.raises(HttpError, match="log in again"):
-        login.connection()
+        login.borrow(None)

@@ -28,17 +28,16 @@ VALUES = st.one_of(
 
 @given(st.lists(VALUES, max_size=20))
 def test_untruncated_values_round_trip(values: list[Any]) -> None:
-    encoded = json.loads(json_line(cells.row(values)[0]))
+    encoded = json.loads(json_line(cells.row(values)))
     assert parameters(encoded) == values
 
 
 @pytest.mark.slow
 @given(st.lists(st.lists(VALUES, min_size=3, max_size=3), max_size=600))
-def test_chunks_contain_all_rows_in_order(rows: list[list[Any]]) -> None:
-    lines = list(cells.chunks(rows))
-    decoded = [row for line in lines for row in json.loads(line)["rows"]]
-    assert [parameters(row) for row in decoded] == rows
-    assert all(line.count(b"\n") == 1 and line.endswith(b"\n") for line in lines)
+def test_line_contains_all_rows_in_order(rows: list[list[Any]]) -> None:
+    line = cells.rows_line(rows)
+    assert [parameters(row) for row in json.loads(line)["rows"]] == rows
+    assert line.index(b"\n") == len(line) - 1
 
 
 COLUMN = st.sampled_from(
@@ -59,8 +58,8 @@ COLUMN = st.sampled_from(
     )
 )
 def test_fast_path_matches_cell_encoding(rows: list[Any]) -> None:
-    decoded = [row for line in cells.chunks(rows) for row in json.loads(line)["rows"]]
-    assert decoded == [json.loads(json_line(cells.row(values)[0])) for values in rows]
+    decoded = json.loads(cells.rows_line(rows))["rows"]
+    assert decoded == [json.loads(json_line(cells.row(values))) for values in rows]
 
 
 def test_tags_numbers_that_javascript_cannot_represent() -> None:
@@ -78,13 +77,8 @@ def test_truncated_values_include_full_length() -> None:
     assert cells.truncate("c" * 5000, cells.MAX_NAME_LENGTH) == "c" * 1024 + "…"
 
 
-def test_chunk_size_is_limited_for_any_row_shape() -> None:
-    wide = [tuple(range(2000))] * 100
-    assert all(len(line) < 64 << 10 for line in cells.chunks(wide))
-    long = [("x" * 10_000,) * 2000] * 4
-    assert all(len(line) < 2 * cells.MAX_ROW_BYTES + (200 << 10) for line in cells.chunks(long))
-    many = [(1,)] * 1000
-    assert [len(json.loads(line)["rows"]) for line in cells.chunks(many)] == [256, 256, 256, 232]
+def test_size_of_wide_row_is_limited() -> None:
+    assert len(cells.rows_line([("x" * 10_000,) * 2000])) < 2 * cells.MAX_ROW_BYTES
 
 
 @pytest.mark.parametrize(

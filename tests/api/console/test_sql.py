@@ -5,7 +5,15 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from raftsql.api.console.sql import MAX_STATEMENTS, TIMEOUT_SECONDS, locate_error, validate_script
+import pytest
+
+from raftsql.api.console.sql import (
+    MAX_VALIDATED_STATEMENTS,
+    TIMEOUT_SECONDS,
+    locate_error,
+    validate_script,
+)
+from raftsql.session import quota
 from raftsql.sql.classify import Mode
 from raftsql_common.tokens import ScriptStatement
 from raftsql_driver.errors import OperationalError
@@ -116,9 +124,9 @@ async def test_disconnect_cancels_query(tmp_path: Path) -> None:
             read += len(line)
             if read > 1_000_000:
                 break
-        assert node.console.queries == 1
+        assert node.queries == 1
         response.abort()
-        await until(lambda: not node.console.queries)
+        await until(lambda: not node.queries)
         (stream,) = node.host.clients.streams
         await until(lambda: not stream.cursors and not stream.requests)
 
@@ -135,7 +143,7 @@ async def test_disconnect_cancels_export_before_first_row(tmp_path: Path) -> Non
         await until(lambda: any(stream.requests for stream in streams))
         request.cancel()
         abort_connections()
-        await until(lambda: not node.console.queries)
+        await until(lambda: not node.queries)
         await until(lambda: not any(stream.requests for stream in streams))
 
 
@@ -164,7 +172,7 @@ def test_validation_honors_strict_mode() -> None:
 def test_validates_malformed_and_incomplete_sql() -> None:
     for sql in ("", ";;;", "'open", "SELECT \0", "(" * 10_000, "/*", "\ufeff", "x" * 5000):
         assert isinstance(validate_script(sql, Mode.PINNED), list)
-    assert len(validate_script("SELECT 1;" * 1000, Mode.PINNED)) == MAX_STATEMENTS
+    assert len(validate_script("SELECT 1;" * 1000, Mode.PINNED)) == MAX_VALIDATED_STATEMENTS
 
 
 async def test_transaction_is_visible_to_others_only_after_commit(tmp_path: Path) -> None:
@@ -200,7 +208,7 @@ async def test_transaction_can_be_controlled_with_sql(tmp_path: Path) -> None:
         lines = await browser.query("BEGIN; INSERT INTO t VALUES (3); ROLLBACK; SELECT 1")
         assert lines[-1]["end"]["transaction"] is None
         assert await browser.rows("SELECT count(*) FROM t") == [[2]]
-        assert node.console.queries == 0
+        assert node.queries == 0
 
 
 async def test_commit_does_not_inherit_statement_timeout(tmp_path: Path) -> None:
@@ -212,7 +220,7 @@ async def test_commit_does_not_inherit_statement_timeout(tmp_path: Path) -> None
         name = (await browser.post("/api/transactions")).json["transaction"]
         await browser.query("SELECT 1", transaction=name, timeout=3600)
         (login,) = node.console.logins._logins.values()
-        connection = login.transactions[name].connection
+        connection = login.borrow(name)._connection
         await browser.post(f"/api/transactions/{name}/commit")
         assert connection.timeout == TIMEOUT_SECONDS
 
@@ -230,18 +238,21 @@ async def test_constraint_violation_leaves_transaction_open(tmp_path: Path) -> N
         assert await browser.rows("SELECT * FROM t") == [[1]]
 
 
-async def test_limits_transactions_per_login(tmp_path: Path) -> None:
+async def test_transactions_count_toward_quota_and_are_private_to_login(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(quota, "NODE_BYTES", 4 * quota.CONNECTION_BYTES + 1_000)
     async with served(tmp_path) as node:
         browser = await node.browser()
         replies = [await browser.post("/api/transactions") for _ in range(5)]
         assert [response.status for response in replies] == [200] * 4 + [429]
-        lines = await browser.query("BEGIN")
-        assert lines[-1]["error"]["kind"] == "busy"
-        assert lines[-1]["error"]["transaction"] is None
         stranger = await node.browser()
         name = replies[0].json["transaction"]
         response = await stranger.post(f"/api/transactions/{name}/commit")
         assert (response.status, response.kind) == (404, "transaction_lost")
+        assert (await browser.post(f"/api/transactions/{name}/commit")).status == 200
+        await browser.post("/api/logout")
+        await until(lambda: not node.charged)
 
 
 async def test_plan_sees_schema_changes_in_open_transaction(tmp_path: Path) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -11,8 +10,11 @@ import grpc
 import pytest
 from grpc_health.v1 import health
 
-from raftsql.api.grpc import database_service
+from raftsql.api.grpc.database_messages import STATUS_CODES
 from raftsql.server.node import NodeServer
+from raftsql.session.quota import NODE_BYTES
+from raftsql.session.sql.errors import Category
+from raftsql.session.sql.limits import PAGE_BYTES
 from raftsql_proto.database_pb2 import ExecuteRequest, QueryRequest
 from raftsql_proto.database_pb2_grpc import DatabaseStub
 from tests.support.console import served
@@ -54,16 +56,21 @@ async def test_abandoned_query_releases_its_cursor(host: NodeServer, stub: Any, 
     await until(lambda: is_idle(host))
 
 
-async def test_limits_calls_in_flight(
-    host: NodeServer, stub: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(database_service, "MAX_CALLS", 4)
-    calls = [stub.Query(ENDLESS), stub.Query(ENDLESS)]
-    await asyncio.gather(*(call.read() for call in calls))
+async def test_charges_calls_to_quota(host: NodeServer, stub: Any) -> None:
+    quota = host.clients.quotas.of(None)
+    await stub.Execute(ExecuteRequest(sql="SELECT 1"))
+    call = stub.Query(ENDLESS)
+    await call.read()
+    await until(lambda: quota.used > PAGE_BYTES)
+    call.cancel()
+    await until(lambda: is_idle(host) and quota.used < PAGE_BYTES)
+    quota.charge(NODE_BYTES)
     rejected = stub.Execute(ExecuteRequest(sql="CREATE TABLE t(x)"))
     assert await rejected.code() == grpc.StatusCode.RESOURCE_EXHAUSTED
     assert (await rejected.trailing_metadata())["raftsql-outcome"] == "not-applied"
-    for call in calls:
-        call.cancel()
-    await until(lambda: is_idle(host))
+    quota.release(NODE_BYTES)
     await stub.Execute(ExecuteRequest(sql="CREATE TABLE t(x)"))
+
+
+def test_every_category_has_a_status_code() -> None:
+    assert STATUS_CODES.keys() == set(Category)

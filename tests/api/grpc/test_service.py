@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 import pytest
 
-from raftsql.api.grpc.database_messages import MAX_REQUEST_BYTES, MAX_STATEMENTS
+from raftsql.session.sql.limits import MAX_REQUEST_BYTES, MAX_STATEMENTS
 from raftsql.sql.admission import MAX_PARAMETERS
 from raftsql_proto import database_pb2 as wire
 from tests.api.grpc import impatient_node

@@ -158,7 +158,8 @@ async def test_anonymous_connection_is_rejected_once_users_exist(
         ("/query", {"sql": COUNT.format(1 << 40)}, "BUSY"),
         ("/query", {"sql": f"INSERT INTO t {COUNT.format(1 << 40)}"}, "OUTCOME_UNKNOWN"),
         ("/v3/pipeline", pipeline(execute(COUNT.format(1 << 40))), "BUSY"),
-        ("/v3/pipeline", pipeline({"type": "sequence", "sql": ROW}), "OUTCOME_UNKNOWN"),
+        ("/v3/pipeline", pipeline({"type": "sequence", "sql": ROW}), "BUSY"),
+        ("/v3/pipeline", pipeline({"type": "sequence", "sql": "DELETE FROM t"}), "OUTCOME_UNKNOWN"),
     ],
 )
 async def test_shutdown_error_distinguishes_reads_from_possible_writes(

@@ -17,7 +17,8 @@ from raftsql.api.http.api import Api
 from raftsql.net import budget, http_connections
 from raftsql.server import web
 from raftsql.server.settings import SettingsError
-from raftsql.session import client_limits
+from raftsql.session import client_limits, quota
+from raftsql.session.sql.limits import PAGE_BYTES
 from raftsql_common import tokens
 from tests.api.http.client import Client, execute
 from tests.security.test_attacks import ATTACKS
@@ -47,6 +48,13 @@ def request_of(node: Served, path: str, body: Any) -> bytes:
 
 def basic(user: str, password: str = PASSWORD) -> str:
     return "Basic " + base64.b64encode(f"{user}:{password}".encode()).decode()
+
+
+async def idle_charge(node: Served) -> int:
+    """Return what the quota is charged for the API's in-process client when no request runs."""
+    async with node.host.sql_sessions.open(None, "http") as session:
+        await session.connect()
+    return node.charged
 
 
 async def test_enforces_authentication_and_permissions(tmp_path: Path) -> None:
@@ -105,14 +113,16 @@ async def test_rejects_baton_of_another_user(tmp_path: Path) -> None:
 
 async def test_disconnect_closes_cursor(tmp_path: Path) -> None:
     async with served(tmp_path, "--http-sql") as node:
-        api = sql_of(node)
+        idle = await idle_charge(node)
+        store = node.host.sql_sessions.store
         reader, writer = await asyncio.open_connection(*node.address.split(":"))
         body = {"batch": {"steps": [{"stmt": {"sql": ENDLESS}}]}}
         writer.write(request_of(node, "/v3/cursor", body))
         await reader.readuntil(b'"row"')
-        assert (api.held_results, len(api.streams)) == (1, 1)
+        assert len(store) == 1
+        await until(lambda: node.charged > PAGE_BYTES)
         writer.transport.abort()
-        await until(lambda: not (api.held_results or api.held_bytes or len(api.streams)))
+        await until(lambda: node.charged == idle and not len(store))
         streams = node.host.clients.streams
         await until(lambda: not any(stream.cursors or stream.requests for stream in streams))
 
@@ -120,6 +130,7 @@ async def test_disconnect_closes_cursor(tmp_path: Path) -> None:
 @pytest.mark.slow
 async def test_disconnect_cancels_statement(tmp_path: Path) -> None:
     async with served(tmp_path, "--http-sql") as node:
+        idle = await idle_charge(node)
         streams = node.host.clients.streams
         count = ENDLESS.replace("i + 1", "1").replace("SELECT i FROM", "SELECT count(*) FROM")
         for path, body in (
@@ -131,14 +142,14 @@ async def test_disconnect_cancels_statement(tmp_path: Path) -> None:
             await until(lambda: any(stream.requests for stream in streams))
             writer.transport.abort()
             await until(lambda: not any(stream.requests for stream in streams))
-            await until(lambda: not sql_of(node).held_bytes)
+            await until(lambda: node.charged == idle)
 
 
 @pytest.mark.slow
 async def test_closes_idle_stream(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftsql.api.http.pipeline.TRANSACTION_IDLE_SECONDS", 0.0)
+    monkeypatch.setattr("raftsql.session.sql.store.IDLE_SECONDS", 0.0)
     async with served(tmp_path, "--http-sql") as node:
-        client, streams = Client(node.address), sql_of(node).streams
+        client, streams = Client(node.address), node.host.sql_sessions.store
         begin = {"requests": [execute("BEGIN IMMEDIATE")]}
         _, payload = await post(client, "/v3/pipeline", begin)
         await until(lambda: not len(streams))
@@ -147,8 +158,8 @@ async def test_closes_idle_stream(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
         assert (await post(client, "/query", {"sql": "CREATE TABLE t(x)"}))[0] == 200
 
 
-async def test_limits_streams_per_user(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftsql.api.http.pipeline.MAX_STREAMS_PER_USER", 1)
+async def test_streams_count_toward_quota(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(quota, "NODE_BYTES", quota.CONNECTION_BYTES + 1_000)
     async with served(tmp_path, "--http-sql") as node:
         client = Client(node.address)
         _, payload = await post(client, "/v3/pipeline", {"requests": [execute("BEGIN")]})
@@ -181,22 +192,23 @@ async def test_times_out_incomplete_body(tmp_path: Path, monkeypatch: pytest.Mon
         head = f"POST /query HTTP/1.1\r\nhost: {node.address}\r\ncontent-length: 100\r\n\r\n"
         writer.write(head.encode() + b'{"sql": ')
         assert (await reader.readuntil(b"\r\n")).startswith(b"HTTP/1.1 408 ")
-        await until(lambda: not sql_of(node).held_bytes)
+        await until(lambda: not node.charged)
         writer.close()
 
 
-async def test_requests_and_results_share_memory_limit(
+async def test_requests_and_results_count_toward_quota(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(exchange, "MAX_MEMORY_BYTES", 10_000)
+    monkeypatch.setattr(quota, "NODE_BYTES", 100_000)
     async with served(tmp_path, "--http-sql") as node:
+        idle = await idle_charge(node)
         client = Client(node.address)
-        status, payload = await post(client, "/query", {"sql": f"SELECT '{'x' * 10_000}'"})
-        assert (status, payload["code"]) == (503, "BUSY")
-        status, payload = await post(client, "/query", {"sql": "SELECT hex(zeroblob(10000))"})
-        assert (status, payload["code"]) == (503, "BUSY")
+        status, payload = await post(client, "/query", {"sql": f"SELECT '{'x' * 100_000}'"})
+        assert (status, payload["code"]) == (429, "BUSY")
+        status, payload = await post(client, "/query", {"sql": "SELECT hex(zeroblob(40000))"})
+        assert (status, payload["code"]) == (429, "BUSY")
         assert (await post(client, "/query", {"sql": "SELECT 1"}))[0] == 200
-        assert sql_of(node).held_bytes == 0
+        await until(lambda: node.charged == idle)
 
 
 async def test_disconnects_client_that_never_reads(
@@ -204,12 +216,13 @@ async def test_disconnects_client_that_never_reads(
 ) -> None:
     monkeypatch.setattr(http_connections, "SEND_TIMEOUT_SECONDS", 0.2)
     async with served(tmp_path, "--http-sql") as node:
+        idle = await idle_charge(node)
         large = request_of(node, "/query", {"sql": "SELECT hex(zeroblob(6000000))"})
         reader, writer = await asyncio.open_connection(*node.address.split(":"), limit=1000)
         writer.write(large)
-        await until(lambda: sql_of(node).held_bytes > 10_000_000)
+        await until(lambda: node.charged > 10_000_000)
         writer.write(9 * large)
-        await until(lambda: not (sql_of(node).held_bytes or sql_of(node).running))
+        await until(lambda: node.charged == idle and not sql_of(node).running)
         with pytest.raises((ConnectionError, asyncio.IncompleteReadError)):
             await reader.readexactly(10 * 12_000_000)
         writer.close()

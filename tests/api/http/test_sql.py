@@ -15,10 +15,10 @@ import apsw
 import pytest
 
 from raftsql.api.http.api import ENDPOINTS
-from raftsql.api.http.exchange import MAX_BODY_BYTES
 from raftsql.api.http.pipeline import STATELESS
 from raftsql.auth.authenticator import CallRejected
 from raftsql.session import idempotency
+from raftsql.session.sql.limits import MAX_REQUEST_BYTES
 from raftsql_driver.sql.statements import numbered_parameters
 from tests.api.http.client import Client, execute, rows, statement
 from tests.support.nodes import Node
@@ -593,7 +593,7 @@ def test_rejects_oversized_body(client: Client) -> None:
             connection.sendall(head.encode())
             if "chunked" in length:
                 size = 1 << 20
-                for _ in range(MAX_BODY_BYTES // size + 1):
+                for _ in range(MAX_REQUEST_BYTES // size + 1):
                     connection.sendall(b"%x\r\n%b\r\n" % (size, b" " * size))
             assert connection.recv(1000).startswith(b"HTTP/1.1 413 ")
     assert client.rows("SELECT 1") == [[1]]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator
-from time import perf_counter
 from typing import Any
 
 import grpc
@@ -12,10 +11,10 @@ import pytest
 from starlette.requests import ClientDisconnect
 
 from raftsql.api.web import messages
-from raftsql.api.web.errors import ERROR_KINDS, as_http_error
+from raftsql.api.web.errors import TRANSLATIONS, as_http_error
 from raftsql.api.web.messages import StreamedResponse, while_connected
 from raftsql.auth.authenticator import CallRejected
-from raftsql.net.throttle import Throttle
+from raftsql.session.sql.errors import Category
 from raftsql_driver import errors
 from tests.support.waiting import until
 
@@ -112,14 +111,6 @@ async def test_propagates_error_from_generator() -> None:
         )
 
 
-async def test_throttle_pauses_in_proportion_to_work() -> None:
-    throttle = Throttle(share=0.5)
-    began = perf_counter()
-    for _ in range(5):
-        await throttle.pause(perf_counter() - 0.02)
-    assert perf_counter() - began > 0.05, "100 ms of work at a share of 0.5 must cause a pause"
-
-
 async def test_while_connected_cancels_work_on_disconnect() -> None:
     connection, ended = FakeConnection(), asyncio.Event()
 
@@ -153,10 +144,8 @@ def test_converts_every_driver_error(kind: type[errors.Error]) -> None:
     assert error.as_json()["kind"] == error.kind
 
 
-def test_error_table_lists_subclasses_first() -> None:
-    classes = [kind for kind, *_ in ERROR_KINDS]
-    for position, base in enumerate(classes):
-        assert not any(issubclass(later, base) for later in classes[position + 1 :])
+def test_translates_every_category() -> None:
+    assert TRANSLATIONS.keys() == set(Category)
 
 
 def test_maps_grpc_status_to_http_status() -> None:

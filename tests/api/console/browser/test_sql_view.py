@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 from selenium.webdriver.common.keys import Keys
 
-from raftsql.api.console.logins import MAX_TRANSACTIONS
 from tests.api.console.browser.chromium import Browser
 from tests.api.console.browser.nodes import Consoles
 from tests.support.waiting import wait_until
@@ -204,11 +203,18 @@ def test_double_click_begins_one_transaction(page: Browser) -> None:
 
 @pytest.mark.nightly
 def test_unloading_page_rolls_back_transaction(page: Browser) -> None:
-    for _ in range(MAX_TRANSACTIONS + 2):
-        page.button("Begin")
-        page.see("in transaction", ".transaction")
-        page.driver.refresh()
-        page.see("no transaction", ".transaction")
+    page.button("Begin")
+    page.see("in transaction", ".transaction")
+    page.run(
+        "const send = window.fetch;"
+        "window.fetch = (url, ...rest) => {"
+        "  sessionStorage.setItem('requests', `${sessionStorage.getItem('requests')} ${url}`);"
+        "  return send(url, ...rest);"
+        "}"
+    )
+    page.driver.refresh()
+    page.see("no transaction", ".transaction")
+    assert "/rollback" in page.run("return sessionStorage.getItem('requests')")
 
 
 @pytest.mark.nightly

@@ -1,0 +1,17 @@
+"""Hides the parts of a node's status that only admins may see."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+_ADMIN_ONLY_FIELDS: Final = frozenset({"user", "client", "statement"})
+
+
+def redact_status(state: dict[str, Any]) -> dict[str, Any]:
+    """Return the status without the details of the write lock's holder, which only admins may
+    see."""
+    holder = state.get("write_lock_holder")
+    if not holder:
+        return state
+    kept = {name: value for name, value in holder.items() if name not in _ADMIN_ONLY_FIELDS}
+    return state | {"write_lock_holder": kept}

@@ -1,0 +1,74 @@
+"""`SqlSessions`, which opens the SQL sessions of one node."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from time import monotonic
+from typing import Final
+
+from raftsql.auth.authenticator import Caller
+from raftsql.session.client_service import ClientService
+from raftsql.session.idempotency import IdempotencyKeys
+from raftsql.session.loopback import LoopbackCluster
+from raftsql.session.sql.limits import Reservation
+from raftsql.session.sql.session import SqlSession
+from raftsql.session.sql.statements import Parser
+from raftsql.session.sql.store import SessionStore
+from raftsql.sql.access import Role
+
+log = logging.getLogger("raftsql.server")
+
+SWEEP_SECONDS: Final = 1.0
+
+
+class SqlSessions:
+    """Opens sessions for authenticated callers. `caller` is None if the cluster has no users."""
+
+    def __init__(self, clients: ClientService) -> None:
+        self.store = SessionStore(monotonic)
+        self._clients = clients
+        self._keys = IdempotencyKeys()
+        self._clusters: dict[tuple[Caller | None, str], LoopbackCluster] = {}
+        """The in-process client that a caller's sessions on one API share."""
+
+    def open(self, caller: Caller | None, api: str, key: bytes | None = None) -> SqlSession:
+        """Open a session. `api` is the name to show in logs.
+
+        A session with an idempotency key must be used for a single write. Raises SessionError if
+        the caller's quota is used up, and CallRejected if the key is not accepted.
+        """
+        if key is not None:
+            cluster = LoopbackCluster(self._clients, caller, api)
+            self._keys.bind(cluster, caller, key)
+        elif (caller, api) in self._clusters:
+            cluster = self._clusters[caller, api]
+        else:
+            cluster = self._clusters[caller, api] = LoopbackCluster(self._clients, caller, api)
+            cluster.use()  # Keep the client open between sessions.
+        quota = self._clients.quotas.of(caller)
+        return SqlSession(cluster, self.parser(caller), quota, owns_cluster=key is not None)
+
+    def parser(self, caller: Caller | None) -> Parser:
+        return Parser(self._clients.quotas.of(caller))
+
+    def reservation(self, caller: Caller | None) -> Reservation:
+        """Return an empty reservation, to which an API charges a request and its response."""
+        return Reservation(self._clients.quotas.of(caller))
+
+    async def run(self) -> None:
+        """Periodically close idle sessions, and the clients of removed or changed users."""
+        has_role = self._clients.authenticator.has_role
+        while True:
+            await asyncio.sleep(SWEEP_SECONDS)
+            try:
+                await self.store.expire()
+                for key in [key for key in self._clusters if not has_role(key[0], Role.NONE)]:
+                    await self._clusters.pop(key).close()
+            except Exception:
+                log.exception("cannot close idle SQL sessions")
+
+    async def close(self) -> None:
+        await self.store.close()
+        while self._clusters:
+            await self._clusters.popitem()[1].close()
