@@ -272,7 +272,8 @@ async def test_serves_hundreds_of_event_streams(nodes: Consoles) -> None:
     async def first(stream: Any) -> str:
         async with asyncio.timeout(30):
             async for name, _ in stream.events():
-                return str(name)
+                if name != "timeline":  # These events can arrive at any time.
+                    return str(name)
         return ""
 
     names = await asyncio.gather(*(first(stream) for stream in streams))
