@@ -24,6 +24,7 @@ from typing import IO, Any, Final
 
 import apsw
 
+from raftsql.api.status import printable_line
 from raftsql.backup import encryption, files
 from raftsql.backup.archive import (
     END_OF_TIME_MS,
@@ -45,7 +46,6 @@ from raftsql.engine.files.restore import describe_corruption, header_problem
 from raftsql.engine.files.snapshot import FILE_HEADER_BYTES, Disk, open_immutable
 from raftsql.engine.sqlite.authorizer import INTERNAL_PREFIX
 from raftsql.replica.database import IncrementalSync, bootstrap_branch
-from raftsql.server.status import printable_line
 from raftsql.session.metrics import shortened
 from raftsql.storage.datadir import check_directory, check_free
 from raftsql.storage.errors import DataDirError

@@ -8,7 +8,7 @@ archive does not report the age of the archive.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from prometheus_client.core import (
     CounterMetricFamily,
@@ -20,13 +20,10 @@ from prometheus_client.core import (
 from prometheus_client.exposition import generate_latest
 from prometheus_client.registry import Collector
 
+from raftsql.api.status import NodeStatus
 from raftsql.raft.ready import RoleName
-from raftsql.server.status import NodeStatus, describe
 from raftsql.session.metrics import Kind, Outcome, RequestMetrics
 from raftsql.util.histogram import Histogram
-
-if TYPE_CHECKING:
-    from raftsql.server.node import NodeServer
 
 COUNTER: Final = CounterMetricFamily
 GAUGE: Final = GaugeMetricFamily
@@ -180,24 +177,27 @@ METRICS: Final = (
 """All metrics of a node, except for the standard process metrics."""
 
 
-def render(server: NodeServer) -> str:
-    """Return the node's metrics and the standard process metrics in Prometheus's text format."""
-    return (generate_latest(_NodeCollector(server)) + generate_latest()).decode()
+def render(status: NodeStatus, requests: RequestMetrics, measurements: dict[str, Any]) -> str:
+    """Return a node's metrics and the standard process metrics in Prometheus's text format.
+
+    `measurements` contains the values that the other arguments lack, by the names of their metrics.
+    """
+    values = _node_values(status) | _request_values(requests) | measurements
+    if status.node_id is not None:
+        values |= _raft_values(status)
+    return (generate_latest(_NodeCollector(status, values)) + generate_latest()).decode()
 
 
 class _NodeCollector(Collector):
-    def __init__(self, server: NodeServer) -> None:
-        self._server = server
+    def __init__(self, status: NodeStatus, values: dict[str, Any]) -> None:
+        self._status = status
+        self._values = values
 
     def collect(self) -> Iterator[Metric]:
-        server, status = self._server, describe(self._server)
-        build = {"version": status.version, "fingerprint": status.fingerprint}
+        build = {"version": self._status.version, "fingerprint": self._status.fingerprint}
         yield InfoMetricFamily("raftsql_build", "Release and SQL fingerprint", value=build)
-        values = _node_values(server, status) | _request_values(server.clients.request_metrics)
-        if server.database is not None:
-            values |= _raft_values(status) | server.database.metrics()
         for spec in METRICS:
-            value = values.get(spec.name.removesuffix("_total"))
+            value = self._values.get(spec.name.removesuffix("_total"))
             samples = value if isinstance(value, dict) else {(): value}
             if samples and value is not None:
                 yield _family(spec, samples)
@@ -228,13 +228,12 @@ def _family(spec: Spec, samples: dict[Any, Any]) -> Metric:
     return family
 
 
-def _node_values(server: NodeServer, status: NodeStatus) -> dict[str, Any]:
+def _node_values(status: NodeStatus) -> dict[str, Any]:
     is_leader = status.leader == status.node_id
     archive = status.archive if is_leader else None
     return {
         "up": status.node_id is not None and status.alive,
         "ready": status.ready,
-        "start_time_seconds": server.started_at,
         "raft_log_compactions": status.compactions,
         "journal_size_bytes": status.journal_bytes,
         "database_size_bytes": status.database_bytes,
@@ -243,8 +242,6 @@ def _node_values(server: NodeServer, status: NodeStatus) -> dict[str, Any]:
         "transactions_open": status.transactions_open,
         "transactions_waiting": status.transactions_waiting,
         "sessions": status.sessions,
-        "clients_connected": len(server.clients.streams),
-        "snapshots_in_flight": server.file_transfer and server.file_transfer.snapshots_sending,
         "archive_age_seconds": archive and archive["age_seconds"],
         "archive_failed": archive and bool(archive["failure"]),
         "certificate_expiry_timestamp_seconds": {

@@ -28,6 +28,7 @@ from raftsql.api.grpc.admin_service import AdminService
 from raftsql.api.grpc.database_service import DatabaseService
 from raftsql.api.grpc.server import CLIENT_OPTIONS, NODE_OPTIONS, GrpcServer
 from raftsql.api.grpc.users_service import UsersService
+from raftsql.api.status import NodeStatus, node_status, statement_counts
 from raftsql.auth.authenticator import Audit, Authenticator
 from raftsql.auth.secret import ClusterSecret
 from raftsql.auth.tls import HTTP2, CertificateFileError, Certificates
@@ -49,13 +50,20 @@ from raftsql.replica.database import (
     RequestError,
 )
 from raftsql.server.logs import ExitContext, LogContext
-from raftsql.server.settings import ServeSettings, group_id, is_loopback, requires_login
-from raftsql.server.status import describe
+from raftsql.server.settings import (
+    ALL_INTERFACES,
+    ServeSettings,
+    group_id,
+    host_of,
+    is_loopback,
+    requires_login,
+)
 from raftsql.session.client_service import ClientService
 from raftsql.session.sql.service import SqlSessions
 from raftsql.sql.classify import Mode
 from raftsql.sql.timeouts import TimeoutPolicy
 from raftsql.storage.datadir import DataDir
+from raftsql_common import platform
 from raftsql_common.frames import Timeouts
 from raftsql_proto.admin_pb2_grpc import add_AdminServicer_to_server
 from raftsql_proto.peers_pb2_grpc import add_PeersServicer_to_server
@@ -112,7 +120,7 @@ class NodeServer:
         self.authenticator = Authenticator(
             self.audit, self.tls.dialer.secret, always_required=requires_login(settings)
         )
-        self.admin = AdminService(lambda: describe(self), self.authenticator)
+        self.admin = AdminService(self.status, self.authenticator)
         self.admin.metrics = self.metrics
         self.clients = ClientService(self.authenticator, settings.mode)
         self.frame_server = FrameServer(self.clients)
@@ -298,6 +306,60 @@ class NodeServer:
         )
         database.configure(limits)
 
+    def status(self) -> NodeStatus:
+        """Return the node's status. No leader or quorum is required."""
+        address = self.settings.advertise
+        if self.database is None:
+            status = NodeStatus(address=address, waiting_for=self.bootstrap.waiting_for)
+        else:
+            status = node_status(self.database.status(), address)
+        status.alive = not self.failure()
+        status.unready_reason = self.unready_reason() or None
+        status.ready = status.unready_reason is None
+        status.uptime_seconds = round(time.time() - self.started_at)
+        status.http = self.settings.http or None
+        status.console = self.console_url() or None
+        status.memory_bytes = platform.resident_bytes()
+        status.statements = statement_counts(self.clients.request_metrics)
+        status.certificates_valid_until = self.tls.valid_until()
+        status.archive = self.archiver.status() if self.archiver is not None else None
+        status.last_verify = self.admin.verified
+        status.passwords_to_reencrypt = len(self.authenticator.users_to_reencrypt())
+        return status
+
+    def failure(self) -> str:
+        """Return the reason why the node has failed, or an empty string if it is alive (/livez)."""
+        error = self.database.failure if self.database is not None else None
+        return "" if error is None else f"the node has stopped: {error}"
+
+    def unready_reason(self) -> str:
+        """Return the reason why the node is not ready (/readyz), or an empty string.
+
+        A node is ready if it belongs to a cluster with a known leader, its database is nearly up to
+        date and is not waiting for a file, and it is not shutting down.
+        """
+        if self.database is None:
+            waiting_for = self.bootstrap.waiting_for
+            return f"the node has not joined a cluster yet: waiting for {waiting_for}"
+        return (
+            self.failure()
+            or self.peer_service.foreign_cluster_warning
+            or self.database.unready_reason(self.settings.max_ready_lag_entries)
+        )
+
+    def console_url(self) -> str:
+        """Return the URL of the console, or an empty string if the console is disabled.
+
+        If the console listens on a wildcard address, the URL uses the advertised host.
+        """
+        settings = self.settings
+        if not settings.console:
+            return ""
+        name, _, port = settings.http.rpartition(":")
+        if name in ALL_INTERFACES:
+            name = host_of(settings.advertise)
+        return f"{'https' if settings.tls_cert else 'http'}://{name}:{port}/console/"
+
     def metrics(self) -> str:
         """Return the metrics in Prometheus's text format.
 
@@ -305,7 +367,15 @@ class NodeServer:
         """
         from raftsql.server.metrics import render
 
-        return render(self)
+        transfer = self.file_transfer
+        measurements = {
+            "start_time_seconds": self.started_at,
+            "clients_connected": len(self.clients.streams),
+            "snapshots_in_flight": transfer and transfer.snapshots_sending,
+        }
+        if self.database is not None:
+            measurements |= self.database.metrics()
+        return render(self.status(), self.clients.request_metrics, measurements)
 
     def exit_context(self) -> ExitContext:
         settings, join = self.settings, self.settings.other_join_addresses

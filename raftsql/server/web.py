@@ -24,7 +24,6 @@ from raftsql.auth.tls import HTTP1
 from raftsql.net.http_connections import HttpConnection, track_requests
 from raftsql.net.listener import Connection, Listener, PortKind
 from raftsql.server.node import NodeServer, client_certificates
-from raftsql.server.status import failure, unready_reason
 
 if TYPE_CHECKING:
     from raftsql.api.console.service import Console
@@ -58,7 +57,7 @@ def application(node: NodeServer, console: Console | None, sql: Api | None) -> A
     """Return the ASGI application that routes all requests on the HTTP port."""
 
     async def livez(_: Request) -> Response:
-        return _health_response(STOPPED if failure(node) else "", "alive")
+        return _health_response(STOPPED if node.failure() else "", "alive")
 
     async def readyz(_: Request) -> Response:
         return _health_response(_public_unready_reason(node), "ready")
@@ -97,11 +96,11 @@ def application(node: NodeServer, console: Console | None, sql: Api | None) -> A
 
 
 def _public_unready_reason(node: NodeServer) -> str:
-    if failure(node):
+    if node.failure():
         return STOPPED
     if node.database is not None and node.database.repair.status().reason:
         return REPAIRING
-    return unready_reason(node)
+    return node.unready_reason()
 
 
 def _health_response(problem: str, healthy: str) -> Response:

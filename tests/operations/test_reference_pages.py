@@ -8,10 +8,10 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+from raftsql.api.status import NodeStatus
 from raftsql.replica.database import MemberStatus, WriteLockHolder
 from raftsql.server.metrics import METRICS, table
 from raftsql.server.settings import SETTINGS
-from raftsql.server.status import NodeStatus
 from tests.docs.markdown import ROOT
 from tests.operations.page import PAGES
 from tests.support.archive import archive_flags

@@ -20,7 +20,6 @@ from raftsql.server import web
 from raftsql.server.metrics import METRICS
 from raftsql.server.node import NodeServer
 from raftsql.server.settings import merge_reloaded
-from raftsql.server.status import failure, unready_reason
 from raftsql.server.web import HttpServer
 from raftsql.sql.commands import CommandKind
 from raftsql_proto import admin_pb2
@@ -97,24 +96,24 @@ async def test_readiness_does_not_quote_sql(
         code, text = await fetch(address, "/readyz")
         assert code == 503
         assert "confidential" not in text
-        assert "confidential" in unready_reason(host)
+        assert "confidential" in host.unready_reason()
 
 
 async def test_not_ready_while_leaderless_lagging_or_stopping(tmp_path: Path) -> None:
     async with running(tmp_path) as host:
         if not loop_of(host).replica.leads:
-            assert unready_reason(host) == "no leader is known"
+            assert host.unready_reason() == "no leader is known"
         await wait_until_leader(host)
-        assert unready_reason(host) == failure(host) == ""
+        assert host.unready_reason() == host.failure() == ""
         node = loop_of(host).node
         node.log.committed += 5
         host.settings, _, _ = merge_reloaded(
             host.settings, parse_settings("--max-ready-lag-entries", "4")
         )
-        assert "5 entries behind" in unready_reason(host)
+        assert "5 entries behind" in host.unready_reason()
         node.log.committed -= 5
         await host.transfer_leadership()
-        assert unready_reason(host) == "the node is stopping"
+        assert host.unready_reason() == "the node is stopping"
 
 
 async def test_leader_reports_every_declared_metric(

@@ -16,6 +16,7 @@ from starlette.responses import Response
 
 from raftsql.api.console.logins import Login
 from raftsql.api.console.service import ConsoleRequest
+from raftsql.api.status import printable_line
 from raftsql.api.web.errors import HttpError
 from raftsql.api.web.messages import (
     JsonResponse,
@@ -27,7 +28,6 @@ from raftsql.auth.authenticator import CallRejected
 from raftsql.backup.archive import ArchiveError, LoggedWrite, format_time, newest_writes
 from raftsql.backup.archiver import Archiver, run_in_daemon
 from raftsql.backup.encryption import IdentityRequired
-from raftsql.server.status import printable_line
 from raftsql.session.metrics import shortened
 from raftsql_proto import admin_pb2
 

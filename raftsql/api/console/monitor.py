@@ -27,15 +27,15 @@ import msgspec
 
 from raftsql.api.console.logins import Login, Logins
 from raftsql.api.console.preview import live_table
+from raftsql.api.host import Host
 from raftsql.api.redaction import redact_status
+from raftsql.api.status import NodeStatus
 from raftsql.api.web.errors import as_http_error
 from raftsql.auth.authenticator import Caller
 from raftsql.net.dialer import Dialer
 from raftsql.raft.messages import NO_NODE
 from raftsql.raft.ready import RoleChange, RoleName
 from raftsql.replica.database import MemberStatus
-from raftsql.server.node import NodeServer
-from raftsql.server.status import NodeStatus, describe
 from raftsql.sql.access import Role
 from raftsql.util.histogram import BUCKETS
 from raftsql_proto import admin_pb2
@@ -76,7 +76,7 @@ class PolledMember:
 
 
 class StatusPoller:
-    def __init__(self, host: NodeServer) -> None:
+    def __init__(self, host: Host) -> None:
         self._host = host
         self.members: dict[int, PolledMember] = {}
 
@@ -96,7 +96,7 @@ class StatusPoller:
         for node, member in members.items():
             polled = self.members.setdefault(node, PolledMember(member.address))
             if node == database.group.node_id:
-                polled.update(describe(self._host), None)
+                polled.update(self._host.status(), None)
             elif polled.request is None or polled.request.done():
                 polled.request = asyncio.create_task(
                     _request_status(polled, self._host.bootstrap.me.dialer)
@@ -279,7 +279,7 @@ class Listener:
 class Monitor:
     """Polls the cluster, keeps a timeline of recent events, and publishes both to listeners."""
 
-    def __init__(self, host: NodeServer, logins: Logins) -> None:
+    def __init__(self, host: Host, logins: Logins) -> None:
         self._host = host
         self._logins = logins
         self._poller = StatusPoller(host)
@@ -381,7 +381,7 @@ class Monitor:
         """Send the cluster state to all listeners, unless the poller is disconnected."""
         if not self._poller.members or self._host.database is None:
             return
-        state = cluster_state(describe(self._host), self._poller.members)
+        state = cluster_state(self._host.status(), self._poller.members)
         self._record_alerts(state["alerts"])
         for_admins = _event("cluster", state)
         for_users = _event("cluster", redact_status(state))

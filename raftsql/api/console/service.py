@@ -13,10 +13,9 @@ from starlette.requests import Request
 from raftsql.api.console.admin_calls import AdminCalls
 from raftsql.api.console.logins import Login, Logins
 from raftsql.api.console.monitor import Monitor
+from raftsql.api.host import Host
 from raftsql.api.web.errors import HttpError
 from raftsql.api.web.messages import client_address
-from raftsql.server.node import NodeServer
-from raftsql.server.status import console_url
 
 log = logging.getLogger("raftsql.console")
 
@@ -26,7 +25,7 @@ SWEEP_SECONDS: Final = 1.0
 class Console:
     """The state of one node's console, shared by all request handlers."""
 
-    def __init__(self, host: NodeServer) -> None:
+    def __init__(self, host: Host) -> None:
         settings = host.settings
         self.host = host
         self.sessions = host.sql_sessions
@@ -45,7 +44,7 @@ class Console:
     def start(self) -> None:
         self._sweeper = asyncio.create_task(self._sweep())
         self.monitor.start()
-        log.info("serving the console at %s", console_url(self.host))
+        log.info("serving the console at %s", self.host.console_url())
 
     async def _sweep(self) -> None:
         while True:

@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from raftsql.api.redaction import redact_status
+from raftsql.api.status import NodeStatus
 from raftsql.auth.authenticator import NODE, Authenticator, CallRejected
 from raftsql.backup import backups as backup_service
 from raftsql.backup.backups import Backups
@@ -79,7 +80,7 @@ class AdminService(LeaderService):
 
     _stub = RelayingAdminStub
 
-    def __init__(self, describe: Callable[[], Any], authenticator: Authenticator) -> None:
+    def __init__(self, describe: Callable[[], NodeStatus], authenticator: Authenticator) -> None:
         """Create the service. `describe` is a callback that returns the node's status."""
         self._describe = describe
         self._authenticator = authenticator

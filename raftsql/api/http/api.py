@@ -20,6 +20,7 @@ from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 import raftsql
+from raftsql.api.host import Host
 from raftsql.api.http import pipeline, query
 from raftsql.api.http.exchange import Exchange
 from raftsql.api.web.errors import ErrorResponse, HttpError, as_http_error, error_body
@@ -30,7 +31,6 @@ from raftsql.api.web.messages import (
     is_cross_site,
 )
 from raftsql.net.http_connections import mark_authenticated
-from raftsql.server.node import NodeServer
 from raftsql_driver.errors import Error
 
 log = logging.getLogger("raftsql.http")
@@ -85,7 +85,7 @@ ENDPOINTS: Final = {
 class Api:
     """SQL over HTTP on one node, from `start` to `close`."""
 
-    def __init__(self, server: NodeServer) -> None:
+    def __init__(self, server: Host) -> None:
         self.running: set[Exchange] = set()
         self.ended = asyncio.Event()
         self.sessions = server.sql_sessions

@@ -21,8 +21,8 @@ from starlette.requests import ClientDisconnect
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
+from raftsql.api.host import Host
 from raftsql.api.web.errors import HttpError, bad_request
-from raftsql.server.node import NodeServer
 
 T = TypeVar("T")
 Headers = Mapping[bytes, bytes]
@@ -60,7 +60,7 @@ def is_cross_site(scope: Scope, headers: Headers) -> bool:
     )
 
 
-def check_host(server: NodeServer, headers: Headers) -> None:
+def check_host(server: Host, headers: Headers) -> None:
     """If logins are not required, reject a Host header that does not name this node.
 
     The check prevents DNS rebinding. In that attack, another site points its own host name at this

@@ -13,9 +13,9 @@ import pytest
 
 from raftsql.api.console import monitor
 from raftsql.api.console.monitor import MAX_EVENTS, PolledMember, cluster_state, quantile_ms, rates
+from raftsql.api.status import NodeStatus
 from raftsql.raft.ready import RoleChange, RoleName
 from raftsql.replica.database import MemberStatus
-from raftsql.server.status import NodeStatus
 from tests.support.console import served
 from tests.support.waiting import until
 

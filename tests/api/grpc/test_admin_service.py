@@ -9,12 +9,12 @@ from unittest.mock import Mock
 import pytest
 
 from raftsql.api.grpc.admin_service import AdminService
+from raftsql.api.status import NodeStatus
 from raftsql.auth.authenticator import Audit, Authenticator, AuthError, CallRejected
 from raftsql.raft.leader import Leader
 from raftsql.raft.membership import RemoveMember
 from raftsql.raft.ready import DropReason, ProposalDropped
 from raftsql.replica.database import RaftGroup, RequestError
-from raftsql.server.status import NodeStatus
 from raftsql.sql.access import NO_USERS
 from raftsql_proto import admin_pb2
 from tests.raft.helpers import leading

@@ -10,12 +10,12 @@ import msgspec
 import pytest
 
 from raftsql.api.redaction import redact_status
+from raftsql.api.status import MAX_STATUS_CHARACTERS, NodeStatus, node_status
 from raftsql.net.messages import to_message
 from raftsql.raft.progress import StateProbe, StateReplicate, StateSnapshot
 from raftsql.raft.ready import RoleName
 from raftsql.replica.database import MemberStatus, WriteLockHolder
 from raftsql.replica.writes.transactions import Hold, Mode
-from raftsql.server.status import MAX_STATUS_CHARACTERS, NodeStatus, node_status
 from raftsql.sql.commands import Settings
 from raftsql_proto import admin_pb2
 from raftsql_shell.messages import to_dict

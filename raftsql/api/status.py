@@ -1,0 +1,67 @@
+"""The status of a node, as the APIs report it.
+
+`NodeStatus` is the single source for `raftsql status`, the console and most metrics.
+"""
+
+from __future__ import annotations
+
+import os
+from datetime import datetime
+from typing import Any, Final
+
+import msgspec
+
+import raftsql
+from raftsql.engine.sqlite.fingerprint import fingerprint
+from raftsql.replica.database import DatabaseStatus
+from raftsql.session.metrics import Kind, Outcome, RequestMetrics, shortened
+
+MAX_STATUS_CHARACTERS: Final = 500
+"""Maximum number of characters of a statement that the status shows."""
+
+
+class NodeStatus(DatabaseStatus, kw_only=True):
+    """The state of a node. The defaults describe a node that has not joined a cluster yet.
+
+    The fields match `StatusResponse` in admin.proto, where they are documented.
+    """
+
+    address: str
+    version: str = raftsql.__version__
+    fingerprint: str = msgspec.field(default_factory=fingerprint)
+    pid: int = msgspec.field(default_factory=os.getpid)
+    alive: bool = True
+    ready: bool = False
+    unready_reason: str | None = None
+    uptime_seconds: int = 0
+    http: str | None = None
+    console: str | None = None
+    memory_bytes: int | None = None
+    statements: dict[str, Any] = msgspec.field(default_factory=dict)
+    certificates_valid_until: dict[str, datetime] = msgspec.field(default_factory=dict)
+    archive: dict[str, Any] | None = None
+    last_verify: dict[str, Any] | None = None
+    passwords_to_reencrypt: int = 0
+
+
+def node_status(status: DatabaseStatus, address: str) -> NodeStatus:
+    """Return a node's status with the fields that its database provides."""
+    if holder := status.write_lock_holder:
+        holder.statement = printable_line(shortened(holder.statement, MAX_STATUS_CHARACTERS))
+    return NodeStatus(address=address, **msgspec.structs.asdict(status))
+
+
+def printable_line(text: str) -> str:
+    """Convert text from a client to one line without control characters, for terminal output."""
+    return "".join(char if char.isprintable() else "?" for char in " ".join(text.split()))
+
+
+def statement_counts(request_metrics: RequestMetrics) -> dict[str, Any]:
+    """Return the numbers of successful reads and writes, and a histogram of write latency."""
+    request_metrics.settle()
+    written = [request_metrics.cells[kind][Outcome.DONE] for kind in (Kind.WRITE, Kind.COMMIT)]
+    return {
+        "writes": sum(durations.count for durations in written),
+        "reads": request_metrics.cells[Kind.READ][Outcome.DONE].count,
+        "write_buckets": [sum(counts) for counts in zip(*(d.counts for d in written), strict=True)],
+    }
