@@ -7,9 +7,7 @@ validated in a thread.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from threading import Thread
-from typing import TypeVar
 
 import apsw
 from msgspec import Struct
@@ -36,11 +34,8 @@ from raftsql.sql.commands import (
     Statement,
     encode,
 )
-from raftsql.util.threads import JobThread
 from raftsql_common.frames import Run, ValidationResult, Work
 from raftsql_common.tokens import Control, split
-
-T = TypeVar("T")
 
 
 class AdmittedRequest(Struct):
@@ -80,16 +75,10 @@ class Admission:
         self._caches = {
             mode: cache if mode is cache.mode else StatementCache(mode) for mode in Mode
         }
-        self._thread = JobThread("admission")
         self._loader: Thread | None = None
         self.is_ready = False
         """Whether the SQL parser has been loaded. Until then, requests are validated in a
         thread."""
-
-    async def in_thread(self, check: Callable[[], T]) -> T:
-        """Run the slow validation `check` in the admission thread, which runs one validation at a
-        time."""
-        return await self._thread.run(check)
 
     def prepare(self) -> None:
         """Start loading the SQL parser in a separate thread.
@@ -107,9 +96,6 @@ class Admission:
     def examine(self, sql: str, mode: Mode) -> StatementInfo:
         """Return the validation result for a statement in the given mode. Raises InvalidValue."""
         return self._caches[mode].get(sql)
-
-    def close(self) -> None:
-        self._thread.shutdown(wait=False, cancel_futures=True)
 
     def admit(self, run: Run) -> AdmittedRequest | Failed:
         """Validate a request.

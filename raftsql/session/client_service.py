@@ -176,7 +176,6 @@ class ClientService:
                 timer.cancel()
         if self._forwarder is not None:
             self._forwarder.close()
-        self.admission.close()
         self.quotas.close()
 
     # Opening and closing streams.

@@ -154,11 +154,6 @@ def test_validates_in_either_mode(validator: Admission) -> None:
     assert admitted(validator, single(text)).kind is StatementKind.WRITE
 
 
-async def test_runs_validation_in_thread(validator: Admission) -> None:
-    assert await validator.in_thread(lambda: 5) == 5
-    validator.close()
-
-
 @pytest.mark.parametrize(
     ("sql", "prefix"),
     [
