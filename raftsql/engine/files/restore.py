@@ -242,7 +242,7 @@ def _schema_problems(connection: apsw.Connection, mode: Mode) -> Iterator[Restor
 def _problem_of(kind: Any, name: Any, table: Any, sql: Any, mode: Mode) -> str | None:
     if not all(isinstance(value, str) for value in (kind, name, table)):
         return "its schema entry is corrupted"
-    if INTERNAL_PREFIX in f"{name} {table}".lower():
+    if any(each.lower().startswith(INTERNAL_PREFIX) for each in (name, table)):
         return "it is a raftsql system table; create the file with `raftsql backup`"
     if sql is None:
         automatic = kind == "index" and name.startswith("sqlite_autoindex_")

@@ -521,3 +521,8 @@ def test_rejects_generated_columns_that_expand_too_much(
     doubling = [f"ALTER TABLE t ADD c{n + 1} AS (c{n} + c{n})" for n in range(10)]
     copies = [f"ALTER TABLE t ADD d{n} INTEGER AS (c10)" for n in range(10)]
     assert "too complex" in reasons(create_file(path, "CREATE TABLE t(c0)", *doubling, *copies))
+
+
+def test_accepts_names_that_only_contain_the_system_prefix(path: Path) -> None:
+    create_file(path, "CREATE TABLE old_sqlite_raftsql_facts(a UNIQUE)")
+    assert reasons(path) == ""
