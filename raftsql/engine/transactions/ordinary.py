@@ -112,7 +112,7 @@ class OpenTransaction:
             if is_evictable:
                 pipeline.open()
             if pipeline.is_open:
-                self.restore()
+                self.restore(no_limit)
             if is_evictable and pipeline.executed:
                 writer.statements.execute_internal("SAVEPOINT raftsql")
                 self._has_savepoint = True
@@ -139,11 +139,23 @@ class OpenTransaction:
         self.is_evictable = False
         return None
 
-    def restore(self) -> None:
+    def restore(self, check: Check) -> None:
         """Apply the transaction's settings to the connection, and replay its statements."""
         self._has_savepoint = False
         self._writer.start_write(self.settings, allows_savepoints=True)
-        replay_requests(self._writer, self.logged)
+        replay_requests(self._writer, self.logged, check=check)
+
+    def _open(self, check: Check) -> Failed | None:
+        """Replay the transaction if it was unwound. Return an error if that has aborted it.
+
+        A replay takes as long as all earlier statements together, so the request's limits apply.
+        """
+        self._pipeline.open(check)
+        if not self.aborted:
+            return None
+        self._pipeline.unwind()
+        failed = check() or ABORTED
+        return failed if failed is ABANDONED else replace(failed, ended=True)
 
     def abort(self) -> None:
         self.aborted = True
@@ -162,9 +174,8 @@ class OpenTransaction:
             return ABORTED
         writer = self._writer
         with writer.guard:
-            self._pipeline.open()
-            if self.aborted:  # Replaying the earlier statements has failed.
-                return ABORTED
+            if failed := self._open(check):
+                return failed
             writer.interrupter.start(check, interrupts=False)
             if self.is_evictable:
                 self._clock_ms = clock_ms  # A replayed statement keeps its original time.
@@ -204,9 +215,8 @@ class OpenTransaction:
         pragmas = setting_pragmas(settings ^ self._current_settings, settings)
         body = encode(Statement("; ".join(pragmas)))
         with self._writer.guard:
-            self._pipeline.open()
-            if self.aborted:
-                return ABORTED
+            if failed := self._open(check):
+                return failed
             self._release_savepoint()
             change = LoggedRequest(Work.EXECUTE, Raw(body), settings=settings)
             if failed := self.logged.append(change):
@@ -290,9 +300,8 @@ class OpenTransaction:
             return ABORTED
         pipeline, writer = self._pipeline, self._writer
         with writer.guard:
-            pipeline.open()
-            if self.aborted:
-                return ABORTED
+            if failed := self._open(check):
+                return failed
             statements = writer.statements
             if failed := statements.deferred_key_error():
                 return failed

@@ -25,7 +25,7 @@ from raftsql.engine.errors import MALFORMED, Diverged
 from raftsql.engine.statements.compiler import CompiledStatement
 from raftsql.engine.statements.cost import MAX_CHEAP_BYTES, MAX_CHEAP_SECONDS, MAX_CHEAP_STATEMENTS
 from raftsql.engine.statements.headers import COMMAND, HEADER_BYTES, header_of
-from raftsql.engine.statements.interrupt import ABANDONED, Check
+from raftsql.engine.statements.interrupt import ABANDONED, Check, no_limit
 from raftsql.engine.statements.runner import COMMAND_ERRORS
 from raftsql.engine.writes.chunks import RequestLog, needs_chunks
 from raftsql.engine.writes.replay import replay
@@ -91,7 +91,7 @@ class PipelinedTransaction(Protocol):
     @property
     def is_cheap(self) -> bool: ...
 
-    def restore(self) -> None:
+    def restore(self, check: Check) -> None:
         """Run the transaction's statements again after `Pipeline.unwind`."""
 
     def abort(self) -> None:
@@ -287,8 +287,11 @@ class Pipeline:
         self.executed.append(Executed(payload, result, cheap_statements, chunks))
         return self.executed[-1]
 
-    def open(self) -> None:
-        """Begin a SQLite transaction if needed, and replay the work that `unwind` rolled back."""
+    def open(self, check: Check = no_limit) -> None:
+        """Begin a SQLite transaction if needed, and replay the work that `unwind` rolled back.
+
+        `check` limits the replay of the open transaction, which is aborted if it is interrupted.
+        """
         if self.is_open:
             return
         writer = self.writer
@@ -298,7 +301,7 @@ class Pipeline:
             replay(writer, index, header_of(command.payload), body)
         if self.transaction is not None:
             try:
-                self.transaction.restore()
+                self.transaction.restore(check)
             except Diverged:  # Nothing was logged, so only the transaction has to fail.
                 writer.roll_back()
                 self.discard(len(self.executed))

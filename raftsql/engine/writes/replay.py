@@ -20,10 +20,10 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
-from raftsql.engine.errors import Diverged, stop_if_local
+from raftsql.engine.errors import Diverged, is_unexpected, stop_if_local
 from raftsql.engine.sqlite.authorizer import AuthorizerMode
 from raftsql.engine.statements.headers import Header, decode_large
-from raftsql.engine.statements.interrupt import no_limit
+from raftsql.engine.statements.interrupt import Check, no_limit
 from raftsql.engine.statements.runner import COMMAND_ERRORS, Statements
 from raftsql.engine.writes.writer import Writer
 from raftsql.sql.commands import (
@@ -87,9 +87,17 @@ def replay(
 
 
 def replay_requests(
-    writer: Writer, logged: Iterable[LoggedRequest], *, compare_rows: bool = True
+    writer: Writer,
+    logged: Iterable[LoggedRequest],
+    *,
+    compare_rows: bool = True,
+    check: Check = no_limit,
 ) -> None:
-    """Replay requests, and raise Diverged if one has a different effect than on the leader."""
+    """Replay requests, and raise Diverged if one has a different effect than on the leader.
+
+    Only an open transaction, which is not in the log yet, may pass `check`. If its replay is
+    interrupted or runs out of memory, this function also raises Diverged.
+    """
     statements = writer.statements
     for request in logged:
         if request.settings is not None:
@@ -101,16 +109,20 @@ def replay_requests(
         statements.rows.reset()
         writer.authorizer.run(is_query=False)
         mode, writer.authorizer.mode = writer.authorizer.mode, AuthorizerMode.REPLAY
-        writer.interrupter.start(no_limit)
-        problem = None
+        writer.interrupter.start(check)
+        problem, is_incomplete = None, False
         try:
             _run_request(writer, request)
         except COMMAND_ERRORS as error:
-            stop_if_local(error)
+            if check is no_limit:
+                stop_if_local(error)
+            else:
+                is_incomplete = is_unexpected(error)
             problem = statements.failure(error, "").message
         finally:
             writer.authorizer.mode = mode
-        writer.interrupter.finish()
+        if writer.interrupter.finish() or is_incomplete:
+            raise Diverged("the replay of an open transaction was stopped")
         if problem is not None and not (request.failed and writer.connection.in_transaction):
             raise _diverged(request, "fails on this node, unlike on the leader", problem)
         if problem is None and request.failed:

@@ -9,7 +9,7 @@ dies, the driver knows that the statement may be the cause, and doesn't retry it
 See docs/decisions/0010-runaway-writes.md.
 
 All SQL that a client's request causes runs under a `StatementCheck`, including repeated reads and
-raftsql's internal queries. Only a replay has none, because its statements have finished before.
+raftsql's internal queries. Only the replay of a command has none, because it has finished before.
 """
 
 from __future__ import annotations
