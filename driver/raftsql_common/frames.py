@@ -45,7 +45,7 @@ other failure, send `Rollback` and use a new transaction number.
 - Commit a transaction that acquired the write lock even if it wrote nothing. The transaction's
   reads are only guaranteed to be current once the commit succeeds.
 
-`driver/raftsql_driver/network/generators.py` implements these rules without doing any I/O.
+`driver/raftsql_driver/failover/retries.py` implements these rules without doing any I/O.
 """
 
 from __future__ import annotations

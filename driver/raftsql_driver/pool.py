@@ -22,7 +22,7 @@ from raftsql_common import platform
 from raftsql_driver.connection.aio import AsyncConnection
 from raftsql_driver.connection.blocking import Connection
 from raftsql_driver.errors import Error, PoolClosed, PoolTimeout, ProgrammingError, TooManyRequests
-from raftsql_driver.network.generators import MAX_TIMEOUT_S
+from raftsql_driver.failover.retries import MAX_TIMEOUT_S
 
 C = TypeVar("C", Connection, AsyncConnection)
 R = TypeVar("R")

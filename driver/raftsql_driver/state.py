@@ -26,9 +26,9 @@ from raftsql_driver.errors import (
     ProgrammingError,
     describe_type,
 )
-from raftsql_driver.network import generators
+from raftsql_driver.failover import retries
+from raftsql_driver.failover.retries import StatementResult
 from raftsql_driver.network.cluster import BaseCluster
-from raftsql_driver.network.generators import StatementResult
 from raftsql_driver.sql.statements import StatementTraits
 from raftsql_driver.steps import Send
 
@@ -120,7 +120,7 @@ class ConnectionState:
             raise ProgrammingError(
                 f"invalid timeout: {seconds!r}; expected a positive number of seconds"
             )
-        return self.cluster.state.clock() + min(seconds, generators.MAX_TIMEOUT_S)
+        return self.cluster.state.clock() + min(seconds, retries.MAX_TIMEOUT_S)
 
     def make_run(self, body: bytes, consistency: str | None, work: int = Work.EXECUTE) -> Run:
         """Return a request that carries the connection's settings and counters."""
@@ -146,7 +146,7 @@ class ConnectionState:
         return run
 
     def max_staleness_ms(self) -> int:
-        if not 0 <= self.max_staleness < generators.MAX_TIMEOUT_S:
+        if not 0 <= self.max_staleness < retries.MAX_TIMEOUT_S:
             raise ProgrammingError(
                 f"invalid max_staleness: {self.max_staleness!r}; expected a non-negative number of"
                 " seconds"

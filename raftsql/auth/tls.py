@@ -19,7 +19,7 @@ from cryptography import x509
 
 T = TypeVar("T")
 
-log = logging.getLogger("raftsql.net")
+log = logging.getLogger("raftsql.auth")
 
 
 class CertificateFileError(OSError):

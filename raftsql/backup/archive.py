@@ -58,7 +58,7 @@ from raftsql.storage.segment import KINDS
 from raftsql.util.clock import keep_utc
 from raftsql_common.tokens import QUOTED, WORD, ascii_upper, tokenize
 
-log = logging.getLogger("raftsql.server")
+log = logging.getLogger("raftsql.backup")
 
 _TIME: Final = r"(\d{8}T\d{6}\.\d{3})Z"
 

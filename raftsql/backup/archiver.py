@@ -51,7 +51,7 @@ from raftsql.replica.database import Database, JobCancelled
 from raftsql.sql.commands import build_of, changes_data
 from raftsql.storage.errors import EntriesCompacted, StorageError
 
-log = logging.getLogger("raftsql.server")
+log = logging.getLogger("raftsql.backup")
 
 T = TypeVar("T")
 

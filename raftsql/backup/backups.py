@@ -56,7 +56,7 @@ STOP_SECONDS: Final = 0.5
 """Delay before a leader acts on corruption or divergence in its own database. The delay gives the
 leader time to send the verification report."""
 
-log = logging.getLogger("raftsql.net")
+log = logging.getLogger("raftsql.backup")
 
 
 class BackupError(CallRejected):

@@ -26,7 +26,7 @@ from raftsql.storage.errors import DataDirError
 from raftsql.storage.files import CorruptMetadata, Files, read_metadata, write_metadata
 from raftsql_proto import peers_pb2 as wire
 
-log = logging.getLogger("raftsql.server")
+log = logging.getLogger("raftsql.cluster")
 
 POLL_SECONDS = 0.1
 """The delay between attempts to find a cluster."""

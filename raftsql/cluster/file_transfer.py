@@ -94,7 +94,7 @@ COPY_ERRORS: Final = (JobCancelled, apsw.Error, OSError)
 PROBLEMS: Final = (FileMissing, HandshakeRejected, *COPY_ERRORS)
 """Errors that are reported to the calling node in the `problem` field of the response."""
 
-log = logging.getLogger("raftsql.net")
+log = logging.getLogger("raftsql.cluster")
 
 
 class Bandwidth:

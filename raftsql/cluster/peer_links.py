@@ -37,7 +37,7 @@ RaftStream: TypeAlias = "grpc.aio.StreamStreamCall[bytes, wire.StreamStatus]"
 RETIRE_SECONDS = 1.0
 """Maximum time that the link to a removed member stays open to deliver its last messages."""
 
-log = logging.getLogger("raftsql.net")
+log = logging.getLogger("raftsql.cluster")
 
 DELIVER = "/raftsql.v1.Peers/Deliver"
 

@@ -26,7 +26,7 @@ from raftsql.raft.membership import Membership
 from raftsql.raft.messages import Message, NodeId
 from raftsql_proto import peers_pb2 as wire
 
-log = logging.getLogger("raftsql.net")
+log = logging.getLogger("raftsql.cluster")
 
 
 FOREIGN_CALL_SECONDS: Final = 10.0

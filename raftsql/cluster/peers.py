@@ -31,7 +31,7 @@ from raftsql.replica.database import Database, Release, RequestError
 from raftsql.util.clock import wall_ms
 from raftsql_proto import peers_pb2 as wire
 
-log = logging.getLogger("raftsql.server")
+log = logging.getLogger("raftsql.cluster")
 
 T = TypeVar("T")
 

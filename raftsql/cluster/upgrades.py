@@ -17,7 +17,7 @@ from typing import Final
 from raftsql.replica.database import Database, RaftGroup, Release, RequestError
 from raftsql.sql.commands import ClusterState, CommandKind, encode
 
-log = logging.getLogger("raftsql.server")
+log = logging.getLogger("raftsql.cluster")
 
 VERSION_POLL_SECONDS: Final = 0.25
 """Interval at which the leader compares the members' releases with the cluster version."""

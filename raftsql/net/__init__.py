@@ -1,1 +1,1 @@
-"""Networking: accepts and opens connections, and limits those that have not authenticated."""
+"""Networking: accepts connections on a node's ports, and opens connections to other nodes."""

@@ -24,7 +24,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from raftsql.net.listener import Connection
 
-log = logging.getLogger("raftsql.server")
+log = logging.getLogger("raftsql.net")
 
 SEND_TIMEOUT_SECONDS: Final = 60.0
 """Maximum time in seconds that a client may leave a pending response unread."""

@@ -32,7 +32,7 @@ from raftsql.auth.authenticator import CallRejected
 from raftsql.auth.derived_certificates import NODE_NAME
 from raftsql.auth.log_limit import LogLimit
 from raftsql.auth.login_guards import network_of
-from raftsql.net.budget import Budget, Guest, max_open_files
+from raftsql.limits.budget import Budget, Guest, max_open_files
 from raftsql.net.dialer import host_and_port
 from raftsql.net.tls_transport import TlsTransport
 from raftsql_common import platform

@@ -60,7 +60,7 @@ from raftsql.replica.requests import (
     Write,
 )
 from raftsql.replica.transport import Release, Transport
-from raftsql.replica.writes.transactions import ClientTransaction, Mode, TransactionRequest
+from raftsql.replica.write_queue.transactions import ClientTransaction, Mode, TransactionRequest
 from raftsql.sql.commands import Batch, CommandKind, Failed, Settings, Statement
 from raftsql.sql.timeouts import TimeoutPolicy
 from raftsql.storage.datadir import DataDir

@@ -53,8 +53,8 @@ from raftsql.replica.repair.rules import Repair
 from raftsql.replica.repair.runner import RepairRunner
 from raftsql.replica.replica import Replica
 from raftsql.replica.transport import Transport
-from raftsql.replica.writes.watchdog import Watchdog
-from raftsql.replica.writes.writer_executor import WriterExecutor
+from raftsql.replica.write_queue.watchdog import Watchdog
+from raftsql.replica.write_queue.writer_executor import WriterExecutor
 from raftsql.sql.commands import Restore
 from raftsql.sql.timeouts import TimeoutPolicy
 from raftsql_common import platform

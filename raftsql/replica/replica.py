@@ -28,13 +28,13 @@ from raftsql.replica.requests import (
     Write,
     not_leader,
 )
-from raftsql.replica.writes.batches import WriteBatcher
-from raftsql.replica.writes.commits import PendingCommits
-from raftsql.replica.writes.io import WriterIO
-from raftsql.replica.writes.lock import WriteLock
-from raftsql.replica.writes.proposer import Proposer
-from raftsql.replica.writes.scheduler import TransactionScheduler
-from raftsql.replica.writes.transactions import TransactionContext
+from raftsql.replica.write_queue.batches import WriteBatcher
+from raftsql.replica.write_queue.commits import PendingCommits
+from raftsql.replica.write_queue.io import WriterIO
+from raftsql.replica.write_queue.lock import WriteLock
+from raftsql.replica.write_queue.proposer import Proposer
+from raftsql.replica.write_queue.scheduler import TransactionScheduler
+from raftsql.replica.write_queue.transactions import TransactionContext
 from raftsql.sql.commands import CommandKind, ErrorCode
 
 REMOVED = "this node was removed from the cluster"

@@ -37,7 +37,7 @@ from raftsql.cluster.file_transfer import FileTransfer
 from raftsql.cluster.peer_service import PeerService
 from raftsql.cluster.peers import Peers
 from raftsql.cluster.upgrades import track_cluster_version
-from raftsql.net.budget import Budget
+from raftsql.limits.budget import Budget
 from raftsql.net.dialer import Dialer, host_and_port
 from raftsql.net.listener import Connection, Listener, PortKind, frames_or_grpc
 from raftsql.raft.config import Config

@@ -14,6 +14,7 @@ import grpc
 
 import raftsql
 from raftsql.auth.authenticator import TOKEN_SECONDS, Authenticator, Caller, CallRejected
+from raftsql.limits.quota import Quotas
 from raftsql.net.dialer import Dialer
 from raftsql.replica.database import Database
 from raftsql.session.admission import Admission
@@ -25,7 +26,6 @@ from raftsql.session.forwarding import (
     unresponsive_peers,
 )
 from raftsql.session.metrics import Client, RequestMetrics
-from raftsql.session.quota import Quotas
 from raftsql.session.responses import ResponseQueue
 from raftsql.sql.admission import StatementCache
 from raftsql.sql.classify import Mode

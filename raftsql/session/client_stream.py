@@ -27,6 +27,7 @@ import msgspec
 from raftsql.auth.authenticator import Authenticator, Caller
 from raftsql.engine.changes import ChangeFilter, parse_position
 from raftsql.engine.writes.sessions import UNKNOWN
+from raftsql.limits.quota import CONNECTION_BYTES, REQUEST_BYTES, VALUE_BYTES, Quota, Quotas
 from raftsql.replica.database import MAX_POLL_MS, Database, Poll, Read, RequestError
 from raftsql.session.admission import (
     LONG_BYTES,
@@ -40,7 +41,6 @@ from raftsql.session.forwarding import Forwardable, Forwarder, ForwardingNode, N
 from raftsql.session.identity import StreamIdentity
 from raftsql.session.metrics import Kind, RequestMetrics
 from raftsql.session.open_requests import OpenRequests, Responder
-from raftsql.session.quota import CONNECTION_BYTES, REQUEST_BYTES, VALUE_BYTES, Quota, Quotas
 from raftsql.session.responses import ResponseQueue
 from raftsql.session.transactions import StreamTransactions
 from raftsql.sql.admission import InvalidValue

@@ -25,7 +25,7 @@ from raftsql.session.responses import outcome_of
 from raftsql.sql.commands import ErrorCode
 from raftsql_common import frames
 
-log = logging.getLogger("raftsql.net")
+log = logging.getLogger("raftsql.session")
 
 MAX_QUEUED_BYTES = 128 << 20
 """Maximum total size of unsent requests. The limit bounds memory use when clients send faster than

@@ -18,8 +18,8 @@ import grpc
 
 from raftsql.auth.authenticator import Caller, CallRejected
 from raftsql.session.loopback import LoopbackCluster
-from raftsql_driver.network.generators import ClusterState
-from raftsql_driver.network.session import KEEP_MS, Routes, Session
+from raftsql_driver.failover.retries import ClusterState
+from raftsql_driver.failover.session import KEEP_MS, Routes, Session
 
 MAX_KEY_BYTES: Final = 255
 

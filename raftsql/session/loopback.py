@@ -24,11 +24,11 @@ from raftsql_common.frames import ServerFrame
 from raftsql_driver.connection.aio import AsyncConnection
 from raftsql_driver.conninfo import ConnInfo
 from raftsql_driver.errors import AuthenticationFailed, Unavailable
-from raftsql_driver.network.generators import ClusterState
-from raftsql_driver.network.session import Routes
+from raftsql_driver.failover.retries import ClusterState
+from raftsql_driver.failover.session import Routes
 from raftsql_driver.network.transport_async import AsyncCluster, AsyncStream
 
-log = logging.getLogger("raftsql.server")
+log = logging.getLogger("raftsql.session")
 
 NODE: Final = "this node"
 """The placeholder address of this node, which is the only node that in-process clients connect to.

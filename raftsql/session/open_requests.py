@@ -14,6 +14,7 @@ import apsw
 import msgspec
 
 from raftsql.engine.queries.reader import Page
+from raftsql.limits.quota import QUOTA_EXCEEDED, Quota
 from raftsql.replica.database import Poll, RequestError
 from raftsql.session import responses
 from raftsql.session.cursors import OpenCursors, RemoteCursor
@@ -28,7 +29,6 @@ from raftsql.session.metrics import (
     Request,
     RequestMetrics,
 )
-from raftsql.session.quota import QUOTA_EXCEEDED, Quota
 from raftsql.session.responses import FAILED_TAG, ResponseQueue, outcome_of, size_of
 from raftsql.sql.admission import InvalidValue
 from raftsql.sql.commands import CommandResult, ErrorCode, Failed, encode, size_of_columns

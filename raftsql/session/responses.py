@@ -10,8 +10,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from raftsql.limits.quota import REQUEST_BYTES, Quota
 from raftsql.session.metrics import Outcome
-from raftsql.session.quota import REQUEST_BYTES, Quota
 from raftsql.sql.commands import size_of_columns
 from raftsql_common import frames
 

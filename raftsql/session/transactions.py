@@ -17,6 +17,7 @@ from functools import partial
 from raftsql.engine.apply import NOT_APPLIED
 from raftsql.engine.transactions.concurrent import MAX_HISTORY_BYTES
 from raftsql.engine.writes.sessions import UNKNOWN
+from raftsql.limits.quota import QUOTA_EXCEEDED, REQUEST_BYTES, Quota
 from raftsql.replica.database import (
     ClientTransaction,
     Database,
@@ -33,7 +34,6 @@ from raftsql.session.forwarding import Forwardable
 from raftsql.session.identity import StreamIdentity
 from raftsql.session.metrics import STEP, Kind
 from raftsql.session.open_requests import OpenRequests, Responder
-from raftsql.session.quota import QUOTA_EXCEEDED, REQUEST_BYTES, Quota
 from raftsql.sql.admission import InvalidValue
 from raftsql.sql.classify import StatementKind
 from raftsql.sql.commands import STATEMENT_SETTINGS, CommandKind, ErrorCode, Settings

@@ -23,12 +23,12 @@ CONSTANTS = {
     "Transaction timeout": f"{SETTINGS}.transaction_timeout_ms",
     "Idle transaction timeout": f"{SETTINGS}.idle_transaction_timeout_ms",
     "Maximum timeout": f"{SETTINGS}.max_timeout_ms",
-    "Interrupt grace period": "raftsql.replica.writes.watchdog.GRACE_MS",
+    "Interrupt grace period": "raftsql.replica.write_queue.watchdog.GRACE_MS",
     "Duration of a driver call": "raftsql_driver.conninfo.ConnInfo.timeout",
     "Idle time of a transaction that blocks no writer": (
-        "raftsql.replica.writes.scheduler.UNCONTENDED_IDLE_MS"
+        "raftsql.replica.write_queue.scheduler.UNCONTENDED_IDLE_MS"
     ),
-    "Age of a transaction's snapshot": "raftsql.replica.writes.scheduler.MAX_SNAPSHOT_AGE_MS",
+    "Age of a transaction's snapshot": "raftsql.replica.write_queue.scheduler.MAX_SNAPSHOT_AGE_MS",
     "Lifetime of a partly fetched result": (
         "raftsql.session.cursors.MAX_CURSOR_IDLE_MS raftsql.session.cursors.MAX_CURSOR_AGE_MS"
     ),
@@ -110,7 +110,7 @@ CONSTANTS = {
     ),
     "Sessions per cluster": "raftsql.engine.writes.sessions.MAX_SESSIONS",
     "Lifetime of an idle session": (
-        "raftsql_driver.network.session.KEEP_MS raftsql.engine.writes.sessions.MAX_KEEP_MS"
+        "raftsql_driver.failover.session.KEEP_MS raftsql.engine.writes.sessions.MAX_KEEP_MS"
     ),
     "Writes in flight per session": "raftsql.engine.writes.sessions.MAX_UNACKNOWLEDGED",
     "Size of one stored result": "raftsql.engine.writes.sessions.MAX_STORED_RESULT_BYTES",
@@ -121,21 +121,21 @@ CONSTANTS = {
     ),
     "Size of a concurrent transaction": "raftsql.engine.transactions.concurrent.MAX_HISTORY_BYTES",
     "Duration of a statement in a concurrent": (
-        "raftsql.replica.writes.transactions.MAX_REPLAYABLE_MS"
+        "raftsql.replica.write_queue.transactions.MAX_REPLAYABLE_MS"
     ),
     "Length of an `INSERT`": "raftsql.engine.writes.reservations.MAX_REWRITTEN_CHARACTERS",
     "Reserved ids per request": "raftsql.engine.writes.reservations.MAX_REWRITTEN_ROWS",
     "Time that a read waits for a bookmark": "raftsql.replica.requests.MAX_BOOKMARK_WAIT_MS",
-    "Memory for all users": "raftsql.session.quota.NODE_BYTES",
-    "Overdraft": "raftsql.session.quota.OVERDRAFT_BYTES",
-    "Charge for a connection": "raftsql.session.quota.CONNECTION_BYTES",
-    "Charge for a request": "raftsql.session.quota.REQUEST_BYTES",
-    "Charge for each parameter": "raftsql.session.quota.VALUE_BYTES",
+    "Memory for all users": "raftsql.limits.quota.NODE_BYTES",
+    "Overdraft": "raftsql.limits.quota.OVERDRAFT_BYTES",
+    "Charge for a connection": "raftsql.limits.quota.CONNECTION_BYTES",
+    "Charge for a request": "raftsql.limits.quota.REQUEST_BYTES",
+    "Charge for each parameter": "raftsql.limits.quota.VALUE_BYTES",
     "Additional charge": "raftsql.engine.transactions.concurrent.MAX_HISTORY_BYTES",
-    "Long requests being validated": "raftsql.session.quota.PARSER_THREADS",
+    "Long requests being validated": "raftsql.limits.quota.PARSER_THREADS",
     "Transactions holding the write lock": "",
     "Transactions waiting for the write lock": (
-        "raftsql.replica.writes.lock.MAX_WAITING_TRANSACTIONS"
+        "raftsql.replica.write_queue.lock.MAX_WAITING_TRANSACTIONS"
     ),
     "Writes queued on the leader": (
         "raftsql.replica.requests.MAX_QUEUED_WRITES raftsql.replica.requests.MAX_QUEUED_WRITE_BYTES"
@@ -145,11 +145,11 @@ CONSTANTS = {
     "Unread responses per connection": "raftsql.session.responses.MAX_QUEUED_BYTES",
     "Concurrent backups per node": "raftsql.backup.backups.MAX_BACKUPS",
     "Connections per node": "raftsql.net.listener.RESERVED_FILE_DESCRIPTORS",
-    "Unauthenticated connections per node": "raftsql.net.budget.MAX_ADMITTED",
-    "Connections waiting to be served": "raftsql.net.budget.MAX_WAITING",
-    "Time to authenticate": "raftsql.net.budget.TIMEOUT_SECONDS",
-    "Bytes per connection before authentication": "raftsql.net.budget.MAX_BYTES",
-    "Unauthenticated gRPC calls per node": "raftsql.net.budget.MAX_CALLS",
+    "Unauthenticated connections per node": "raftsql.limits.budget.MAX_ADMITTED",
+    "Connections waiting to be served": "raftsql.limits.budget.MAX_WAITING",
+    "Time to authenticate": "raftsql.limits.budget.TIMEOUT_SECONDS",
+    "Bytes per connection before authentication": "raftsql.limits.budget.MAX_BYTES",
+    "Unauthenticated gRPC calls per node": "raftsql.limits.budget.MAX_CALLS",
     "Size of a driver's handshake message": "raftsql_common.frames.MAX_HANDSHAKE_BYTES",
     "Users per cluster": "raftsql.sql.access.MAX_USER_NUMBER",
     "Length of a user name": "raftsql.sql.access.MAX_NAME_LENGTH",
@@ -171,12 +171,12 @@ CONSTANTS = {
     "Size of a read's result in `Execute`": "raftsql.api.grpc.database_service.MAX_READ_BYTES",
     "HTTP connections per node": "raftsql.server.web.MAX_CONNECTIONS",
     "Size of the request headers": "raftsql.server.web.MAX_HEADER_BYTES",
-    "Time to send the request body": "raftsql.api.web.messages.BODY_SECONDS",
+    "Time to send the request body": "raftsql.api.common.messages.BODY_SECONDS",
     "Idle time between HTTP requests": "raftsql.server.web.KEEP_ALIVE_SECONDS",
     "Time that a client may leave a response unread": (
         "raftsql.net.http_connections.SEND_TIMEOUT_SECONDS"
     ),
-    "JSON values per request": "raftsql.api.web.messages.MAX_JSON_VALUES",
+    "JSON values per request": "raftsql.api.common.messages.MAX_JSON_VALUES",
     "Open console tabs per node": "raftsql.api.console.events.MAX_LISTENERS",
     "Size of a SQL request": f"{SQL_LIMITS}.MAX_REQUEST_BYTES {SQL_LIMITS}.MAX_STATEMENTS",
     "Size of a read's result, unless": f"{SQL_LIMITS}.MAX_RESULT_BYTES",

@@ -8,8 +8,8 @@ from typing import Any
 import msgspec
 
 from raftsql_common import frames as f
-from raftsql_driver.network.generators import ClusterState
-from raftsql_driver.network.session import Routes
+from raftsql_driver.failover.retries import ClusterState
+from raftsql_driver.failover.session import Routes
 from raftsql_driver.network.transport import ThreadTicket
 from raftsql_driver.steps import Lost, Pause, Request, Send, Wait
 

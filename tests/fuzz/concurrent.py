@@ -33,7 +33,7 @@ from raftsql.engine.transactions.concurrent import ConcurrentTransaction
 from raftsql.raft.messages import Entry
 from raftsql.raft.ready import Save
 from raftsql.replica.requests import Read, Write
-from raftsql.replica.writes.transactions import ClientTransaction, Mode, TransactionRequest
+from raftsql.replica.write_queue.transactions import ClientTransaction, Mode, TransactionRequest
 from raftsql.sql.commands import (
     Batch,
     CommandKind,

@@ -22,8 +22,9 @@ from raftsql.api.grpc.server import CLIENT_OPTIONS, GrpcServer
 from raftsql.auth.authenticator import Audit, Authenticator
 from raftsql.auth.derived_certificates import NODE_NAME
 from raftsql.auth.secret import new_secret
-from raftsql.net import budget, listener
-from raftsql.net.budget import Budget
+from raftsql.limits import budget
+from raftsql.limits.budget import Budget
+from raftsql.net import listener
 from raftsql.net.calls import STATUS
 from raftsql.net.dialer import Dialer, bearer
 from raftsql.net.listener import Connection, Listener, PortKind, frames_or_grpc

@@ -13,7 +13,7 @@ from typing import Any
 
 from raftsql.cli.main import main
 from raftsql.engine.statements.runner import Statements
-from raftsql.replica.writes import watchdog
+from raftsql.replica.write_queue import watchdog
 
 INSTANT_CRASH = "/* crash */"
 

@@ -13,7 +13,7 @@ import pytest
 from raftsql.replica.executor import SerialExecutor
 from raftsql.replica.interface.proposals import FutureReply
 from raftsql.replica.requests import Read
-from raftsql.replica.writes.transactions import Mode, TransactionRequest
+from raftsql.replica.write_queue.transactions import Mode, TransactionRequest
 from raftsql.sql.commands import (
     Batch,
     CommandKind,

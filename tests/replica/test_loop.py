@@ -19,7 +19,7 @@ from raftsql.raft.messages import Position, SnapshotMeta
 from raftsql.replica import applier, journal_writer, loop
 from raftsql.replica.files.install import FetchedSnapshot
 from raftsql.replica.requests import Read, RequestError, Write
-from raftsql.replica.writes.transactions import Mode, TransactionRequest
+from raftsql.replica.write_queue.transactions import Mode, TransactionRequest
 from raftsql.sql.commands import CommandKind, Consistency, ErrorCode, Settings, Statement
 from tests.support.running_replica import FutureResponder, RunningReplica, opened, running
 from tests.support.snapshots import take_snapshot

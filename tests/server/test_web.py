@@ -14,7 +14,7 @@ from types import SimpleNamespace
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from raftsql.net import budget
+from raftsql.limits import budget
 from raftsql.raft.ready import RoleChange, RoleName
 from raftsql.server import web
 from raftsql.server.metrics import METRICS

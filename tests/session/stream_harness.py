@@ -11,12 +11,12 @@ import msgspec
 
 from raftsql.auth.authenticator import Caller
 from raftsql.engine.queries.reader import Page, ServerCursor
+from raftsql.limits.quota import Quotas
 from raftsql.replica.database import Database
 from raftsql.replica.files.disk_space import DiskSpace
 from raftsql.session.admission import Admission
 from raftsql.session.client_stream import ClientStream, StreamContext
 from raftsql.session.metrics import RequestMetrics
-from raftsql.session.quota import Quotas
 from raftsql.sql.admission import StatementCache
 from raftsql.sql.commands import Done, Failed, SessionOpened, decode_result
 from raftsql.sql.timeouts import TimeoutPolicy

@@ -17,10 +17,11 @@ from hypothesis import strategies as st
 
 from raftsql.api.frames import connection as client_connection
 from raftsql.auth.authenticator import AuthError
+from raftsql.limits import quota
 from raftsql.raft.leader import Leader
 from raftsql.raft.messages import NO_NODE
 from raftsql.raft.progress import Progress
-from raftsql.session import client_limits, quota, responses
+from raftsql.session import client_limits, responses
 from raftsql.session.client_service import ClientService
 from raftsql.session.client_stream import ClientStream
 from raftsql.session.forwarding import MAX_MISSED_CHECKS

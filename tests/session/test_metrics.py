@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from raftsql.replica.requests import Read, Write
-from raftsql.replica.writes.transactions import TransactionRequest
+from raftsql.replica.write_queue.transactions import TransactionRequest
 from raftsql.session import metrics
 from raftsql.session.metrics import Kind, Outcome, RequestMetrics, named_client, sql_of
 from raftsql.sql.commands import CommandKind, Many, Statement, Work, encode

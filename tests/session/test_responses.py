@@ -10,10 +10,10 @@ import msgspec
 import pytest
 
 from raftsql.engine.queries.reader import Page
+from raftsql.limits.quota import NODE_BYTES, OVERDRAFT_BYTES, Quotas
 from raftsql.session import responses
 from raftsql.session.metrics import Outcome
 from raftsql.session.open_requests import Responder
-from raftsql.session.quota import NODE_BYTES, OVERDRAFT_BYTES, Quotas
 from raftsql.session.responses import ResponseQueue
 from raftsql.sql.commands import Done, ErrorCode, Failed, decode_result, encode
 from raftsql_common import frames

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftsql.session.quota import CONNECTION_BYTES
+from raftsql.limits.quota import CONNECTION_BYTES
 from raftsql.session.sql.errors import Category, SessionError
 from raftsql.session.sql.limits import CHUNK_CELLS, IDLE_SECONDS, STATELESS_IDLE_SECONDS
 from raftsql.session.sql.session import SqlSession

@@ -12,10 +12,11 @@ from unittest.mock import Mock
 import apsw
 import pytest
 
-from raftsql.session import quota, responses
+from raftsql.limits import quota
+from raftsql.limits.quota import CONNECTION_BYTES, REQUEST_BYTES
+from raftsql.session import responses
 from raftsql.session.admission import LONG_BYTES
 from raftsql.session.forwarding import ForwardingNode
-from raftsql.session.quota import CONNECTION_BYTES, REQUEST_BYTES
 from raftsql.sql.commands import Consistency, Done, ErrorCode
 from raftsql.sql.timeouts import DEFAULT_TIMEOUTS
 from raftsql_common import frames

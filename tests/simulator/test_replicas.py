@@ -9,7 +9,7 @@ from collections import Counter
 
 import pytest
 
-from raftsql.replica.writes.transactions import ClientTransaction
+from raftsql.replica.write_queue.transactions import ClientTransaction
 from tests.simulator.replicas.injected_bugs import BUGS, find_bug
 from tests.simulator.replicas.simulation import simulate
 from tests.support.marks import sample

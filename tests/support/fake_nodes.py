@@ -20,7 +20,7 @@ from raftsql.auth.secret import new_secret
 from raftsql.cluster.handshake import NodeInfo
 from raftsql.cluster.peer_links import PeerLinks
 from raftsql.cluster.peer_service import PeerService
-from raftsql.net.budget import Budget
+from raftsql.limits.budget import Budget
 from raftsql.net.dialer import Dialer
 from raftsql.net.listener import Listener, PortKind
 from raftsql.raft import messages as m

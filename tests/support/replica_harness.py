@@ -39,7 +39,7 @@ from raftsql.raft.node import Node
 from raftsql.raft.ready import RoleChange, Save
 from raftsql.replica.replica import FOLLOWER_APPLY_MS, Replica
 from raftsql.replica.requests import Read, Write
-from raftsql.replica.writes.transactions import ClientTransaction, Mode, TransactionRequest
+from raftsql.replica.write_queue.transactions import ClientTransaction, Mode, TransactionRequest
 from raftsql.sql.commands import (
     CommandKind,
     Consistency,

@@ -38,8 +38,8 @@ from raftsql_driver.errors import (
     from_failed,
     public_name,
 )
+from raftsql_driver.failover.retries import StatementResult, budget_ms, next_id
 from raftsql_driver.network.cluster import BaseCluster
-from raftsql_driver.network.generators import StatementResult, budget_ms, next_id
 from raftsql_driver.rows import (
     Description,
     RowFactory,

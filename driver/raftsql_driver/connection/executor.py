@@ -33,8 +33,8 @@ from raftsql_driver.errors import (
     ProgrammingError,
     QueryCancelled,
 )
-from raftsql_driver.network import generators
-from raftsql_driver.network.generators import StatementResult
+from raftsql_driver.failover import retries
+from raftsql_driver.failover.retries import StatementResult
 from raftsql_driver.sql import conversion, dumps, statements
 from raftsql_driver.sql.conversion import Parameters, chunks
 from raftsql_driver.sql.statements import Control, StatementTraits, statement_traits
@@ -262,7 +262,7 @@ class Executor:
         deadline = state.deadline(None)
         body = conversion.pack(state.check_sql(sql), None)
         state.make_run(body, None)  # This raises if the statement is too large to send.
-        frame = yield from generators.validate(state.cluster.state, sql, strict, deadline)
+        frame = yield from retries.validate(state.cluster.state, sql, strict, deadline)
         status = cast(Any, frame.status)
         return ValidationResult(status, frame.kind, frame.detail, frame.position, frame.length)
 
@@ -272,7 +272,7 @@ class Executor:
         state.check_open()
         level = "quorum" if state.consistency == "quorum" else "linearizable"
         run = state.make_run(conversion.pack("SELECT 1", None), level)
-        result = yield from generators.read(state.cluster.state, run, state.deadline(timeout))
+        result = yield from retries.read(state.cluster.state, run, state.deadline(timeout))
         state.advance_bookmark(result.index)
 
     def _control(
@@ -309,7 +309,7 @@ class Executor:
                 state.timeouts = timeouts.after_pragma(state.timeouts, name, value)
             # Only the server knows its default, and the maximum for this user.
             run = state.make_run(conversion.pack(f"PRAGMA {name}", None), "linearizable")
-            result = yield from generators.read(state.cluster.state, run, deadline)
+            result = yield from retries.read(state.cluster.state, run, deadline)
             state.record(traits, result)
             cursor._set_result(traits, result, state.last_rowid)
         elif name == statements.CACHE_SIZE:

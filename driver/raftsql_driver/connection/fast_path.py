@@ -2,7 +2,7 @@
 
 Most statements need no preparation and succeed on their first attempt. For such a statement,
 `prepare` builds the request, the transport sends the request, and `finish` stores the result. If
-the attempt has no result, `resume` passes its outcome to the regular retry logic in `generators`.
+the attempt has no result, `resume` passes its outcome to the regular retry logic in `retries`.
 The fast path therefore makes no retry decisions itself.
 """
 
@@ -13,9 +13,9 @@ from typing import Any, TypeAlias
 from raftsql_common.frames import Done, Page, Result, decode_result
 from raftsql_driver.connection.cursor_base import AnyCursor
 from raftsql_driver.connection.executor import ExecuteArguments, Executor
-from raftsql_driver.network import generators
-from raftsql_driver.network.generators import StatementResult
-from raftsql_driver.network.session import Session
+from raftsql_driver.failover import retries
+from raftsql_driver.failover.retries import StatementResult
+from raftsql_driver.failover.session import Session
 from raftsql_driver.sql import conversion, statements
 from raftsql_driver.sql.statements import StatementTraits
 from raftsql_driver.steps import Request, Steps
@@ -45,7 +45,7 @@ def prepare(executor: Executor, cursor: AnyCursor, *arguments: *ExecuteArguments
         or state.limits
         or type(sql) is not str
         or len(sql) > statements.MAX_CACHED_LENGTH
-        or not 0 < seconds < generators.MAX_TIMEOUT_S
+        or not 0 < seconds < retries.MAX_TIMEOUT_S
     ):
         return None
     traits = statements.cached_traits(sql)
@@ -73,7 +73,7 @@ def prepare(executor: Executor, cursor: AnyCursor, *arguments: *ExecuteArguments
     if session is not None:
         run.session, run.sequence = session.number, session.next_sequence()
         run.acknowledged = session.acknowledged
-    return traits, generators.next_attempt(cluster, run, deadline), session
+    return traits, retries.next_attempt(cluster, run, deadline), session
 
 
 def abandon(attempt: Attempt) -> None:
@@ -113,5 +113,5 @@ def _retry(executor: Executor, attempt: Attempt, outcome: Any) -> Steps[Statemen
     if type(owner) is RemoteTransaction:
         return owner.unpack_result(request, outcome)
     if type(owner) is Session:
-        return (yield from generators.write(cluster, run, request.deadline, owner, first))
-    return (yield from generators.read(cluster, run, request.deadline, first))
+        return (yield from retries.write(cluster, run, request.deadline, owner, first))
+    return (yield from retries.read(cluster, run, request.deadline, first))

@@ -15,7 +15,7 @@ from msgspec import json
 from raftsql_common import frames
 from raftsql_driver.connection.cursor_base import ConnectionT
 from raftsql_driver.errors import InvalidType
-from raftsql_driver.network.generators import Retries, next_id, unpack_result
+from raftsql_driver.failover.retries import Retries, next_id, unpack_result
 from raftsql_driver.steps import Request, Steps
 
 WAIT_S: Final = 10.0

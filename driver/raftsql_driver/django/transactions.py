@@ -16,7 +16,7 @@ from typing import Any
 from raftsql_common.frames import Begin, Run
 from raftsql_driver.conninfo import Options
 from raftsql_driver.errors import OperationalError, TransactionLost
-from raftsql_driver.network.generators import StatementResult
+from raftsql_driver.failover.retries import StatementResult
 from raftsql_driver.sql.statements import Control, StatementTraits, statement_traits
 from raftsql_driver.state import ConnectionState
 from raftsql_driver.steps import Steps

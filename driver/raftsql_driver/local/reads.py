@@ -19,7 +19,7 @@ from typing import Any, Final
 from raftsql_common.frames import Page, Settings
 from raftsql_driver.callbacks import needed_by
 from raftsql_driver.errors import Error, NotSupportedError, QueryCancelled, Unavailable
-from raftsql_driver.network import generators
+from raftsql_driver.failover import retries
 from raftsql_driver.sql import conversion, statements
 from raftsql_driver.sql.conversion import Parameters
 from raftsql_driver.state import ConnectionState
@@ -150,7 +150,7 @@ class LocalReads:
             return False
         deadline = min(query.deadline, now + CATCH_UP_MS / 1000)
         run = self._state.make_run(_PROBE, "stale" if query.max_staleness else "session")
-        run.id, run.timeout_ms = generators.next_id(), generators.budget_ms(deadline - now)
+        run.id, run.timeout_ms = retries.next_id(), retries.budget_ms(deadline - now)
         run.token = query.min_index
         with suppress(Error):  # If the handshake fails, another node may accept it.
             if type((yield Request(status.address, run, deadline))) is Page:

@@ -1,1 +1,1 @@
-"""Reaches the cluster: the protocol, the transports, retries and failover."""
+"""Reaches the cluster: the protocol, and the blocking and asyncio transports."""

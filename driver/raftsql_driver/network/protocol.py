@@ -41,8 +41,8 @@ from raftsql_common.frames import (
 )
 from raftsql_driver.conninfo import ConnInfo, tls_context
 from raftsql_driver.errors import AuthenticationFailed, InterfaceError, Unavailable, hint
+from raftsql_driver.failover.retries import next_id
 from raftsql_driver.network import dial
-from raftsql_driver.network.generators import next_id
 from raftsql_driver.steps import Lost
 
 _NOT_A_NODE: Final = "the server is not a raftsql node: it responded in a different protocol"

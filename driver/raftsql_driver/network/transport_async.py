@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftsql_common import platform
 from raftsql_common.frames import Cancel, MessageReader, Run
 from raftsql_driver.errors import AuthenticationFailed, Unavailable
+from raftsql_driver.failover.session import Session
 from raftsql_driver.network import dial
 from raftsql_driver.network.cluster import BaseCluster, stream_lost, unreachable_error
 from raftsql_driver.network.protocol import (
@@ -26,7 +27,6 @@ from raftsql_driver.network.protocol import (
     Ticket,
     loss_reason,
 )
-from raftsql_driver.network.session import Session
 from raftsql_driver.steps import Lost, Pause, Request, Wait
 
 if TYPE_CHECKING:

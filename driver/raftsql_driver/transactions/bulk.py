@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from raftsql_common.frames import MAX_TRANSACTION_BYTES, Begin, Done, Run
 from raftsql_common.spool import Spool
 from raftsql_driver.errors import DataError, Error, OperationalError, TransactionLost
-from raftsql_driver.network.generators import ClusterState, StatementResult, write
+from raftsql_driver.failover.retries import ClusterState, StatementResult, write
 from raftsql_driver.sql.conversion import Chunk
 from raftsql_driver.steps import Pause, Steps
 from raftsql_driver.transactions.remote import RemoteTransaction

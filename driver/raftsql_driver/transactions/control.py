@@ -14,8 +14,8 @@ from raftsql_common.frames import Begin, Consistency, Run
 from raftsql_driver import conninfo, errors
 from raftsql_driver.conninfo import Options
 from raftsql_driver.constants import LEGACY_TRANSACTION_CONTROL
-from raftsql_driver.network import generators
-from raftsql_driver.network.generators import StatementResult
+from raftsql_driver.failover import retries
+from raftsql_driver.failover.retries import StatementResult
 from raftsql_driver.sql import conversion, statements
 from raftsql_driver.sql.statements import Control, StatementTraits
 from raftsql_driver.state import ConnectionState
@@ -183,7 +183,7 @@ class TransactionControl:
         elif current is not None and traits.locks:
             yield from self._acquire_write_lock(current, deadline)
         if current is None:
-            send = generators.read if traits.reads else generators.write
+            send = retries.read if traits.reads else retries.write
             return (yield from send(self._state.cluster.state, run, deadline))
         try:
             return (yield from current.execute(run, deadline, reads=traits.reads))

@@ -36,7 +36,7 @@ from raftsql_driver.errors import (
     TransactionLost,
     from_error_response,
 )
-from raftsql_driver.network.generators import (
+from raftsql_driver.failover.retries import (
     ClusterState,
     Retries,
     StatementResult,
@@ -47,7 +47,7 @@ from raftsql_driver.network.generators import (
     unpack_result,
     write_error,
 )
-from raftsql_driver.network.session import Session
+from raftsql_driver.failover.session import Session
 from raftsql_driver.sql.conversion import pack
 from raftsql_driver.steps import Lost, Request, Send, Steps, Wait
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Final, TypeAlias
 
 from raftsql_driver.errors import TransactionLost
-from raftsql_driver.network.generators import LostLeaders
+from raftsql_driver.failover.retries import LostLeaders
 
 MAX_RETRIES: Final = 10
 """Default number of retries of a transaction. A retry acquires the write lock before its first

@@ -7,10 +7,10 @@ from typing import Final
 import msgspec
 from starlette.responses import Response
 
+from raftsql.api.common.errors import HttpError, as_http_error
+from raftsql.api.common.messages import JsonResponse
 from raftsql.api.console.logins import MAX_LOGIN_SECONDS, Login
 from raftsql.api.console.service import ConsoleRequest
-from raftsql.api.web.errors import HttpError, as_http_error
-from raftsql.api.web.messages import JsonResponse
 from raftsql.auth.authenticator import AuthError, Caller
 from raftsql.sql.allowlist import ALLOWED_FUNCTIONS, CLOCK_WORDS, INEXACT_FUNCTIONS
 from raftsql_common.tokens import KEYWORDS

@@ -14,16 +14,16 @@ from typing import Annotated, Any, Final
 import msgspec
 from starlette.responses import Response
 
-from raftsql.api.console.logins import Login
-from raftsql.api.console.service import ConsoleRequest
-from raftsql.api.status import printable_line
-from raftsql.api.web.errors import HttpError
-from raftsql.api.web.messages import (
+from raftsql.api.common.errors import HttpError
+from raftsql.api.common.messages import (
     JsonResponse,
     ResponseAborted,
     StreamedResponse,
     while_connected,
 )
+from raftsql.api.console.logins import Login
+from raftsql.api.console.service import ConsoleRequest
+from raftsql.api.status import printable_line
 from raftsql.auth.authenticator import CallRejected
 from raftsql.backup.archive import ArchiveError, LoggedWrite, format_time, newest_writes
 from raftsql.backup.archiver import Archiver, run_in_daemon

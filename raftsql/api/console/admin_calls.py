@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
-from raftsql.api.web.errors import busy
+from raftsql.api.common.errors import busy
 from raftsql.auth.authenticator import Authenticator, Caller
 from raftsql.net.calls import Call
 from raftsql.net.listener import Connection

@@ -21,10 +21,8 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from raftsql.api.console import account, admin, events, schema, sql
-from raftsql.api.console.service import Console, ConsoleRequest
-from raftsql.api.web.errors import HttpError, as_http_error
-from raftsql.api.web.messages import (
+from raftsql.api.common.errors import HttpError, as_http_error
+from raftsql.api.common.messages import (
     BODY_SECONDS,
     JsonResponse,
     check_host,
@@ -33,6 +31,8 @@ from raftsql.api.web.messages import (
     read_body,
     too_slow,
 )
+from raftsql.api.console import account, admin, events, schema, sql
+from raftsql.api.console.service import Console, ConsoleRequest
 from raftsql.net.http_connections import mark_authenticated
 from raftsql.session.sql.limits import MAX_REQUEST_BYTES, Reservation
 from raftsql.sql.access import Role

@@ -6,9 +6,9 @@ from typing import Final
 
 from starlette.responses import Response
 
+from raftsql.api.common.errors import busy
+from raftsql.api.common.messages import JsonResponse, StreamedResponse
 from raftsql.api.console.service import ConsoleRequest
-from raftsql.api.web.errors import busy
-from raftsql.api.web.messages import JsonResponse, StreamedResponse
 
 MAX_LISTENERS: Final = 300
 """Maximum number of event streams per node."""

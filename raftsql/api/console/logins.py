@@ -15,7 +15,7 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
 from typing import Final, Protocol
 
-from raftsql.api.web.errors import HttpError
+from raftsql.api.common.errors import HttpError
 from raftsql.auth.authenticator import Authenticator, Caller
 from raftsql.session.sql.service import SqlSessions
 from raftsql.session.sql.session import SqlSession

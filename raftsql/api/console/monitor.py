@@ -25,12 +25,12 @@ import grpc
 import grpc.aio
 import msgspec
 
+from raftsql.api.common.errors import as_http_error
 from raftsql.api.console.logins import Login, Logins
 from raftsql.api.console.preview import live_table
 from raftsql.api.host import Host
 from raftsql.api.redaction import redact_status
 from raftsql.api.status import NodeStatus
-from raftsql.api.web.errors import as_http_error
 from raftsql.auth.authenticator import Caller
 from raftsql.net.dialer import Dialer
 from raftsql.raft.messages import NO_NODE
@@ -42,7 +42,7 @@ from raftsql_proto import admin_pb2
 from raftsql_proto.admin_pb2_grpc import AdminStub
 from raftsql_shell.messages import to_dict
 
-log = logging.getLogger("raftsql.console")
+log = logging.getLogger("raftsql.api")
 
 STATUS_TIMEOUT_SECONDS: Final = 1.0
 """Timeout of a status request. After a timeout, the member's previous status is shown."""

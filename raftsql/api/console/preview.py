@@ -11,9 +11,9 @@ from contextlib import suppress
 from time import perf_counter
 from typing import Any, Final
 
+from raftsql.api.common.errors import HttpError
 from raftsql.api.console import results
 from raftsql.api.console.logins import Login
-from raftsql.api.web.errors import HttpError
 from raftsql.session.sql.session import SqlSession
 from raftsql_common.tokens import quoted
 from raftsql_driver.errors import (

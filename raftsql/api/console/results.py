@@ -14,7 +14,7 @@ from collections.abc import Iterable, Sequence
 from types import NoneType
 from typing import Any, Final
 
-from raftsql.api.web.messages import json_line
+from raftsql.api.common.messages import json_line
 from raftsql.session.sql.results import Summary
 from raftsql_shell.formats import DisplayOptions, Row, formatted
 

@@ -7,11 +7,11 @@ from typing import Any, Final
 import msgspec
 from starlette.responses import Response
 
+from raftsql.api.common.messages import JsonResponse
 from raftsql.api.console import results
 from raftsql.api.console.preview import first_rows
 from raftsql.api.console.service import ConsoleRequest
 from raftsql.api.console.sql import read_recent
-from raftsql.api.web.messages import JsonResponse
 from raftsql.session.sql.session import SqlSession
 from raftsql_driver.errors import (
     OperationalError,

@@ -10,14 +10,14 @@ from typing import Any, Final
 
 from starlette.requests import Request
 
+from raftsql.api.common.errors import HttpError
+from raftsql.api.common.messages import client_address
 from raftsql.api.console.admin_calls import AdminCalls
 from raftsql.api.console.logins import Login, Logins
 from raftsql.api.console.monitor import Monitor
 from raftsql.api.host import Host
-from raftsql.api.web.errors import HttpError
-from raftsql.api.web.messages import client_address
 
-log = logging.getLogger("raftsql.console")
+log = logging.getLogger("raftsql.api")
 
 SWEEP_SECONDS: Final = 1.0
 

@@ -18,10 +18,8 @@ from typing import Annotated, Any, Final, Literal, TypeVar
 import msgspec
 from starlette.responses import Response
 
-from raftsql.api.console import results
-from raftsql.api.console.service import ConsoleRequest
-from raftsql.api.web.errors import HttpError, as_http_error, bad_request
-from raftsql.api.web.messages import (
+from raftsql.api.common.errors import HttpError, as_http_error, bad_request
+from raftsql.api.common.messages import (
     JsonResponse,
     Parameters,
     ResponseAborted,
@@ -30,6 +28,8 @@ from raftsql.api.web.messages import (
     parameters,
     while_connected,
 )
+from raftsql.api.console import results
+from raftsql.api.console.service import ConsoleRequest
 from raftsql.session.sql import limits
 from raftsql.session.sql.results import Rows, RowStream
 from raftsql.session.sql.session import SqlSession

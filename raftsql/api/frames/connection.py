@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from raftsql.net.listener import Connection
     from raftsql.session.client_service import ClientService
 
-log = logging.getLogger("raftsql.net")
+log = logging.getLogger("raftsql.api")
 
 LINGER_SECONDS: Final = 1.0
 """Maximum time for a client to read the node's final bytes before the connection is aborted."""

@@ -25,7 +25,7 @@ from raftsql.sql.classify import StatementKind
 from raftsql_driver.conninfo import consistency_level
 from raftsql_driver.embedded import Prepared
 from raftsql_driver.errors import Error
-from raftsql_driver.network.generators import budget_ms
+from raftsql_driver.failover.retries import budget_ms
 from raftsql_proto import database_pb2 as wire
 
 SERVICE: Final = wire.DESCRIPTOR.services_by_name["Database"].full_name

@@ -36,7 +36,7 @@ from raftsql.net.listener import Connection
 from raftsql.session.sql.limits import MAX_REQUEST_BYTES
 from raftsql.util.clock import until
 
-log = logging.getLogger("raftsql.net")
+log = logging.getLogger("raftsql.api")
 
 MAX_CONCURRENT_CALLS: Final = 100
 """Maximum number of concurrent calls on one connection. gRPC clients queue further calls."""

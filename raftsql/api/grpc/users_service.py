@@ -41,7 +41,7 @@ from raftsql_common.frames import decode_rows
 from raftsql_proto import users_pb2
 from raftsql_proto.users_pb2_grpc import UsersStub
 
-log = logging.getLogger("raftsql.net")
+log = logging.getLogger("raftsql.api")
 
 CHANGE_SECONDS: Final = 10.0
 

@@ -20,20 +20,20 @@ from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 import raftsql
-from raftsql.api.host import Host
-from raftsql.api.http import pipeline, query
-from raftsql.api.http.exchange import Exchange
-from raftsql.api.web.errors import ErrorResponse, HttpError, as_http_error, error_body
-from raftsql.api.web.messages import (
+from raftsql.api.common.errors import ErrorResponse, HttpError, as_http_error, error_body
+from raftsql.api.common.messages import (
     JsonResponse,
     check_host,
     client_address,
     is_cross_site,
 )
+from raftsql.api.host import Host
+from raftsql.api.http import pipeline, query
+from raftsql.api.http.exchange import Exchange
 from raftsql.net.http_connections import mark_authenticated
 from raftsql_driver.errors import Error
 
-log = logging.getLogger("raftsql.http")
+log = logging.getLogger("raftsql.api")
 
 SUPERVISE_SECONDS: Final = 1.0
 

@@ -10,8 +10,8 @@ import msgspec
 from starlette.requests import ClientDisconnect
 from starlette.types import Receive, Scope
 
-from raftsql.api.web.errors import HttpError
-from raftsql.api.web.messages import (
+from raftsql.api.common.errors import HttpError
+from raftsql.api.common.messages import (
     BODY_SECONDS,
     decode_body,
     disconnected,

@@ -17,9 +17,9 @@ from typing import Annotated, Any, Final, assert_never
 import msgspec
 from starlette.types import ASGIApp
 
+from raftsql.api.common.errors import HttpError, bad_request, error_body
+from raftsql.api.common.messages import JsonResponse, StreamedResponse, decode_blob, json_line
 from raftsql.api.http.exchange import Exchange, json_array
-from raftsql.api.web.errors import HttpError, bad_request, error_body
-from raftsql.api.web.messages import JsonResponse, StreamedResponse, decode_blob, json_line
 from raftsql.session.sql.limits import check_statement_count
 from raftsql.session.sql.results import Summary
 from raftsql.session.sql.session import SqlSession

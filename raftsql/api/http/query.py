@@ -18,9 +18,9 @@ from urllib.parse import parse_qs
 import msgspec
 from starlette.types import ASGIApp
 
+from raftsql.api.common.errors import HttpError, bad_request, error_body
+from raftsql.api.common.messages import JsonResponse, StreamedResponse, parameters
 from raftsql.api.http.exchange import Exchange, json_array
-from raftsql.api.web.errors import HttpError, bad_request, error_body
-from raftsql.api.web.messages import JsonResponse, StreamedResponse, parameters
 from raftsql.session.sql import statements
 from raftsql.session.sql.limits import check_statement_count
 from raftsql.session.sql.results import Result

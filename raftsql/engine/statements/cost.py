@@ -5,7 +5,7 @@ event loop. However, the event loop also sends Raft's heartbeats, and a write ca
 thread once it has started. A statement therefore runs in the event loop only if its bytecode is
 short and uses no table scans, triggers, virtual tables, or functions that could be slow or return
 large values. Such a statement touches a fixed number of rows, however large the database is, and
-changes at most one existing row. For huge rows, see `replica/writes/writer_executor.py`.
+changes at most one existing row. For huge rows, see `replica/write_queue/writer_executor.py`.
 """
 
 from __future__ import annotations

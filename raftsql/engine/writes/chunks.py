@@ -16,7 +16,7 @@ database. The stored position is therefore never inside an unfinished series. Re
 compaction, snapshots and the archive all start from the stored position, so every chunk of the
 series is read from the log again.
 
-`replica/writes/proposer.py` proposes the chunks. See docs/decisions/0011-large-writes.md.
+`replica/write_queue/proposer.py` proposes the chunks. See docs/decisions/0011-large-writes.md.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ from msgspec import Struct
 from raftsql.raft.messages import NO_NODE
 from raftsql.raft.ready import RoleName, Status
 from raftsql.replica.loop import ReplicaLoop
-from raftsql.replica.writes.scheduler import Holder
+from raftsql.replica.write_queue.scheduler import Holder
 from raftsql.sql.commands import USER_SHIFT
 
 

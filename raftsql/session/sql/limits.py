@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftsql.session.quota import REQUEST_BYTES, Quota, QuotaExceeded
+from raftsql.limits.quota import REQUEST_BYTES, Quota, QuotaExceeded
 from raftsql.session.sql.errors import Category, SessionError
 
 MAX_REQUEST_BYTES: Final = 8 << 20

@@ -11,7 +11,7 @@ from contextlib import suppress
 from time import perf_counter
 from typing import Any, NamedTuple, Self, TypeVar
 
-from raftsql.session.quota import Quota
+from raftsql.limits.quota import Quota
 from raftsql.session.sql.errors import Category, SessionError
 from raftsql.session.sql.limits import CHUNK_CELLS, MAX_RESULT_BYTES, PAGE_BYTES, Reservation
 from raftsql_common.frames import Column

@@ -17,7 +17,7 @@ from raftsql.session.sql.statements import Parser
 from raftsql.session.sql.store import SessionStore
 from raftsql.sql.access import Role
 
-log = logging.getLogger("raftsql.server")
+log = logging.getLogger("raftsql.session")
 
 SWEEP_SECONDS: Final = 1.0
 

@@ -8,8 +8,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Self
 
+from raftsql.limits.quota import CONNECTION_BYTES, Quota
 from raftsql.session.loopback import LoopbackCluster
-from raftsql.session.quota import CONNECTION_BYTES, Quota
 from raftsql.session.sql.errors import SessionError
 from raftsql.session.sql.limits import MAX_STORED_CHARACTERS, MAX_STORED_STATEMENTS, Reservation
 from raftsql.session.sql.results import Result, Rows, RowStream, Summary

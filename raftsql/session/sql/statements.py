@@ -10,8 +10,8 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
+from raftsql.limits.quota import Quota
 from raftsql.session.admission import LONG_BYTES
-from raftsql.session.quota import Quota
 from raftsql.session.sql.errors import Category, SessionError
 from raftsql.session.sql.limits import check_statement_count
 from raftsql_common.frames import Parameters, Statement

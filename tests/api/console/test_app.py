@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from raftsql.limits import quota
 from raftsql.server.web import HttpServer
-from raftsql.session import quota
 from raftsql.session.sql.limits import PAGE_BYTES
 from raftsql.sql import classify
 from raftsql_common import tokens as sql_tokens

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
+from raftsql.api.common.errors import HttpError
 from raftsql.api.console import logins as module
 from raftsql.api.console.logins import Logins
-from raftsql.api.web.errors import HttpError
 from raftsql.auth.authenticator import Audit, Authenticator, Caller
 from raftsql.session.client_service import ClientService
 from raftsql.session.sql.service import SqlSessions

@@ -12,10 +12,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from raftsql.api.common.errors import HttpError
+from raftsql.api.common.messages import json_line, parameters
 from raftsql.api.console import results as cells
 from raftsql.api.console.results import ResultFile
-from raftsql.api.web.errors import HttpError
-from raftsql.api.web.messages import json_line, parameters
 
 VALUES = st.one_of(
     st.none(),

@@ -13,7 +13,7 @@ from raftsql.api.console.sql import (
     locate_error,
     validate_script,
 )
-from raftsql.session import quota
+from raftsql.limits import quota
 from raftsql.sql.classify import Mode
 from raftsql_common.tokens import ScriptStatement
 from raftsql_driver.errors import OperationalError

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raftsql.net import budget
+from raftsql.limits import budget
 from tests.support.certificates import Authority
 from tests.support.console import Browser, served
 

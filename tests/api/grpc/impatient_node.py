@@ -14,7 +14,7 @@ from unittest.mock import patch
 from raftsql.api.grpc import database_service
 from raftsql.cli.main import main
 from raftsql.replica.maintenance import SessionExpiry
-from raftsql_driver.network.generators import budget_ms
+from raftsql_driver.failover.retries import budget_ms
 from tests.api.grpc.client import SECONDS
 
 PROGRAM = (sys.executable, "-m", "tests.api.grpc.impatient_node")

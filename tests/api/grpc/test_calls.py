@@ -11,8 +11,8 @@ import pytest
 from grpc_health.v1 import health
 
 from raftsql.api.grpc.database_messages import STATUS_CODES
+from raftsql.limits.quota import NODE_BYTES
 from raftsql.server.node import NodeServer
-from raftsql.session.quota import NODE_BYTES
 from raftsql.session.sql.errors import Category
 from raftsql.session.sql.limits import PAGE_BYTES
 from raftsql_proto.database_pb2 import ExecuteRequest, QueryRequest

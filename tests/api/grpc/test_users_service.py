@@ -19,7 +19,7 @@ from raftsql.engine.files.snapshot import Disk, open_immutable
 from raftsql.net.calls import CHANGE_USER, Call
 from raftsql.net.listener import Connection
 from raftsql.replica.interface.proposals import FutureReply
-from raftsql.replica.writes.transactions import Mode, TransactionRequest
+from raftsql.replica.write_queue.transactions import Mode, TransactionRequest
 from raftsql.sql.access import Change, Grant, RemoveUser, Role
 from raftsql.sql.commands import (
     CommandKind,

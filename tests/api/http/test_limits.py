@@ -14,10 +14,11 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from raftsql.api.http import exchange
 from raftsql.api.http.api import Api
-from raftsql.net import budget, http_connections
+from raftsql.limits import budget, quota
+from raftsql.net import http_connections
 from raftsql.server import web
 from raftsql.server.settings import SettingsError
-from raftsql.session import client_limits, quota
+from raftsql.session import client_limits
 from raftsql.session.sql.limits import PAGE_BYTES
 from raftsql_common import tokens
 from tests.api.http.client import Client, execute

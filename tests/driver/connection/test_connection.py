@@ -15,7 +15,7 @@ from raftsql_driver import errors, rows
 from raftsql_driver import state as connection_module
 from raftsql_driver.connection.aio import AsyncConnection
 from raftsql_driver.connection.blocking import Connection, Cursor, connect
-from raftsql_driver.network.generators import StatementResult
+from raftsql_driver.failover.retries import StatementResult
 from raftsql_driver.sql.statements import StatementTraits, statement_traits
 from raftsql_driver.transactions.retries import MAX_RETRIES, backoff
 from tests.driver.fake import FakeServer

@@ -11,7 +11,7 @@ from raftsql_common import frames as f
 from raftsql_common.frames import ErrorCode
 from raftsql_driver import errors
 from raftsql_driver.connection.cursor_base import BaseCursor
-from raftsql_driver.network.generators import StatementResult
+from raftsql_driver.failover.retries import StatementResult
 from raftsql_driver.rows import Row
 from raftsql_driver.sql.statements import statement_traits
 from tests.driver.scripted import LATE, LOST, Script, done, error_response, page

@@ -22,9 +22,9 @@ from raftsql_common.frames import (
 )
 from raftsql_driver.connection.aio import AsyncConnection
 from raftsql_driver.conninfo import ConnInfo, parse
+from raftsql_driver.failover.retries import next_id
 from raftsql_driver.network import transport_async
 from raftsql_driver.network.cluster import unreachable_error
-from raftsql_driver.network.generators import next_id
 from raftsql_driver.network.transport_async import AsyncStream, shared_cluster
 from raftsql_driver.steps import Lost, Pause, Request, Send, Wait
 from tests.driver.fake import Connection, FakeServer, Node

@@ -26,9 +26,9 @@ from raftsql_common.frames import Leader, Validate
 from raftsql_driver.connection.blocking import connect
 from raftsql_driver.conninfo import parse
 from raftsql_driver.errors import InterfaceError, Unavailable
+from raftsql_driver.failover.retries import next_id
 from raftsql_driver.network import cluster as raftsql_driver_cluster
 from raftsql_driver.network import transport
-from raftsql_driver.network.generators import next_id
 from raftsql_driver.network.transport import ThreadTicket, open_stream
 from raftsql_driver.steps import Lost, Pause
 from tests.driver.fake import FakeServer

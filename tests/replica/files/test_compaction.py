@@ -14,7 +14,7 @@ from raftsql.replica import loop
 from raftsql.replica.files import compaction, install
 from raftsql.replica.files.compaction import MAX_WAL_FILE_BYTES, Compactor, LogLimits
 from raftsql.replica.requests import Write
-from raftsql.replica.writes.transactions import Mode, TransactionRequest
+from raftsql.replica.write_queue.transactions import Mode, TransactionRequest
 from raftsql.sql.commands import CommandKind, Settings, Statement
 from raftsql.storage.journal import SEGMENT_BYTES
 from tests.support.running_replica import FutureResponder, RunningReplica, running

@@ -10,7 +10,7 @@ import pytest
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.replica.files import database_file
 from raftsql.replica.requests import Write
-from raftsql.replica.writes.transactions import Mode, TransactionRequest
+from raftsql.replica.write_queue.transactions import Mode, TransactionRequest
 from raftsql.sql.commands import CommandKind, Done, Settings, Statement
 from tests.support.running_replica import FutureResponder, running
 from tests.support.waiting import until

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 from raftsql.engine.queries.reader import Page
 from raftsql.engine.transactions.concurrent import SCHEMA_CHANGED
 from raftsql.replica.requests import Read, Write
-from raftsql.replica.writes.transactions import ClientTransaction, Mode, TransactionRequest
+from raftsql.replica.write_queue.transactions import ClientTransaction, Mode, TransactionRequest
 from raftsql.sql.commands import (
     Batch,
     CommandKind,

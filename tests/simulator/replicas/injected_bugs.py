@@ -28,9 +28,9 @@ from raftsql.raft.node import Node
 from raftsql.replica.health import RepairStatus
 from raftsql.replica.repair.rules import Repair
 from raftsql.replica.requests import CommandReply, PendingReads, PendingWrites, Write
-from raftsql.replica.writes.batches import WriteBatcher, _Executing
-from raftsql.replica.writes.commits import PendingCommits
-from raftsql.replica.writes.lock import Contender, WriteLock
+from raftsql.replica.write_queue.batches import WriteBatcher, _Executing
+from raftsql.replica.write_queue.commits import PendingCommits
+from raftsql.replica.write_queue.lock import Contender, WriteLock
 from raftsql.sql.commands import (
     CommandKind,
     ErrorCode,

@@ -13,7 +13,7 @@ import pytest
 from raftsql.engine.statements import runner
 from raftsql.replica.interface.proposals import FutureReply
 from raftsql.replica.requests import Write
-from raftsql.replica.writes.transactions import ClientTransaction, Mode, TransactionRequest
+from raftsql.replica.write_queue.transactions import ClientTransaction, Mode, TransactionRequest
 from raftsql.sql.commands import CommandKind, Done, Settings, Statement, decode_result
 from tests.support.replica_harness import ReplicaHarness
 from tests.support.single_node import SingleNode
@@ -52,7 +52,7 @@ class Node(SingleNode):
 @pytest.fixture
 async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
     node = Node(tmp_path)
-    monkeypatch.setattr("raftsql.replica.writes.writer_executor.monotonic", lambda: node.clock)
+    monkeypatch.setattr("raftsql.replica.write_queue.writer_executor.monotonic", lambda: node.clock)
     async with node:
         create_function = node.replica_loop.machine.connection.create_scalar_function
         await node.replica_loop.database.run(lambda: create_function("abs", node.abs, 1))

@@ -21,8 +21,8 @@ from raftsql.engine.statements.headers import kind_of
 from raftsql.engine.writes import chunks
 from raftsql.raft.membership import AddMember
 from raftsql.raft.messages import Entry, EntryKind
-from raftsql.replica.writes.commits import MAX_DEFER_MS
-from raftsql.replica.writes.proposer import MAX_CHUNKS_IN_FLIGHT
+from raftsql.replica.write_queue.commits import MAX_DEFER_MS
+from raftsql.replica.write_queue.proposer import MAX_CHUNKS_IN_FLIGHT
 from raftsql.sql.commands import CommandKind, ErrorCode
 from raftsql_common import spool
 from tests.support.engine import rows

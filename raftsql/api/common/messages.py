@@ -21,8 +21,8 @@ from starlette.requests import ClientDisconnect
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
+from raftsql.api.common.errors import HttpError, bad_request
 from raftsql.api.host import Host
-from raftsql.api.web.errors import HttpError, bad_request
 
 T = TypeVar("T")
 Headers = Mapping[bytes, bytes]

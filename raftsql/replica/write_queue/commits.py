@@ -19,8 +19,8 @@ from raftsql.raft.messages import Entry, EntryKind
 from raftsql.raft.node import Node
 from raftsql.raft.ready import ProposalDropped, Proposed
 from raftsql.replica.requests import PendingWrites, Write
-from raftsql.replica.writes.io import WriterIO
-from raftsql.replica.writes.proposer import Proposer
+from raftsql.replica.write_queue.io import WriterIO
+from raftsql.replica.write_queue.proposer import Proposer
 from raftsql.sql.commands import Settings, changes_data
 
 MAX_PIPELINE_DEPTH = 32

@@ -11,7 +11,7 @@ from raftsql_common import frames as f
 from raftsql_common.frames import Begin, ErrorCode
 from raftsql_driver import errors
 from raftsql_driver.connection.cursor_base import RemainingRows
-from raftsql_driver.network import generators, session
+from raftsql_driver.failover import retries, session
 from raftsql_driver.transactions.remote import RemoteTransaction
 from raftsql_driver.transactions.retries import TransactionRetries
 from tests.driver.scripted import (
@@ -29,14 +29,14 @@ from tests.driver.scripted import (
 )
 
 
-def write(script: Script, *responses: Any, deadline_s: float = 10.0) -> generators.StatementResult:
-    steps = generators.write(script.state, run(), script.clock.now + deadline_s)
+def write(script: Script, *responses: Any, deadline_s: float = 10.0) -> retries.StatementResult:
+    steps = retries.write(script.state, run(), script.clock.now + deadline_s)
     return script.play(steps, *responses)
 
 
 def read(script: Script, *responses: Any, level: int = 0, deadline_s: float = 10.0) -> Any:
     request = run("SELECT 1", level)
-    steps = generators.read(script.state, request, script.clock.now + deadline_s)
+    steps = retries.read(script.state, request, script.clock.now + deadline_s)
     return script.play(steps, *responses)
 
 
@@ -69,8 +69,8 @@ def _first_node(script: Script) -> str:
     return script.nodes[0]
 
 
-def lost_in(term: int, *, was_executing: bool = False) -> generators.Lost:
-    return generators.Lost("connection reset", True, term=term, was_executing=was_executing)
+def lost_in(term: int, *, was_executing: bool = False) -> retries.Lost:
+    return retries.Lost("connection reset", True, term=term, was_executing=was_executing)
 
 
 CRASHES = pytest.mark.parametrize(
@@ -85,7 +85,7 @@ def test_write_is_retried_while_only_one_leader_was_lost() -> None:
 
 
 @CRASHES
-def test_write_that_may_crash_leaders_is_fenced(losses: list[generators.Lost]) -> None:
+def test_write_that_may_crash_leaders_is_fenced(losses: list[retries.Lost]) -> None:
     script = Script().with_session()
     with pytest.raises(errors.OperationalError) as raised:
         write(script, *losses, lost_in(9), rejection(ErrorCode.NOT_APPLIED))
@@ -97,19 +97,19 @@ def test_write_that_may_crash_leaders_is_fenced(losses: list[generators.Lost]) -
 
 
 @CRASHES
-def test_suspect_write_returns_result_if_committed(losses: list[generators.Lost]) -> None:
+def test_suspect_write_returns_result_if_committed(losses: list[retries.Lost]) -> None:
     assert write(Script().with_session(), *losses, done()).done == f.Done(1, 3)
 
 
 @CRASHES
-def test_transaction_that_may_crash_leaders_is_not_retried(losses: list[generators.Lost]) -> None:
-    retries, delays = TransactionRetries(10, lambda error: True), []
+def test_transaction_that_may_crash_leaders_is_not_retried(losses: list[retries.Lost]) -> None:
+    attempts, delays = TransactionRetries(10, lambda error: True), []
     for lost in losses:
         script = Script().with_session()
         transaction = RemoteTransaction(script.state, Begin.IMMEDIATE)
         with pytest.raises(errors.TransactionLost) as raised:
             transaction.unpack_result(transaction.make_request(run(), 10.0), lost)
-        delays.append(retries.next_delay(raised.value))
+        delays.append(attempts.next_delay(raised.value))
     assert delays.index(None) == len(losses) - 1
 
 
@@ -149,7 +149,7 @@ def test_backoff_grows_up_to_limit() -> None:
     script = Script().with_session()
     write(script, *[error_response(ErrorCode.OVERLOADED)] * 9, done(), deadline_s=60)
     assert script.paused == sorted(script.paused)
-    assert script.paused[-1] == generators.MAX_PAUSE_S
+    assert script.paused[-1] == retries.MAX_PAUSE_S
 
 
 @pytest.mark.parametrize("failure", [LOST, LATE])
@@ -257,7 +257,7 @@ def test_abandoned_write_settles_sequence_without_reuse() -> None:
 
 def test_interrupted_write_settles_sequence() -> None:
     script = Script().with_session()
-    steps = generators.write(script.state, run(), script.clock.now + 10)
+    steps = retries.write(script.state, run(), script.clock.now + 10)
     next(steps)
     steps.close()
     assert script.state.session.acknowledged == 1
@@ -296,7 +296,7 @@ def test_read_timeout_is_not_outcome_unknown() -> None:
 def test_retry_that_runs_out_of_time_reports_the_earlier_failure(earlier: Any, reason: str) -> None:
     script = Script()
 
-    def out_of_time(request: generators.Request) -> generators.Lost:
+    def out_of_time(request: retries.Request) -> retries.Lost:
         script.clock.now = request.deadline
         return UNSENT
 
@@ -324,8 +324,8 @@ def test_request_timeout_is_shorter_than_deadline() -> None:
 
 def test_concurrent_first_writes_use_same_nonce() -> None:
     script = Script()
-    one = generators.write(script.state, run(), script.clock.now + 10)
-    two = generators.write(script.state, run(), script.clock.now + 10)
+    one = retries.write(script.state, run(), script.clock.now + 10)
+    two = retries.write(script.state, run(), script.clock.now + 10)
     assert next(one).frame.nonce == next(two).frame.nonce
     one.send(opened(7))
     two.send(opened(7))
@@ -337,7 +337,7 @@ def test_writes_beyond_session_limit_use_another_session(
 ) -> None:
     monkeypatch.setattr(session, "MAX_UNACKNOWLEDGED", 2)
     script = Script()
-    many = [generators.write(script.state, run(), script.clock.now + 10) for _ in range(3)]
+    many = [retries.write(script.state, run(), script.clock.now + 10) for _ in range(3)]
     for steps in many:
         next(steps)
     first, second, third = [steps.send(opened(7)).frame for steps in many]
@@ -388,7 +388,7 @@ def test_leader_loss_during_fetch_is_not_outcome_unknown(
 
 def test_validate_works_on_any_node() -> None:
     script = Script()
-    steps = generators.validate(script.state, "SELECT 1", False, script.clock.now + 5)
+    steps = retries.validate(script.state, "SELECT 1", False, script.clock.now + 5)
     validation = f.ValidationResult(0, "read", "pure")
     assert script.play(steps, LOST, validation) is validation
 
@@ -401,9 +401,9 @@ def test_read_passes_through_result_without_rows() -> None:
 
 def test_session_expires_within_server_retention() -> None:
     script = Script()
-    steps = generators.open_session(script.state, script.state.session, script.clock.now + 1e9)
+    steps = retries.open_session(script.state, script.state.session, script.clock.now + 1e9)
     request = steps.send(None)
-    assert isinstance(request, generators.Request)
+    assert isinstance(request, retries.Request)
     (recorded,) = f.decode_client_frames(f.encode([request.frame]))
     assert recorded == request.frame
 

@@ -26,7 +26,7 @@ from raftsql.engine.writes.pipeline import Executed
 from raftsql.raft.node import Node
 from raftsql.raft.ready import ProposalDropped, Proposed
 from raftsql.replica.requests import PendingWrites, Write
-from raftsql.replica.writes.io import WriterIO
+from raftsql.replica.write_queue.io import WriterIO
 from raftsql.sql.commands import CommandKind, encode_command
 
 MAX_CHUNKS_IN_FLIGHT: Final = 2

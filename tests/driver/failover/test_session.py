@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftsql_driver.network.session import AVOID_S, Routes, Session
+from raftsql_driver.failover.session import AVOID_S, Routes, Session
 
 
 def test_sequences_count_up_from_one() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from raftsql.replica.requests import PendingWrites
-from raftsql.replica.writes.transactions import (
+from raftsql.replica.write_queue.transactions import (
     TRANSFERRING,
     ClientTransaction,
     Hold,

@@ -8,8 +8,8 @@ import pytest
 
 from raftsql.engine.queries.reader import Page
 from raftsql.replica.requests import Read
-from raftsql.replica.writes.scheduler import MAX_SNAPSHOT_AGE_MS, UNCONTENDED_IDLE_MS
-from raftsql.replica.writes.transactions import TransactionRequest
+from raftsql.replica.write_queue.scheduler import MAX_SNAPSHOT_AGE_MS, UNCONTENDED_IDLE_MS
+from raftsql.replica.write_queue.transactions import TransactionRequest
 from raftsql.sql.commands import Batch, ErrorCode, Failed, Many, Statement, encode
 from raftsql_common.frames import decode_rows
 from tests.support.replica_harness import RecordingReply, ReplicaHarness, command

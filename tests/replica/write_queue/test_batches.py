@@ -7,7 +7,7 @@ import pytest
 from raftsql.raft.membership import UpdateMember
 from raftsql.raft.messages import Append, AppendAccepted, VoteResponse
 from raftsql.replica.requests import Write
-from raftsql.replica.writes import batches
+from raftsql.replica.write_queue import batches
 from raftsql.sql.commands import CommandKind, Done, ErrorCode, OpenSession, encode
 from tests.support.replica_harness import RecordingReply, ReplicaHarness, command, noop
 

@@ -36,9 +36,9 @@ from raftsql.replica.requests import (
     not_leader,
     out_of_time,
 )
-from raftsql.replica.writes.io import WriterIO
-from raftsql.replica.writes.lock import Turn, WriteLock
-from raftsql.replica.writes.proposer import Proposer
+from raftsql.replica.write_queue.io import WriterIO
+from raftsql.replica.write_queue.lock import Turn, WriteLock
+from raftsql.replica.write_queue.proposer import Proposer
 from raftsql.sql.commands import REQUIRED_CLUSTER_VERSION, CommandKind, ErrorCode, encode_command
 
 MAX_BATCH_MS: Final = 50

@@ -13,7 +13,7 @@ import pytest
 from raftsql.engine.statements.compiler import Compiler
 from raftsql.engine.statements.interrupt import Interrupter, no_limit
 from raftsql.replica.requests import StatementCheck, Write
-from raftsql.replica.writes.watchdog import GRACE_MS, NOTICE_MS, Watchdog
+from raftsql.replica.write_queue.watchdog import GRACE_MS, NOTICE_MS, Watchdog
 from raftsql.sql.commands import CommandKind, ErrorCode
 from tests.support.replica_harness import ReplicaHarness
 

@@ -10,9 +10,9 @@ import grpc
 import pytest
 from starlette.requests import ClientDisconnect
 
-from raftsql.api.web import messages
-from raftsql.api.web.errors import TRANSLATIONS, as_http_error
-from raftsql.api.web.messages import StreamedResponse, while_connected
+from raftsql.api.common import messages
+from raftsql.api.common.errors import TRANSLATIONS, as_http_error
+from raftsql.api.common.messages import StreamedResponse, while_connected
 from raftsql.auth.authenticator import CallRejected
 from raftsql.session.sql.errors import Category
 from raftsql_driver import errors

@@ -12,10 +12,10 @@ from raftsql.engine.statements.runner import Statements
 from raftsql.engine.transactions.concurrent import MAX_HISTORY_BYTES, MAX_HISTORY_STATEMENTS
 from raftsql.engine.writes.reservations import MAX_REWRITTEN_REQUEST_BYTES
 from raftsql.replica.requests import Write
-from raftsql.replica.writes.scheduler import (
+from raftsql.replica.write_queue.scheduler import (
     UNCONTENDED_IDLE_MS,
 )
-from raftsql.replica.writes.transactions import MAX_REPLAYABLE_MS, Mode, TransactionRequest
+from raftsql.replica.write_queue.transactions import MAX_REPLAYABLE_MS, Mode, TransactionRequest
 from raftsql.sql.access import AddUser, Role
 from raftsql.sql.commands import (
     Batch,

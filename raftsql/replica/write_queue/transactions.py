@@ -55,10 +55,10 @@ from raftsql.replica.requests import (
     is_abandoned,
     out_of_time,
 )
-from raftsql.replica.writes.commits import PendingCommits
-from raftsql.replica.writes.io import WriterIO
-from raftsql.replica.writes.lock import Turn, WriteLock
-from raftsql.replica.writes.proposer import Proposer
+from raftsql.replica.write_queue.commits import PendingCommits
+from raftsql.replica.write_queue.io import WriterIO
+from raftsql.replica.write_queue.lock import Turn, WriteLock
+from raftsql.replica.write_queue.proposer import Proposer
 from raftsql.sql.commands import (
     ZERO_COUNTERS,
     Batch,

@@ -9,8 +9,8 @@ from contextlib import ExitStack, suppress
 
 import pytest
 
-from raftsql.session import quota
-from raftsql.session.quota import NODE_BYTES, REQUEST_BYTES, Quota, QuotaExceeded, Quotas
+from raftsql.limits import quota
+from raftsql.limits.quota import NODE_BYTES, REQUEST_BYTES, Quota, QuotaExceeded, Quotas
 
 
 @pytest.fixture

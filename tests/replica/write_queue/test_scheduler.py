@@ -9,8 +9,8 @@ from msgspec.structs import replace
 from raftsql.raft.membership import AddMember
 from raftsql.raft.messages import Append, Envelope, HeartbeatResponse
 from raftsql.replica.requests import Read, Write
-from raftsql.replica.writes import commits, lock, scheduler
-from raftsql.replica.writes.transactions import Mode, TransactionRequest
+from raftsql.replica.write_queue import commits, lock, scheduler
+from raftsql.replica.write_queue.transactions import Mode, TransactionRequest
 from raftsql.sql.commands import (
     CommandKind,
     Consistency,

@@ -11,8 +11,8 @@ from typing import Any, cast
 
 import pytest
 
-from raftsql.net import budget
-from raftsql.net.budget import LOOP_SHARE, Budget, Guest
+from raftsql.limits import budget
+from raftsql.limits.budget import LOOP_SHARE, Budget, Guest
 
 
 class Loop:

@@ -18,7 +18,7 @@ from raftsql.auth.authenticator import CallRejected
 from raftsql.session.sql.errors import Category, category_of
 from raftsql_driver import errors
 
-log = logging.getLogger("raftsql.http")
+log = logging.getLogger("raftsql.api")
 
 
 class HttpError(Exception):

@@ -48,7 +48,7 @@ from raftsql_driver.errors import (
     from_failed,
     suspected_of_crash,
 )
-from raftsql_driver.network.session import KEEP_MS, Routes, Session
+from raftsql_driver.failover.session import KEEP_MS, Routes, Session
 from raftsql_driver.steps import Lost, Pause, Request, Steps, Wait
 
 PAUSE_S: Final = 0.005
