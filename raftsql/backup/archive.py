@@ -5,7 +5,7 @@ An archive is a flat directory, or a path in an object store, with two kinds of 
     raftsql-CLUSTER-INDEX-TERM-TIME-*.base            a base backup: the database after one entry
     raftsql-CLUSTER-FIRST-LAST-TERM-TERM-TIME-*.log   a log segment: a range of committed entries
 
-The `*` stands for the fields that authenticate a file, which `archive_signing` describes. The name
+The `*` stands for the fields that authenticate a file, which `signing.py` describes. The name
 of an encrypted file has the additional extension `.age`.
 
 To rebuild a point in time, take the newest base backup before that point and replay the later

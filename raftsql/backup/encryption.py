@@ -5,7 +5,7 @@ both. A file is encrypted to one or more recipients, and the identity of any of 
 Files are processed in chunks of 64 KiB, so memory use does not depend on their size.
 
 age detects a truncated or modified file, but it does not prove who wrote the file, because anyone
-can encrypt to a public key. `archive_signing` provides that proof for the archive.
+can encrypt to a public key. `signing.py` provides that proof for the archive.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""The node process: settings, bootstrap, component wiring, status, metrics and archiving."""
+"""The node process: settings, metrics, logs, and the assembly of the other packages."""

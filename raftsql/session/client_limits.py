@@ -1,6 +1,7 @@
 """Limits on the event loop time and the memory that all client connections use together.
 
 A limit for each connection is not enough, because a client can open thousands of connections.
+These limits cover the driver's protocol, and apply in addition to each user's quota.
 """
 
 from __future__ import annotations

@@ -4,6 +4,8 @@ grpcio parses HTTP/2 on its own threads as fast as it arrives, and those threads
 few megabytes of tiny frames keep the threads busy for long enough to cause an election. A limit on
 bytes can't tell such frames from a large request. So `FrameMeter` reads the length and type of each
 frame and estimates the CPU time that it costs, and a `Quota` delays frames that exceed its rate.
+
+These limits apply in addition to the user's quota in `raftsql.limits.quota`, which counts memory.
 """
 
 from __future__ import annotations

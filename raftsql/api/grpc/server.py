@@ -3,7 +3,7 @@
 grpcio can't adopt a socket that was accepted outside grpcio. So the server listens on a Unix socket
 in a private directory, and `_Splice` copies the bytes of each connection to and from that socket.
 The node can't measure the time that grpcio's threads spend on a client. So the splice charges an
-estimate to the budget of unauthenticated connections, or to the user's `Quota`.
+estimate to the budget of unauthenticated connections, or to the user's gRPC limits (`quota.py`).
 
 Each splice binds its end of the Unix connection to a unique name. grpcio reports that name as the
 peer of a call, which lets the interceptor find the client's real connection.

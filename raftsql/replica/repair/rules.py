@@ -18,7 +18,7 @@ A node is *damaged* if a page checksum fails, or if a verification puts it in th
 is known to be wrong, so it fetches a snapshot from a healthy node.
 
 `Repair` holds this state. Its driver repeatedly collects the members' statuses, passes them to
-`next_action`, and carries out the result. The driver is `repair_runner.py` in production, and the
+`next_action`, and carries out the result. The driver is `runner.py` in production, and the
 simulator in tests. See docs/decisions/0015-divergence.md.
 """
 
