@@ -32,6 +32,9 @@ def test_collects_names_in_every_category() -> None:
     assert all(names.values())
     assert names["Shell commands"] == set(registry())
     assert {"Error", "OutcomeUnknown", "ResultLost"} <= names["Errors"]
-    assert {item.__name__ for item in Error.__subclasses__()} <= names["Errors"]
+    # The server's modules have internal subclasses, which applications never see.
+    public = [item for item in Error.__subclasses__() if not item.__module__.startswith("raftsql.")]
+    assert public
+    assert {item.__name__ for item in public} <= names["Errors"]
     assert {"backup --sql", "user grant --on", "up --shell"} <= names["Command flags"]
     assert "/readyz" in names["HTTP endpoints"]
