@@ -15,9 +15,9 @@ A forwarded request is charged to its user on both the follower and the leader.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from time import perf_counter
@@ -114,15 +114,6 @@ class Quota:
     def release(self, size: int) -> None:
         self.used -= size
         self._node.used -= size
-
-    @contextmanager
-    def hold(self, size: int = 0) -> Iterator[None]:
-        """Charge a request of `size` bytes for the duration of a block. Raises QuotaExceeded."""
-        self.acquire(REQUEST_BYTES + size)
-        try:
-            yield
-        finally:
-            self.release(REQUEST_BYTES + size)
 
     async def in_thread(self, job: Callable[[], T]) -> T:
         """Run a slow job in a thread, after this user's earlier jobs, and return its result.

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 
 import pytest
 
 from raftsql.limits import quota
-from raftsql.limits.quota import NODE_BYTES, REQUEST_BYTES, Quota, QuotaExceeded, Quotas
+from raftsql.limits.quota import NODE_BYTES, Quota, QuotaExceeded, Quotas
 
 
 @pytest.fixture
@@ -43,16 +43,11 @@ def test_only_work_that_has_begun_may_use_the_overdraft(quotas: Quotas) -> None:
     assert not quotas[1].fits(quota.OVERDRAFT_BYTES + 1, has_begun=True)
 
 
-def test_limits_the_number_of_empty_requests(
-    quotas: Quotas, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(quota, "NODE_BYTES", 4 * REQUEST_BYTES)
-    with ExitStack() as requests:
-        for _ in range(2):
-            requests.enter_context(quotas[1].hold())
-        with pytest.raises(QuotaExceeded):
-            requests.enter_context(quotas[1].hold())
+def test_released_bytes_can_be_charged_again(quotas: Quotas) -> None:
+    share = fill(quotas[1])
+    quotas[1].release(share)
     assert quotas[1].used == quotas.used == 0
+    assert fill(quotas[1]) == share
 
 
 async def test_slow_jobs_delay_only_their_own_user(quotas: Quotas) -> None:
