@@ -97,18 +97,24 @@ class _UvicornTransport:
 
 
 class HttpConnection(asyncio.Protocol):
-    """Buffers a client's input for uvicorn, and disconnects a client that doesn't read."""
+    """Buffers a client's input for uvicorn, and disconnects a client that is idle or stalls."""
 
     def __init__(
         self,
         accepted: Connection,
         create_http: Callable[[dict[str, Any]], asyncio.Protocol],
         schedule: Scheduler,
+        idle_seconds: float,
     ) -> None:
-        """Create the protocol. `create_http` returns uvicorn's protocol, given its ASGI state."""
+        """Create the protocol. `create_http` returns uvicorn's protocol, given its ASGI state.
+
+        `idle_seconds` limits the time from the end of a request until the next request's headers
+        are complete. uvicorn's own timeout ends with the first byte that arrives.
+        """
         self.accepted = accepted
         self._http = create_http({_CONNECTION: self})
         self._schedule = schedule
+        self._idle_seconds = idle_seconds
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
         self._input = bytearray()
@@ -118,6 +124,7 @@ class HttpConnection(asyncio.Protocol):
         self._is_parsing = False
         """Whether `_parse` is running or scheduled."""
         self._linger: asyncio.TimerHandle | None = None
+        self._idle_timer: asyncio.TimerHandle | None = None
         self._send_timer: asyncio.TimerHandle | None = None
 
     def is_closing(self) -> bool:
@@ -151,6 +158,7 @@ class HttpConnection(asyncio.Protocol):
         self._input.clear()
         if self._linger is not None:
             self._linger.cancel()
+        self._stop_idle_timer()
         self._stop_send_timer()
         self._http.connection_lost(exc)
 
@@ -219,11 +227,19 @@ class HttpConnection(asyncio.Protocol):
             return message
 
         self._requests += 1
+        self._stop_idle_timer()
         try:
             await app(scope, receive_on_demand, send)
         finally:
             self._requests -= 1
+            if not (self._requests or self.is_closing()):
+                self._idle_timer = self._loop.call_later(self._idle_seconds, self.close)
             self._start_parsing()
+
+    def _stop_idle_timer(self) -> None:
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+            self._idle_timer = None
 
     # Output.
 

@@ -6,6 +6,7 @@ import asyncio
 import base64
 import json
 import threading
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -240,6 +241,33 @@ async def test_keeps_connection_open_until_it_is_idle(
         assert response.startswith(b"HTTP/1.1 200 ")
         assert b"connection: close" not in response
         writer.close()
+
+
+async def test_times_out_incomplete_headers_after_a_login(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(web, "KEEP_ALIVE_SECONDS", 0.05)
+    async with served(tmp_path, "--http-sql") as node:
+        incomplete = b"GET /livez HTTP/1.1\r\nhost: " + b"x" * 4 * budget.TURN_BYTES
+        reader, writer = await asyncio.open_connection(*node.address.split(":"))
+        writer.write(request_of(node, "/query", {"sql": "SELECT 1"}) + incomplete)
+        assert (await reader.read()).count(b"HTTP/1.1 200 ") == 1
+        writer.close()
+
+
+async def test_connection_limit_spares_health_checks(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(web, "MAX_CONNECTIONS", 1)
+    async with served(tmp_path, "--http-sql") as node:
+        query = request_of(node, "/query", {"sql": "SELECT 1"})
+        health_check = b"GET /livez HTTP/1.1\r\nhost: x\r\n\r\n"
+        with ExitStack() as connections:
+            for request, status in (query, b"200"), (query, b"503"), (health_check, b"200"):
+                reader, writer = await asyncio.open_connection(*node.address.split(":"))
+                connections.callback(writer.close)
+                writer.write(request)
+                assert (await reader.readline()).split()[1] == status
 
 
 async def test_authenticated_requests_are_not_limited_by_the_budget(tmp_path: Path) -> None:
