@@ -58,7 +58,7 @@ def printable_line(text: str) -> str:
 
 def statement_counts(request_metrics: RequestMetrics) -> dict[str, Any]:
     """Return the numbers of successful reads and writes, and a histogram of write latency."""
-    request_metrics.settle()
+    request_metrics.record_completed()
     written = [request_metrics.cells[kind][Outcome.DONE] for kind in (Kind.WRITE, Kind.COMMIT)]
     return {
         "writes": sum(durations.count for durations in written),

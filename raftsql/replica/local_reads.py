@@ -3,7 +3,7 @@
 The node gives one Unix group read access to the database, and keeps a status file up to date
 (`raftsql_common.replica_status`). The node never waits for a reader.
 
-A reader's snapshot prevents SQLite from restarting the WAL. The node limits the WAL in two steps:
+A reader's read view prevents SQLite from restarting the WAL. The node limits the WAL in two steps:
 
 1. If the WAL exceeds `PAUSE_WAL_BYTES`, the node pauses local reads. Readers abandon their queries
    and send them to the cluster, until the WAL has restarted.
@@ -23,7 +23,7 @@ from raftsql.replica.files.compaction import CheckpointProgress
 from raftsql.replica.files.shared_database import SharedDatabase
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.replica.maintenance import Periodic
-from raftsql.replica.reads.worker_pool import ReadSnapshot
+from raftsql.replica.reads.worker_pool import ReadView
 from raftsql_common.replica_status import Instant
 
 CHECK_SECONDS: Final = 0.1
@@ -49,8 +49,8 @@ class LocalReads:
         """The value of `Checkpoints.blocked_restarts` at the last check."""
         self._blocked_at = CheckpointProgress()
         """The value of `Checkpoints.blocked_at` at the last check."""
-        self._own_snapshots: set[ReadSnapshot] = set()
-        """The node's own read snapshots that are old enough to be blocking the checkpoint."""
+        self._own_views: set[ReadView] = set()
+        """The node's own read views that are old enough to be blocking the checkpoint."""
         self._timer = Periodic(CHECK_SECONDS, self._check)
 
     def start(self) -> None:
@@ -67,7 +67,7 @@ class LocalReads:
         if replica.stopped:
             self._shared.publish(None, 0)
             return
-        # While a backup or a checksum holds a snapshot, a pause would not let the WAL restart.
+        # While a backup or a checksum holds a read view, a pause would not let the WAL restart.
         is_paused = (
             replica_loop.machine.wal_bytes > PAUSE_WAL_BYTES and replica_loop.installer.jobs.is_idle
         )
@@ -92,19 +92,19 @@ class LocalReads:
         """Evict the readers if the checkpoint is stalled, and the node itself is not the cause.
 
         The checkpoint is stalled if it keeps stopping at the same page during a pause. Only a read
-        snapshot that was open when the checkpoint first stopped there can be the cause. The node
-        therefore records its own snapshots at that time, and counts blocked restarts only after all
-        of those snapshots have closed. A busy node always has newer snapshots, which don't matter.
+        read view that was open when the checkpoint first stopped there can be the cause. The node
+        therefore records its own views at that time, and counts blocked restarts only after all
+        of those views have closed. A busy node always has newer views, which don't matter.
         """
         replica_loop = self._replica_loop
-        checkpoints, snapshots = replica_loop.checkpoints, replica_loop.read_executor.pool.snapshots
+        checkpoints, views = replica_loop.checkpoints, replica_loop.read_executor.pool.views
         total, blocked_at = checkpoints.blocked_restarts, checkpoints.blocked_at
         is_stalled = is_paused and blocked_at == self._blocked_at
         if not is_stalled or blocked_at.is_complete:
-            self._own_snapshots = snapshots
+            self._own_views = views
         if not is_stalled:
             self._blocked_restarts = 0
-        elif self._own_snapshots.isdisjoint(snapshots):
+        elif self._own_views.isdisjoint(views):
             self._blocked_restarts += total - self._counted_restarts
         self._counted_restarts, self._blocked_at = total, blocked_at
         if self._blocked_restarts >= MAX_BLOCKED_RESTARTS:

@@ -140,7 +140,7 @@ class Write(Struct, eq=False):
     """The decoded `body` of a single statement, or None if the engine has to decode the body."""
 
 
-class TransactionSnapshot(Protocol):
+class TransactionReadView(Protocol):
     """The view of the database from which a transaction reads until its first write."""
 
     position: Position
@@ -150,10 +150,10 @@ class TransactionSnapshot(Protocol):
     """The cursors of partly read results."""
 
     def finish(self) -> None:
-        """Close the snapshot as soon as its reads and cursors are done."""
+        """Close the read view as soon as its reads and cursors are done."""
 
     def close(self) -> None:
-        """Close the snapshot now, and reject its unfinished reads."""
+        """Close the read view now, and reject its unfinished reads."""
 
 
 class Read(Struct, eq=False):
@@ -175,11 +175,11 @@ class Read(Struct, eq=False):
     """The index that must be applied before the query may run."""
     waiting_since_ms: int = 0
     """The time at which the read began to wait for the index in its bookmark."""
-    snapshot: TransactionSnapshot | None = None
-    """The read snapshot of the query's transaction, if it has one."""
+    view: TransactionReadView | None = None
+    """The read view of the query's transaction, if it has one."""
     cancelled: bool = False
-    hold: Callable[[TransactionSnapshot], TransactionSnapshot] | None = None
-    """For a transaction's first read, a callback that takes ownership of the new snapshot."""
+    hold: Callable[[TransactionReadView], TransactionReadView] | None = None
+    """For a transaction's first read, a callback that takes ownership of the new read view."""
     observer: RequestObserver | None = None
     is_forwardable: bool = False
     """Whether the read may be sent to the leader instead of waiting for a long replay on this
@@ -487,7 +487,7 @@ class PendingReads:
         """Run the reads that are ready, and request read indexes for the queued reads.
 
         The replica calls this method in each turn. The reads of all clients whose messages have
-        arrived since the previous turn therefore share a read index and a SQLite snapshot.
+        arrived since the previous turn therefore share a read index and a read view.
         """
         self.has_new = False
         if self.ready:

@@ -277,7 +277,7 @@ def _raft_values(status: NodeStatus) -> dict[str, Any]:
 
 
 def _request_values(request_metrics: RequestMetrics) -> dict[str, Any]:
-    request_metrics.settle()
+    request_metrics.record_completed()
     return {
         "statement_duration_seconds": {
             (kind.name.lower(), outcome.name.lower()): request_metrics.cells[kind][outcome]

@@ -104,7 +104,9 @@ class ClientStream:
         """Whether the node is shutting down, so that the stream rejects new work."""
         self.forwarding_node: ForwardingNode | None = None
         """The node at the other end, if this stream carries forwarded requests."""
-        self.responses = responses or ResponseQueue(database.after_turn, context.metrics.settle)
+        self.responses = responses or ResponseQueue(
+            database.after_turn, context.metrics.record_completed
+        )
         self.responses.quota = self._quota
         self.over = self.responses.over
         """An event that is set when the stream must be closed, for example because this node is

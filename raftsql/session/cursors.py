@@ -1,7 +1,7 @@
 """Cursors, which hold the results that a client has only partly read.
 
 A large result is sent page by page. Between two pages, a cursor holds the remaining rows, either on
-this node or on the leader. An open cursor pins a read snapshot and makes SQLite's WAL grow, so
+this node or on the leader. An open cursor pins a read view and makes SQLite's WAL grow, so
 cursors expire.
 """
 

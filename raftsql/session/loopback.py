@@ -39,7 +39,7 @@ class _LoopbackResponses(ResponseQueue):
     """The response queue of an in-process client. Responses are delivered without being encoded."""
 
     def __init__(self, take: Callable[[list[Any]], None], service: ClientService) -> None:
-        super().__init__(service.database.after_turn, service.request_metrics.settle)
+        super().__init__(service.database.after_turn, service.request_metrics.record_completed)
         self._take = take
 
     def put(self, frame: ServerFrame, size: int = 64) -> None:

@@ -100,7 +100,7 @@ class RequestMetrics:
         log."""
         self._slow_us = milliseconds * 1000 or math.inf
 
-    def settle(self) -> None:
+    def record_completed(self) -> None:
         """Record the latency of the completed requests. Call this just before sending responses."""
         if not self.completed:
             return

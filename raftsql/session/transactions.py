@@ -210,7 +210,7 @@ class StreamTransactions:
             _changed_settings(transaction.settings, run),
         )  # fmt: skip
         read = None
-        if reads and transaction.reads_snapshot:
+        if reads and transaction.reads_from_view:
             read = read_of(run, admitted, identity, requests)
         requests.track(run.id, read or step, STEP)
         transaction.execute(step, read)

@@ -28,7 +28,7 @@ CONSTANTS = {
     "Idle time of a transaction that blocks no writer": (
         "raftsql.replica.write_queue.scheduler.UNCONTENDED_IDLE_MS"
     ),
-    "Age of a transaction's snapshot": "raftsql.replica.write_queue.scheduler.MAX_SNAPSHOT_AGE_MS",
+    "Age of a transaction's snapshot": "raftsql.replica.write_queue.scheduler.MAX_READ_VIEW_AGE_MS",
     "Lifetime of a partly fetched result": (
         "raftsql.session.cursors.MAX_CURSOR_IDLE_MS raftsql.session.cursors.MAX_CURSOR_AGE_MS"
     ),
@@ -96,7 +96,7 @@ CONSTANTS = {
         "raftsql.replica.reads.worker_pool.MAX_HELD"
     ),
     "Partly fetched results per transaction": "raftsql.replica.reads.worker_pool.MAX_CURSORS",
-    "Memory of partly fetched results": "raftsql.replica.reads.worker_pool.SMALL_SNAPSHOT_BYTES",
+    "Memory of partly fetched results": "raftsql.replica.reads.worker_pool.SMALL_VIEW_BYTES",
     "Time for a worker to stop after a timeout or cancellation": (
         "raftsql.replica.reads.worker_pool.GRACE_MS"
     ),

@@ -93,7 +93,7 @@ class Committed:
     position: tuple[int, bool] = (0, False)
     """The sort key for the serial order, as (log index, is read-only).
 
-    A read-only transaction uses the log index of its snapshot.
+    A read-only transaction uses the log index of its read view.
     """
 
 
@@ -253,15 +253,15 @@ class Simulation:
                     order = outcome.last_insert_rowid or 0
             if not commits:
                 return
-            snapshot = transaction._snapshot if transaction.reads_snapshot else None
-            if snapshot is not None:
-                record.position = snapshot.position.index, True
+            view = transaction._view if transaction.reads_from_view else None
+            if view is not None:
+                record.position = view.position.index, True
             transaction.commit(Write(CommandKind.WRITE, b"", reply := RecordingReply()))
             yield reply
             outcome = _outcome(reply)
             record.requests.append(([COMMIT], outcome if isinstance(outcome, int) else Result([])))
             if isinstance(outcome, Result):
-                if snapshot is None:
+                if view is None:
                     record.position = reply.indexes[0], False
                 self.history.append(record)
                 return

@@ -122,7 +122,7 @@ def test_node_evicts_stuck_reader(cluster):
         busy = raftsql.connect(node.url, autocommit=True)
 
         def is_evicted() -> bool:
-            """Also keep a read snapshot open on the node, as the clients of a busy node would."""
+            """Also keep a read view open on the node, as the clients of a busy node would."""
             with suppress(raftsql.OperationalError):  # The eviction aborts the transaction.
                 busy.rollback()
                 busy.execute("BEGIN CONCURRENT")

@@ -32,7 +32,7 @@ CLIENT = named_client("reports\n", "ipv4:10.0.0.9:5123")
 
 
 def counts(request_metrics: RequestMetrics) -> dict[tuple[str, str], int]:
-    request_metrics.settle()
+    request_metrics.record_completed()
     return {
         (kind.name, outcome.name): request_metrics.cells[kind][outcome].count
         for kind in Kind
@@ -78,7 +78,7 @@ def slow(request: Any, kind: Kind = Kind.WRITE) -> RequestMetrics:
     request_metrics = RequestMetrics()
     request_metrics.set_slow_ms(1)
     request_metrics.completed.append((kind, -1000.0, Outcome.DONE, request, 5, CLIENT, ""))
-    request_metrics.settle()
+    request_metrics.record_completed()
     return request_metrics
 
 
@@ -102,7 +102,7 @@ def test_does_not_log_fast_statements(caplog: pytest.LogCaptureFixture) -> None:
     for threshold, arrived in ((0, -1000.0), (10_000_000, metrics.perf_counter())):
         request_metrics.set_slow_ms(threshold)
         request_metrics.completed.append((Kind.READ, arrived, Outcome.DONE, QUERY, 5, CLIENT, ""))
-        request_metrics.settle()
+        request_metrics.record_completed()
     assert (request_metrics.slow, caplog.records) == (0, [])
 
 
@@ -115,12 +115,12 @@ def test_limits_rate_of_slow_statement_log(
     request_metrics.set_slow_ms(1)
     for _ in range(25):
         request_metrics.completed.append((Kind.READ, 0.0, Outcome.DONE, QUERY, 5, CLIENT, ""))
-    request_metrics.settle()
+    request_metrics.record_completed()
     assert len(caplog.records) == metrics.MAX_LINES_PER_SECOND
     now = 102.0
     with caplog.at_level(logging.WARNING):
         request_metrics.completed.append((Kind.READ, 0.0, Outcome.DONE, QUERY, 5, CLIENT, ""))
-        request_metrics.settle()
+        request_metrics.record_completed()
     assert "15 more" in caplog.text
     assert request_metrics.slow == 26
 
@@ -137,8 +137,8 @@ def test_counts_each_request_of_a_batch_once(monkeypatch: pytest.MonkeyPatch) ->
         (Kind.READ, 9.0, Outcome.DONE),
     ):
         request_metrics.completed.append((kind, arrived, outcome, None, 5, CLIENT, ""))
-    request_metrics.settle()
-    request_metrics.settle()
+    request_metrics.record_completed()
+    request_metrics.record_completed()
     assert counts(request_metrics) == {
         ("READ", "DONE"): 3,
         ("READ", "FAILED"): 1,

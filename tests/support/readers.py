@@ -22,7 +22,7 @@ from raftsql.engine.queries.reader import (
     ServerCursor,
 )
 from raftsql.replica.reads import readers
-from raftsql.replica.reads.worker_pool import ReadSnapshot, WorkerPool
+from raftsql.replica.reads.worker_pool import ReadView, WorkerPool
 from raftsql.replica.requests import Read
 from raftsql.sql.access import Access
 from raftsql.sql.commands import ErrorCode, Failed, Parameters
@@ -111,7 +111,7 @@ class Readers:
         *,
         counters: ConnectionCounters = NO_COUNTERS,
         page_rows: int = 0,
-        snapshot: ReadSnapshot | None = None,
+        view: ReadView | None = None,
     ) -> Page | Failed:
         return self.run(
             Read(
@@ -120,14 +120,14 @@ class Readers:
                 Outcome(),
                 counters=counters,
                 page_rows=page_rows,
-                snapshot=snapshot,
+                view=view,
             )
         )
 
     def run(self, read: Read) -> Page | Failed:
         """Run a read and return its first page directly, instead of sending it to the read's
         `Reply`."""
-        if not (read.snapshot or read.hold):
+        if not (read.view or read.hold):
             try:
                 (result,) = self.inline.read_inline([read], inf)
             except ReadBusy as error:
@@ -143,12 +143,12 @@ class Readers:
         self.pool.fetch(cursor, Read("", None, outcome, page_rows=page_rows))
         return outcome.get()
 
-    def open_snapshot(self) -> ReadSnapshot:
-        """Open and return a read snapshot without running a query."""
-        read = Read("", None, Outcome(), hold=lambda snapshot: snapshot)
+    def open_read_view(self) -> ReadView:
+        """Open and return a read view without running a query."""
+        read = Read("", None, Outcome(), hold=lambda view: view)
         self.pool.submit(read)
-        assert read.snapshot is not None
-        return read.snapshot
+        assert read.view is not None
+        return read.view
 
     def close(self) -> None:
         self.pool.stop()

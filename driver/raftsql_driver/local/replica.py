@@ -3,7 +3,7 @@
 A local read has four steps:
 
 1. Check the node's status file. The node must have been up to date recently.
-2. Open a read snapshot, and read the log index from it. The index must have reached the
+2. Open a read view, and read the log index from it. The index must have reached the
    connection's bookmark.
 3. Run the query in the same snapshot, and fetch all rows.
 4. Check that the generation in the status file is unchanged. Otherwise the node may have replaced
@@ -400,7 +400,7 @@ class Reader:
         except BaseException:
             self.close()
             raise
-        self._snapshot, self._cursor = connection.cursor(), connection.cursor()
+        self._view, self._cursor = connection.cursor(), connection.cursor()
 
     def _configure(self, connection: apsw.Connection) -> None:
         for limit, maximum in sqlite_config.LIMITS.items():
@@ -423,7 +423,7 @@ class Reader:
         if query.callbacks is not self._callbacks:
             self._use_callbacks(query.callbacks)
         # This statement stays unfinished until the `finally` block, and so keeps the snapshot open.
-        (index,) = next(self._snapshot.execute(_INDEX_SQL))
+        (index,) = next(self._view.execute(_INDEX_SQL))
         try:
             if not self._has_reached(index, query):
                 return _BEHIND
@@ -437,7 +437,7 @@ class Reader:
             return Declined(Cause.FAILED, str(error), _convert(error))
         finally:
             self._query = None
-            next(self._snapshot, None)
+            next(self._view, None)
         if isinstance(result, Declined):
             return result
         return LocalRows(*result, index, status.address, time.monotonic() - began)

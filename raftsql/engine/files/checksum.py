@@ -97,7 +97,7 @@ def checksum_file(
 ) -> Checksum:
     """Return the current checksum of a database file.
 
-    `on_start` is called with the log position of the read snapshot. See `compute` for `on_step`.
+    `on_start` is called with the log position of the read view. See `compute` for `on_step`.
 
     Raises:
         DatabaseCorrupted: A page has failed its checksum.
@@ -122,7 +122,7 @@ def compute(
     *,
     cluster: bool = False,
 ) -> Checksum:
-    """Return the checksum of the connection's read snapshot.
+    """Return the checksum of the connection's read view.
 
     `on_step` is called after every `STEP_BYTES`, and may raise an exception to stop the work.
     """

@@ -91,7 +91,7 @@ def _enable_checksums(source: apsw.Connection, destination: apsw.Connection) -> 
 
 
 def meta_of(connection: apsw.Connection) -> SnapshotMeta:
-    """Return the log position and the membership in the connection's read snapshot."""
+    """Return the log position and the membership in the connection's read view."""
     last, _ = system_tables.position(connection)
     return SnapshotMeta(last, system_tables.get_fact(connection, system_tables.MEMBERSHIP) or b"")
 

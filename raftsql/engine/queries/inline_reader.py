@@ -125,7 +125,7 @@ class InlineReader(Reader):
         self.connection.set_progress_handler(self._budget.spend_steps, CHECK_STEPS)
 
     def begin(self) -> None:
-        """Take a read snapshot, which all queries use until `end_transaction` is called."""
+        """Open a read view, which all queries use until `end_transaction` is called."""
         self.end_transaction()  # The last ROLLBACK may have failed for lack of memory.
         self._pin_schema()
 

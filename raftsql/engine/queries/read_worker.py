@@ -56,7 +56,7 @@ class Query(_Message, tag=10):
     permissions: Permissions | None
     max_rows: int
     in_transaction: bool
-    """Whether to keep the read snapshot for further queries, until `Reset`."""
+    """Whether to keep the read view for further queries, until `Reset`."""
     case_sensitive_like: bool = False
 
 
@@ -72,7 +72,7 @@ class CloseCursor(_Message, tag=12):
 
 
 class Reset(_Message, tag=13):
-    """A request to close all cursors and release the read snapshot."""
+    """A request to close all cursors and release the read view."""
 
 
 class Interrupt(_Message, tag=14):
@@ -113,9 +113,9 @@ class Corrupted(_Message, tag=22):
 class Response(_Message):
     outcome: Rows | Failed | Unavailable | Corrupted
     position: Position
-    """The log position of a transaction's read snapshot."""
+    """The log position of a transaction's read view."""
     is_usable: bool
-    """False if the worker has lost its read snapshot or run out of memory."""
+    """False if the worker has lost its read view or run out of memory."""
     memory_bytes: int
     """The number of bytes of memory that SQLite holds in the worker until the next request."""
 
@@ -144,7 +144,7 @@ _ROW_TOO_LARGE: Final = Failed(
 
 
 class QueryWorker:
-    """A worker's connection, with its read snapshot and its cursors."""
+    """A worker's connection, with its read view and its cursors."""
 
     def __init__(self, path: Path, interrupted: Expired, *, vfs: str = "") -> None:
         """Create a worker. `interrupted` returns whether the node wants the query stopped."""
@@ -157,7 +157,7 @@ class QueryWorker:
         self._reader: Reader | None = None
         """The connection of the latest query."""
         self._position: Position | None = None
-        """The position of the read snapshot, while a transaction keeps it."""
+        """The position of the read view, while a transaction keeps it."""
         self._cursors: dict[int, LocalCursor] = {}
         self._numbers = count(1)
 
@@ -176,7 +176,7 @@ class QueryWorker:
                 pass  # The query, if it was still running, stopped when this message arrived.
             case _:
                 assert_never(request)
-        self._release_unused_snapshot()
+        self._release_unused_view()
         return None
 
     def close(self) -> None:
@@ -194,11 +194,11 @@ class QueryWorker:
             outcome = Corrupted(str(self._path))
         except MemoryError:
             outcome = Failed(ErrorCode.SQL, apsw.SQLITE_NOMEM, "out of memory")
-        self._release_unused_snapshot()
+        self._release_unused_view()
         # SQLite rolls a transaction back after some errors. Its next query would see newer rows.
-        has_snapshot = self._reader is not None and self._reader.connection.in_transaction
-        has_lost_snapshot = self._position is not None and not has_snapshot
-        is_usable = not (has_lost_snapshot or is_out_of_memory(outcome))
+        has_view = self._reader is not None and self._reader.connection.in_transaction
+        has_lost_view = self._position is not None and not has_view
+        is_usable = not (has_lost_view or is_out_of_memory(outcome))
         return Response(outcome, self._position or ORIGIN, is_usable, apsw.memory_used())
 
     def _reader_for(self, request: Query | Fetch) -> Reader:
@@ -247,7 +247,7 @@ class QueryWorker:
         self._cursors[number] = page.more
         return Rows(page.columns, page.rows, page.length, number)
 
-    def _release_unused_snapshot(self) -> None:
+    def _release_unused_view(self) -> None:
         if self._reader is not None and self._position is None and not self._cursors:
             self._reader.end_transaction()
 

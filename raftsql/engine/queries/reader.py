@@ -140,7 +140,7 @@ class Page(NamedTuple):
 
 
 class ServerCursor(ABC):
-    """The unfetched rows of a result. An open cursor keeps its read snapshot open."""
+    """The unfetched rows of a result. An open cursor keeps its read view open."""
 
     began_ms: int | None = None
     """The time in milliseconds at which the client received the first page. The cursor's owner sets
@@ -259,12 +259,12 @@ class Reader:
             self._internal = internal
 
     def position(self) -> Position:
-        """Return the log position of the read snapshot, taking the snapshot if necessary."""
+        """Return the log position of the read view, opening the view if necessary."""
         ((index, term, _),) = self.control(system_tables.POSITION_SQL, can_cache=False)
         return Position(index=index, term=term)
 
     def _position(self, *_: apsw.SQLiteValue) -> str:
-        """Compute `raftsql_position()`, the change feed position of the read snapshot."""
+        """Compute `raftsql_position()`, the change feed position of the read view."""
         internal, self._internal = self._internal, True
         try:
             state = watched(self.connection)
@@ -288,7 +288,7 @@ class Reader:
             self._internal = False
 
     def end_transaction(self) -> None:
-        """Release the read snapshot, if there is one."""
+        """Release the read view, if there is one."""
         if self.connection.in_transaction:
             self.control("ROLLBACK")  # COMMIT would fail after SQLITE_CORRUPT.
 
@@ -314,7 +314,7 @@ class Reader:
                 if not self.connection.in_transaction:
                     self.control("BEGIN")
                     self.control(_SCHEMA_SQL)
-                # The schema cannot change within a read snapshot, so this run has valid columns.
+                # The schema cannot change within a read view, so this run has valid columns.
                 page = self._execute(sql, parameters, limits, schema_is_fixed=True)
                 assert page is not None, "the columns are known when the schema is fixed"
             return page
@@ -322,7 +322,7 @@ class Reader:
             self._expired = None
 
     def _pin_schema(self) -> None:
-        """Take a read snapshot if none is open, and update `_schema` to match the snapshot."""
+        """Open a read view if there is none, and update `_schema` to match it."""
         if not self.connection.in_transaction:
             self.control("BEGIN")
         version = self.control("PRAGMA schema_version")
@@ -342,7 +342,7 @@ class Reader:
         """Run a query with table-level permission checks, and return its first page.
 
         SQLite reports the tables of a query to the authorizer only while it compiles the query. The
-        statement cache is therefore bypassed. A read snapshot is taken first, so that the schema
+        statement cache is therefore bypassed. A read view is opened first, so that the schema
         cannot change between the check and the execution.
         """
         self._pin_schema()

@@ -58,7 +58,7 @@ POSITION_SQL: Final = (
     "SELECT log_index, term, clock_ms FROM main.sqlite_raftsql_position"
     " ORDER BY log_index DESC LIMIT 1"
 )
-"""A query for the applied index, term and clock, which identify a read snapshot."""
+"""A query for the applied index, term and clock, which identify a read view."""
 
 MEMBERSHIP: Final = "membership"
 

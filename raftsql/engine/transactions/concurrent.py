@@ -58,7 +58,7 @@ A transaction with more statements keeps the write lock until it ends.
 
 MAX_HISTORY_BYTES: Final = 256 << 10
 """Maximum size in bytes of the SQL and parameters that a concurrent transaction records for replay,
-including its snapshot reads."""
+including its reads from the read view."""
 
 _OBJECT_BYTES: Final = 32
 """Estimated memory overhead of one decoded row or parameter."""
@@ -82,17 +82,17 @@ DATABASE_RESTORED: Final = Failed(
 
 
 @dataclass
-class SnapshotReads:
-    """The queries that a transaction ran on a snapshot before its first write."""
+class ViewReads:
+    """The queries that a transaction ran on a read view before its first write."""
 
     read_set: ReadSet
     newer_entries: Sequence[Entry] | None = None
-    """The log entries after the snapshot, or None if they are unknown. `ClientTransaction`
+    """The log entries after the read view, or None if they are unknown. `ClientTransaction`
     updates this field each time it acquires the write lock."""
 
     @property
     def are_current(self) -> bool:
-        """Whether the log is known to have no entries after the snapshot."""
+        """Whether the log is known to have no entries after the read view."""
         return self.newer_entries is not None and not self.newer_entries
 
 
@@ -136,7 +136,7 @@ class ConcurrentTransaction:
         pipeline: Pipeline,
         settings: Settings,
         counters: Counters,
-        reads: SnapshotReads | None,
+        reads: ViewReads | None,
         stats: ConcurrencyStats,
     ) -> None:
         self._pipeline = pipeline
@@ -351,14 +351,14 @@ class ConcurrentTransaction:
         return ReplayCost.LIMITED if replayed or repeats_reads else ReplayCost.CHEAP
 
     @property
-    def _stale_reads(self) -> SnapshotReads | None:
-        """The snapshot reads, if a complete attempt has to repeat them."""
+    def _stale_reads(self) -> ViewReads | None:
+        """The reads from the read view, if a complete attempt has to repeat them."""
         return None if self._reads is None or self._reads.are_current else self._reads
 
     def _are_cheap(self, statements: list[str]) -> bool:
         return all(self._pipeline.is_cheap_statement(sql, self._settings) for sql in statements)
 
-    def _has_cheap_reads(self, reads: SnapshotReads) -> bool:
+    def _has_cheap_reads(self, reads: ViewReads) -> bool:
         read_set = reads.read_set
         return len(read_set) <= MAX_CHEAP_READS and self._are_cheap([r.sql for r in read_set])
 
@@ -410,8 +410,8 @@ class ConcurrentTransaction:
                 return conflict(step.sql)
         return None
 
-    def _repeat_reads(self, reads: SnapshotReads, check: Check) -> Failed | None:
-        """Repeat the snapshot reads, and return the conflict if a result may have changed."""
+    def _repeat_reads(self, reads: ViewReads, check: Check) -> Failed | None:
+        """Repeat the earlier reads, and return the conflict if a result may have changed."""
         attempt = self._open_attempt
         # Repeating a few cheap queries is faster than finding out which tables have changed.
         entries = None if self._has_cheap_reads(reads) else reads.newer_entries

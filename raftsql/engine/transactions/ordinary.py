@@ -268,9 +268,9 @@ class OpenTransaction:
         seed: int,
         check: Check,
     ) -> RecordedRead | None:
-        """Return a read whose result may have changed since the snapshot, or None.
+        """Return a read whose result may have changed since the read view, or None.
 
-        `entries` holds the log entries after the snapshot, or is None if there are too many to
+        `entries` holds the log entries after the read view, or is None if there are too many to
         examine. A read counts as changed if `check` interrupts its query.
         """
         writer = self._writer

@@ -1,7 +1,7 @@
 """Records the reads of a transaction, and checks whether their results have changed.
 
-A transaction reads from a snapshot until its first write. Other clients may have written since the
-snapshot was taken. The transaction is still serializable if none of its results has changed.
+A transaction reads from a read view until its first write. Other clients may have written since the
+read view was opened. The transaction is still serializable if none of its results has changed.
 
 For each query, the read set stores the SQL, the parameters and a digest of the result. When the
 transaction takes the write lock, the writer connection runs the queries again and compares the
@@ -102,10 +102,10 @@ def _rows_in(packed: bytes) -> memoryview:
 
 
 class ReadSet:
-    """All reads from a transaction's read snapshot."""
+    """All reads from a transaction's read view."""
 
     def __init__(self, open_cursors: set[ServerCursor]) -> None:
-        """Create an empty read set. `open_cursors` is the snapshot's set of open cursors."""
+        """Create an empty read set. `open_cursors` is the read view's set of open cursors."""
         self.open_cursors = open_cursors
         self._comparable: list[RecordedRead] = []
         self._overflow: dict[str, RecordedRead] = {}
@@ -151,7 +151,7 @@ def size_of(sql: str, parameters: Parameters) -> int:
     return len(sql) + sum(len(value) for value in values if isinstance(value, str | bytes))
 
 
-# Tables written since the snapshot.
+# Tables written since the read view.
 
 
 def tables_written(
@@ -202,7 +202,7 @@ def find_changed_read(
 ) -> RecordedRead | None:
     """Return a read whose result may have changed, or None if all results are unchanged.
 
-    `written` lists the tables modified since the snapshot, or is None if they are unknown. Reads
+    `written` lists the tables modified since the read view, or is None if they are unknown. Reads
     are checked in order. If the read set is full, its last read is returned without any checks.
     """
     if read_set.is_full:

@@ -89,7 +89,7 @@ MAX_CACHED_CHECKSUMS: Final = 8
 """Maximum number of checksums to keep. The oldest finished checksum is discarded first."""
 
 MAX_CONCURRENT_CHECKSUMS: Final = 2
-"""Maximum number of concurrent checksums. Each checksum's read snapshot keeps the WAL growing."""
+"""Maximum number of concurrent checksums. Each checksum's read view keeps the WAL growing."""
 
 
 THROTTLE_RATIO: Final = 9.0
@@ -140,7 +140,7 @@ class Checksums:
                 self._keep(index, rejected)
                 return
             self._keep(index, self._thread.submit(self._compute, path, index, opened, throttled))
-        # No further entry may be applied until the thread has opened its read snapshot.
+        # No further entry may be applied until the thread has opened its read view.
         opened.wait()
 
     def _keep(self, index: int, checksum: Future[Checksum]) -> None:

@@ -143,11 +143,11 @@ MAX_WAL_BYTES = 4 << 20
 """WAL size in bytes above which the WAL is checkpointed and restarted."""
 
 HELD_SECONDS = 1.0
-"""Delay before the next attempt to restart the WAL, after a read snapshot prevented it."""
+"""Delay before the next attempt to restart the WAL, after a read view prevented it."""
 
 
 class CheckpointProgress(NamedTuple):
-    """How much of the WAL a checkpoint has copied. The oldest read snapshot limits this amount."""
+    """How much of the WAL a checkpoint has copied. The oldest read view limits this amount."""
 
     copied_pages: int = 0
     is_complete: bool = True
@@ -180,7 +180,7 @@ class Checkpoints:
         self._held_until = 0.0
         """The earliest time for the next attempt to restart the WAL."""
         self.blocked_restarts = 0
-        """The number of WAL restarts that a read snapshot has prevented."""
+        """The number of WAL restarts that a read view has prevented."""
         self.blocked_at = CheckpointProgress()
         """The progress of the checkpoint before the last blocked restart."""
 
@@ -291,7 +291,7 @@ class Checkpoints:
 # 1. Read the applied position P in a short read transaction.
 # 2. Run a passive checkpoint. SQLite syncs the WAL, copies its pages into the database file, and
 #    syncs that file if it copied all of them.
-# 3. If a read snapshot kept SQLite from copying all pages, sync the WAL explicitly.
+# 3. If a read view kept SQLite from copying all pages, sync the WAL explicitly.
 #
 # P was committed before that sync, and SQLite overwrites the WAL only after all of it is durable in
 # the database file. Other checkpoint modes take SQLite's write lock, which would make a concurrent
@@ -355,7 +355,7 @@ class Compactor:
     def restart_wal(self) -> bool:
         """Checkpoint the rest of the WAL, so that the next write reuses the WAL from the beginning.
 
-        Return False if a read snapshot or an open transaction prevents the restart.
+        Return False if a read view or an open transaction prevents the restart.
 
         Call this method right after `compact`. The call must run in the writer thread, where no
         write transaction can start concurrently. The cost is two fsyncs, plus copying the pages

@@ -1,6 +1,6 @@
 """Operations on the whole database file: VERIFY entries, RESTORE entries and snapshots.
 
-A VERIFY entry opens a read snapshot at its index, and computes a checksum in the background.
+A VERIFY entry opens a read view at its index, and computes a checksum in the background.
 
 A RESTORE entry identifies a database file by its digest. A node that lacks the file fetches it from
 another node. Until then it applies no further entries, but it continues to serve reads. The file

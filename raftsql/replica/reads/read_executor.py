@@ -3,7 +3,7 @@
 A lookup by key takes a few microseconds, much less than a round trip to another process. So an
 autocommit read is first tried on the `InlineReader`. If the read turns out to be expensive, it is
 restarted in the `WorkerPool`. Reads in a transaction always go to the pool, because a later
-statement may be expensive and must see the same snapshot.
+statement may be expensive and must see the same read view.
 
 A large number of cheap reads could still block the event loop. Cheap reads therefore run in
 batches, and after `TURN_SECONDS` the remaining reads wait until the event loop has handled its
@@ -102,7 +102,7 @@ class ReadExecutor:
 
     def _run_batch(self, reads: list[Read]) -> int:
         """Run `reads` until the time budget is used up, and return the number of reads started."""
-        inline = [read for read in reads if not (read.cancelled or read.snapshot or read.hold)]
+        inline = [read for read in reads if not (read.cancelled or read.view or read.hold)]
         try:
             results = self._read_inline(inline) if inline else []
         except (ReadBusy, FatalReadError) as error:

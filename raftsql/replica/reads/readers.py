@@ -83,7 +83,7 @@ class Readers:
                             query.sql, query.parameters, counters, permissions, max_rows
                         )
                     )
-                    # Some errors end the transaction, and the next query needs its snapshot.
+                    # Some errors end the transaction, and the next query needs its read view.
                     if self._clock() > until or not reader.connection.in_transaction:
                         break
             finally:

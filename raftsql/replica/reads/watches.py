@@ -276,7 +276,7 @@ class Watches:
 
         Return the last index scanned, together with either the encoded changes or an error.
         """
-        access = system_tables.access(connection)  # From the same snapshot as the changes.
+        access = system_tables.access(connection)  # From the same read view as the changes.
         failed = permission_error(access, poll.user, poll.index, poll.wanted)
         if failed is not None:
             return 0, failed

@@ -1,12 +1,12 @@
-"""Schedules reads on worker processes: fair shares, deadlines, read snapshots and cursors.
+"""Schedules reads on worker processes: fair shares, deadlines, read views and cursors.
 
-SQLite can't move a read snapshot to another connection. So each `ReadSnapshot` has a worker to
-itself, from its first query until it closes. An autocommit read has a snapshot that closes after
-the last page. All reads of a transaction share one snapshot, and run one after another.
+SQLite can't move a read view to another connection. So each `ReadView` has a worker to
+itself, from its first query until it closes. An autocommit read has a read view that closes after
+the last page. All reads of a transaction share one read view, and run one after another.
 
 When a client abandons a read, the pool responds immediately and interrupts the worker. A worker
 that is stuck in a single SQLite step doesn't notice the interrupt, and is killed after a grace
-period. The client then gets an error for every further use of that snapshot.
+period. The client then gets an error for every further use of that read view.
 
 The pool performs no I/O and reads no clock by itself. In production its workers are processes; the
 simulator gives it workers that run in the same process.
@@ -40,18 +40,18 @@ MAX_MEMORY_BYTES: Final = 1 << 30
 """Default for the memory limit of a worker."""
 
 MAX_HELD: Final = 64
-"""Maximum number of read snapshots that stay open between requests.
+"""Maximum number of read views that stay open between requests.
 
-Each open snapshot occupies a worker and prevents the WAL from restarting.
+Each open read view occupies a worker and prevents the WAL from restarting.
 """
 
 MAX_CURSORS: Final = 8
 """Maximum number of partly read results in one transaction."""
 
-SMALL_SNAPSHOT_BYTES: Final = 8 << 20
-"""Memory use in bytes above which an open read snapshot counts as large.
+SMALL_VIEW_BYTES: Final = 8 << 20
+"""Memory use in bytes above which an open read view counts as large.
 
-All large snapshots together may use at most `max_memory_bytes`.
+All large read views together may use at most `max_memory_bytes`.
 """
 
 GRACE_MS: Final = 1_000
@@ -73,11 +73,11 @@ class Worker(Protocol):
 class _State(Enum):
     OPEN = "open"
     FINISHING = "finishing"
-    """The snapshot closes when its reads and cursors are done."""
+    """The read view closes when its reads and cursors are done."""
     CLOSED = "closed"
 
 
-class ReadSnapshot:
+class ReadView:
     """A consistent view of the database, used by one autocommit query or one read transaction."""
 
     def __init__(self, pool: WorkerPool, user: int, *, is_transaction: bool) -> None:
@@ -87,7 +87,7 @@ class ReadSnapshot:
         self.state = _State.OPEN if is_transaction else _State.FINISHING
         self.close_reason = ""
         self.position = ORIGIN
-        """The log position of a transaction's snapshot, set by the worker's first response."""
+        """The log position of a transaction's read view, set by the worker's first response."""
         self.running: set[ServerCursor] = set()
         """The cursors of partly read results."""
         self.read_set = ReadSet(self.running)
@@ -107,14 +107,14 @@ class ReadSnapshot:
         """The numbers of the cursors that the worker must close when it next becomes idle."""
 
     def finish(self) -> None:
-        """Close the snapshot as soon as its reads and cursors are done."""
+        """Close the read view as soon as its reads and cursors are done."""
         if self.state is _State.OPEN:
             self.state = _State.FINISHING
             self._pool.release_unused(self)
 
     def close(self) -> None:
-        """Close the snapshot now, and reject its unfinished reads."""
-        self._pool.close_snapshot(self, "its transaction has ended")
+        """Close the read view now, and reject its unfinished reads."""
+        self._pool.close_view(self, "its transaction has ended")
         self._pool.dispatch()
 
     def close_cursor(self, cursor: WorkerCursor) -> None:
@@ -128,14 +128,14 @@ class ReadSnapshot:
 class WorkerCursor(ServerCursor):
     """A cursor in a worker."""
 
-    snapshot: ReadSnapshot
+    view: ReadView
     number: int
     statement_timeout_ms: int
     recorded: RecordedRead | None = None
     """The entry for this result in the transaction's read set, if there is a transaction."""
 
     def close(self) -> None:
-        self.snapshot.close_cursor(self)
+        self.view.close_cursor(self)
 
 
 @dataclass(eq=False)
@@ -143,7 +143,7 @@ class _Job:
     """A request for one page of a query's result."""
 
     read: Read
-    snapshot: ReadSnapshot
+    view: ReadView
     cursor: WorkerCursor | None = None
     """The cursor to fetch from, or None if the job requests the first page."""
     started_ms: int = field(default=0, init=False)
@@ -181,8 +181,8 @@ class WorkerPool:
         self._waiting: dict[int, OrderedDict[_Job, None]] = {}
         """The jobs that are ready to start, by user. The most recently served user is last."""
         self._running: dict[Worker, _Job] = {}
-        self._held: dict[ReadSnapshot, None] = {}
-        """The snapshots that stay open between requests, oldest first."""
+        self._held: dict[ReadView, None] = {}
+        """The read views that stay open between requests, oldest first."""
         self._idle: dict[Worker, int] = {}
         """The idle workers, each with the time at which it became idle."""
         self.kills = 0
@@ -190,50 +190,50 @@ class WorkerPool:
 
     @property
     def holds(self) -> int:
-        """Number of snapshots that stay open between requests."""
+        """Number of read views that stay open between requests."""
         return len(self._held)
 
     @property
-    def snapshots(self) -> set[ReadSnapshot]:
-        """The read snapshots that are open in workers."""
-        return {*self._held, *(job.snapshot for job in self._running.values())}
+    def views(self) -> set[ReadView]:
+        """The read views that are open in workers."""
+        return {*self._held, *(job.view for job in self._running.values())}
 
     @property
     def workers(self) -> int:
         """Number of live workers."""
-        held = {snapshot.worker for snapshot in self._held if snapshot.worker is not None}
+        held = {view.worker for view in self._held if view.worker is not None}
         return len(held.union(self._running, self._idle))
 
     # Requests.
 
     def submit(self, read: Read) -> None:
-        """Run a query. If `read.hold` is set, first open a snapshot for its transaction."""
+        """Run a query. If `read.hold` is set, first open a read view for its transaction."""
         user = read.counters.user
         if read.hold is not None:
-            opened = ReadSnapshot(self, user, is_transaction=True)
+            opened = ReadView(self, user, is_transaction=True)
             if not self._hold(opened):
                 read.reply.rejected(ErrorCode.OVERLOADED, _TOO_MANY_HELD)
                 return
-            read.snapshot, read.hold = read.hold(opened), None
-        snapshot = read.snapshot or ReadSnapshot(self, user, is_transaction=False)
-        assert isinstance(snapshot, ReadSnapshot), "only the pool opens snapshots"
-        self._enqueue(_Job(read, snapshot))
+            read.view, read.hold = read.hold(opened), None
+        view = read.view or ReadView(self, user, is_transaction=False)
+        assert isinstance(view, ReadView), "only the pool opens read views"
+        self._enqueue(_Job(read, view))
 
     def fetch(self, cursor: ServerCursor, read: Read) -> None:
         """Fetch a cursor's next page. `read` provides the reply, the page size and the deadline."""
         assert isinstance(cursor, WorkerCursor), "only workers keep cursors"
-        if cursor in cursor.snapshot.running or cursor.snapshot.state is _State.CLOSED:
-            self._enqueue(_Job(read, cursor.snapshot, cursor))
+        if cursor in cursor.view.running or cursor.view.state is _State.CLOSED:
+            self._enqueue(_Job(read, cursor.view, cursor))
         else:
             read.reply.rejected(ErrorCode.CURSOR_CLOSED, "the result was closed")
 
     def _enqueue(self, job: _Job) -> None:
-        snapshot = job.snapshot
-        if snapshot.state is _State.CLOSED:
+        view = job.view
+        if view.state is _State.CLOSED:
             _reject_as_closed(job)
         else:
-            snapshot.jobs.append(job)
-            if len(snapshot.jobs) == 1:
+            view.jobs.append(job)
+            if len(view.jobs) == 1:
                 self._wait(job)
                 self.dispatch()
 
@@ -253,7 +253,7 @@ class WorkerPool:
         users.
         """
         while self._waiting and (free := self.max_running - len(self._running)) > 0:
-            running = Counter(job.snapshot.user for job in self._running.values())
+            running = Counter(job.view.user for job in self._running.values())
             user = min(self._waiting, key=running.__getitem__)
             if running[user] >= free and self._access().is_enabled:
                 return
@@ -266,15 +266,15 @@ class WorkerPool:
             except ReadBusy as error:
                 self._remove(job)
                 self._reject(job, ErrorCode.OVERLOADED, str(error))
-                self.release_unused(job.snapshot)
+                self.release_unused(job.view)
 
     def _start(self, job: _Job) -> None:
-        read, snapshot = job.read, job.snapshot
+        read, view = job.read, job.view
         max_rows = read.page_rows or MAX_PAGE_ROWS
         request: Request
         if job.cursor is not None:
             request = read_worker.Fetch(job.cursor.number, max_rows)
-        elif len(snapshot.running) >= MAX_CURSORS:
+        elif len(view.running) >= MAX_CURSORS:
             raise ReadBusy(
                 f"too many partly read results in this transaction (maximum {MAX_CURSORS});"
                 " finish or close one"
@@ -287,45 +287,45 @@ class WorkerPool:
                 read.counters,
                 permissions,
                 max_rows,
-                snapshot.is_transaction,
+                view.is_transaction,
                 read.case_sensitive_like,
             )
-        if snapshot.worker is None:
-            snapshot.worker = self._idle.popitem()[0] if self._idle else self._start_worker()
-        self._running[snapshot.worker], job.started_ms = job, self._now_ms()
-        snapshot.worker.send(request)
+        if view.worker is None:
+            view.worker = self._idle.popitem()[0] if self._idle else self._start_worker()
+        self._running[view.worker], job.started_ms = job, self._now_ms()
+        view.worker.send(request)
 
     def _remove(self, job: _Job) -> None:
-        """Remove the first job of a snapshot, and queue the snapshot's next job."""
-        snapshot = job.snapshot
-        snapshot.jobs.popleft()
-        if snapshot.jobs:
-            self._wait(snapshot.jobs[0])
+        """Remove the first job of a read view, and queue the read view's next job."""
+        view = job.view
+        view.jobs.popleft()
+        if view.jobs:
+            self._wait(view.jobs[0])
 
     def _wait(self, job: _Job) -> None:
-        self._waiting.setdefault(job.snapshot.user, OrderedDict())[job] = None
+        self._waiting.setdefault(job.view.user, OrderedDict())[job] = None
 
     def _withdraw(self, job: _Job) -> None:
         """Take a job out of its user's queue."""
-        queue = self._waiting[job.snapshot.user]
+        queue = self._waiting[job.view.user]
         del queue[job]
         if not queue:
-            del self._waiting[job.snapshot.user]
+            del self._waiting[job.view.user]
 
     # Worker events.
 
     def responded(self, worker: Worker, response: Response) -> None:
         """Handle a worker's response to its running job."""
         job = self._running.pop(worker)
-        snapshot, outcome = job.snapshot, response.outcome
-        snapshot.position, snapshot.memory_bytes = response.position, response.memory_bytes
+        view, outcome = job.view, response.outcome
+        view.position, view.memory_bytes = response.position, response.memory_bytes
         self._remove(job)
         if job.cursor is not None and not (isinstance(outcome, Rows) and outcome.cursor):
-            snapshot.running.discard(job.cursor)
+            view.running.discard(job.cursor)
         if read_worker.is_out_of_memory(outcome):
             outcome = self._out_of_memory()
         if not response.is_usable:
-            self._lose_worker(snapshot, "an earlier query ran out of memory or disk space")
+            self._lose_worker(view, "an earlier query ran out of memory or disk space")
         match outcome:
             case Corrupted():
                 self._fail(outcome.error())
@@ -333,7 +333,7 @@ class WorkerPool:
                     self._reject(job, ErrorCode.SHUTTING_DOWN, "the node is shutting down")
             case _ if job.kill_at_ms is not None:
                 if isinstance(outcome, Rows) and outcome.cursor and job.cursor is None:
-                    snapshot.closed_cursors.append(outcome.cursor)
+                    view.closed_cursors.append(outcome.cursor)
             case Unavailable(message):
                 self._reject(
                     job, ErrorCode.CURSOR_CLOSED if job.cursor else ErrorCode.OVERLOADED, message
@@ -342,22 +342,20 @@ class WorkerPool:
                 self._deliver(job, outcome)
             case _:
                 assert_never(outcome)
-        self.release_unused(snapshot)
-        if snapshot.memory_bytes > SMALL_SNAPSHOT_BYTES:
+        self.release_unused(view)
+        if view.memory_bytes > SMALL_VIEW_BYTES:
             self._limit_held_memory()
         self.dispatch()
 
     def _deliver(self, job: _Job, outcome: Rows | Failed) -> None:
-        read, snapshot, cursor = job.read, job.snapshot, None
+        read, view, cursor = job.read, job.view, None
         if isinstance(outcome, Failed):
             page: Page | Failed = outcome
         else:
             if outcome.cursor is not None:
-                cursor = job.cursor or WorkerCursor(
-                    snapshot, outcome.cursor, read.statement_timeout_ms
-                )
-                snapshot.running.add(cursor)
-                if snapshot not in self._held and not self._hold(snapshot):
+                cursor = job.cursor or WorkerCursor(view, outcome.cursor, read.statement_timeout_ms)
+                view.running.add(cursor)
+                if view not in self._held and not self._hold(view):
                     cursor.close()
                     read.reply.rejected(ErrorCode.OVERLOADED, _TOO_MANY_HELD)
                     return
@@ -365,8 +363,8 @@ class WorkerPool:
         if job.cursor is not None:
             if job.cursor.recorded is not None:
                 job.cursor.recorded.add_page(page)
-        elif snapshot.is_transaction:
-            recorded = snapshot.read_set.add(read.sql, read.parameters, page)
+        elif view.is_transaction:
+            recorded = view.read_set.add(read.sql, read.parameters, page)
             if cursor is not None:
                 cursor.recorded = recorded
         self._respond(read, page)
@@ -386,19 +384,19 @@ class WorkerPool:
             worker.kill()
             return
         job = self._running.pop(worker, None)
-        snapshot = job.snapshot if job else next(s for s in self._held if s.worker is worker)
+        view = job.view if job else next(s for s in self._held if s.worker is worker)
         if job is not None:
             self._remove(job)
         if crashed:
-            self._lose_worker(snapshot, "its worker process has crashed")
+            self._lose_worker(view, "its worker process has crashed")
         else:
             worker.kill()
-            snapshot.worker = None
-            self.close_snapshot(snapshot, "the database was replaced")
+            view.worker = None
+            self.close_view(view, "the database was replaced")
         if job is not None and job.kill_at_ms is None:
             if crashed:  # This is a result, so that no client retries the query on another node.
                 self._respond(job.read, _CRASHED)
-            elif job.cursor is None and not snapshot.is_transaction:
+            elif job.cursor is None and not view.is_transaction:
                 job.read.reply.rejected(ErrorCode.OVERLOADED, "the database is being replaced")
             else:
                 _reject_as_closed(job)
@@ -418,7 +416,7 @@ class WorkerPool:
                 if self._running.get(worker) is job:
                     worker.send(read_worker.Interrupt())
             elif job.kill_at_ms is not None and job.kill_at_ms <= now_ms:
-                self._lose_worker(job.snapshot, "an earlier query could not be interrupted")
+                self._lose_worker(job.view, "an earlier query could not be interrupted")
         self._expire_waiting(now_ms)
         for worker in [w for w, since_ms in self._idle.items() if now_ms - since_ms > IDLE_MS]:
             del self._idle[worker]
@@ -427,11 +425,11 @@ class WorkerPool:
 
     def _expire_waiting(self, now_ms: int) -> None:
         late: list[_Job] = []
-        for snapshot in self._held:
-            queued = {job: is_abandoned(job.read, now_ms) for job in islice(snapshot.jobs, 1, None)}
+        for view in self._held:
+            queued = {job: is_abandoned(job.read, now_ms) for job in islice(view.jobs, 1, None)}
             if any(queued.values()):
                 late += [job for job in queued if queued[job]]
-                snapshot.jobs = deque(job for job in snapshot.jobs if not queued.get(job))
+                view.jobs = deque(job for job in view.jobs if not queued.get(job))
         for job in [job for queue in self._waiting.values() for job in queue]:
             if is_abandoned(job.read, now_ms):
                 late.append(job)
@@ -440,72 +438,68 @@ class WorkerPool:
         for job in late:
             waited_for = "a worker was available (see max_read_workers)"
             self._reject(job, *out_of_time(waited_for, cancelled=job.read.cancelled))
-            self.release_unused(job.snapshot)
+            self.release_unused(job.view)
 
-    # Snapshots.
+    # Read views.
 
-    def _hold(self, snapshot: ReadSnapshot) -> bool:
-        """Keep `snapshot` open between requests, and return False if there is no room for it.
+    def _hold(self, view: ReadView) -> bool:
+        """Keep `view` open between requests, and return False if there is no room for it.
 
-        At the `MAX_HELD` limit, make room by closing a snapshot of the user who has the most. The
-        oldest idle snapshot is preferred. Nothing is closed unless that user has at least two more
-        snapshots than the requesting user.
+        At the `MAX_HELD` limit, make room by closing a read view of the user who has the most. The
+        oldest idle read view is preferred. Nothing is closed unless that user has at least two more
+        read views than the requesting user.
         """
         if len(self._held) >= MAX_HELD:
-            held = Counter(held_snapshot.user for held_snapshot in self._held)
+            held = Counter(held_view.user for held_view in self._held)
             user, most = held.most_common(1)[0]
-            if most <= held[snapshot.user] + 1:
+            if most <= held[view.user] + 1:
                 return False
             oldest = min((s for s in self._held if s.user == user), key=lambda s: bool(s.jobs))
-            self.close_snapshot(
+            self.close_view(
                 oldest, "this user has too many open results and read transactions on this node"
             )
-        self._held[snapshot] = None
+        self._held[view] = None
         return True
 
     def _limit_held_memory(self) -> None:
-        """Close large snapshots until the remaining ones fit in the memory limit.
+        """Close large read views until the remaining ones fit in the memory limit.
 
-        Each step closes the oldest large snapshot of the user who uses the most memory.
+        Each step closes the oldest large read view of the user who uses the most memory.
         """
         while True:
             large = [
-                held_snapshot
-                for held_snapshot in self._held
-                if held_snapshot.memory_bytes > SMALL_SNAPSHOT_BYTES
+                held_view for held_view in self._held if held_view.memory_bytes > SMALL_VIEW_BYTES
             ]
             by_user: Counter[int] = Counter()
-            for snapshot in large:
-                by_user[snapshot.user] += snapshot.memory_bytes
+            for view in large:
+                by_user[view.user] += view.memory_bytes
             if by_user.total() <= self.max_memory_bytes:
                 return
             ((user, _),) = by_user.most_common(1)
-            oldest = next(held_snapshot for held_snapshot in large if held_snapshot.user == user)
+            oldest = next(held_view for held_view in large if held_view.user == user)
             self._lose_worker(oldest, "the open results together exceed max_read_memory_bytes")
 
-    def release_unused(self, snapshot: ReadSnapshot) -> None:
-        """Close `snapshot` if no read or cursor needs it.
+    def release_unused(self, view: ReadView) -> None:
+        """Close `view` if no read or cursor needs it.
 
-        If the snapshot's worker is idle, also tell the worker which cursors were closed.
+        If the read view's worker is idle, also tell the worker which cursors were closed.
         """
-        worker = snapshot.worker
+        worker = view.worker
         if worker in self._running:
             return
-        while worker is not None and snapshot.closed_cursors:
-            worker.send(read_worker.CloseCursor(snapshot.closed_cursors.pop()))
-        if snapshot.state is _State.FINISHING and not (snapshot.jobs or snapshot.running):
-            self.close_snapshot(snapshot, "its transaction or result has ended")
+        while worker is not None and view.closed_cursors:
+            worker.send(read_worker.CloseCursor(view.closed_cursors.pop()))
+        if view.state is _State.FINISHING and not (view.jobs or view.running):
+            self.close_view(view, "its transaction or result has ended")
 
-    def close_snapshot(
-        self, snapshot: ReadSnapshot, reason: str, error_code: ErrorCode | None = None
-    ) -> None:
-        """Close a snapshot, reject its unfinished reads, and release its worker."""
-        if snapshot.state is _State.CLOSED:
+    def close_view(self, view: ReadView, reason: str, error_code: ErrorCode | None = None) -> None:
+        """Close a read view, reject its unfinished reads, and release its worker."""
+        if view.state is _State.CLOSED:
             return
-        snapshot.state, snapshot.close_reason = _State.CLOSED, reason
-        worker, snapshot.worker = snapshot.worker, None
-        jobs, snapshot.jobs = snapshot.jobs, deque()
-        snapshot.running.clear()
+        view.state, view.close_reason = _State.CLOSED, reason
+        worker, view.worker = view.worker, None
+        jobs, view.jobs = view.jobs, deque()
+        view.running.clear()
         if worker is not None and worker in self._running:
             del self._running[worker]
             worker.kill()
@@ -513,28 +507,28 @@ class WorkerPool:
             if jobs:
                 self._withdraw(jobs[0])
             if worker is not None:
-                if snapshot in self._held:
+                if view in self._held:
                     worker.send(read_worker.Reset())
                 self._idle[worker] = self._now_ms()
-        self._held.pop(snapshot, None)
+        self._held.pop(view, None)
         for job in jobs:
             if job.kill_at_ms is None:
                 _reject_as_closed(job, error_code)
 
-    def _lose_worker(self, snapshot: ReadSnapshot, reason: str) -> None:
-        """Kill a snapshot's worker, and close the snapshot."""
+    def _lose_worker(self, view: ReadView, reason: str) -> None:
+        """Kill a read view's worker, and close the read view."""
         self.kills += 1
-        if snapshot.worker is not None and snapshot.worker not in self._running:
-            snapshot.worker.kill()
-            snapshot.worker = None
-        self.close_snapshot(snapshot, reason)
+        if view.worker is not None and view.worker not in self._running:
+            view.worker.kill()
+            view.worker = None
+        self.close_view(view, reason)
 
     def stop(self) -> None:
         """Reject all reads and kill all workers, for shutdown."""
         waiting = [job for queue in self._waiting.values() for job in queue]
-        busy = [job.snapshot for job in (*waiting, *self._running.values())]
-        for snapshot in [*busy, *self._held]:
-            self.close_snapshot(snapshot, "the node is shutting down", ErrorCode.SHUTTING_DOWN)
+        busy = [job.view for job in (*waiting, *self._running.values())]
+        for view in [*busy, *self._held]:
+            self.close_view(view, "the node is shutting down", ErrorCode.SHUTTING_DOWN)
         while self._idle:
             self._idle.popitem()[0].kill()
 
@@ -567,4 +561,4 @@ def _reject_as_closed(job: _Job, error_code: ErrorCode | None = None) -> None:
     error_code = error_code or (
         ErrorCode.TRANSACTION_ABORTED if job.cursor is None else ErrorCode.CURSOR_CLOSED
     )
-    job.read.reply.rejected(error_code, f"the read snapshot is closed: {job.snapshot.close_reason}")
+    job.read.reply.rejected(error_code, f"the read snapshot is closed: {job.view.close_reason}")

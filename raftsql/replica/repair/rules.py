@@ -58,7 +58,7 @@ class Fault(Struct, frozen=True):
     majority: Sequence[NodeId] = ()
     """The nodes with other data, if a verification has put this node in the minority."""
     evicts_readers: bool = False
-    """Whether reopening the database must invalidate the read snapshots of other processes."""
+    """Whether reopening the database must invalidate the read views of other processes."""
 
 
 STUCK_READER: Final = Fault(

@@ -77,7 +77,7 @@ class RepairRunner:
         return self._begin(self._repair.handle_report(report))
 
     def evict_readers(self) -> None:
-        """Reopen the database, so that no other process has a read snapshot."""
+        """Reopen the database, so that no other process has a read view."""
         if not self._replica.suspended:
             self._begin(STUCK_READER)
 

@@ -29,8 +29,8 @@ Such a transaction still delays checkpoints or background commands. If the conne
 timeout is longer, the longer timeout applies.
 """
 
-MAX_SNAPSHOT_AGE_MS = 3_600_000
-"""Maximum lifetime of a transaction's read snapshot. The WAL grows while a snapshot is open."""
+MAX_READ_VIEW_AGE_MS = 3_600_000
+"""Maximum lifetime of a transaction's read view. The WAL grows while a read view is open."""
 
 BACKGROUND_COMMANDS = frozenset(
     {
@@ -180,11 +180,11 @@ class TransactionScheduler:
             limit_ms = max(reading.timeouts.idle_ms, UNCONTENDED_IDLE_MS)
             if reading.is_idle_unlocked(now_ms, limit_ms):
                 _time_out(reading, "idle_transaction_timeout", limit_ms, "the client was idle")
-            elif now_ms - reading.began_ms > MAX_SNAPSHOT_AGE_MS:
+            elif now_ms - reading.began_ms > MAX_READ_VIEW_AGE_MS:
                 reading.end(
                     ErrorCode.TRANSACTION_TIMEOUT,
                     f"the transaction has been open for more than"
-                    f" {MAX_SNAPSHOT_AGE_MS // 60_000} minutes",
+                    f" {MAX_READ_VIEW_AGE_MS // 60_000} minutes",
                 )
 
     def _end_if_too_long(self, transaction: ClientTransaction, hold: Hold, now_ms: int) -> None:

@@ -1,6 +1,6 @@
 """One client's interactive transaction, from its first statement to its end.
 
-Until its first write, the transaction reads from a snapshot and holds no lock. It then waits for
+Until its first write, the transaction reads from a read view and holds no lock. It then waits for
 the write lock, and continues only if the results of its reads are unchanged. From then on, its
 requests execute on the leader's writer connection, one at a time and in order.
 
@@ -33,7 +33,7 @@ from raftsql.engine.statements.interrupt import ABANDONED, DiskCheck
 from raftsql.engine.transactions.concurrent import (
     ConcurrencyStats,
     ConcurrentTransaction,
-    SnapshotReads,
+    ViewReads,
 )
 from raftsql.engine.transactions.interface import ReplayCost, Transaction, execute_script
 from raftsql.engine.transactions.ordinary import OpenTransaction, conflict
@@ -50,7 +50,7 @@ from raftsql.replica.requests import (
     RequestStage,
     StatementCheck,
     StatementLimits,
-    TransactionSnapshot,
+    TransactionReadView,
     Write,
     is_abandoned,
     out_of_time,
@@ -107,7 +107,7 @@ class Mode(Enum):
 
 class State(Enum):
     READING = "reading"
-    """The transaction has not written anything, and reads from a snapshot."""
+    """The transaction has not written anything, and reads from a read view."""
     UNLOCKED = "unlocked"
     """A concurrent transaction has written, and is waiting for the client's next request."""
     WAITING = "waiting"
@@ -222,12 +222,12 @@ class ClientTransaction:
         self.has_responded = False
         """Whether the client has received a result, which rules out a transparent retry."""
         self._open: Transaction | None = None
-        self._earlier_reads: tuple[SnapshotReads, int] | None = None
-        """The snapshot reads of a concurrent transaction, and the log index of their snapshot."""
-        self._snapshot: TransactionSnapshot | None = None
-        """The read snapshot, which is used until the first write."""
-        self._snapshot_reads = 0
-        """The number of reads from the snapshot that are in flight."""
+        self._earlier_reads: tuple[ViewReads, int] | None = None
+        """The earlier reads of a concurrent transaction, and the log index of their read view."""
+        self._view: TransactionReadView | None = None
+        """The read view, which is used until the first write."""
+        self._view_reads = 0
+        """The number of reads from the read view that are in flight."""
         self._requests: deque[TransactionRequest] = deque()
         """The requests without a response. In state EXECUTING, the first one is running."""
         self._commit: Write | None = None
@@ -251,8 +251,8 @@ class ClientTransaction:
         return self._commit is not None and not self._requests
 
     @property
-    def reads_snapshot(self) -> bool:
-        """Whether the next read can use the snapshot.
+    def reads_from_view(self) -> bool:
+        """Whether the next read can use the read view.
 
         A read that follows a queued write can't, because it must see that write even if the client
         has not waited for the write's result.
@@ -265,15 +265,15 @@ class ClientTransaction:
     def execute(self, request: TransactionRequest, read: Read | None = None) -> None:
         """Queue `request` for execution on the writer connection.
 
-        If `read` is given and the read snapshot is still usable, run `read` on the snapshot
+        If `read` is given and the read view is still usable, run `read` on the read view
         instead.
         """
         if self.has_ended:
             request.reply.rejected(*self._ended_by)
         elif self._commit is not None:
             request.reply.rejected(ErrorCode.BAD_REQUEST, "the transaction is being committed")
-        elif read is not None and self.reads_snapshot:
-            self._read_snapshot(read)
+        elif read is not None and self.reads_from_view:
+            self._read_from_view(read)
         else:
             self._requests.append(request)
             self._advance()
@@ -313,9 +313,9 @@ class ClientTransaction:
         if self.state is State.WAITING:
             self._lock.withdraw(self)
         self.state, self._ended_by = State.ABORTED, (error_code, reason)
-        if self._snapshot is not None:
-            self._snapshot.close()
-            self._snapshot = None
+        if self._view is not None:
+            self._view.close()
+            self._view = None
         while self._requests:
             request = self._requests.popleft()
             request.cancelled = True  # This interrupts the request if it is running.
@@ -339,7 +339,7 @@ class ClientTransaction:
 
     def _advance(self) -> None:
         """Take the next steps that the state allows."""
-        if self.state is State.READING and not self._snapshot_reads:
+        if self.state is State.READING and not self._view_reads:
             if self._requests:
                 self._request_lock()
             elif self._commit is not None:
@@ -384,38 +384,38 @@ class ClientTransaction:
             except Exception as error:  # The caller may be a client's stream.
                 self._io.fail(error)
 
-    # Reading from the snapshot.
+    # Reading from the read view.
 
-    def _read_snapshot(self, read: Read) -> None:
-        """Read from this transaction's snapshot, which the first read opens."""
-        self._snapshot_reads += 1
-        read.reply = _SnapshotReply(self, read.reply)
-        if self._snapshot is not None:
-            read.snapshot = self._snapshot
+    def _read_from_view(self, read: Read) -> None:
+        """Read from this transaction's read view, which the first read opens."""
+        self._view_reads += 1
+        read.reply = _ViewReply(self, read.reply)
+        if self._view is not None:
+            read.view = self._view
             self._context.query([read])
         else:
-            read.hold = self._keep_snapshot
+            read.hold = self._keep_view
             self._context.read(read)
 
-    def _keep_snapshot(self, snapshot: TransactionSnapshot) -> TransactionSnapshot:
-        if self.state is not State.READING or self._snapshot is not None:
-            snapshot.close()
-            return self._snapshot or snapshot
-        self._snapshot = snapshot
-        return snapshot
+    def _keep_view(self, view: TransactionReadView) -> TransactionReadView:
+        if self.state is not State.READING or self._view is not None:
+            view.close()
+            return self._view or view
+        self._view = view
+        return view
 
-    def snapshot_read_finished(self) -> None:
-        """Count a read from the snapshot as finished, so that a queued write can continue."""
-        self._snapshot_reads -= 1
+    def view_read_finished(self) -> None:
+        """Count a read from the read view as finished, so that a queued write can continue."""
+        self._view_reads -= 1
         self.has_responded = True
         self.touch()
         self._advance()
 
     def _finish_reading(self) -> None:
-        """Release the snapshot once its partly read results are finished."""
-        if self._snapshot is not None:
-            self._snapshot.finish()
-            self._snapshot = None
+        """Release the read view once its partly read results are finished."""
+        if self._view is not None:
+            self._view.finish()
+            self._view = None
 
     # Taking the write lock.
 
@@ -443,24 +443,24 @@ class ClientTransaction:
         self._inline_until_ms = None
 
     def _enter(self) -> None:
-        snapshot = self._snapshot
+        view = self._view
         if self.mode is Mode.CONCURRENT:
             self._resume()
-        elif snapshot is None or snapshot.position.index >= self._commits.last_change:
+        elif view is None or view.position.index >= self._commits.last_change:
             self._submit(State.OPENING, self._begin, self._opened, is_cheap=True)
         else:
-            entries = _since(self._node.log, snapshot.position.index)
+            entries = _since(self._node.log, view.position.index)
             request, clock_ms = self._requests[0], self._proposer.next_clock()
-            job = partial(self._begin_after_reads, snapshot, entries, request, clock_ms)
+            job = partial(self._begin_after_reads, view, entries, request, clock_ms)
             self._submit(State.OPENING, job, self._opened, is_cheap=False)
 
     def _resume(self) -> None:
         """Continue a concurrent transaction, which has just acquired the write lock."""
         if self._open is None:
             reads = None
-            if self._snapshot is not None and self._snapshot.read_set:
-                reads = SnapshotReads(self._snapshot.read_set)
-                self._earlier_reads = reads, self._snapshot.position.index
+            if self._view is not None and self._view.read_set:
+                reads = ViewReads(self._view.read_set)
+                self._earlier_reads = reads, self._view.position.index
             self._finish_reading()
             pipeline, stats = self._io.machine.pipeline, self._context.concurrency
             self._open = ConcurrentTransaction(pipeline, self.settings, self.counters, reads, stats)
@@ -476,7 +476,7 @@ class ClientTransaction:
 
     def _begin_after_reads(
         self,
-        snapshot: TransactionSnapshot,
+        view: TransactionReadView,
         entries: Sequence[Entry] | None,
         request: TransactionRequest,
         clock_ms: int,
@@ -484,7 +484,7 @@ class ClientTransaction:
         """Begin the transaction, and repeat its reads under the limits of its first write."""
         open_, check = self._begin(), self._check_for(request)
         changed = open_.find_changed_read(
-            snapshot.read_set, entries, clock_ms=clock_ms, seed=self._io.seed(), check=check
+            view.read_set, entries, clock_ms=clock_ms, seed=self._io.seed(), check=check
         )
         if interrupted := check():
             open_.roll_back()
@@ -677,9 +677,9 @@ class ClientTransaction:
         Time with a partly read result doesn't count as idle, because cursors have their own
         timeout.
         """
-        if self._snapshot is not None and self._snapshot.running:
+        if self._view is not None and self._view.running:
             self._touched_ms = now_ms
-        return not self._snapshot_reads and now_ms - self._touched_ms > timeout_ms
+        return not self._view_reads and now_ms - self._touched_ms > timeout_ms
 
     def expire(self, now_ms: int) -> None:
         """Roll back if the client has abandoned a request that waits for the write lock."""
@@ -706,23 +706,23 @@ def _since(log: Log, index: int) -> Sequence[Entry] | None:
     return entries if len(entries) == count else None
 
 
-class _SnapshotReply(Struct):
-    """A `Reply` for a read from a transaction's snapshot, which also notifies the transaction."""
+class _ViewReply(Struct):
+    """A `Reply` for a read from a transaction's read view, which also notifies the transaction."""
 
     transaction: ClientTransaction
     reply: Reply
 
     def result(self, payload: bytes, index: int) -> None:
         self.reply.result(payload, index)
-        self.transaction.snapshot_read_finished()
+        self.transaction.view_read_finished()
 
     def page(self, page: Page, index: int, age_ms: int) -> None:
         self.reply.page(page, index, age_ms)
-        self.transaction.snapshot_read_finished()
+        self.transaction.view_read_finished()
 
     def executing(self) -> None:
         pass
 
     def rejected(self, error_code: ErrorCode, message: str) -> None:
         self.reply.rejected(error_code, message)
-        self.transaction.snapshot_read_finished()
+        self.transaction.view_read_finished()

@@ -80,7 +80,7 @@ def test_compacted_entries_survive_power_loss(node: Node, tmp_path: Path, seed: 
     for round_ in range(12):
         node.apply(rng.randrange(1, 25))
         if rng.random() < 0.4:
-            held.append(readers.open_snapshot())
+            held.append(readers.open_read_view())
         if held and rng.random() < 0.3:
             held.pop(rng.randrange(len(held))).close()
         compacted = node.compactor.compact()
@@ -100,16 +100,16 @@ def wal_pages_left(node: Node) -> int:
     return pages - copied
 
 
-def test_open_read_snapshot_does_not_block_writes_or_compaction(node: Node) -> None:
+def test_open_read_view_does_not_block_writes_or_compaction(node: Node) -> None:
     node.apply(10)
     readers = Readers(node.path, vfs=node.vfs.vfs_name)
-    snapshot = readers.open_snapshot()
+    view = readers.open_read_view()
     node.apply(100)
     compacted = node.compactor.compact()
     assert compacted.index == 110
     assert wal_pages_left(node) > 0
-    assert snapshot.position.index == 10
-    snapshot.close()
+    assert view.position.index == 10
+    view.close()
     node.compactor.compact()
     assert wal_pages_left(node) == 0
     readers.close()
@@ -135,15 +135,15 @@ def test_wal_grows_under_continuous_writes_until_restarted(
     assert wal_bytes(node.path) == before, "the WAL is reused"
 
 
-def test_wal_restart_yields_to_read_snapshot_and_open_transaction(node: Node) -> None:
+def test_wal_restart_yields_to_read_view_and_open_transaction(node: Node) -> None:
     node.apply(10)
     readers = Readers(node.path, vfs=node.vfs.vfs_name)
-    snapshot = readers.open_snapshot()
+    view = readers.open_read_view()
     node.apply(10)
     node.compactor.compact()
     assert not node.compactor.restart_wal()
     node.apply(10)
-    snapshot.close()
+    view.close()
     node.writer.execute("BEGIN IMMEDIATE")
     assert not node.compactor.restart_wal()
     node.writer.execute("COMMIT")
@@ -178,7 +178,7 @@ def test_sync_failure_stops_node(node: Node) -> None:
     node.apply(5)
     compactor = Compactor(node.path, Failing(), vfs=node.vfs.vfs_name)
     readers = Readers(node.path, vfs=node.vfs.vfs_name)
-    readers.open_snapshot()
+    readers.open_read_view()
     node.apply(5)
     with pytest.raises(StateMachineStopped):
         compactor.compact()

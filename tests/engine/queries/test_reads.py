@@ -1,4 +1,4 @@
-"""Queries, cursors and read snapshots on read-only connections."""
+"""Queries, cursors and read views on read-only connections."""
 
 from __future__ import annotations
 
@@ -104,13 +104,10 @@ def test_empty_virtual_table_result_has_columns(readers: Readers) -> None:
         result = readers.read("SELECT name, type FROM pragma_table_info('missing')")
         assert rows(result) == []
         assert [column.name for column in page(result).columns] == ["name", "type"]
-        snapshot = readers.open_snapshot()
-        assert rows(readers.read("SELECT key FROM json_each('[]')", snapshot=snapshot)) == []
-        assert (
-            rows(readers.read("SELECT * FROM pragma_table_info('missing')", snapshot=snapshot))
-            == []
-        )
-        snapshot.close()
+        view = readers.open_read_view()
+        assert rows(readers.read("SELECT key FROM json_each('[]')", view=view)) == []
+        assert rows(readers.read("SELECT * FROM pragma_table_info('missing')", view=view)) == []
+        view.close()
 
 
 def test_columns_follow_schema_change(readers: Readers, writer: apsw.Connection) -> None:
@@ -146,7 +143,7 @@ def test_new_query_after_schema_change_has_new_columns(
         assert [len(row) for row in rows(actual)] == [len(actual.columns)]
 
 
-def test_later_pages_come_from_same_snapshot(readers: Readers, writer: apsw.Connection) -> None:
+def test_later_pages_come_from_same_read_view(readers: Readers, writer: apsw.Connection) -> None:
     writer.execute("WITH RECURSIVE n(i) AS (SELECT 3 UNION ALL SELECT i + 1 FROM n LIMIT 23)"
                    " INSERT INTO t (id) SELECT i FROM n")  # fmt: skip
     result = readers.read("SELECT id FROM t ORDER BY id", page_rows=SMALL)
@@ -293,7 +290,7 @@ def test_unqualified_system_tables_appear_empty(readers: Readers) -> None:
 
 
 def test_denies_qualified_system_tables(readers: Readers) -> None:
-    readers.open_snapshot().close()
+    readers.open_read_view().close()
     result = readers.read(system_tables.POSITION_SQL)
     assert isinstance(result, Failed)
     assert result.code & 0xFF == apsw.SQLITE_AUTH
@@ -358,47 +355,45 @@ def test_fetching_invalid_utf8_fails(readers: Readers, writer: apsw.Connection) 
     assert rows(readers.read("SELECT CAST(a AS BLOB) FROM t")) == [[b"x"], [b"A\xff"]]
 
 
-def test_snapshot_is_stable_across_statements(readers: Readers, writer: apsw.Connection) -> None:
-    snapshot = readers.open_snapshot()
+def test_read_view_is_stable_across_statements(readers: Readers, writer: apsw.Connection) -> None:
+    view = readers.open_read_view()
     writer.execute("BEGIN; DELETE FROM t; UPDATE sqlite_raftsql_position SET log_index = 8; COMMIT")
-    assert snapshot.position == Position(index=7, term=3)
-    assert rows(readers.read("SELECT count(*) FROM t", snapshot=snapshot)) == [[2]]
-    more = remaining_cursor(readers.read(MANY, [25], page_rows=SMALL, snapshot=snapshot))
+    assert view.position == Position(index=7, term=3)
+    assert rows(readers.read("SELECT count(*) FROM t", view=view)) == [[2]]
+    more = remaining_cursor(readers.read(MANY, [25], page_rows=SMALL, view=view))
     assert rows(readers.next_page(more))[-1] == [25]
-    assert isinstance(readers.read("DELETE FROM t", snapshot=snapshot), Failed)
-    assert isinstance(readers.read("COMMIT", snapshot=snapshot), Failed)
-    assert rows(readers.read("SELECT count(*) FROM t", snapshot=snapshot)) == [[2]]
+    assert isinstance(readers.read("DELETE FROM t", view=view), Failed)
+    assert isinstance(readers.read("COMMIT", view=view), Failed)
+    assert rows(readers.read("SELECT count(*) FROM t", view=view)) == [[2]]
     assert readers.holds == 1
-    snapshot.close()
+    view.close()
     with pytest.raises(Rejected):
-        readers.read("SELECT 1", snapshot=snapshot)
-    assert readers.open_snapshot().position.index == 8
+        readers.read("SELECT 1", view=view)
+    assert readers.open_read_view().position.index == 8
 
 
-def test_snapshot_limits_cursors_and_closes_them(readers: Readers) -> None:
-    snapshot = readers.open_snapshot()
+def test_read_view_limits_cursors_and_closes_them(readers: Readers) -> None:
+    view = readers.open_read_view()
     cursors = [
-        remaining_cursor(readers.read(MANY, [25], page_rows=SMALL, snapshot=snapshot))
-        for _ in range(8)
+        remaining_cursor(readers.read(MANY, [25], page_rows=SMALL, view=view)) for _ in range(8)
     ]
     with pytest.raises(Rejected):
-        readers.read("SELECT 1", snapshot=snapshot)
+        readers.read("SELECT 1", view=view)
     cursors[0].close()
     with pytest.raises(Rejected):
         readers.next_page(cursors[0])
-    assert rows(readers.read("SELECT 1", snapshot=snapshot)) == [[1]]
-    snapshot.close()
+    assert rows(readers.read("SELECT 1", view=view)) == [[1]]
+    view.close()
     with pytest.raises(Rejected):
         readers.next_page(cursors[1])
 
 
-def test_finished_snapshot_stays_open_until_cursors_close(readers: Readers) -> None:
-    snapshot = readers.open_snapshot()
+def test_finished_read_view_stays_open_until_cursors_close(readers: Readers) -> None:
+    view = readers.open_read_view()
     one, other = (
-        remaining_cursor(readers.read(MANY, [25], page_rows=SMALL, snapshot=snapshot))
-        for _ in range(2)
+        remaining_cursor(readers.read(MANY, [25], page_rows=SMALL, view=view)) for _ in range(2)
     )
-    snapshot.finish()
+    view.finish()
     last = readers.next_page(one)
     while page(last).more is not None:
         last = readers.next_page(remaining_cursor(last))
@@ -410,32 +405,32 @@ def test_finished_snapshot_stays_open_until_cursors_close(readers: Readers) -> N
         readers.next_page(other)
 
 
-def test_finished_snapshot_without_cursors_closes_immediately(readers: Readers) -> None:
-    snapshot = readers.open_snapshot()
-    readers.read("SELECT 1", snapshot=snapshot)
-    snapshot.finish()
+def test_finished_read_view_without_cursors_closes_immediately(readers: Readers) -> None:
+    view = readers.open_read_view()
+    readers.read("SELECT 1", view=view)
+    view.finish()
     assert readers.holds == 0
 
 
-def test_finished_snapshot_can_be_closed_with_open_cursors(readers: Readers) -> None:
-    snapshot = readers.open_snapshot()
-    more = remaining_cursor(readers.read(MANY, [25], page_rows=SMALL, snapshot=snapshot))
-    snapshot.finish()
-    snapshot.close()
+def test_finished_read_view_can_be_closed_with_open_cursors(readers: Readers) -> None:
+    view = readers.open_read_view()
+    more = remaining_cursor(readers.read(MANY, [25], page_rows=SMALL, view=view))
+    view.finish()
+    view.close()
     assert readers.holds == 0
     with pytest.raises(Rejected):
         readers.next_page(more)
 
 
-def test_closing_readers_closes_cursors_and_snapshots(path: Path, writer: apsw.Connection) -> None:
+def test_closing_readers_closes_cursors_and_read_views(path: Path, writer: apsw.Connection) -> None:
     readers = Readers(path)
     more = remaining_cursor(readers.read(MANY, [25], page_rows=SMALL))
-    snapshot = readers.open_snapshot()
+    view = readers.open_read_view()
     readers.close()
     with pytest.raises(Rejected):
         readers.next_page(more)
     with pytest.raises(Rejected):
-        readers.read("SELECT 1", snapshot=snapshot)
+        readers.read("SELECT 1", view=view)
     with pytest.raises(Rejected):
         readers.read("SELECT 1")
 

@@ -17,7 +17,7 @@ import msgspec
 import pytest
 
 from raftsql.engine.queries.reader import Page, ServerCursor
-from raftsql.replica.reads.worker_pool import ReadSnapshot
+from raftsql.replica.reads.worker_pool import ReadView
 from raftsql.replica.requests import Read
 from raftsql.sql.commands import Done, Failed, Settings
 from tests.support.engine import Harness, execute
@@ -35,7 +35,7 @@ TEXTS = (
     "PRAGMA table_info(a)",
     "PRAGMA index_list(b)",
 )
-MAX_SNAPSHOTS = 4
+MAX_READ_VIEWS = 4
 STEPS = 500
 
 Result = tuple[list[str], list[list[Any]]] | None
@@ -84,7 +84,7 @@ class Comparison:
         self.harness = Harness(directory / "a.db")
         self.readers = Readers(self.harness.path)
         self.plain = sqlite3.connect(":memory:", isolation_level=None)
-        self.snapshots: list[tuple[ReadSnapshot, dict[str, Result]]] = []
+        self.read_views: list[tuple[ReadView, dict[str, Result]]] = []
         self.cursors: list[tuple[ServerCursor, list[list[Any]]]] = []
         self.compared = 0
 
@@ -116,24 +116,24 @@ class Comparison:
         for sql, page in zip(queries, pages, strict=True):
             self.check(sql, read_result(page or self.readers.read(sql)), self.expected(sql))
 
-    def open_snapshot(self) -> None:
-        """Open a read snapshot, and record the expected results for later reads."""
-        if len(self.snapshots) < MAX_SNAPSHOTS:
+    def open_read_view(self) -> None:
+        """Open a read view, and record the expected results for later reads."""
+        if len(self.read_views) < MAX_READ_VIEWS:
             expected_results = {sql: self.expected(sql) for sql in TEXTS}
-            self.snapshots.append((self.readers.open_snapshot(), expected_results))
+            self.read_views.append((self.readers.open_read_view(), expected_results))
 
-    def read_snapshot(self) -> None:
-        if self.snapshots:
-            snapshot, expected_results = self.rng.choice(self.snapshots)
+    def read_from_view(self) -> None:
+        if self.read_views:
+            read_view, expected_results = self.rng.choice(self.read_views)
             sql = self.rng.choice(TEXTS)
             self.check(
-                sql, read_result(self.readers.read(sql, snapshot=snapshot)), expected_results[sql]
+                sql, read_result(self.readers.read(sql, view=read_view)), expected_results[sql]
             )
 
-    def close_snapshot(self) -> None:
-        if self.snapshots:
-            snapshot, _ = self.snapshots.pop(0)
-            snapshot.close()
+    def close_read_view(self) -> None:
+        if self.read_views:
+            read_view, _ = self.read_views.pop(0)
+            read_view.close()
 
     def read_first_page(self) -> None:
         sql = random_query(self.rng)
@@ -203,9 +203,9 @@ def test_results_match_sqlite3_under_schema_changes(
         Comparison.write: 12,
         Comparison.read: 10,
         Comparison.read_together: 3,
-        Comparison.open_snapshot: 1,
-        Comparison.read_snapshot: 4,
-        Comparison.close_snapshot: 1,
+        Comparison.open_read_view: 1,
+        Comparison.read_from_view: 4,
+        Comparison.close_read_view: 1,
         Comparison.read_first_page: 2,
         Comparison.read_remaining_pages: 2,
         Comparison.transact: 2,

@@ -81,24 +81,24 @@ WRITES = (
 
 
 class ReadingClient:
-    """A client that reads from a snapshot while other clients write."""
+    """A client that reads from a read view while other clients write."""
 
     def __init__(self, directory: Path) -> None:
         self.harness = Harness(directory / "a.db")
         self.harness.script(*TABLES)
         self.readers = Readers(self.harness.path)
-        self.snapshot = self.readers.open_snapshot()
+        self.view = self.readers.open_read_view()
 
     def read(self, sql: str, parameters: Any = None, **more: Any) -> Page | Failed:
-        return self.readers.read(sql, parameters, snapshot=self.snapshot, **more)
+        return self.readers.read(sql, parameters, view=self.view, **more)
 
     def refresh(self) -> None:
-        """Replace the read snapshot with a new one."""
-        self.snapshot.close()
-        self.snapshot = self.readers.open_snapshot()
+        """Replace the read view with a new one."""
+        self.view.close()
+        self.view = self.readers.open_read_view()
 
     def entries(self) -> list[Entry]:
-        return self.harness.log.entries[self.snapshot.position.index :]
+        return self.harness.log.entries[self.view.position.index :]
 
     def changed(self, **more: Any) -> RecordedRead | None:
         """Take the write lock, and return the first read whose result has changed."""
@@ -107,7 +107,7 @@ class ReadingClient:
         entries = more.pop("entries", self.entries())
         try:
             return transaction.find_changed_read(
-                self.snapshot.read_set,
+                self.view.read_set,
                 entries,
                 clock_ms=self.harness.log.clock_ms,
                 seed=1,
@@ -260,7 +260,7 @@ def test_any_write_conflicts_when_read_set_overflows(
     monkeypatch.setattr(read_set, "MAX_RECORDED_BYTES", 100)
     for number in range(10):
         client.read(f"SELECT * FROM parent WHERE id = {number}")
-    assert len(list(client.snapshot.read_set)) < 10
+    assert len(list(client.view.read_set)) < 10
     client.harness.sql("UPDATE other SET n = 1")
     assert client.changed() is not None
 
@@ -339,6 +339,6 @@ def test_corruption_error_in_repeated_read_does_not_affect_writes(client: Readin
     assert isinstance(client.read(QUERY), Failed)
     transaction = harness.machine.begin_transaction(ON)
     transaction.find_changed_read(
-        client.snapshot.read_set, None, clock_ms=0, seed=1, check=timeout_after()
+        client.view.read_set, None, clock_ms=0, seed=1, check=timeout_after()
     )
     assert not isinstance(execute(transaction, "INSERT INTO other(n) VALUES (1)"), Failed)

@@ -66,7 +66,7 @@ class Harness:
         return read
 
     def begin(self, sql: str = "SELECT 1", **fields: Any) -> Read:
-        return self.submit(sql, hold=lambda snapshot: snapshot, **fields)
+        return self.submit(sql, hold=lambda view: view, **fields)
 
     def advance(self, ms: int) -> None:
         self.now_ms += ms
@@ -130,8 +130,8 @@ def test_users_take_turns(harness: Harness) -> None:
 def test_waiting_read_times_out(harness: Harness) -> None:
     harness.pool.max_running = 1
     running = harness.begin()
-    late = [harness.submit(deadline_ms=5), harness.submit(deadline_ms=5, snapshot=running.snapshot)]
-    patient = harness.submit(snapshot=running.snapshot)
+    late = [harness.submit(deadline_ms=5), harness.submit(deadline_ms=5, view=running.view)]
+    patient = harness.submit(view=running.view)
     harness.advance(10)
     assert [outcome(read) for read in late] == [ErrorCode.TIMEOUT] * 2
     harness.workers[0].resume()
@@ -143,7 +143,7 @@ def test_transaction_survives_interrupted_query(harness: Harness) -> None:
     endless.cancelled = True
     harness.advance(1)
     assert outcome(endless) is ErrorCode.CANCELLED
-    later = harness.submit(snapshot=endless.snapshot)
+    later = harness.submit(view=endless.view)
     harness.workers[0].resume()
     harness.advance(GRACE_MS)
     assert isinstance(outcome(later), Page)
@@ -154,13 +154,13 @@ def test_killing_stuck_worker_affects_only_its_own_transaction(harness: Harness)
     cursor = harness.submit("VALUES (1), (2)", page_rows=1)
     harness.workers[0].resume()
     stuck = harness.begin(deadline_ms=5)
-    queued = harness.submit(snapshot=stuck.snapshot)
+    queued = harness.submit(view=stuck.view)
     harness.advance(10)
     assert (outcome(stuck), outcome(queued)) == (ErrorCode.TIMEOUT, None)
     harness.advance(GRACE_MS)
     assert [worker.is_killed for worker in harness.workers] == [False, True]
     assert outcome(queued) is ErrorCode.TRANSACTION_ABORTED
-    assert outcome(harness.submit(snapshot=stuck.snapshot)) is ErrorCode.TRANSACTION_ABORTED
+    assert outcome(harness.submit(view=stuck.view)) is ErrorCode.TRANSACTION_ABORTED
     page, fetch = outcome(cursor), Read("", None, Outcome())
     assert isinstance(page, Page)
     assert page.more is not None
@@ -210,6 +210,6 @@ def test_idle_worker_is_reused_and_then_exits(harness: Harness) -> None:
 
 def test_stop_rejects_every_read(harness: Harness) -> None:
     first = harness.begin()
-    reads = [first, harness.submit(snapshot=first.snapshot), harness.submit(), harness.submit()]
+    reads = [first, harness.submit(view=first.view), harness.submit(), harness.submit()]
     harness.pool.stop()
     assert {outcome(read) for read in reads} == {ErrorCode.SHUTTING_DOWN}

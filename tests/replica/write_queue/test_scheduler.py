@@ -753,10 +753,10 @@ def test_each_statement_resets_idle_timeout(single_node: ReplicaHarness) -> None
     assert client.state == "idle"
 
 
-def test_idle_reader_releases_snapshot(single_node: ReplicaHarness) -> None:
-    """An idle read transaction times out and releases its snapshot.
+def test_idle_reader_releases_read_view(single_node: ReplicaHarness) -> None:
+    """An idle read transaction times out and releases its read view.
 
-    An open read snapshot prevents the WAL from restarting.
+    An open read view prevents the WAL from restarting.
     """
     client = single_node.begin()
     client.select("SELECT count(*) FROM t")

@@ -8,7 +8,7 @@ import pytest
 
 from raftsql.engine.queries.reader import Page
 from raftsql.replica.requests import Read
-from raftsql.replica.write_queue.scheduler import MAX_SNAPSHOT_AGE_MS, UNCONTENDED_IDLE_MS
+from raftsql.replica.write_queue.scheduler import MAX_READ_VIEW_AGE_MS, UNCONTENDED_IDLE_MS
 from raftsql.replica.write_queue.transactions import TransactionRequest
 from raftsql.sql.commands import Batch, ErrorCode, Failed, Many, Statement, encode
 from raftsql_common.frames import decode_rows
@@ -88,9 +88,9 @@ def test_partly_read_result_suspends_idle_timeout(single_node: ReplicaHarness) -
     assert client.select("SELECT 1").error_code is ErrorCode.TRANSACTION_TIMEOUT
 
 
-def test_read_snapshot_has_maximum_age(single_node: ReplicaHarness) -> None:
+def test_read_view_has_maximum_age(single_node: ReplicaHarness) -> None:
     client = single_node.begin()
-    for _ in range(MAX_SNAPSHOT_AGE_MS // UNCONTENDED_IDLE_MS):
+    for _ in range(MAX_READ_VIEW_AGE_MS // UNCONTENDED_IDLE_MS):
         assert client.select("SELECT 1").rows == [[1]]
         single_node.advance(UNCONTENDED_IDLE_MS)
     assert client.select("SELECT 1").rows == [[1]]
@@ -143,7 +143,7 @@ def test_statement_pipelined_after_commit_is_rejected(single_node: ReplicaHarnes
     assert single_node.rows("SELECT x FROM t ORDER BY x") == [[7], [8]]
 
 
-def test_reads_before_first_write_share_one_snapshot(single_node: ReplicaHarness) -> None:
+def test_reads_before_first_write_share_one_read_view(single_node: ReplicaHarness) -> None:
     client = single_node.begin()
     assert client.select("SELECT count(*) FROM t").rows == [[0]]
     single_node.wrote("INSERT INTO t (y) VALUES ('other')")
@@ -344,7 +344,7 @@ def test_write_pipelined_after_read_waits_for_it(
 def test_read_pipelined_after_write_sees_it(leader: ReplicaHarness) -> None:
     """The client pipelines a read, a write and a second read.
 
-    The second read must not use the snapshot of the first read.
+    The second read must not use the read view of the first read.
     """
     client = leader.begin()
     before, writing, after = RecordingReply(), RecordingReply(), RecordingReply()
