@@ -232,6 +232,7 @@ class ClientTransaction:
         """The requests without a response. In state EXECUTING, the first one is running."""
         self._commit: Write | None = None
         """The client's COMMIT, which runs after the queued requests."""
+        self._has_failed_commit = False
         self.began_ms = self._touched_ms = self._node.now
         self._ended_by = ErrorCode.TRANSACTION_ABORTED, "the transaction has already ended"
 
@@ -247,8 +248,11 @@ class ClientTransaction:
 
     @property
     def is_committing(self) -> bool:
-        """Whether only the COMMIT is left. Until then, it may be queued behind slow requests."""
-        return self._commit is not None and not self._requests
+        """Whether only the first COMMIT is left.
+
+        A COMMIT may be queued behind slow requests, and a client can repeat a failed one forever.
+        """
+        return self._commit is not None and not (self._requests or self._has_failed_commit)
 
     @property
     def reads_from_view(self) -> bool:
@@ -630,7 +634,7 @@ class ClientTransaction:
         elif command is ABANDONED:
             self._abandon_commit(write, "the transaction was validated")
         elif isinstance(command, Failed):
-            self._commit = None
+            self._commit, self._has_failed_commit = None, True
             write.reply.result(encode(command), 0)
         elif command.chunks is None:
             self._propose(write, command)

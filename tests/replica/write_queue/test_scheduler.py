@@ -655,6 +655,21 @@ def test_commit_suspends_transaction_timeout_only_after_last_statement(
         assert single_node.rows("SELECT y FROM t") == [["a"], ["single"]]
 
 
+def test_repeated_commit_does_not_suspend_transaction_timeout(single_node: ReplicaHarness) -> None:
+    single_node.wrote("CREATE TABLE c (p REFERENCES t (x) DEFERRABLE INITIALLY DEFERRED)")
+    client = single_node.begin()
+    client.execute("INSERT INTO c VALUES (7)")
+    assert "FOREIGN KEY" in client.commit().failed.message
+    single_node.io.database_paused = True
+    commit = client.commit()
+    single = single_node.write("INSERT INTO t (y) VALUES ('single')")
+    single_node.advance(DEFAULT_TIMEOUTS.transaction_ms + 1)
+    assert commit.error_codes == [ErrorCode.TRANSACTION_TIMEOUT]
+    single_node.io.database_paused = False
+    single_node.settle()
+    assert single.done.changes == 1
+
+
 @pytest.mark.parametrize(
     ("kind", "body"),
     [
