@@ -64,9 +64,9 @@ class Definition:
         self.defers = "DEFERRED" in keys
         self.uses_fail = "FAIL" in keys
         self.uses_like = "LIKE" in keys
-        self.stores_like = self.uses_like and any(
-            map(_calls_like, [tokens] if kind == "index" else generated)
-        )
+        stored = [tokens] if kind == "index" else generated
+        self.stores_like = self.uses_like and any(map(_calls_like, stored))
+        self.stores_raise = "RAISE" in keys and any(map(_calls_raise, stored))
         self.uses_counters = not keys.isdisjoint(COUNTER_FUNCTIONS) and _calls_counter(tokens)
         self.may_read_subtypes = not keys.isdisjoint(SUBTYPE_FUNCTIONS)
 
@@ -145,6 +145,15 @@ def _calls_counter(tokens: list[Token]) -> bool:
     return any(
         key in COUNTER_FUNCTIONS and keys[index + 1 : index + 3] in _NO_ARGUMENTS
         for index, key in enumerate(keys)
+    )
+
+
+def _calls_raise(tokens: list[Token]) -> bool:
+    """Return whether an index definition or an expression has RAISE(). A table can be named so."""
+    return any(
+        word(tokens, index) == "RAISE" and word(tokens, index - 1) != "ON"
+        for index, following in enumerate(tokens[1:])
+        if following[:2] == (OPERATOR, "(")
     )
 
 

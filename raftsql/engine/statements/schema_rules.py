@@ -64,6 +64,11 @@ _VOCABULARY_OF_VIEW: Final = (
     "fts5vocab table {} cannot refer to the view {}; name an FTS5 table instead"
 )
 
+_STORES_RAISE: Final = (
+    "{} cannot use RAISE() in an index or a generated column, because VACUUM could not copy the"
+    " table; use RAISE() only in triggers"
+)
+
 
 class Violation(NamedTuple):
     """A rule that a schema violates."""
@@ -92,6 +97,7 @@ def violations(
     yield from _false_shadow_tables(schema, on_step)
     yield from _uses_of_internal_tables(schema)
     yield from _invalid_sources(schema)
+    yield from _stored_raises(schema)
     if index := find_subtype_index(connection, schema):
         yield _violation(INDEXES_SUBTYPE, *index)
 
@@ -180,6 +186,18 @@ def _invalid_sources(schema: Schema) -> Iterator[Violation]:
             yield _violation(_INVALID_CONTENT, table.name, min(others))
         if views := table.indexed & schema.views.keys():
             yield _violation(_VOCABULARY_OF_VIEW, table.name, min(views))
+
+
+def _stored_raises(schema: Schema) -> Iterator[Violation]:
+    """Find RAISE() in an index or a generated column, which SQLite accepts in unreachable code.
+
+    SQLite considers such an expression different from its own copy. VACUUM would therefore insert
+    the rows again instead of copying them. That renumbers the rows, and evaluates the indexes on
+    every node without a timeout.
+    """
+    for each in schema.objects:
+        if each.stores_raise:
+            yield _violation(_STORES_RAISE, each.name)
 
 
 def _read_through(schema: Schema, names: set[str]) -> set[str]:

@@ -72,6 +72,20 @@ def test_keeps_rowids_and_order_of_schema(harness: Harness, more: tuple[str, ...
     assert not list(harness.path.parent.glob("*vacuum*"))
 
 
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "CREATE INDEX i ON raise(a) WHERE 1 OR RAISE(IGNORE)",
+        "CREATE INDEX i ON raise(CASE WHEN 1 OR raise /**/ (FAIL, 'no') THEN a END)",
+        "ALTER TABLE raise ADD COLUMN b AS (CASE WHEN 1 OR RAISE(IGNORE) THEN 1 END)",
+    ],
+)
+def test_rejects_definitions_that_prevent_copying_rows(harness: Harness, sql: str) -> None:
+    harness.sql("CREATE TABLE raise(a)")
+    assert isinstance(harness.sql("CREATE INDEX allowed ON raise(a)"), Done)
+    assert "use RAISE() only in triggers" in harness.sql(sql).message
+
+
 def test_node_without_space_skips_vacuum_and_stays_identical(
     harness: Harness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
