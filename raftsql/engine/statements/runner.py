@@ -45,7 +45,7 @@ from raftsql.engine.statements.compiler import CompiledStatement, Compiler, may_
 from raftsql.engine.statements.counters import ClientCounters
 from raftsql.engine.statements.foreign_keys import ForeignKeys
 from raftsql.engine.statements.headers import decode_large
-from raftsql.engine.statements.interrupt import Interrupter
+from raftsql.engine.statements.interrupt import Check, Interrupter
 from raftsql.engine.statements.like import WriterLike
 from raftsql.engine.statements.schema_state import SchemaState
 from raftsql.sql.commands import (
@@ -388,17 +388,21 @@ class Statements:
         may_defer = self.schema.defers or self.state.needs_reload
         return self.foreign_keys.deferred_error(schema_may_defer=may_defer)
 
-    def commit_error(self) -> Failed | None:
+    def commit_error(self, check: Check) -> Failed | None:
         """Return the error that COMMIT or the next schema reload would raise, if any.
 
-        Call this method after a write's last statement. After an error, the caller must roll the
-        write back instead of logging it.
+        Call this method after a write's last statement. Every node repeats this work, so `check`
+        limits it. After an error, the caller must roll the write back instead of logging it.
         """
+        if not (self.state.needs_flush or self.state.needs_reload):
+            return None
+        failed = None
+        self._interrupter.start(check)
         try:
             self.state.prepare_commit()
         except COMMAND_ERRORS as error:
-            return self.failure(error, "")
-        return None
+            failed = self.failure(error, "")
+        return self._interrupter.finish() or failed
 
     def flush_error(self) -> Failed | None:
         """Flush the virtual tables, and return an error if one cannot write its buffered rows."""

@@ -178,10 +178,14 @@ class SchemaState:
 
         Full-text tables would otherwise buffer rows until the transaction ends. Flushing after each
         write makes their shadow tables the same on every node.
+
+        A flush can take much longer than the statements before it, for example with FTS5's
+        `secure-delete` option. Unlike other internal statements, it may therefore be interrupted.
         """
         if self.needs_flush:
             self.needs_flush = False
-            self._query("SAVEPOINT raftsql_flush")
+            with self._authorizer.disabled():
+                self._connection.execute("SAVEPOINT raftsql_flush")
             self._query("RELEASE raftsql_flush")
 
 

@@ -305,9 +305,10 @@ class OpenTransaction:
             statements = writer.statements
             if failed := statements.deferred_key_error():
                 return failed
-            if failed := statements.commit_error():
+            if failed := statements.commit_error(check):
+                pipeline.unwind()
                 self.roll_back()
-                return replace(failed, ended=True)
+                return failed if failed is ABANDONED else replace(failed, ended=True)
             clock_ms = max(self._clock_ms, writer.clock_ms, clock_ms)
             if stored := pipeline.session_result(request):
                 self.roll_back()

@@ -221,7 +221,7 @@ class Pipeline:
         keep = keep and writer.connection.in_transaction
         failed = interrupted
         if keep and failed is None:
-            failed = statements.deferred_key_error() or statements.commit_error()
+            failed = statements.deferred_key_error() or statements.commit_error(check)
         if failed is not None:
             result, keep = failed, False
         if writer.must_roll_back or not (
