@@ -309,7 +309,12 @@ def test_reopens_audit_log_after_rotation(tmp_path: Path) -> None:
 class FakeDatabase:
     """The part of `Database` that `StreamIdentity` uses to check the owner of a session."""
 
+    class group:
+        leads = True
+
     class state:
+        includes_earlier_terms = True
+
         @staticmethod
         def session_owner(session: int) -> int | None:
             return {1: 0, 2: 1, 3: 2}.get(session)
@@ -324,16 +329,20 @@ def run(**fields: Any) -> frames.Run:
 
 
 async def test_session_is_private_to_its_user(env: AuthEnv) -> None:
-    identity = StreamIdentity(env.authenticator, FakeDatabase)  # type: ignore[arg-type]
-    identity.caller = await env.authenticator.identify(f"ann:{PASSWORD}", LOCAL_PEER)
+    caller = await env.authenticator.identify(f"ann:{PASSWORD}", LOCAL_PEER)
+    identity = StreamIdentity(env.authenticator, FakeDatabase, caller)  # type: ignore[arg-type]
     identity.check()
     may_use = [identity.may_use_session(run(session=session)) for session in (3, 99, 1, 2)]
-    assert may_use == [True, True, False, False]
+    assert may_use == [True, False, False, False]  # Only a writer may look up an unknown session.
+    root = await env.authenticator.identify(f"root:{PASSWORD}", LOCAL_PEER)
+    identity = StreamIdentity(env.authenticator, FakeDatabase, root)  # type: ignore[arg-type]
+    identity.check()
+    assert [identity.may_use_session(run(session=session)) for session in (3, 99)] == [False, True]
 
 
 async def test_client_cannot_claim_another_user(env: AuthEnv) -> None:
-    identity = StreamIdentity(env.authenticator, FakeDatabase)  # type: ignore[arg-type]
-    identity.caller = await env.authenticator.identify(f"ann:{PASSWORD}", LOCAL_PEER)
+    caller = await env.authenticator.identify(f"ann:{PASSWORD}", LOCAL_PEER)
+    identity = StreamIdentity(env.authenticator, FakeDatabase, caller)  # type: ignore[arg-type]
     identity.check()
     assert identity.user(run(user=1)) == env.access.users["ann"].number
     forwarded = identity.for_leader(run(user=1))
@@ -342,8 +351,8 @@ async def test_client_cannot_claim_another_user(env: AuthEnv) -> None:
 
 
 def test_node_can_forward_only_for_existing_users(env: AuthEnv) -> None:
-    identity = StreamIdentity(env.authenticator, FakeDatabase)  # type: ignore[arg-type]
-    identity.caller = Caller("a node", is_node=True)
+    caller = Caller("a node", is_node=True)
+    identity = StreamIdentity(env.authenticator, FakeDatabase, caller)  # type: ignore[arg-type]
     identity.check()
     assert identity.user(run(user=2)) == 2
     assert int(identity.with_user(Settings.FOREIGN_KEYS, run(user=2))) == 0x20001
@@ -354,7 +363,7 @@ def test_node_can_forward_only_for_existing_users(env: AuthEnv) -> None:
 
 def test_first_user_invalidates_anonymous_stream(tmp_path: Path) -> None:
     env = AuthEnv(tmp_path)
-    identity = StreamIdentity(env.authenticator, FakeDatabase)  # type: ignore[arg-type]
+    identity = StreamIdentity(env.authenticator, FakeDatabase, None)  # type: ignore[arg-type]
     identity.check()
     assert identity.user(run()) == 0
     env.with_users()

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
@@ -12,6 +14,7 @@ from raftsql.engine.changes import ChangeFilter
 from raftsql.engine.writes import chunks
 from raftsql.replica.reads import watches
 from raftsql.replica.requests import RequestError
+from raftsql.session.loopback import LoopbackCluster
 from raftsql.sql.commands import ErrorCode
 from tests.support.console import served
 from tests.support.running_replica import FutureResponder, running
@@ -20,6 +23,15 @@ from tests.support.running_replica import FutureResponder, running
 class AwaitedChanges(FutureResponder):
     def changes(self, position: str, commits: bytes) -> None:
         self.future.set_result(position)
+
+
+@asynccontextmanager
+async def two_connections(directory: Path) -> AsyncIterator[tuple[raftsql.AsyncConnection, ...]]:
+    async with served(directory) as node:
+        cluster = LoopbackCluster(node.host.clients, None, "test")
+        async with cluster.connection() as first, cluster.connection() as second:
+            yield first, second
+        await cluster.close()
 
 
 async def test_new_watch_is_retried_while_no_leader_is_known(tmp_path: Path) -> None:
@@ -42,21 +54,18 @@ async def test_new_watch_is_retried_while_no_leader_is_known(tmp_path: Path) -> 
 async def test_extending_watch_does_not_wait_for_write_lock(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with served(tmp_path, "--http-sql") as node:
-        assert node.sql is not None
-        cluster = node.sql.clusters[None]
-        async with cluster.connection() as writer, cluster.connection() as reader:
-            await writer.execute("CREATE TABLE t(x)")
-            watch = reader.watch("t")
-            await watch.begin()
-            await writer.execute("INSERT INTO t VALUES (1)")
-            monkeypatch.setattr(watches, "RETENTION_MS", 1 << 40)  # Each request extends recording.
-            await writer.execute("BEGIN IMMEDIATE")
-            await writer.execute("INSERT INTO t VALUES (2)")
-            changes = await asyncio.wait_for(anext(watch), 4)
-            assert [change.new for change in changes] == [{"x": 1}]
-            await writer.execute("COMMIT")
-            assert [change.new for change in await anext(watch)] == [{"x": 2}]
+    async with two_connections(tmp_path) as (writer, reader):
+        await writer.execute("CREATE TABLE t(x)")
+        watch = reader.watch("t")
+        await watch.begin()
+        await writer.execute("INSERT INTO t VALUES (1)")
+        monkeypatch.setattr(watches, "RETENTION_MS", 1 << 40)  # Each request extends recording.
+        await writer.execute("BEGIN IMMEDIATE")
+        await writer.execute("INSERT INTO t VALUES (2)")
+        changes = await asyncio.wait_for(anext(watch), 4)
+        assert [change.new for change in changes] == [{"x": 1}]
+        await writer.execute("COMMIT")
+        assert [change.new for change in await anext(watch)] == [{"x": 2}]
 
 
 async def test_leader_confirms_leadership_before_rejecting_future_position(
@@ -67,22 +76,19 @@ async def test_leader_confirms_leadership_before_rejecting_future_position(
     The node must therefore commit an entry, which proves its leadership, before rejecting the
     position.
     """
-    async with served(tmp_path, "--http-sql") as node:
-        assert node.sql is not None
-        cluster = node.sql.clusters[None]
-        async with cluster.connection() as writer, cluster.connection() as reader:
-            await writer.execute("CREATE TABLE t(x)")
-            await reader.watch("t").begin()
-            ((position,),) = await (await reader.execute("SELECT raftsql_position()")).fetchall()
-            ahead = f"{position.rpartition('-')[0]}-1000000"
-            await writer.execute("BEGIN IMMEDIATE")  # No other entry can commit meanwhile.
-            await writer.execute("INSERT INTO t VALUES (1)")
-            changes = asyncio.ensure_future(anext(reader.watch("t", since=ahead)))
-            done, _ = await asyncio.wait([changes], timeout=0.3)
-            assert not done
-            await writer.execute("COMMIT")
-            with pytest.raises(raftsql.ChangesLost):
-                await changes
+    async with two_connections(tmp_path) as (writer, reader):
+        await writer.execute("CREATE TABLE t(x)")
+        await reader.watch("t").begin()
+        ((position,),) = await (await reader.execute("SELECT raftsql_position()")).fetchall()
+        ahead = f"{position.rpartition('-')[0]}-1000000"
+        await writer.execute("BEGIN IMMEDIATE")  # No other entry can commit meanwhile.
+        await writer.execute("INSERT INTO t VALUES (1)")
+        changes = asyncio.ensure_future(anext(reader.watch("t", since=ahead)))
+        done, _ = await asyncio.wait([changes], timeout=0.3)
+        assert not done
+        await writer.execute("COMMIT")
+        with pytest.raises(raftsql.ChangesLost):
+            await changes
 
 
 async def test_watch_reports_chunked_transaction_as_one_commit(
@@ -90,14 +96,11 @@ async def test_watch_reports_chunked_transaction_as_one_commit(
 ) -> None:
     monkeypatch.setattr(chunks, "CHUNK_BYTES", 100)
     values = [letter * 300 for letter in "ab"]
-    async with served(tmp_path, "--http-sql") as node:
-        assert node.sql is not None
-        cluster = node.sql.clusters[None]
-        async with cluster.connection() as writer, cluster.connection() as reader:
-            await writer.execute("CREATE TABLE t(x)")
-            watch = reader.watch("t")
-            await watch.begin()
-            async with writer.transaction():
-                for value in values:
-                    await writer.execute("INSERT INTO t VALUES (?)", [value])
-            assert [change.new for change in await anext(watch)] == [{"x": x} for x in values]
+    async with two_connections(tmp_path) as (writer, reader):
+        await writer.execute("CREATE TABLE t(x)")
+        watch = reader.watch("t")
+        await watch.begin()
+        async with writer.transaction():
+            for value in values:
+                await writer.execute("INSERT INTO t VALUES (?)", [value])
+        assert [change.new for change in await anext(watch)] == [{"x": x} for x in values]
