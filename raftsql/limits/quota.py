@@ -98,7 +98,8 @@ class Quota:
     def fits(self, size: int, *, has_begun: bool = False) -> bool:
         """Return whether `size` more bytes fit. Work that `has_begun` may use the overdraft."""
         limit = NODE_BYTES + OVERDRAFT_BYTES if has_begun else NODE_BYTES
-        return size <= share_left(self._user, self.used, self._node.used, limit)
+        own = self.used if self._user else 0  # The anonymous user may have everything.
+        return size <= share_left(own, self._node.used, limit)
 
     def charge(self, size: int) -> None:
         """Charge `size` bytes, whether or not they fit. A negative size releases bytes."""

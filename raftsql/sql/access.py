@@ -59,14 +59,16 @@ ALL_TABLES: Final = ""
 _FOLD: Final = {letter: letter + 32 for letter in range(ord("A"), ord("Z") + 1)}
 
 
-def share_left(user: int, own: int, total: int, limit: int) -> int:
+def share_left(own: int, total: int, limit: int) -> int:
     """Return how much more a user may take of a resource that all users share.
 
     The user already has `own`, and all users together have `total`. A user may have as much as
     remains free, which is half of `limit` for a user who is alone. The other users can therefore
-    not be locked out. The anonymous user (ID 0) of a cluster without users may have everything.
+    not be locked out.
+
+    The limits on sessions and stored results use this rule, so it must be the same on every node.
     """
-    return limit - total - own if user else limit - total
+    return limit - total - own
 
 
 def fold_name(name: str) -> str:

@@ -23,6 +23,7 @@ import apsw
 import msgspec
 
 from raftsql.engine.sqlite import system_tables
+from raftsql.sql.access import share_left
 from raftsql.sql.commands import ErrorCode, Failed, OpenSession, SessionOpened, encode
 
 MAX_SESSIONS: Final = 10_000
@@ -279,7 +280,8 @@ class Sessions:
 
     def _fits_quota(self, client: Session, extra: int) -> bool:
         """Return whether the user stays within its quota after using `extra` more bytes."""
-        return client.usage.kept_bytes + extra <= MAX_RETAINED_BYTES - self.kept_bytes - extra
+        own, total = client.usage.kept_bytes + extra, self.kept_bytes + extra
+        return share_left(own, total, MAX_RETAINED_BYTES) >= 0
 
     def record(
         self, index: int, session: int, sequence: int, acknowledged: int, result: bytes
@@ -438,7 +440,7 @@ class Sessions:
     def _may_open(self, owner: int) -> bool:
         """Return whether a user stays within its quota after opening another session."""
         usage = self._usage_by_user.get(owner)
-        return usage is None or usage.sessions < MAX_SESSIONS - len(self.clients)
+        return usage is None or share_left(usage.sessions, len(self.clients), MAX_SESSIONS) > 0
 
     def _evict(self, owner: int) -> None:
         """Close the oldest unused session of the user `owner`, or else close all expired sessions.

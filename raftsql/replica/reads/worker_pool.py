@@ -29,7 +29,7 @@ from raftsql.engine.queries.reader import MAX_PAGE_ROWS, Page, ReadBusy, ServerC
 from raftsql.engine.transactions.read_set import ReadSet, RecordedRead
 from raftsql.raft.messages import ORIGIN
 from raftsql.replica.requests import Read, is_abandoned, out_of_time
-from raftsql.sql.access import Access
+from raftsql.sql.access import Access, share_left
 from raftsql.sql.commands import ErrorCode, Failed
 from raftsql.sql.timeouts import statement_timeout_message
 
@@ -252,10 +252,11 @@ class WorkerPool:
         the number of jobs that the user is already running. The rule keeps capacity free for other
         users.
         """
-        while self._waiting and (free := self.max_running - len(self._running)) > 0:
+        while self._waiting and len(self._running) < self.max_running:
             running = Counter(job.view.user for job in self._running.values())
             user = min(self._waiting, key=running.__getitem__)
-            if running[user] >= free and self._access().is_enabled:
+            share = share_left(running[user], len(self._running), self.max_running)
+            if share <= 0 and self._access().is_enabled:
                 return
             queue = self._waiting.pop(user)
             job, _ = queue.popitem(last=False)
