@@ -33,7 +33,7 @@ CONSTANTS = {
         "raftsql.session.cursors.MAX_CURSOR_IDLE_MS raftsql.session.cursors.MAX_CURSOR_AGE_MS"
     ),
     "Time to receive one message from a client": (
-        "raftsql.session.client_limits.PARTIAL_TIMEOUT_SECONDS"
+        "raftsql.api.frames.limits.PARTIAL_TIMEOUT_SECONDS"
     ),
     "Time that `raftsql verify` waits for a node": "raftsql.backup.backups.VERIFY_SECONDS",
     "Size of a local result": "raftsql_driver.local.replica.MAX_RESULT_BYTES",
@@ -141,7 +141,7 @@ CONSTANTS = {
         "raftsql.replica.requests.MAX_QUEUED_WRITES raftsql.replica.requests.MAX_QUEUED_WRITE_BYTES"
     ),
     "Writes queued for forwarding": "raftsql.session.forwarding.MAX_QUEUED_BYTES",
-    "Partly received messages": "raftsql.session.client_limits.MAX_PARTIAL_BYTES",
+    "Partly received messages": "raftsql.api.frames.limits.MAX_PARTIAL_BYTES",
     "Unread responses per connection": "raftsql.session.responses.MAX_QUEUED_BYTES",
     "Concurrent backups per node": "raftsql.backup.backups.MAX_BACKUPS",
     "Connections per node": "raftsql.net.listener.RESERVED_FILE_DESCRIPTORS",

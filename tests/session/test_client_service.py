@@ -16,12 +16,13 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from raftsql.api.frames import connection as client_connection
+from raftsql.api.frames import limits as frame_limits
 from raftsql.auth.authenticator import AuthError
 from raftsql.limits import quota
 from raftsql.raft.leader import Leader
 from raftsql.raft.messages import NO_NODE
 from raftsql.raft.progress import Progress
-from raftsql.session import client_limits, responses
+from raftsql.session import responses
 from raftsql.session.client_service import ClientService
 from raftsql.session.client_stream import ClientStream
 from raftsql.session.forwarding import MAX_MISSED_CHECKS
@@ -347,8 +348,8 @@ async def test_floods_share_one_time_slice_per_iteration_of_the_loop(
         receive(stream, batch, *more)
 
     monkeypatch.setattr(ClientStream, "receive", counted)
-    step_seconds = client_limits.SLICE_SECONDS / 5
-    monkeypatch.setattr(client_limits, "perf_counter", lambda: len(sizes) * step_seconds)
+    step_seconds = frame_limits.SLICE_SECONDS / 5
+    monkeypatch.setattr(frame_limits, "perf_counter", lambda: len(sizes) * step_seconds)
     for wire in wires:
         wire.send_bytes(flood)
     assert len(sizes) <= 6
@@ -390,7 +391,7 @@ async def test_large_message_is_decoded_in_steps(service: ClientService) -> None
 async def test_largest_partial_message_is_dropped_at_the_memory_limit(
     service: ClientService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(client_limits, "MAX_PARTIAL_BYTES", 10_000)
+    monkeypatch.setattr(frame_limits, "MAX_PARTIAL_BYTES", 10_000)
     large, small = await connect(service), await connect(service)
     request = frames.encode_message([frames.Validate(1, "SELECT 1" + " " * 9_000)])
     large.send_bytes(request[:8_000])
@@ -404,7 +405,7 @@ async def test_largest_partial_message_is_dropped_at_the_memory_limit(
 async def test_partial_message_times_out_but_a_completed_one_does_not(
     service: ClientService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(client_limits, "PARTIAL_TIMEOUT_SECONDS", 0.05)
+    monkeypatch.setattr(frame_limits, "PARTIAL_TIMEOUT_SECONDS", 0.05)
     completed, stalled = await connect(service), await connect(service)
     request = frames.encode_message([frames.Release(1)])
     completed.send_bytes(request[:5])

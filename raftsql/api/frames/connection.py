@@ -25,8 +25,8 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import msgspec
 from grpc import StatusCode
 
+from raftsql.api.frames.limits import PartialMessages, RoundRobin
 from raftsql.auth.authenticator import NODE, AuthError, Caller, CallRejected, as_token
-from raftsql.session.client_limits import PartialMessages, RoundRobin
 from raftsql.session.client_stream import ClientStream, inline_count
 from raftsql.session.forwarding import ForwardingNode
 from raftsql.session.metrics import named_client

@@ -13,13 +13,13 @@ from typing import Any
 import pytest
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
+from raftsql.api.frames import limits as frame_limits
 from raftsql.api.http import exchange
 from raftsql.api.http.api import Api
 from raftsql.limits import budget, quota
 from raftsql.net import http_connections
 from raftsql.server import web
 from raftsql.server.settings import SettingsError
-from raftsql.session import client_limits
 from raftsql.session.sql.limits import PAGE_BYTES
 from raftsql_common import tokens
 from tests.api.http.client import Client, execute
@@ -284,7 +284,7 @@ async def test_parses_tiny_chunks_over_many_loop_iterations(
 ) -> None:
     """Parsing everything that has arrived in one step would delay heartbeats."""
     monkeypatch.setattr(http_connections, "PARSE_BYTES", 100)
-    monkeypatch.setattr(client_limits, "SLICE_SECONDS", 0)
+    monkeypatch.setattr(frame_limits, "SLICE_SECONDS", 0)
     parsed, parse = [0], H11Protocol.data_received
 
     def record(protocol: H11Protocol, data: bytes) -> None:
