@@ -164,9 +164,9 @@ CONSTANTS = {
     "Records of failed logins": (
         "raftsql.auth.login_guards.MAX_FAILURE_RECORDS raftsql.auth.login_guards.UNKNOWN_NAME_SLOTS"
     ),
-    "gRPC connections per user and node": "raftsql.api.grpc.quota.MAX_CONNECTIONS_PER_USER",
-    "gRPC calls in flight": "raftsql.api.grpc.quota.MAX_CALLS_PER_USER",
-    "gRPC requests being received": "raftsql.api.grpc.quota.MAX_READS_PER_USER",
+    "gRPC connections per user and node": "raftsql.api.grpc.throttle.MAX_CONNECTIONS_PER_USER",
+    "gRPC calls in flight": "raftsql.api.grpc.throttle.MAX_CALLS_PER_USER",
+    "gRPC requests being received": "raftsql.api.grpc.throttle.MAX_READS_PER_USER",
     "gRPC calls in flight per connection": "raftsql.api.grpc.server.MAX_CONCURRENT_CALLS",
     "Size of a read's result in `Execute`": "raftsql.api.grpc.database_service.MAX_READ_BYTES",
     "HTTP connections per node": "raftsql.server.web.MAX_CONNECTIONS",

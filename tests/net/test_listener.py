@@ -17,7 +17,7 @@ from unittest.mock import AsyncMock
 import grpc
 import pytest
 
-from raftsql.api.grpc import quota as grpc_quota
+from raftsql.api.grpc import throttle
 from raftsql.api.grpc.server import CLIENT_OPTIONS, GrpcServer
 from raftsql.auth.authenticator import Audit, Authenticator
 from raftsql.auth.derived_certificates import NODE_NAME
@@ -461,7 +461,7 @@ def test_unauthenticated_frames_are_charged_to_the_budget(
         await port.connect(http2.PREFACE + http2.frame(0x42) * 200)
         assert await until(lambda: bool(port.budget.guests()), 20)
         (guest,) = port.budget.guests()
-        assert await until(lambda: guest.source.used_seconds > 200 * grpc_quota.FRAME_SECONDS, 20)
+        assert await until(lambda: guest.source.used_seconds > 200 * throttle.FRAME_SECONDS, 20)
 
     run(scenario)
 
@@ -528,7 +528,7 @@ def test_stops_reading_while_the_server_does_not_read(
             client = await port.connect(http2.PREFACE)
             with (await port.loop.sock_accept(server))[0] as accepted:
                 (splice,) = port.server._splices.values()
-                splice.mark_authenticated(grpc_quota.Quota())
+                splice.mark_authenticated(throttle.Throttle())
                 sent = 0
                 frame = http2.frame(http2.DATA, 0, 1, MEGABYTE)
 
@@ -559,7 +559,7 @@ def test_half_close_ends_the_connection(run: Run) -> None:
 
 
 def test_limits_concurrent_calls(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(grpc_quota, "MAX_CALLS_PER_USER", 6)
+    monkeypatch.setattr(throttle, "MAX_CALLS_PER_USER", 6)
 
     async def scenario(port: Port) -> None:
         async with port.channel() as channel:
@@ -575,7 +575,7 @@ def test_limits_concurrent_calls(run: Run, monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def test_limits_the_connections_of_each_user(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(grpc_quota, "MAX_CONNECTIONS_PER_USER", 1)
+    monkeypatch.setattr(throttle, "MAX_CONNECTIONS_PER_USER", 1)
 
     async def scenario(port: Port) -> None:
         async def code(channel: grpc.aio.Channel, user: str) -> grpc.StatusCode:
@@ -593,7 +593,7 @@ def test_limits_the_connections_of_each_user(run: Run, monkeypatch: pytest.Monke
 
 
 def test_reads_few_requests_of_a_user_at_a_time(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(grpc_quota, "MAX_READS_PER_USER", 1)
+    monkeypatch.setattr(throttle, "MAX_READS_PER_USER", 1)
 
     async def scenario(port: Port) -> None:
         async with port.channel() as channel:
@@ -615,7 +615,7 @@ def test_frame_meter_does_not_depend_on_how_the_bytes_arrive() -> None:
     frames = http2.frame(http2.PING, payload=bytes(8)) * 50 + call(STATUS, "", bytes(20_000))[24:]
     stream, totals = http2.PREFACE + frames, []
     for chunk in (1, 7, len(stream)):
-        meter, held, total = grpc_quota.FrameMeter(), bytearray(), 0.0
+        meter, held, total = throttle.FrameMeter(), bytearray(), 0.0
         for start in range(0, len(stream), chunk):
             held += stream[start : start + chunk]
             while (step := meter.measure(held))[0]:
@@ -624,4 +624,4 @@ def test_frame_meter_does_not_depend_on_how_the_bytes_arrive() -> None:
         assert not held
         totals.append(total)
     assert totals == pytest.approx([totals[0]] * 3)
-    assert totals[0] > 50 * grpc_quota.FRAME_SECONDS + grpc_quota.CALL_SECONDS
+    assert totals[0] > 50 * throttle.FRAME_SECONDS + throttle.CALL_SECONDS

@@ -3,7 +3,7 @@
 grpcio can't adopt a socket that was accepted outside grpcio. So the server listens on a Unix socket
 in a private directory, and `_Splice` copies the bytes of each connection to and from that socket.
 The node can't measure the time that grpcio's threads spend on a client. So the splice charges an
-estimate to the budget of unauthenticated connections, or to the user's gRPC limits (`quota.py`).
+estimate to the budget of unauthenticated connections, or to the user's gRPC limits (`throttle.py`).
 
 Each splice binds its end of the Unix connection to a unique name. grpcio reports that name as the
 peer of a call, which lets the interceptor find the client's real connection.
@@ -28,7 +28,7 @@ from weakref import WeakValueDictionary
 import grpc
 from google.protobuf.message import DecodeError
 
-from raftsql.api.grpc.quota import FrameMeter, Quota
+from raftsql.api.grpc.throttle import FrameMeter, Throttle
 from raftsql.auth.authenticator import Authenticator, CallRejected
 from raftsql.net.calls import Call, Context, credentials_in
 from raftsql.net.dialer import MAX_MESSAGE_BYTES, NODE_FLOW_CONTROL, Options
@@ -63,7 +63,7 @@ CLIENT_OPTIONS: Final[Options] = (
     # By default, grpcio buffers 4 MiB or more for every call until its request is read.
     ("grpc.http2.bdp_probe", 0),
     ("grpc.http2.lookahead_bytes", CLIENT_WINDOW_BYTES),
-    # A `Quota` charges for each frame, which would slow an upload in the default 16 KiB frames.
+    # A `Throttle` charges for each frame, which would slow an upload in the default 16 KiB frames.
     ("grpc.http2.max_frame_size", 256 << 10),
 )
 """The grpcio options for the server that handles clients."""
@@ -186,8 +186,8 @@ class _Splice(asyncio.Protocol):
         closed: Callable[[], Any],
     ) -> None:
         self.connection = connection
-        self.quota = Quota()
-        """The user's quota. Until the client has authenticated, the budget applies instead."""
+        self.throttle = Throttle()
+        """The user's throttle. Until the client has authenticated, the budget applies instead."""
         self._number = number
         self._server_path = server_path
         self._closed = closed
@@ -197,13 +197,13 @@ class _Splice(asyncio.Protocol):
         self._server_is_full = False
         self._meter = FrameMeter()
         self._delayed: asyncio.TimerHandle | None = None
-        """The timer that sends the bytes that the quota has delayed."""
+        """The timer that sends the bytes that the throttle has delayed."""
 
-    def mark_authenticated(self, quota: Quota) -> None:
+    def mark_authenticated(self, throttle: Throttle) -> None:
         """Lift the limits for unauthenticated connections. Raises CallRejected."""
         if not (self.connection.is_authenticated or self.client.is_closing()):
-            quota.add_connection(self)
-            self.quota = quota
+            throttle.add_connection(self)
+            self.throttle = throttle
             self.connection.mark_authenticated()
             self._pass_on()
 
@@ -235,7 +235,7 @@ class _Splice(asyncio.Protocol):
         if self._delayed is not None:
             self._delayed.cancel()
         self._held.clear()
-        self.quota.remove_connection(self)
+        self.throttle.remove_connection(self)
         self._closed()
 
     def _pass_on(self) -> None:
@@ -247,7 +247,7 @@ class _Splice(asyncio.Protocol):
             step = self._held[:size]
             del self._held[:size]
             self.connection.charge(seconds)
-            if delay := self.quota.charge(seconds):
+            if delay := self.throttle.charge(seconds):
                 self._delayed = asyncio.get_running_loop().call_later(delay, self._resume, step)
             else:
                 self._send(step)
@@ -334,7 +334,7 @@ class _Guard(grpc.aio.ServerInterceptor):
     ) -> None:
         self._authenticator = authenticator
         self._find_splice = find_splice
-        self._user_quotas: WeakValueDictionary[str, Quota] = WeakValueDictionary()
+        self._user_throttles: WeakValueDictionary[str, Throttle] = WeakValueDictionary()
 
     async def intercept_service(
         self, continuation: Callable[[Any], Awaitable[Any]], details: Any
@@ -372,20 +372,20 @@ class _Guard(grpc.aio.ServerInterceptor):
             raise CallRejected("the connection is closed", grpc.StatusCode.UNAVAILABLE)
         with splice.connection.call(), Call(self._authenticator, method, splice.connection) as call:
             if await call.authenticate(credentials_in(context)):
-                splice.mark_authenticated(self._quota_of(call))
+                splice.mark_authenticated(self._throttle_of(call))
             call.authorize()
-            with splice.quota.call():
-                await _run(handler, call, context, splice.quota)
+            with splice.throttle.call():
+                await _run(handler, call, context, splice.throttle)
 
-    def _quota_of(self, call: Call) -> Quota:
-        """Return the caller's quota.
+    def _throttle_of(self, call: Call) -> Throttle:
+        """Return the caller's throttle.
 
-        The quota is unlimited for other nodes. The quota is also unlimited if the cluster has no
+        The throttle is unlimited for other nodes. It is also unlimited if the cluster has no
         users, because every client then has every permission.
         """
         if call.caller is None or call.connection.is_node:
-            return Quota()
-        return self._user_quotas.setdefault(call.caller.name, Quota.of_user())
+            return Throttle()
+        return self._user_throttles.setdefault(call.caller.name, Throttle.of_user())
 
 
 async def _abort(context: Context, status: grpc.StatusCode, message: str) -> None:
@@ -398,13 +398,13 @@ async def _abort(context: Context, status: grpc.StatusCode, message: str) -> Non
         await context.abort(status, message)
 
 
-async def _run(handler: Any, call: Call, context: Context, quota: Quota) -> None:
+async def _run(handler: Any, call: Call, context: Context, throttle: Throttle) -> None:
     """Run a unary or streaming method, and check the caller's permission again for each streamed
     message."""
     method = (
         handler.unary_unary or handler.unary_stream or handler.stream_unary or handler.stream_stream
     )
-    reads = quota.stream_reads if handler.request_streaming else quota.reads
+    reads = throttle.stream_reads if handler.request_streaming else throttle.reads
     async with aclosing(_requests(handler.request_deserializer, call, context, reads)) as requests:
         if handler.request_streaming:
             result = method(requests, context)

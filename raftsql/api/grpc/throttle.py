@@ -3,7 +3,7 @@
 grpcio parses HTTP/2 on its own threads as fast as it arrives, and those threads also carry Raft. A
 few megabytes of tiny frames keep the threads busy for long enough to cause an election. A limit on
 bytes can't tell such frames from a large request. So `FrameMeter` reads the length and type of each
-frame and estimates the CPU time that it costs, and a `Quota` delays frames that exceed its rate.
+frame and estimates the CPU time that it costs, and a `Throttle` delays frames that exceed its rate.
 
 These limits apply in addition to the user's quota in `raftsql.limits.quota`, which counts memory.
 """
@@ -39,7 +39,7 @@ OTHER_BYTE_SECONDS: Final = 200e-9
 estimates allow 20,000 frames, about 2,500 calls or 250 MB of data per second."""
 
 STEP_SECONDS: Final = 0.001
-"""Estimated CPU time that one connection may use before the other connections of the same quota
+"""Estimated CPU time that one connection may use before the other connections of the same throttle
 take their turn."""
 
 _PREFACE_BYTES: Final = 24
@@ -80,10 +80,10 @@ class FrameMeter:
         return size, seconds
 
 
-class Quota:
+class Throttle:
     """Limits the number of connections, calls and requests in memory, and the rate of frames.
 
-    A `Quota` that is created without arguments is unlimited.
+    A `Throttle` that is created without arguments is unlimited.
     """
 
     def __init__(
@@ -108,11 +108,11 @@ class Quota:
         self._slowdown = slowdown
 
     @classmethod
-    def of_user(cls) -> Quota:
+    def of_user(cls) -> Throttle:
         return cls(MAX_CONNECTIONS_PER_USER, MAX_CALLS_PER_USER, MAX_READS_PER_USER, slowdown=1)
 
     def charge(self, seconds: float) -> float:
-        """Charge `seconds` of estimated CPU time to the quota.
+        """Charge `seconds` of estimated CPU time to the throttle.
 
         Return the number of seconds by which the charged frames must be delayed.
         """
@@ -123,7 +123,7 @@ class Quota:
     def add_connection(self, connection: object) -> None:
         """Count a new connection.
 
-        Raises CallRejected if the quota's connection limit has been reached.
+        Raises CallRejected if the throttle's connection limit has been reached.
         """
         if len(self._connections) >= self._max_connections:
             raise _exhausted("connections", self._max_connections)
@@ -136,7 +136,7 @@ class Quota:
     def call(self) -> Iterator[None]:
         """Count a call while it runs.
 
-        Raises CallRejected if the quota's call limit has been reached.
+        Raises CallRejected if the throttle's call limit has been reached.
         """
         if self._calls >= self._max_calls:
             raise _exhausted("concurrent calls", self._max_calls)
