@@ -246,7 +246,7 @@ class Compiler:
             raise
         finally:
             self._connection.config(apsw.SQLITE_DBCONFIG_DQS_DML, 1)
-        self._authorizer.start()
+        self._authorizer.start(sql)
 
     def _inspect(self, cursor: apsw.Cursor, sql: str, text: str) -> CompiledStatement:
         """Check the statement that SQLite has just compiled.
@@ -277,8 +277,11 @@ class Compiler:
         # SQLite marks PRAGMA journal_mode as a write, even when it only reads the value.
         reads = bool(columns) and (cursor.is_readonly or word == "PRAGMA")
         is_query = reads or bool(cursor.is_explain)
-        # The authorizer does not report the calls in checks and defaults.
-        uses_counters = authorizer.uses_counters or authorizer.schema.uses_counters
+        # The authorizer does not report the calls in checks and defaults. ALTER TABLE can evaluate
+        # a check that is not in the schema yet.
+        uses_counters = (
+            authorizer.uses_counters or authorizer.schema.uses_counters or word == "ALTER"
+        )
         inserts = changes_rows and word not in ("UPDATE", "DELETE")
         # PRAGMA foreign_key_check does not report parent tables.
         tables = None if uses_counters or word == "PRAGMA" else self._tables(inserts=inserts)
