@@ -239,4 +239,5 @@ def added_column_query(sql: str) -> str | None:
     adding = alter_action_index(tokens)
     if not computed or word(tokens, 0) != "ALTER" or word(tokens, adding) != "ADD":
         return None
-    return f"SELECT {computed[0]} FROM {sql[tokens[2].start : tokens[adding].start]}"
+    # A common table expression in a CHECK looks like a generated column, and may come first.
+    return f"SELECT {', '.join(computed)} FROM {sql[tokens[2].start : tokens[adding].start]}"

@@ -63,3 +63,9 @@ def test_added_column_replays_with_the_clients_counters(
     with closing(follower.machine):
         follower.batch(*harness.log.entries)
     assert dump(follower.path) == dump(harness.path)
+
+
+def test_check_cannot_hide_a_double_quoted_string_in_a_generated_column(harness: Harness) -> None:
+    harness.script(*TABLE)
+    check = "CHECK (1 OR (0 AND (WITH c AS (SELECT 1) SELECT 1)))"
+    assert "string literal" in harness.sql(f'ALTER TABLE t ADD b {check} AS ("later")').message
