@@ -91,7 +91,9 @@ def test_node_exits_when_disk_is_full_and_rejoins_after_cleanup(
 
 
 def test_node_without_space_skips_vacuum(small_disk: Path) -> None:
-    with AdminCluster(small_disk.parent, 3) as nodes, nodes.connect() as connection:
+    # With a reserve, the leader would reject writes whenever node 2 is slow to respond.
+    cluster = AdminCluster(small_disk.parent, 3, "--min-free-bytes", "0")
+    with cluster as nodes, nodes.connect() as connection:
         connection.execute("CREATE TABLE item(content)")
         connection.executemany("INSERT INTO item VALUES (zeroblob(?))", [(1 << 20,)] * 9)
         connection.execute("DELETE FROM item WHERE rowid = 1")
