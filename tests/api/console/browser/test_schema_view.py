@@ -12,6 +12,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(300)]
 
 SCROLL_POSITION = "const { scrollTop } = document.querySelector('.detail .grid'); return scrollTop"
 ACTIVE = "return document.querySelector('#active-cell')?.textContent"
+ACTIVE_ROW = "return document.querySelector('#active-cell')?.parentElement.firstChild.textContent"
 RECORD_UPDATES = """
 const parse = JSON.parse;
 JSON.parse = (text) => {
@@ -47,7 +48,9 @@ def test_live_table_updates_without_disturbing_scroll_or_selection(
     page.see("40 rows", ".detail .count")
     page.click(".switch input")
     page.find(".detail .grid").send_keys(Keys.END, *[Keys.ARROW_DOWN] * 30)
-    page.until(lambda: page.run(SCROLL_POSITION) > 0, "a table that is scrolled")
+    # The grid reuses its rows when it draws, so a selection made before the last frame would move.
+    page.until(lambda: page.run(ACTIVE_ROW) == "31", "the last key press to be drawn")
+    assert page.run(SCROLL_POSITION) > 0
     page.run("getSelection().selectAllChildren(document.querySelector('#active-cell'))")
     position = page.run(SCROLL_POSITION)
 
