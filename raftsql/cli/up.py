@@ -84,6 +84,7 @@ def run(name: str, parser: argparse.ArgumentParser, arguments: list[str]) -> int
     if problem := _port_problem(options, max(offsets, default=0)):
         print(f"raftsql up: {problem}", file=sys.stderr)
         return 2
+    sys.unraisablehook = _repeat_lost_interrupt
     signal.signal(signal.SIGTERM, _interrupt)
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # `nohup` ignores the signal.
         signal.signal(signal.SIGHUP, _interrupt)  # The terminal was closed.
@@ -221,6 +222,14 @@ def _reserve(stack: ExitStack, port: int) -> int:
 
 def _interrupt(*_: object) -> None:
     raise SystemExit(0)  # The shell handles KeyboardInterrupt itself.
+
+
+def _repeat_lost_interrupt(unraisable: sys.UnraisableHookArgs) -> None:
+    """Signal again if `_interrupt` ran inside a finalizer, where Python discards exceptions."""
+    if isinstance(unraisable.exc_value, SystemExit):
+        threading.Timer(0.1, os.kill, (os.getpid(), signal.SIGTERM)).start()
+    else:
+        sys.__unraisablehook__(unraisable)
 
 
 def _start(

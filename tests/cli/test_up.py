@@ -306,3 +306,29 @@ def test_restarts_cluster_whose_first_node_was_removed(tmp_path: Path) -> None:
         assert again == url, process.communicate(timeout=WAIT_TIMEOUT_SECONDS)[1]
     finally:
         assert stop(process, signal.SIGTERM) == 0
+
+
+SIGTERM_IN_FINALIZER = """
+import signal, sys, time
+from raftsql.cli import main, up
+
+class Garbage:
+    def __del__(self):
+        signal.raise_signal(signal.SIGTERM)
+
+def supervise(*_):
+    Garbage()
+    time.sleep(30)
+    return 1
+
+up._supervise = supervise
+sys.argv = ["raftsql", "up", "--nodes", "1", "--port", "0", "--data-dir", sys.argv[1]]
+sys.exit(main.main())
+"""
+
+
+def test_stops_if_sigterm_arrives_in_a_finalizer(tmp_path: Path) -> None:
+    command = [sys.executable, "-c", SIGTERM_IN_FINALIZER, str(tmp_path)]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
+    assert result.stdout.startswith("raftsql://")
