@@ -25,7 +25,7 @@ from raftsql.engine.errors import SQL_ERRORS, Interrupted, StatementFailure, cod
 from raftsql.engine.files.snapshot import PAGES_PER_STEP
 from raftsql.engine.sqlite.bytecode import MAX_INSTRUCTIONS
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
-from raftsql.engine.sqlite.schema import PLAIN, stored_columns
+from raftsql.engine.sqlite.schema import PLAIN, rowid_name, stored_columns, tables_with_prefix
 from raftsql.engine.statements.compiler import CompiledStatement
 from raftsql.engine.statements.interrupt import PROGRESS_STEPS
 from raftsql.engine.writes.writer import Writer
@@ -97,6 +97,8 @@ def _write_copy(writer: Writer) -> Failed | None:
             source.execute("VACUUM INTO ?", (str(path),))
             with closing(open_connection(path, service, vfs=_PLAIN_VFS)) as copy:
                 _restore_schema(source, copy)
+                if table := _renumbered_table(source, copy):
+                    return _skipped(apsw.SQLITE_ERROR, f"it would renumber the rows of {table}")
     except apsw.InterruptError as error:
         raise Interrupted from error
     except OSError as error:
@@ -128,6 +130,21 @@ def _restore_schema(source: apsw.Connection, copy: apsw.Connection) -> None:
         [(*row, roots[str(row[1]).lower(), row[2]]) for row in objects],
     )
     copy.execute("COMMIT")
+
+
+def _renumbered_table(source: apsw.Connection, copy: apsw.Connection) -> str | None:
+    """Return a table whose rowids VACUUM INTO has not preserved.
+
+    If SQLite can't copy a table's pages, it inserts the rows again with the rowids 1 to N. Unless
+    the rows had those rowids already, that changes the first or the last one.
+    """
+    for table in tables_with_prefix(source, ""):
+        if rowid := rowid_name(source, table):
+            for end in "min", "max":
+                query = f"SELECT {end}({rowid}) FROM {quoted(table)} NOT INDEXED"
+                if source.execute(query).get != copy.execute(query).get:
+                    return table
+    return None
 
 
 def _root_pages(connection: apsw.Connection) -> dict[tuple[object, object], apsw.SQLiteValue]:

@@ -86,6 +86,15 @@ def test_rejects_definitions_that_prevent_copying_rows(harness: Harness, sql: st
     assert "use RAISE() only in triggers" in harness.sql(sql).message
 
 
+def test_skips_vacuum_that_would_renumber_rows(harness: Harness) -> None:
+    harness.script("CREATE TABLE t(a)", "INSERT INTO t(rowid, a) VALUES (1, 1), (9, 2)")
+    # Clients can't create this index, which stands for any schema that SQLite copies row by row.
+    harness.machine.statements.execute_internal("CREATE INDEX i ON t(a) WHERE 1 OR RAISE(IGNORE)")
+    harness.reopen()
+    assert "renumber the rows of t" in harness.sql("VACUUM").message
+    assert harness.rows("SELECT rowid FROM t") == [(1,), (9,)]
+
+
 def test_node_without_space_skips_vacuum_and_stays_identical(
     harness: Harness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
