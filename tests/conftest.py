@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -63,11 +64,16 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Create the fork server's handle.
+    """Create the fork server's handle, and a temporary directory for child processes.
 
     The server process starts when a test first runs a node or a command.
     """
     real_nodes.fork_server = ForkServer()
+    if not hasattr(config, "workerinput"):  # The workers of pytest-xdist inherit the variable.
+        # A node that a test kills can't remove its temporary files.
+        directory = TemporaryDirectory(prefix="t", ignore_cleanup_errors=True)
+        os.environ["TMPDIR"] = directory.name
+        config.add_cleanup(directory.cleanup)
     config.add_cleanup(real_nodes.fork_server.close)
 
 
