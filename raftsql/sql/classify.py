@@ -17,6 +17,7 @@ from typing import Final, NamedTuple, NoReturn
 import msgspec
 
 from raftsql.sql.allowlist import (
+    COUNTER_FUNCTIONS,
     GET_PRAGMAS,
     IGNORED_PRAGMAS,
     INEXACT,
@@ -45,6 +46,7 @@ from raftsql_common.tokens import (
     TokenKind,
     ascii_upper,
     is_name,
+    matching_parentheses,
     iter_tokens,
     matching_parentheses,
     parse_control,
@@ -266,15 +268,45 @@ _TEMPORARY: Final = Explanation(
 )
 
 
-def find_inexact_function(tokens: list[Token]) -> int | None:
-    """Return the index of the first token that names one of the `INEXACT_FUNCTIONS`."""
-    names = (token.key if token.kind in (WORD, QUOTED) else "" for token in tokens)
-    return next((index for index, name in enumerate(names) if name in INEXACT_FUNCTIONS), None)
+_REPLACED_FUNCTIONS: Final = COUNTER_FUNCTIONS | {"RANDOM", "RANDOMBLOB"}
+"""The built-in functions that the writer connection replaces with deterministic versions."""
+
+_IN_ADDED_CHECK: Final = Explanation(
+    "ALTER TABLE would check the existing rows with values that differ between nodes",
+    "declare the constraint in CREATE TABLE",
+)
+
+
+def find_forbidden_call(tokens: list[Token]) -> tuple[int, Explanation] | None:
+    """Find a function that a CREATE or ALTER statement must not store in the schema.
+
+    Returns the index of the function's name and the reason. SQLite doesn't call the authorizer for
+    most parts of a definition, so this searches the tokens.
+    """
+    added_checks = _check_tokens(tokens) if word(tokens, 0) == "ALTER" else set()
+    for index, token in enumerate(tokens):
+        name = token.key if token.kind in (WORD, QUOTED) else ""
+        if name in INEXACT_FUNCTIONS:
+            return index, INEXACT
+        # SQLite checks the existing rows with an internal query, which prefers built-in functions.
+        if name in _REPLACED_FUNCTIONS and index in added_checks and tokens[index + 1].key == "(":
+            return index, _IN_ADDED_CHECK
+    return None
+
+
+def _check_tokens(tokens: list[Token]) -> set[int]:
+    """Return the indexes of the tokens inside the parentheses of CHECK constraints."""
+    inside: set[int] = set()
+    for opening, closing in sorted(matching_parentheses(tokens).items()):
+        if opening not in inside and word(tokens, opening - 1) == "CHECK":
+            inside.update(range(opening, closing))
+    return inside
 
 
 def _check_definition(tokens: list[Token]) -> None:
-    if word(tokens, 0) != "DROP" and (call := find_inexact_function(tokens)) is not None:
-        reject(tokens, call, f"{tokens[call].key.lower()}()", INEXACT)
+    if word(tokens, 0) != "DROP" and (found := find_forbidden_call(tokens)):
+        call, reason = found
+        reject(tokens, call, f"{tokens[call].key.lower()}()", reason)
     if word(tokens, 0) == "ALTER":
         _check_alteration(tokens)
     if word(tokens, 0) != "CREATE":

@@ -197,7 +197,7 @@ _DEFINITIONS: Final = {
         ALTER TABLE {table} RENAME COLUMN {column} TO {new_letter}
         2* ALTER TABLE {table} DROP COLUMN {column}
         ALTER TABLE {table} ALTER COLUMN {column} SET NOT NULL
-        ALTER TABLE {table} ADD CHECK ({condition})
+        ALTER TABLE {table} ADD CHECK ({condition} OR {constant} {compares} {value})
     """,
     "drop": """
         2* DROP TABLE {if_exists} {table} | DROP VIEW {if_exists} {view}

@@ -21,6 +21,7 @@ STATEMENTS = [
     "ALTER TABLE t ALTER COLUMN a TO a TEXT NOT NULL",
     "CREATE TABLE temp.x(a)",
     'ALTER TABLE t ADD COLUMN "true"',
+    "ALTER TABLE t ADD CHECK (random() > 0)",
     "CREATE VIRTUAL TABLE x USING csv(…)",
     "CREATE VIRTUAL TABLE x USING dbstat",
     "INSERT INTO t SELECT * FROM sqlite_raftsql_…",

@@ -49,7 +49,7 @@ from raftsql.sql.allowlist import (
     table_rejection,
 )
 from raftsql.sql.references import joined_tables
-from raftsql_common.tokens import ascii_upper, tokenize, word
+from raftsql_common.tokens import ascii_upper
 
 INTERNAL_PREFIX: Final = allowlist.INTERNAL_PREFIX.lower()
 """The name prefix of the system tables. SQLite does not allow dropping or altering such tables."""
@@ -102,14 +102,6 @@ _RESTRUCTURING_READS: Final = frozenset(
 )
 """The actions that SQLite itself performs during an ALTER or DROP. For example, ADD COLUMN with a
 CHECK constraint runs quick_check on the existing rows."""
-
-_REPLACED_FUNCTIONS: Final = COUNTER_FUNCTIONS | {"RANDOM", "RANDOMBLOB"}
-"""The built-in functions that the writer connection replaces with deterministic versions."""
-
-_IN_ADDED_CHECK: Final = Explanation(
-    "ALTER TABLE would check the existing rows with values that differ between nodes",
-    "declare the constraint in CREATE TABLE",
-)
 
 _MAY_JOIN_ROOTPAGE: Final = re.compile("natural|rootpage", re.IGNORECASE)
 
@@ -167,8 +159,6 @@ class Authorizer:
         self.restructures = False
         """Whether the statement is an ALTER or DROP, for which SQLite reads and writes the
         schema."""
-        self._unreplaced: frozenset[str] = frozenset()
-        """The functions for which the statement would call SQLite's version instead of ours."""
         self.uses_counters = False
         """Whether the statement calls last_insert_rowid(), changes() or total_changes()."""
         self.row_changes: set[tuple[int, str]] = set()
@@ -186,7 +176,6 @@ class Authorizer:
         """Prepare for the first step of a statement that has been compiled and checked."""
         if not self.compiling:  # The observations belong to another statement.
             self.restructures = False
-        self._unreplaced = frozenset()
         self.compiling = self.indexes_table = False
         self.runs_query, self.rejection = is_query, None
 
@@ -253,8 +242,6 @@ class Authorizer:
             self.indexes_table = True
         if action in _RESTRUCTURING:
             self.restructures = True
-        if action == apsw.SQLITE_ALTER_TABLE:
-            self._unreplaced = _unreplaced_functions(self._text)
         if action in _SCHEMA or (changes_rows and name.startswith("sqlite_stat")):
             self.changes_schema = True
         elif action == apsw.SQLITE_FUNCTION and ascii_upper(second or "") in COUNTER_FUNCTIONS:
@@ -276,8 +263,6 @@ class Authorizer:
                 )
         elif action == apsw.SQLITE_PRAGMA and name == "data_version":
             return None  # FTS5 checks whether its own cache is still valid.
-        if action == apsw.SQLITE_FUNCTION and ascii_upper(second or "") in self._unreplaced:
-            return _message(fold_name(f"{second}()"), _IN_ADDED_CHECK)
         if self.restructures and source is None:  # A cascading DROP TABLE can fire triggers.
             if (action, name) in _RESTRUCTURING_READS:
                 return None
@@ -291,18 +276,6 @@ class Authorizer:
             # If the statement needs the default, SQLite itself rejects an unknown function.
             return None
         return _write_rejection(action, name, second, schema)
-
-
-def _unreplaced_functions(sql: str) -> frozenset[str]:
-    """Return the replaced functions that an ALTER TABLE names, if it adds a CHECK constraint.
-
-    SQLite checks the existing rows with an internal query, which prefers the built-in functions.
-    """
-    tokens = tokenize(sql)
-    pairs = {(word(tokens, index), word(tokens, index + 1)) for index in range(len(tokens) - 1)}
-    if pairs.isdisjoint({("ADD", "CHECK"), ("ADD", "CONSTRAINT")}):
-        return frozenset()
-    return _REPLACED_FUNCTIONS.intersection(ascii_upper(token.key) for token in tokens)
 
 
 def uses_of(action: int, name: str, second: str | None) -> set[Use]:

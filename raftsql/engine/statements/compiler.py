@@ -25,9 +25,8 @@ from raftsql.engine.sqlite.schema import added_column_query, defines_indexable_e
 from raftsql.engine.statements.cost import is_cheap
 from raftsql.engine.statements.cursor_ids import check_cursor_ids
 from raftsql.sql.access import NO_USERS, WRITES, Access, Use
-from raftsql.sql.allowlist import INEXACT
 from raftsql.sql.classify import (
-    find_inexact_function,
+    find_forbidden_call,
     is_blank,
     leading_word,
     without_leading_blank,
@@ -258,7 +257,7 @@ class Compiler:
         statement = CompiledStatement() if is_blank(text) else self._observe(cursor, text)
         authorizer, is_query = self._authorizer, statement.effects.is_query
         # SQLite ignores some denials, and the statement would then do something else in a replay.
-        reason = authorizer.rejection or authorizer.write_rejection or _stored_inexact_call(text)
+        reason = authorizer.rejection or authorizer.write_rejection or _forbidden_call(text)
         if reason is not None and not is_query:
             raise StatementFailure(rejected(reason), ran=False)
         if is_query and authorizer.indexes_table:
@@ -277,11 +276,8 @@ class Compiler:
         # SQLite marks PRAGMA journal_mode as a write, even when it only reads the value.
         reads = bool(columns) and (cursor.is_readonly or word == "PRAGMA")
         is_query = reads or bool(cursor.is_explain)
-        # The authorizer does not report the calls in checks and defaults. ALTER TABLE can evaluate
-        # a check that is not in the schema yet.
-        uses_counters = (
-            authorizer.uses_counters or authorizer.schema.uses_counters or word == "ALTER"
-        )
+        # The authorizer does not report the calls in checks and defaults.
+        uses_counters = authorizer.uses_counters or authorizer.schema.uses_counters
         inserts = changes_rows and word not in ("UPDATE", "DELETE")
         # PRAGMA foreign_key_check does not report parent tables.
         tables = None if uses_counters or word == "PRAGMA" else self._tables(inserts=inserts)
@@ -347,15 +343,10 @@ def may_clear_table(sql: str) -> bool:
     return leading_word(sql) == "DELETE" and "WHERE" not in sql.upper()
 
 
-def _stored_inexact_call(sql: str) -> str | None:
-    """Return the reason to reject a CREATE or ALTER statement that calls an inexact function.
-
-    The tokens are searched because SQLite doesn't call the authorizer for most parts of a
-    definition.
-    """
+def _forbidden_call(sql: str) -> str | None:
+    """Return the reason to reject a CREATE or ALTER statement for a function that it calls."""
     tokens = tokenize(sql) if leading_word(sql) in ("CREATE", "ALTER") else []
-    index = find_inexact_function(tokens)
-    if index is None:
+    if (found := find_forbidden_call(tokens)) is None:
         return None
-    name = tokens[index].key.lower()
-    return f"{name}() is not allowed: {INEXACT.reason}. Instead, {INEXACT.alternative}."
+    name, why = tokens[found[0]].key.lower(), found[1]
+    return f"{name}() is not allowed: {why.reason}. Instead, {why.alternative}."

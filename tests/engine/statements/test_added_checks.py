@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftsql.sql.commands import Counters, Done
+from raftsql.sql.commands import Done
 from tests.support.engine import Harness, dump
 
 TABLE = ("CREATE TABLE t(a DEFAULT (random()), changes)", "INSERT INTO t VALUES (1, 1)")
@@ -22,6 +22,9 @@ TABLE = ("CREATE TABLE t(a DEFAULT (random()), changes)", "INSERT INTO t VALUES 
         'CONSTRAINT c CHECK ("randomblob"(1) > a)',
         "CONSTRAINT c CHECK ([Last_Insert_Rowid]())",
         "CHECK (random() > 0 OR (0 AND (WITH c AS (SELECT 1) SELECT 1)))",
+        "b CHECK (random() NOTNULL)",
+        "b CHECK (changes() = 5)",
+        "b AS (a) CHECK (a) CHECK (total_changes(*) = 900)",
     ],
 )
 def test_rejects_functions_that_differ_between_nodes(harness: Harness, constraint: str) -> None:
@@ -35,30 +38,10 @@ def test_other_changes_replay(harness: Harness, tmp_path: Path) -> None:
     for sql in (
         *TABLE,
         "ALTER TABLE t ADD CHECK (a NOTNULL AND changes > 0)",
-        "ALTER TABLE t ADD b CHECK (random() NOTNULL)",
+        "ALTER TABLE t ADD b CHECK (changes) REFERENCES changes(id)",
         "ALTER TABLE t ADD CONSTRAINT c CHECK (b IS NULL)",
     ):
         assert isinstance(harness.sql(sql), Done)
-    follower = Harness(tmp_path / "follower.db")
-    with closing(follower.machine):
-        follower.batch(*harness.log.entries)
-    assert dump(follower.path) == dump(harness.path)
-
-
-@pytest.mark.parametrize(
-    "column",
-    [
-        "b CHECK (changes() = 5)",
-        "b CHECK (last_insert_rowid() = 7)",
-        "b AS (a) CHECK (total_changes() = 900)",
-    ],
-)
-def test_added_column_replays_with_the_clients_counters(
-    harness: Harness, tmp_path: Path, column: str
-) -> None:
-    harness.script(*TABLE)
-    counters = Counters(last_insert_rowid=7, changes=5, total_changes=900)
-    assert isinstance(harness.sql(f"ALTER TABLE t ADD {column}", counters=counters), Done)
     follower = Harness(tmp_path / "follower.db")
     with closing(follower.machine):
         follower.batch(*harness.log.entries)
