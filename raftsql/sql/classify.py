@@ -46,7 +46,6 @@ from raftsql_common.tokens import (
     TokenKind,
     ascii_upper,
     is_name,
-    matching_parentheses,
     iter_tokens,
     matching_parentheses,
     parse_control,

@@ -29,7 +29,7 @@ from raftsql_shell.output import expand_path
 from raftsql_shell.statements import quote_name
 
 if TYPE_CHECKING:
-    from raftsql_shell.shell import Session
+    from raftsql_shell.shell import Client
 
 # The schema is read over a separate connection, so that typing never waits for a statement or a
 # transaction. It is reloaded after any statement that may have changed it.
@@ -56,8 +56,8 @@ class Schema:
 class SchemaCache:
     """A lazily loaded copy of the database schema."""
 
-    def __init__(self, session: Session) -> None:
-        self._session = session
+    def __init__(self, client: Client) -> None:
+        self._client = client
         self._lock = Lock()
         self._stale = True
         self.schema = Schema()
@@ -81,8 +81,8 @@ class SchemaCache:
         from raftsql_driver import OperationalError, connect
 
         options: dict[str, Any] = {"consistency": "stale", "timeout": READ_SECONDS}
-        options["password"] = self._session.address.password or None
-        with closing(connect(self._session.url, autocommit=True, **options)) as connection:
+        options["password"] = self._client.address.password or None
+        with closing(connect(self._client.url, autocommit=True, **options)) as connection:
             try:
                 rows = connection.execute(COLUMNS).fetchall()
             except OperationalError:

@@ -16,7 +16,7 @@ from raftsql_driver import errors
 from raftsql_driver.conninfo import LEVELS
 from raftsql_shell.formats import MODES, DisplayOptions
 from raftsql_shell.output import OutputClosed
-from raftsql_shell.shell import FAILED, UNREACHABLE, USAGE, Session, Shell
+from raftsql_shell.shell import FAILED, UNREACHABLE, USAGE, Client, Shell
 from raftsql_shell.statements import parse_value
 
 URL_HELP: Final = "Cluster URL or HOST:PORT (default: $RAFTSQL_URL, or raftsql://127.0.0.1:4001/)"
@@ -37,7 +37,7 @@ def main(arguments: Sequence[str], subcommands: Mapping[str, str] | None = None)
     except SystemExit as end:
         return int(end.code or 0)
     try:
-        session = Session(options.url, consistency=options.consistency, timeout=options.timeout)
+        client = Client(options.url, consistency=options.consistency, timeout=options.timeout)
     except errors.ProgrammingError as error:
         print(f"raftsql: {error}", file=sys.stderr)
         return USAGE
@@ -45,14 +45,14 @@ def main(arguments: Sequence[str], subcommands: Mapping[str, str] | None = None)
         print(f"raftsql: {error}", file=sys.stderr)
         return UNREACHABLE
     try:
-        return _run(session, options)
+        return _run(client, options)
     except OutputClosed:
         return FAILED
     finally:
-        session.connection.close()
+        client.connection.close()
 
 
-def _run(session: Session, options: argparse.Namespace) -> int:
+def _run(client: Client, options: argparse.Namespace) -> int:
     at_terminal = sys.stdout.isatty()
     interactive = not options.work and sys.stdin.isatty() and at_terminal
     display = DisplayOptions(
@@ -61,8 +61,8 @@ def _run(session: Session, options: argparse.Namespace) -> int:
         null=options.null,
         screen=os.get_terminal_size().columns if at_terminal and not options.format else 0,
     )
-    session.parameters.update(options.parameters)
-    shell = Shell(session, display, interactive=interactive)
+    client.parameters.update(options.parameters)
+    shell = Shell(client, display, interactive=interactive)
     if interactive:
         from raftsql_shell.prompt import Prompt
 
@@ -84,7 +84,7 @@ def _run(session: Session, options: argparse.Namespace) -> int:
         if shell.done or (shell.bail and not succeeded):
             break
     shell.output.restore()
-    if session.connection.in_transaction and not shell.exit_code:
+    if client.connection.in_transaction and not shell.exit_code:
         print("rolled back: the script ended with an open transaction", file=sys.stderr)
     return shell.exit_code
 

@@ -49,7 +49,7 @@ from raftsql_shell.output import (
     pager_command,
     screen_size,
 )
-from raftsql_shell.shell import USAGE, Session
+from raftsql_shell.shell import USAGE, Client
 from raftsql_shell.statements import ScriptError, is_complete, split
 
 if TYPE_CHECKING:
@@ -70,8 +70,8 @@ class Prompt:
         self._typing = False
         self._running = False
         """Whether a statement or command is running."""
-        self.monitor = ClusterMonitor(shell.session, self._report)
-        self.schema = SchemaCache(shell.session)
+        self.monitor = ClusterMonitor(shell.client, self._report)
+        self.schema = SchemaCache(shell.client)
 
     def run(self) -> int:
         """Read and run input until the user exits, and return the exit code."""
@@ -90,7 +90,7 @@ class Prompt:
         shell.output.pager = pager_command(config.pager)
         prompt = self._prompt(config)
         self.monitor.start()
-        print(f"raftsql {__version__}, {shell.session.address}. Type .help for help.")
+        print(f"raftsql {__version__}, {shell.client.address}. Type .help for help.")
         try:
             while not shell.done:
                 try:
@@ -111,7 +111,7 @@ class Prompt:
 
         def toolbar() -> str:
             width = screen_size().columns
-            return status_line(monitor.status, shell.session, shell.last_seconds, width)
+            return status_line(monitor.status, shell.client, shell.last_seconds, width)
 
         return PromptSession(
             history=_history(config),
@@ -144,7 +144,7 @@ class Prompt:
             print(f"-- {text}")
         try:
             with patch_stdout(raw=True):
-                is_open = self.shell.session.connection.in_transaction
+                is_open = self.shell.client.connection.in_transaction
                 text = prompt.prompt("raftsql*> " if is_open else "raftsql> ")
             if interrupted_in_typeahead(prompt.app.input):
                 print("canceled", flush=True)
@@ -184,7 +184,7 @@ class Prompt:
             return
         with interrupts_ignored():
             print("canceled", flush=True)
-        connection = self.shell.session.connection
+        connection = self.shell.client.connection
         if connection.in_transaction:
             # An interrupted statement rolls its transaction back.
             with suppress(Exception, KeyboardInterrupt):
@@ -212,8 +212,8 @@ class Prompt:
 
     def _names(self) -> list[str]:
         with suppress(CommandError):
-            return [*self.shell.session.parameters, *configs.favorites()]
-        return list(self.shell.session.parameters)
+            return [*self.shell.client.parameters, *configs.favorites()]
+        return list(self.shell.client.parameters)
 
 
 def _possible_effect(sql: str) -> str:
@@ -346,8 +346,8 @@ class ClusterMonitor:
     imported in the thread, so that loading grpcio doesn't delay the first prompt.
     """
 
-    def __init__(self, session: Session, report: Callable[[str], None]) -> None:
-        self._session = session
+    def __init__(self, client: Client, report: Callable[[str], None]) -> None:
+        self._client = client
         self._report = report
         self._stopped = threading.Event()
         self._admin: AdminClient | None = None
@@ -378,11 +378,11 @@ class ClusterMonitor:
     def _poll(self) -> None:
         from raftsql_shell.admin import AdminClient
 
-        session = self._session
-        if self._admin is None or self._address is not session.address:
-            self._admin, self._address = AdminClient(session.address), session.address
+        client = self._client
+        if self._admin is None or self._address is not client.address:
+            self._admin, self._address = AdminClient(client.address), client.address
             self.status = None
-        connected = self._admin.status(session.node, timeout=1.0)
+        connected = self._admin.status(client.node, timeout=1.0)
         timed_out_before, self._timed_out = self._timed_out, connected.timed_out
         if connected.timed_out and not timed_out_before:
             return
@@ -420,23 +420,23 @@ def changes(before: NodeStatus | None, after: NodeStatus) -> list[str]:
     return messages
 
 
-def status_line(status: NodeStatus | None, session: Session, seconds: float, width: int) -> str:
+def status_line(status: NodeStatus | None, client: Client, seconds: float, width: int) -> str:
     """Return the status line, which summarizes the state of the connection and the cluster.
 
     Fields are added in order of importance if they fit in `width`.
     """
-    fields = ["IN TRANSACTION"] if session.connection.in_transaction else []
+    fields = ["IN TRANSACTION"] if client.connection.in_transaction else []
     state = status.state if status else {}
     leader = state.get("leader")
     if status and not state:
         fields.append("DISCONNECTED")
     elif state and leader is None:
         fields.append("NO LEADER")
-    fields.append(f"node {state['node_id']} {status.address}" if status and state else session.node)
+    fields.append(f"node {state['node_id']} {status.address}" if status and state else client.node)
     if leader is not None:
         fields.append("leader" if leader == state["node_id"] else f"leader: node {leader}")
         fields.append(f"term {state['term']}")
-    fields.append(session.connection.consistency)
+    fields.append(client.connection.consistency)
     if seconds:
         fields.append(f"{seconds:.3f} s")
     line = f" {fields[0]}"

@@ -44,7 +44,7 @@ OK, FAILED, USAGE, UNREACHABLE = 0, 1, 2, 3
 """The shell's exit codes."""
 
 
-class Session:
+class Client:
     """The shell's connection and the values of its named parameters.
 
     The driver fails over automatically, so only `.connect` ever replaces the connection.
@@ -115,18 +115,18 @@ class Session:
 
 
 class Shell:
-    """Runs input against a session, and holds the settings that dot-commands change."""
+    """Runs input through a client, and holds the settings that dot-commands change."""
 
     def __init__(
         self,
-        session: Session,
+        client: Client,
         options: DisplayOptions,
         *,
         interactive: bool = False,
         output: Output | None = None,
         notes: TextIO | None = None,
     ) -> None:
-        self.session = session
+        self.client = client
         self.options = options
         self.output = output or Output()
         self.output.report = self.fail
@@ -207,7 +207,7 @@ class Shell:
         self.last_statement = self.unconfirmed = sql
         self.last_seconds, count = 0.0, 0
         with self._timed():
-            cursor = self.session.execute(sql)
+            cursor = self.client.execute(sql)
         changed, names = cursor.rowcount, [column[0] for column in cursor.description or ()]
 
         def fetched() -> Iterator[list[Row]]:

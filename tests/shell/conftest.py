@@ -10,7 +10,7 @@ import pytest
 
 from raftsql_shell.formats import DisplayOptions
 from raftsql_shell.output import Output
-from raftsql_shell.shell import Session, Shell
+from raftsql_shell.shell import Client, Shell
 from tests.driver import fake as driver_fake
 from tests.shell.fake import ShellConnection, ShellServer
 
@@ -46,7 +46,7 @@ class CapturingShell(Shell):
     def __init__(self, url: str) -> None:
         self.captured = StringIO()
         super().__init__(
-            Session(url, timeout=10),
+            Client(url, timeout=10),
             DisplayOptions(mode="table"),
             output=Output(self.captured),
             notes=self.captured,
@@ -65,4 +65,4 @@ class CapturingShell(Shell):
 def shell(server: ShellServer) -> Iterator[CapturingShell]:
     shell = CapturingShell(server.url)
     yield shell
-    shell.session.connection.close()
+    shell.client.connection.close()

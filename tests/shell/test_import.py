@@ -106,7 +106,7 @@ def test_failed_atomic_import_leaves_no_rows(
     output = load(table, tmp_path / "t.csv", "1,x\n2\n", "--atomic")
     assert "nothing was imported" in output
     assert rows(server) == []
-    assert not table.session.connection.in_transaction
+    assert not table.client.connection.in_transaction
 
 
 def test_reports_line_of_invalid_bytes(
@@ -242,7 +242,7 @@ def test_sends_large_file_in_chunks(
 def test_interrupted_import_reports_row_count(
     server: ShellServer, table: CapturingShell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    connection = table.session.connection
+    connection = table.client.connection
     load_chunk, chunks = connection.executemany, iter(range(9))
 
     def interrupted(sql: str, rows: list[list[object]]) -> object:
@@ -321,7 +321,7 @@ def test_failed_import_reports_true_row_count(
     if in_transaction:
         table.type("BEGIN;")
     output = load(table, tmp_path / "t.csv", content)
-    table.session.connection.commit()
+    table.client.connection.commit()
     assert len(rows(server)) == loaded
     assert f"with {loaded:,} earlier rows" in output
     assert (f"line {loaded + 1}:" if in_transaction else f"lines {loaded + 1} to ") in output
@@ -330,7 +330,7 @@ def test_failed_import_reports_true_row_count(
 def test_import_reports_no_rows_if_its_transaction_is_lost(
     server: ShellServer, table: CapturingShell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    connection = table.session.connection
+    connection = table.client.connection
     executemany = connection.executemany
 
     def disconnect_afterwards(sql: str, rows: list[list[object]]) -> None:

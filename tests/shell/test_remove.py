@@ -43,7 +43,7 @@ def remove(
         return "".join(capsys.readouterr())
 
     yield run
-    shell.session.connection.close()
+    shell.client.connection.close()
 
 
 def test_script_must_pass_yes(cluster: ShellServer, remove: Remove) -> None:

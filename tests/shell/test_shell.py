@@ -53,7 +53,7 @@ def test_keeps_highest_exit_code(server: ShellServer, shell: CapturingShell) -> 
     shell.type("SELECT wrong;")
     assert shell.exit_code == FAILED
     server.kill(1)
-    shell.session.connection.timeout = 0.2
+    shell.client.connection.timeout = 0.2
     shell.type("SELECT 1;")
     assert shell.exit_code == UNREACHABLE
     server.revive(1)
@@ -84,7 +84,7 @@ def test_rejects_oversized_node_id(shell: CapturingShell) -> None:
 
 def test_strips_trailing_semicolon_from_command(shell: CapturingShell) -> None:
     shell.type(".parameter set x 5;\n.parameter set y ';'\n")
-    assert shell.session.parameters == {"x": 5, "y": ";"}
+    assert shell.client.parameters == {"x": 5, "y": ";"}
 
 
 def test_rejects_connect_inside_transaction(shell: CapturingShell) -> None:
@@ -95,7 +95,7 @@ def test_rejects_connect_inside_transaction(shell: CapturingShell) -> None:
 def test_schema_cache_tolerates_invalid_view(shell: CapturingShell) -> None:
     shell.type("CREATE TABLE a(b); CREATE TABLE gone(c); CREATE VIEW v AS SELECT * FROM gone;")
     shell.type("DROP TABLE gone;")
-    schema = SchemaCache(shell.session).current()
+    schema = SchemaCache(shell.client).current()
     assert (schema.tables, schema.views) == ({"a": ["b"], "v": []}, {"v"})
 
 

@@ -27,7 +27,7 @@ Handler: TypeAlias = "Callable[..., None]"
 The function receives the shell, followed by the arguments that the command's usage line lists.
 """
 
-MODULES: Final = ("sql", "session", "cluster")
+MODULES: Final = ("sql", "control", "cluster")
 
 SQLITE3_COMMANDS: Final = {
     ".clone": "use .backup FILE",

@@ -42,7 +42,7 @@ def status(shell: Shell, watch: str = "", seconds: str = "1") -> None:
             if holder := node.state.get("write_lock_holder"):
                 shell.note(f"the write lock is held by {describe_holder(holder)}")
 
-    admin = shell.session.admin
+    admin = shell.client.admin
     if watch:
         repeat(shell, parse_seconds(seconds), admin.statuses, draw)
     else:
@@ -82,13 +82,13 @@ def members(shell: Shell) -> None:
     `match` is the highest log index that the leader knows to be replicated on the member.
     `last contact` is the time since the leader last received a message from the member.
     """
-    _show_members(shell, shell.session.admin.leader()["members"])
+    _show_members(shell, shell.client.admin.leader()["members"])
 
 
 @command(".leader")
 def leader(shell: Shell) -> None:
     """Show the leader and its term."""
-    state = shell.session.admin.leader()
+    state = shell.client.admin.leader()
     if not state.get("leader"):
         raise CommandError(NO_LEADER)
     row = (state["leader"], state["leader_address"], state["term"])
@@ -98,7 +98,7 @@ def leader(shell: Shell) -> None:
 @command(".transfer [NODE]")
 def transfer(shell: Shell, node: str = "0") -> None:
     """Transfer leadership to NODE, or to the most up-to-date voter."""
-    response = shell.session.admin.call("Transfer", node=_parse_node_id(node))
+    response = shell.client.admin.call("Transfer", node=_parse_node_id(node))
     shell.note(f"node {response['leader']} is now the leader")
 
 
@@ -108,7 +108,7 @@ def unlock(shell: Shell) -> None:
 
     This unblocks other writes. Use `.status` to see which transaction holds the lock.
     """
-    holder = shell.session.admin.call("Unlock")["rolled_back"]
+    holder = shell.client.admin.call("Unlock")["rolled_back"]
     shell.note(
         f"rolled back: {describe_holder(holder)}"
         if holder
@@ -122,7 +122,7 @@ def promote(shell: Shell, node: str) -> None:
 
     To add a new node to the cluster, start it with `raftsql serve --join ADDRESS`.
     """
-    response = shell.session.admin.call("SetMemberRole", node=_parse_node_id(node))
+    response = shell.client.admin.call("SetMemberRole", node=_parse_node_id(node))
     _show_members(shell, response["members"])
 
 
@@ -132,7 +132,7 @@ def demote(shell: Shell, node: str) -> None:
 
     A learner receives all data and serves reads, but does not count toward the majority.
     """
-    response = shell.session.admin.call("SetMemberRole", node=_parse_node_id(node), learner=True)
+    response = shell.client.admin.call("SetMemberRole", node=_parse_node_id(node), learner=True)
     _show_members(shell, response["members"])
 
 
@@ -147,8 +147,8 @@ def remove(shell: Shell, node: str, yes: str = "") -> None:
     if not yes:
         if not shell.interactive:
             raise CommandError(f"removing node {node_id} is permanent; add --yes to confirm")
-        confirm_removal(shell.session.admin.leader(), node_id)
-    remaining = shell.session.admin.call("RemoveMember", node=node_id)["members"]
+        confirm_removal(shell.client.admin.leader(), node_id)
+    remaining = shell.client.admin.call("RemoveMember", node=node_id)["members"]
     _show_members(shell, remaining)
     if yes and (warning := tolerance_warning(remaining)):
         shell.note(warning)
@@ -163,8 +163,8 @@ def snapshot(shell: Shell, node_id: str = "") -> None:
     need. Nodes also do this automatically as the log grows. To copy the database to a file, use
     `.backup`.
     """
-    admin = shell.session.admin
-    node = admin.address_of(_parse_node_id(node_id)) if node_id else shell.session.node
+    admin = shell.client.admin
+    node = admin.address_of(_parse_node_id(node_id)) if node_id else shell.client.node
     response = admin.snapshot(node)
     row = (node, response["durable_index"], response["compacted_index"])
     shell.table(("node", "snapshot index", "compacted index"), [row])
@@ -177,7 +177,7 @@ def verify(shell: Shell) -> None:
     Every node computes a checksum at the same log index. The command fails if the checksums
     differ or if a node does not respond.
     """
-    report = shell.session.admin.verify()
+    report = shell.client.admin.verify()
     columns = ("node_id", "address", "checksum", "problem")
     rows = [tuple(node[name] for name in columns) for node in report["nodes"]]
     shell.table(("node", "address", "checksum", "problem"), rows, blank=True)
@@ -218,7 +218,7 @@ def metrics(shell: Shell, pattern: str = "") -> None:
     histogram, the value is the number of observations. Use `raftsql serve --http` to expose the
     same metrics to Prometheus.
     """
-    text = shell.session.admin.call("Metrics", shell.session.node)["text"]
+    text = shell.client.admin.call("Metrics", shell.client.node)["text"]
     rows, descriptions = metric_rows(text, pattern)
     if not rows:
         raise CommandError(f"no metric name contains {pattern!r}")

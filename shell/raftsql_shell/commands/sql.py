@@ -24,7 +24,7 @@ def explain(shell: Shell, sql: str) -> None:
     """Show the query plan of a statement without running it."""
     start = next((token.start for token in iter_tokens(sql) if token.kind is not SEMICOLON), 0)
     shell.last_statement = f"EXPLAIN QUERY PLAN {sql[start:]}"
-    shell.text(plan_tree(shell.session.execute(shell.last_statement).fetchall()))
+    shell.text(plan_tree(shell.client.execute(shell.last_statement).fetchall()))
 
 
 def plan_tree(rows: Sequence[Any]) -> str:
@@ -53,7 +53,7 @@ def check(shell: Shell, sql: str) -> None:
               that every node uses the same values.
     rejected  The statement is not allowed. The output gives the reason and an alternative.
     """
-    result = shell.session.connection.validate(sql)
+    result = shell.client.connection.validate(sql)
     kind = result.kind if result.kind != result.status else ""
     lines = [f"{result.status} ({kind})" if kind else result.status]
     if result.detail:
@@ -73,7 +73,7 @@ def parameter(shell: Shell, text: str = "list") -> None:
     Put single quotes around a string that looks like one of the other types. `.parameter` without
     arguments lists the current values.
     """
-    values = shell.session.parameters
+    values = shell.client.parameters
     verb, _, rest = text.partition(" ")
     name, _, argument = rest.strip().partition(" ")
     name = name.lstrip(":@$")
@@ -187,7 +187,7 @@ NOT_INTERNAL = "name NOT LIKE 'sqlite\\_%' ESCAPE '\\'"
 
 
 def _object_names(shell: Shell, kind: str, pattern: str) -> list[Any]:
-    return shell.session.rows(
+    return shell.client.rows(
         f"SELECT name FROM sqlite_schema WHERE type = ? AND name LIKE ? AND {NOT_INTERNAL} "
         "ORDER BY name",
         kind,
@@ -213,7 +213,7 @@ def schema(shell: Shell, table: str = "") -> None:
 
     The output includes indexes, triggers and views. TABLE may be a LIKE pattern.
     """
-    rows = shell.session.rows(
+    rows = shell.client.rows(
         "SELECT sql FROM sqlite_schema WHERE sql IS NOT NULL AND tbl_name LIKE ? "
         f"AND {NOT_INTERNAL} ORDER BY tbl_name, type = 'table' DESC, type = 'view' DESC, name",
         table or "%",
@@ -232,7 +232,7 @@ def indexes(shell: Shell, table: str = "%") -> None:
     """
     shell.table(
         ["index", "table", "unique", "columns"],
-        shell.session.rows(
+        shell.client.rows(
             "SELECT i.name, t.name, CASE i.\"unique\" WHEN 1 THEN 'yes' ELSE 'no' END, "
             "(SELECT group_concat(coalesce(c.name, '<expression>'), ', ') "
             "FROM (SELECT name FROM pragma_index_info(i.name) ORDER BY seqno) AS c) "
@@ -250,7 +250,7 @@ def describe(shell: Shell, table: str) -> None:
 
     Shows each column's type, NOT NULL constraint, default value and position in the primary key.
     """
-    rows = shell.session.rows(
+    rows = shell.client.rows(
         "SELECT name, type, CASE \"notnull\" WHEN 1 THEN 'yes' ELSE 'no' END, dflt_value, "
         "nullif(pk, 0), CASE hidden WHEN 2 THEN 'virtual' WHEN 3 THEN 'stored' END "
         "FROM pragma_table_xinfo(?) WHERE hidden <> 1 ORDER BY cid",

@@ -1,4 +1,4 @@
-"""Commands that control the session: connection, output, files, help and exit."""
+"""Commands that control the shell: connection, output, files, help and exit."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ def connect(shell: Shell, url: str = "") -> None:
     """
     if url:
         _require_no_transaction(shell)
-        shell.session.connect(url)
-    shell.note(f"connected to {shell.session.address}")
+        shell.client.connect(url)
+    shell.note(f"connected to {shell.client.address}")
 
 
 def _require_no_transaction(shell: Shell) -> None:
-    if shell.session.connection.in_transaction:
+    if shell.client.connection.in_transaction:
         raise CommandError("a transaction is open; COMMIT or ROLLBACK it first")
 
 
@@ -53,9 +53,9 @@ def consistency(shell: Shell, level: str = "") -> None:
     stale         Reads return the connected node's data, which may be out of date.
     """
     if not level:
-        shell.text(shell.session.connection.consistency)
+        shell.text(shell.client.connection.consistency)
     elif level in LEVELS:
-        shell.session.connection.consistency = consistency_level(level)
+        shell.client.connection.consistency = consistency_level(level)
     else:
         raise CommandError(
             f"invalid consistency level: {level}; expected one of {', '.join(LEVELS)}"
@@ -66,7 +66,7 @@ def consistency(shell: Shell, level: str = "") -> None:
 def timeout(shell: Shell, text: str = "") -> None:
     """Set or show the statement timeout in seconds."""
     if not text:
-        shell.text(f"{shell.session.connection.timeout:g}")
+        shell.text(f"{shell.client.connection.timeout:g}")
         return
     try:
         seconds = float(text)
@@ -74,7 +74,7 @@ def timeout(shell: Shell, text: str = "") -> None:
         seconds = 0.0
     if not 0 < seconds < 1e9:
         raise CommandError(f"invalid timeout: {text!r}; expected a positive number of seconds")
-    shell.session.connection.timeout = seconds
+    shell.client.connection.timeout = seconds
 
 
 @command(".help [COMMAND]")
@@ -258,7 +258,7 @@ def import_(shell: Shell, file: str, table: str, *arguments: str) -> None:
     """
     from raftsql_shell.table_import import Import, parse_options
 
-    options, connection = parse_options(arguments), shell.session.connection
+    options, connection = parse_options(arguments), shell.client.connection
     job = Import(connection, expand_path(file), table, options)
     started = time.monotonic()
     try:
@@ -293,7 +293,7 @@ def dump_(shell: Shell, *tables: str) -> None:
     """
     from raftsql_shell.backup import dump
 
-    shell.output.write(dump(shell.session.connection, tables, shell.note))
+    shell.output.write(dump(shell.client.connection, tables, shell.note))
 
 
 @command(".backup FILE [--force]")
@@ -305,7 +305,7 @@ def backup_(shell: Shell, file: str, force: str = "") -> None:
     from raftsql_shell import backup
 
     path = expand_path(file)
-    result = backup.backup(shell.session.admin, path, force=bool(force))
+    result = backup.backup(shell.client.admin, path, force=bool(force))
     shell.note(f"backed up to {path} (index {result.index}, {result.size_bytes:,} bytes)")
 
 
@@ -324,7 +324,7 @@ def restore_(shell: Shell, file: str, yes: str = "") -> None:
         if not shell.interactive:
             raise CommandError(".restore replaces the whole database; add --yes to confirm")
         confirm(f"Replace the whole database with {path}?")
-    index = backup.restore(shell.session.admin, path)
+    index = backup.restore(shell.client.admin, path)
     shell.note(f"restored {path} at index {index}")
 
 
