@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import fcntl
 import os
-import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -42,7 +41,7 @@ def changing_network() -> Iterator[None]:
 
 @contextmanager
 def _locked(kind: int) -> Iterator[None]:
-    directory = Path(tempfile.gettempdir())
+    directory = Path("/tmp")  # Every process must use the same files, whatever its TMPDIR.
     lock = _open(directory / LOCK_FILE)
     try:
         queue = _open(directory / QUEUE_FILE)
