@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from raftsql.limits.quota import CONNECTION_BYTES
-from raftsql.session.sql.errors import Category, SessionError
+from raftsql.session.sql.errors import Category, SqlSessionError
 from raftsql.session.sql.limits import CHUNK_CELLS, IDLE_SECONDS, STATELESS_IDLE_SECONDS
 from raftsql.session.sql.session import SqlSession
-from raftsql.session.sql.store import SessionStore
+from raftsql.session.sql.store import SqlSessionStore
 from tests.support.console import Served, served
 
 NUMBERS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 5000) "
@@ -45,7 +45,7 @@ async def test_size_limit_applies_only_to_reads(node: Served, session: SqlSessio
     write = await session.stream(await session.prepare("INSERT INTO t VALUES (1) RETURNING x"))
     assert (await write.collect(lambda _: b"large", memory, max_bytes=1)).chunks == [b"large"]
     read = await session.stream(await session.prepare("SELECT x FROM t"))
-    with pytest.raises(SessionError) as caught:
+    with pytest.raises(SqlSessionError) as caught:
         await read.collect(lambda _: b"large", memory, max_bytes=1)
     assert caught.value.category is Category.RESULT_TOO_LARGE
 
@@ -61,7 +61,7 @@ async def test_charges_stored_sql_until_session_closes(node: Served, session: Sq
 
 async def test_store_expires_only_idle_sessions(session: SqlSession) -> None:
     now = 0.0
-    store = SessionStore(lambda: now)
+    store = SqlSessionStore(lambda: now)
     await session.run("BEGIN")
     token = store.keep(session, "ann")
     now += STATELESS_IDLE_SECONDS + 1
@@ -75,6 +75,6 @@ async def test_store_expires_only_idle_sessions(session: SqlSession) -> None:
     now += IDLE_SECONDS + 1
     await store.expire()
     assert not session.in_transaction
-    with pytest.raises(SessionError) as caught:
+    with pytest.raises(SqlSessionError) as caught:
         store.take(token, "ann")
     assert caught.value.category is Category.SESSION_EXPIRED

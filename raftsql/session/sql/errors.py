@@ -56,7 +56,7 @@ class Category(Enum):
     INTERNAL = auto()
 
 
-class SessionError(errors.Error):
+class SqlSessionError(errors.Error):
     """An error that the session detected itself, rather than the driver or the database."""
 
     def __init__(self, message: str, category: Category = Category.BAD_REQUEST) -> None:
@@ -103,7 +103,7 @@ _BY_CLASS: Final[dict[type, Category]] = {
 
 
 def category_of(error: errors.Error) -> Category:
-    if isinstance(error, SessionError):
+    if isinstance(error, SqlSessionError):
         return error.category
     category = next(_BY_CLASS[base] for base in type(error).__mro__ if base in _BY_CLASS)
     if category in (Category.CONSTRAINT, Category.ABORTED, Category.INTERNAL):

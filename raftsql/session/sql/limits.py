@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from raftsql.limits.quota import REQUEST_BYTES, Quota, QuotaExceeded
-from raftsql.session.sql.errors import Category, SessionError
+from raftsql.session.sql.errors import Category, SqlSessionError
 
 MAX_REQUEST_BYTES: Final = 8 << 20
 """Maximum size of a request. Each API checks the size before it decodes the request."""
@@ -40,7 +40,9 @@ STATELESS_IDLE_SECONDS: Final = 10.0
 
 def check_statement_count(count: int) -> None:
     if count > MAX_STATEMENTS:
-        raise SessionError(f"too many statements (maximum {MAX_STATEMENTS}); send several requests")
+        raise SqlSessionError(
+            f"too many statements (maximum {MAX_STATEMENTS}); send several requests"
+        )
 
 
 class Reservation:
@@ -53,12 +55,12 @@ class Reservation:
         self._size = 0
 
     def add(self, size: int) -> None:
-        """Charge `size` more bytes. Raises SessionError if they don't fit.
+        """Charge `size` more bytes. Raises SqlSessionError if they don't fit.
 
         A small reservation may use the quota's overdraft, so that a user can always send COMMIT.
         """
         if not self._quota.fits(size, has_begun=self._size + size <= REQUEST_BYTES):
-            raise SessionError(str(QuotaExceeded()), Category.OVER_QUOTA)
+            raise SqlSessionError(str(QuotaExceeded()), Category.OVER_QUOTA)
         self.force(size)
 
     def force(self, size: int) -> None:

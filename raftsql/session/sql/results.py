@@ -12,7 +12,7 @@ from time import perf_counter
 from typing import Any, NamedTuple, Self, TypeVar
 
 from raftsql.limits.quota import Quota
-from raftsql.session.sql.errors import Category, SessionError
+from raftsql.session.sql.errors import Category, SqlSessionError
 from raftsql.session.sql.limits import CHUNK_CELLS, MAX_RESULT_BYTES, PAGE_BYTES, Reservation
 from raftsql_common.frames import Column
 from raftsql_driver import embedded
@@ -101,7 +101,7 @@ class RowStream:
             while (chunk := await self.fetch(encode)) is not None:
                 size += len(chunk)
                 if self._is_read and size > max_bytes:
-                    raise SessionError(
+                    raise SqlSessionError(
                         f"result too large (maximum {max_bytes} bytes); add a LIMIT, or stream "
                         "the rows with /v3/cursor over HTTP or with Query over gRPC",
                         Category.RESULT_TOO_LARGE,

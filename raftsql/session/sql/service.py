@@ -14,7 +14,7 @@ from raftsql.session.loopback import LoopbackCluster
 from raftsql.session.sql.limits import Reservation
 from raftsql.session.sql.session import SqlSession
 from raftsql.session.sql.statements import Parser
-from raftsql.session.sql.store import SessionStore
+from raftsql.session.sql.store import SqlSessionStore
 from raftsql.sql.access import Role
 
 log = logging.getLogger("raftsql.session")
@@ -26,7 +26,7 @@ class SqlSessions:
     """Opens sessions for authenticated callers. `caller` is None if the cluster has no users."""
 
     def __init__(self, clients: ClientService) -> None:
-        self.store = SessionStore(monotonic)
+        self.store = SqlSessionStore(monotonic)
         self._clients = clients
         self._keys = IdempotencyKeys()
         self._clusters: dict[tuple[Caller | None, str], LoopbackCluster] = {}
@@ -35,7 +35,7 @@ class SqlSessions:
     def open(self, caller: Caller | None, api: str, key: bytes | None = None) -> SqlSession:
         """Open a session. `api` is the name to show in logs.
 
-        A session with an idempotency key must be used for a single write. Raises SessionError if
+        A session with an idempotency key must be used for a single write. Raises SqlSessionError if
         the caller's quota is used up, and CallRejected if the key is not accepted.
         """
         if key is not None:

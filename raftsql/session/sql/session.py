@@ -10,7 +10,7 @@ from typing import Self
 
 from raftsql.limits.quota import CONNECTION_BYTES, Quota
 from raftsql.session.loopback import LoopbackCluster
-from raftsql.session.sql.errors import SessionError
+from raftsql.session.sql.errors import SqlSessionError
 from raftsql.session.sql.limits import MAX_STORED_CHARACTERS, MAX_STORED_STATEMENTS, Reservation
 from raftsql.session.sql.results import Result, Rows, RowStream, Summary
 from raftsql.session.sql.statements import Parser, prepare
@@ -35,7 +35,7 @@ class StoredSql:
         return self._texts.get(number)
 
     def add(self, number: int, sql: str) -> bool:
-        """Store `sql`. Return False if the session stores too much SQL. Raises SessionError."""
+        """Store `sql`. Return False if the session stores too much SQL. Raises SqlSessionError."""
         others = [len(text) for key, text in self._texts.items() if key != number]
         if len(others) >= MAX_STORED_STATEMENTS or sum(others) + len(sql) > MAX_STORED_CHARACTERS:
             return False
@@ -90,7 +90,7 @@ class SqlSession:
         rows = RowStream(cursor, statement.traits, self._quota)
         try:
             rows.hold(0)
-        except SessionError:
+        except SqlSessionError:
             await rows.close()
             raise
         return rows

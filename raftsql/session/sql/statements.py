@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from raftsql.limits.quota import Quota
 from raftsql.session.admission import LONG_BYTES
-from raftsql.session.sql.errors import Category, SessionError
+from raftsql.session.sql.errors import Category, SqlSessionError
 from raftsql.session.sql.limits import check_statement_count
 from raftsql_common.frames import Parameters, Statement
 from raftsql_driver import embedded, errors
@@ -67,7 +67,7 @@ def prepare_script(statements: Sequence[Statement]) -> Prepared:
 def check_stateless(traits: StatementTraits) -> None:
     """Reject a statement whose effect would last only until the session closes."""
     if traits.control is Control.SETTING:
-        raise SessionError(
+        raise SqlSessionError(
             f"PRAGMA {traits.argument} is a connection setting, and this request has no "
             "connection state",
         )
@@ -76,7 +76,7 @@ def check_stateless(traits: StatementTraits) -> None:
 
 def check_no_transaction_control(traits: StatementTraits) -> None:
     if traits.control not in (Control.NONE, Control.SETTING):
-        raise SessionError(
+        raise SqlSessionError(
             f"{traits.keyword} is not allowed here, because a transaction can't span these "
             "requests; send its statements as a list in one request",
         )
@@ -88,10 +88,10 @@ def _traits(sql: str) -> StatementTraits:
     except errors.InvalidValue:
         raise
     except errors.ProgrammingError:
-        raise SessionError(
+        raise SqlSessionError(
             "the SQL contains several statements; send them as a list of statements",
             Category.SEVERAL_STATEMENTS,
         ) from None
     if not traits.keyword:
-        raise SessionError("the SQL contains no statement", Category.NO_STATEMENT)
+        raise SqlSessionError("the SQL contains no statement", Category.NO_STATEMENT)
     return traits

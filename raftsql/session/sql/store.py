@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from raftsql.session.sql.errors import Category, SessionError
+from raftsql.session.sql.errors import Category, SqlSessionError
 from raftsql.session.sql.limits import IDLE_SECONDS, STATELESS_IDLE_SECONDS
 from raftsql.session.sql.session import SqlSession
 
@@ -30,7 +30,7 @@ class _Entry:
     """The number of running requests that use the session."""
 
 
-class SessionStore:
+class SqlSessionStore:
     """Keeps sessions between requests, and closes them when they have been idle for too long."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
@@ -69,11 +69,11 @@ class SessionStore:
         if entry is not None and entry.owner == owner:
             return entry
         if token in self._expired:
-            raise SessionError(
+            raise SqlSessionError(
                 "the session was idle for too long, and its transaction was rolled back",
                 Category.SESSION_EXPIRED,
             )
-        raise SessionError(
+        raise SqlSessionError(
             "the session is no longer open; if an earlier request contained a COMMIT, the "
             "transaction may have been committed",
             Category.SESSION_NOT_FOUND,
