@@ -204,16 +204,16 @@ def setting_result(run: frames.Run, admitted: AdmittedRequest, identity: StreamI
     """Return the result of a PRAGMA that reads or sets an option of the connection."""
     change = admitted.info.setting
     assert change is not None, "a SETTING statement must name a setting"
-    value: str | int | None = None
+    row: dict[str, str | int] = {}
     if isinstance(change, FixedSetting):
-        name, value = change
-        if name in frames.TIMEOUT_PRAGMAS:
-            value = getattr(identity.timeouts(run), frames.TIMEOUT_PRAGMAS[name])
-    else:
-        name = (change.setting.name or "").lower()
-        if change.value is None:
-            value = int(bool(settings_of(run) & change.setting))
-    return NOTHING if value is None else Done(-1, 0, [Column(name, None)], [[value]])
+        row.update(change.row)
+        if (timeout := frames.TIMEOUT_PRAGMAS.get(change.name)) is not None:
+            row[change.name] = getattr(identity.timeouts(run), timeout)
+    elif change.value is None:
+        row[(change.setting.name or "").lower()] = int(bool(settings_of(run) & change.setting))
+    if not row:
+        return NOTHING
+    return Done(-1, 0, [Column(name, None) for name in row], [list(row.values())])
 
 
 def _no_transaction_error(control: Control) -> Failed:

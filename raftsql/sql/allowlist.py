@@ -268,8 +268,6 @@ _BEHAVIOR: Final = "it would change the behavior of statements on only one node"
 
 _FORMAT: Final = "it changes the file format, which is fixed for the whole cluster"
 
-_FILE: Final = "it modifies the database file of one node, bypassing the log"
-
 _MAINTAINED: Final = "SQLite maintains this value itself"
 
 _REMOVE: Final = "remove it, or run it without a value to read the setting"
@@ -278,28 +276,25 @@ _READ_ONLY: Final = "run it without a value"
 
 _VACUUM: Final = "use VACUUM, which is replicated"
 
-_CHECKPOINT: Final = "let the node checkpoint automatically, or run `raftsql snapshot`"
-
-REJECTED_PRAGMAS: Final = {
-    "INCREMENTAL_VACUUM": Explanation(_FILE, _VACUUM),
-    "SHRINK_MEMORY": Explanation(_NODE, "remove it"),
-    "TEMP_STORE_DIRECTORY": Explanation(_NODE, "remove it"),
-    "WAL_CHECKPOINT": Explanation(_FILE, _CHECKPOINT),
-}
+REJECTED_PRAGMAS: Final = {"TEMP_STORE_DIRECTORY": Explanation(_NODE, "remove it")}
 """PRAGMAs that are rejected with or without a value."""
 
-IGNORED_PRAGMAS: Final = {
-    "OPTIMIZE": Explanation(
-        "its effect depends on the earlier queries of one node",
-        "use ANALYZE, which is replicated",
-    ),
+IGNORED_PRAGMAS: Final[dict[str, dict[str, int]]] = {
+    "INCREMENTAL_VACUUM": {},
+    "OPTIMIZE": {},
+    "SHRINK_MEMORY": {},
+    "WAL_CHECKPOINT": {"busy": 0, "log": 0, "checkpointed": 0},
 }
-"""PRAGMAs that are accepted but do nothing.
+"""Maintenance PRAGMAs that are accepted but do nothing, with the row that each returns, if any.
 
-Applications commonly run these PRAGMAs before closing a connection. Ignoring them is safe, because
-SQLite doesn't guarantee any effect. The table-valued function `pragma_optimize` is rejected,
-because SQLite would execute the function instead of ignoring it.
+Ignoring them is safe, because they don't change the data, and each node maintains its own file.
+Their table-valued functions, such as `pragma_optimize`, are rejected, because SQLite would execute
+the function instead of ignoring it.
 """
+
+_MAINTENANCE: Final = Explanation(
+    "it would run maintenance on only one node", "use the PRAGMA statement, which has no effect"
+)
 
 READ_ONLY_PRAGMAS: Final = {
     "ANALYSIS_LIMIT": Explanation(_NODE, "use ANALYZE, which is replicated"),
@@ -345,7 +340,7 @@ READ_ONLY_PRAGMAS: Final = {
     "TEMP_STORE": Explanation(_NODE, _REMOVE),
     "THREADS": Explanation(_NODE, _REMOVE),
     "TRUSTED_SCHEMA": Explanation(_NODE, _REMOVE),
-    "WAL_AUTOCHECKPOINT": Explanation(_NODE, _CHECKPOINT),
+    "WAL_AUTOCHECKPOINT": Explanation(_NODE, _REMOVE),
     "WRITABLE_SCHEMA": Explanation(
         "it allows unchecked writes to the schema", "use CREATE, ALTER TABLE and DROP"
     ),
@@ -400,7 +395,7 @@ def table_rejection(name: str, *, in_write: bool) -> Explanation | None:
         pragma = name.removeprefix("PRAGMA_")
         if in_write and pragma in _NODE_PRAGMAS:
             return _NODE_STATE
-        return REJECTED_PRAGMAS.get(pragma) or IGNORED_PRAGMAS.get(pragma)
+        return _MAINTENANCE if pragma in IGNORED_PRAGMAS else REJECTED_PRAGMAS.get(pragma)
     if in_write and name.startswith(INTERNAL_PREFIX):
         return SYSTEM_TABLE
     return FORBIDDEN_MODULES.get(name) or (LOCAL_MODULES.get(name) if in_write else None)

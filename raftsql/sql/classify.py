@@ -9,7 +9,7 @@ rejected here. `sql/validator.py` then checks the functions and tables inside a 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from enum import Enum
 from itertools import islice
 from typing import Final, NamedTuple, NoReturn
@@ -166,10 +166,11 @@ class SettingChange(NamedTuple):
 
 
 class FixedSetting(NamedTuple):
-    """A PRAGMA that has no effect on the node, and the value that it returns."""
+    """A PRAGMA that has no effect on the node, and the row that it returns."""
 
     name: str
-    row: str | int | None
+    row: Mapping[str, str | int]
+    """The value of each column. Empty if the PRAGMA returns no row."""
 
 
 class Classification(NamedTuple):
@@ -263,7 +264,7 @@ def _after_with(tokens: list[Token]) -> StatementKind:
 
 _TEMPORARY: Final = Explanation(
     "temporary objects are not replicated",
-    "create it without TEMP, or use a WITH clause",
+    "use an ordinary table or a WITH clause; a program that needs them can't run on raftsql",
 )
 
 
@@ -418,6 +419,10 @@ _INVALID_CONTROL: Final = Explanation(
 )
 
 
+def _no_effect(name: str, row: Mapping[str, str | int]) -> Classification:
+    return Classification(StatementKind.SETTING, setting=FixedSetting(name.lower(), row))
+
+
 def _pragma(tokens: list[Token]) -> Classification:
     index, value = parse_pragma(tokens)
     if not is_name(tokens, index):
@@ -436,12 +441,12 @@ def _pragma(tokens: list[Token]) -> Classification:
     if name in WRITE_PRAGMAS:
         return Classification(StatementKind.WRITE)
     if name in IGNORED_PRAGMAS or name.lower() in TIMEOUT_PRAGMAS:
-        return Classification(StatementKind.SETTING, setting=FixedSetting(name.lower(), None))
+        return _no_effect(name, IGNORED_PRAGMAS.get(name, {}))
     if name in REJECTED_PRAGMAS:
         reject(tokens, index, subject, REJECTED_PRAGMAS[name])
     no_op = no_op_pragma(name, value or "")
     if no_op is not None:
-        return Classification(StatementKind.SETTING, setting=FixedSetting(name.lower(), no_op.row))
+        return _no_effect(name, {} if no_op.row is None else {name.lower(): no_op.row})
     if name in READ_ONLY_PRAGMAS:
         reject(tokens, index, f"setting {subject}", READ_ONLY_PRAGMAS[name])
     label = subject if name.isascii() and len(name) <= 40 else "this PRAGMA"

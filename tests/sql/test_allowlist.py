@@ -48,14 +48,20 @@ def test_no_op_pragma_returns_same_row_count_as_sqlite(name: str, tmp_path: Path
     assert info.kind is StatementKind.SETTING
     assert isinstance(info.setting, FixedSetting)
     rows = apsw.Connection(str(tmp_path / "plain.db")).execute(text).fetchall()
-    assert len(rows) == (info.setting.row is not None)
+    assert len(rows) == bool(info.setting.row)
 
 
-@pytest.mark.parametrize("text", ["PRAGMA optimize", "PRAGMA optimize(0x10002)"])
-def test_accepts_and_ignores_pragma_optimize(text: str) -> None:
-    info = statement_info(text)
+@pytest.mark.parametrize(
+    "text",
+    [*allowlist.IGNORED_PRAGMAS, "main.wal_checkpoint(TRUNCATE)", "incremental_vacuum(5)"],
+)
+def test_ignored_pragma_returns_same_columns_as_sqlite(text: str) -> None:
+    info = statement_info(f"PRAGMA {text}")
     assert info.kind is StatementKind.SETTING
-    assert info.setting == FixedSetting("optimize", None)
+    assert isinstance(info.setting, FixedSetting)
+    cursor = apsw.Connection(":memory:").execute(f"PRAGMA {text}")
+    columns = [name for _ in cursor for name, _ in cursor.get_description()]
+    assert list(info.setting.row) == columns
 
 
 @pytest.mark.parametrize(
