@@ -66,7 +66,11 @@ with raftsql, and does not come from the operating system.
 
 - There are no backreferences, lookaround assertions or `(?x)` flag.
 - `$` does not match before a final newline.
-- `\\w`, `\\d`, `\\s` and `\\b` cover only ASCII. Use `\\pL` to match any letter.
+- `\\s` and `\\b` cover only ASCII.
+
+As in Python, `\\w` and `\\d` match the letters and digits of every script. For text that is not ASCII, each `\\w` compiles
+to a large program, so a repetition count above about 50, as in `\\w{1,100}`, fails with an error. Use `\\w+` and
+`length()` instead.
 """
 
 VIRTUAL = """\
@@ -104,7 +108,8 @@ The remaining PRAGMAs work as follows:
 - Without a value, a PRAGMA returns the setting of the node that runs it.
 - Many are accepted and ignored if the value matches the node's behavior, such as `journal_mode = WAL`, or only tunes
   performance, such as `cache_size`.
-- `PRAGMA optimize` does nothing. Use `ANALYZE`, which is replicated.
+- `wal_checkpoint`, `incremental_vacuum`, `shrink_memory` and `optimize` succeed and do nothing, because each node
+  maintains its own file. `VACUUM` and `ANALYZE` do take effect, and are replicated.
 - In the Python driver, `PRAGMA busy_timeout = …` sets the connection's timeout.
 - raftsql adds three PRAGMAs for [timeouts](limits.md#timeouts).
 - Unknown PRAGMAs are rejected. SQLite itself would ignore them.

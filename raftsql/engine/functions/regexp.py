@@ -11,6 +11,7 @@ timeout, but that timeout doesn't cover compiling the pattern.
 
 from __future__ import annotations
 
+import re
 from functools import lru_cache
 from typing import Any, Final
 
@@ -29,6 +30,24 @@ compiled pattern. A search at this limit takes up to about 2 s."""
 
 MAX_CACHED_PATTERNS: Final = 16
 
+_UNICODE_CLASSES: Final = {
+    r"\d": r"\p{Nd}",
+    r"\D": r"\P{Nd}",
+    r"\w": r"\pL_\pN",
+    # Brackets can't contain a negated union, so this lists the other categories. The code points
+    # are the category Pc without the underscore.
+    r"\W": r"\pC\pM\pS\pZ\p{Pd}\p{Pe}\p{Pf}\p{Pi}\p{Po}"
+    r"\x{203F}\x{2040}\x{2054}\x{FE33}\x{FE34}\x{FE4D}-\x{FE4F}\x{FF3F}\p{Ps}",
+}
+"""Python's meaning of the classes that RE2 limits to ASCII, for use inside brackets. RE2's own
+Unicode tables define the categories, so the result doesn't depend on the version of Python."""
+
+_ESCAPE: Final = re.compile(r"\\.", re.DOTALL)
+
+_QUOTE_ESCAPE_OR_BRACKETS: Final = re.compile(
+    r"\\Q.*?(?:\\E|\Z)|\\.|\[\^?\]?(?:\[:\^?[a-z]+:\]|\\.|[^\]])*+", re.DOTALL
+)
+
 
 class PatternError(ValueError):
     """The pattern is invalid, or it exceeds a limit."""
@@ -40,7 +59,8 @@ def search(pattern: str, text: str) -> bool:
     Raises:
         PatternError: The pattern is invalid, or the search could take too long.
     """
-    compiled, encoded = _compile(pattern), text.encode()
+    # Unicode classes compile to far more instructions, and make no difference for ASCII text.
+    compiled, encoded = _compile(pattern, is_unicode=not text.isascii()), text.encode()
     max_bytes = MAX_SEARCH_COST // compiled.programsize
     if len(encoded) > max_bytes:
         raise PatternError(
@@ -50,8 +70,20 @@ def search(pattern: str, text: str) -> bool:
     return compiled.search(encoded) is not None
 
 
+def _with_unicode_classes(match: re.Match[str]) -> str:
+    """Translate one match of `_QUOTE_ESCAPE_OR_BRACKETS`."""
+    part = match[0]
+    if part.startswith("["):
+        return _ESCAPE.sub(lambda escape: _UNICODE_CLASSES.get(escape[0], escape[0]), part)
+    if part in _UNICODE_CLASSES:
+        return f"[{'^' if part.isupper() else ''}{_UNICODE_CLASSES[part.lower()]}]"
+    return part
+
+
 @lru_cache(MAX_CACHED_PATTERNS)
-def _compile(pattern: str) -> Any:
+def _compile(pattern: str, *, is_unicode: bool) -> Any:
+    if is_unicode and len(pattern) <= MAX_PATTERN_LENGTH:  # The limit also applies to the result.
+        pattern = _QUOTE_ESCAPE_OR_BRACKETS.sub(_with_unicode_classes, pattern)
     if len(pattern) > MAX_PATTERN_LENGTH:
         raise PatternError(
             f"pattern is too long: {len(pattern)} characters (maximum {MAX_PATTERN_LENGTH})"

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from raftsql.engine.functions.regexp import (
@@ -26,14 +28,31 @@ DJANGO_FLUSH = r"(?i)\s+references\s+(\"|')?book(\"|')?\s*\("
         ("^.$", "😀", True),
         ("b$", "a\0b", True),
         ("", "", True),
+        (r"^\w{1,500}$", "ascii", True),
+        (r"^\Q\w\E[[:digit:]\w]$", r"\wé", True),
         # The documented differences from Python's re.
-        (r"^\w+$", "naïve", False),
-        (r"^\pL+$", "naïve", True),
+        (r"\bé", "é", False),
         ("a$", "a\n", False),
     ],
 )
 def test_search(pattern: str, text: str, expected: bool) -> None:
     assert search(pattern, text) is expected
+
+
+@pytest.mark.parametrize(
+    "pattern",
+    [r"\w", r"\W", r"\d", r"\D", r"[\w.+-]", r"[^\W\d_]", r"[\W]", r"[]\D]", r"\\w", r"\[\w\]"],
+)
+def test_classes_match_same_text_as_in_python(pattern: str) -> None:
+    for text in [*"aZ_7 -]ëЖ字٣²½€—‿😀\u0301\u00a0", r"\w", "[é]"]:
+        whole = f"^é{pattern}$"
+        assert search(whole, f"é{text}") == bool(re.search(whole, f"é{text}")), text
+
+
+@pytest.mark.parametrize("pattern", [r"\w{1000}", r"[\W]" * 2000], ids=["compiled", "text"])
+def test_limits_apply_to_unicode_classes(pattern: str) -> None:
+    with pytest.raises(PatternError):
+        search(pattern, "é")
 
 
 @pytest.mark.parametrize(
