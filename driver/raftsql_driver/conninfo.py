@@ -233,11 +233,7 @@ def _parse_url(text: str) -> ConnInfo:
         raise ProgrammingError(
             "invalid character in the URL's user name or password; write %2F for / and %3F for ?"
         )
-    if path.strip("/"):
-        raise ProgrammingError(
-            f"unexpected database name in URL: {path.strip('/')!r}; a cluster has only one"
-            f" database, so use {SCHEME}://host:port/"
-        )
+    check_database_name(path.strip("/"))
     login, _, hosts = authority.rpartition("@")
     user, _, password = login.partition(":")
     nodes = list(_nodes(hosts)) if hosts else []
@@ -248,6 +244,15 @@ def _parse_url(text: str) -> ConnInfo:
         else:
             address = _with_option(address, name, value)
     return replace(address, nodes=tuple(dict.fromkeys(nodes))) if nodes else address
+
+
+def check_database_name(name: str) -> None:
+    """Reject a URL's database name, unless it is empty or `main`."""
+    if name not in ("", "main"):
+        raise ProgrammingError(
+            f"unknown database name in URL: {name!r}; a cluster has only one database, so use"
+            f" {SCHEME}://host:port/ or {SCHEME}://host:port/main"
+        )
 
 
 _FILE: Final = re.compile(r"^[./~]|^file:|^:memory:$|\.(db|db3|sqlite|sqlite3)$", re.IGNORECASE)
@@ -384,8 +389,8 @@ _OPTIONS: Final[dict[str, Callable[[Any], Any]]] = {
 
 _HINTS: Final = {
     "port": "put the port after the host, as in db:4001",
-    "database": "a cluster has only one database, which has no name",
-    "dbname": "a cluster has only one database, which has no name",
+    "database": "a cluster has only one database, so remove this option",
+    "dbname": "a cluster has only one database, so remove this option",
 }
 """Hints to include in the error message if the application passes an option of another database
 driver."""

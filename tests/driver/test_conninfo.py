@@ -87,6 +87,10 @@ def test_option_of_another_driver_suggests_equivalent(option: str, expected: str
         parse(None, {option: 5})
 
 
+def test_url_may_name_main_database() -> None:
+    assert parse("raftsql://a:1/main?timeout=3") == parse("raftsql://a:1/?timeout=3")
+
+
 def test_default_url_comes_from_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAFTSQL_URL", "raftsql://db:7/?timeout=3")
     assert (parse(None).nodes, parse(None).timeout) == (("db:7",), 3.0)

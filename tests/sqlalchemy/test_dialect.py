@@ -169,7 +169,8 @@ def test_password_reaches_driver_unchanged() -> None:
     assert (options["user"], options["password"]) == ("u", "p@")
 
 
-def test_rejects_database_name() -> None:
+def test_rejects_database_name_other_than_main() -> None:
+    create_engine("raftsql://h:1/main").dispose()
     for url in ("raftsql://h:1/shop", "raftsql:///shop"):
         with pytest.raises(ArgumentError, match="only one database"):
             create_engine(url)

@@ -22,6 +22,7 @@ from sqlalchemy.engine.url import URL
 import raftsql_driver
 from raftsql_common import platform
 from raftsql_common.frames import KEEP_CHILD_ROWS
+from raftsql_driver import conninfo, errors
 from raftsql_driver.errors import (
     ProgrammingError,
     TooStale,
@@ -156,11 +157,10 @@ class RaftsqlDialect(SQLiteDialect):
 
     def create_connect_args(self, url: URL) -> Any:
         """Return the arguments for `connect`. If the URL has no host, RAFTSQL_URL is used."""
-        if url.database:
-            raise exc.ArgumentError(
-                f"unexpected database name in URL: {url.database!r}; a cluster has only one"
-                " database, so use raftsql://host:port/"
-            )
+        try:
+            conninfo.check_database_name(url.database or "")
+        except errors.ProgrammingError as error:
+            raise exc.ArgumentError(str(error)) from None
         # The pool passes a connection between threads, but only one uses it at a time.
         options: dict[str, Any] = {} if self.is_async else {"check_same_thread": False}
         if url.host or "host" in url.query:
