@@ -165,6 +165,25 @@ def test_select_for_update_blocks_other_writers(
     assert cents() == 101
 
 
+def test_select_for_update_outside_transaction_is_plain_read(
+    account: models.Account, other: raftsql.Connection
+) -> None:
+    query = models.Account.objects.select_for_update(nowait=True).select_related("owner")
+    other.execute("BEGIN IMMEDIATE")
+    assert [each.owner.name for each in query] == ["Ada"]
+    assert query.query.select_for_update
+
+
+def test_regex_lookups_match_unicode_text(account: models.Account) -> None:
+    models.Owner.objects.create(name="Zoë٣")
+    assert models.Owner.objects.get(name__regex=r"^Z\w+\d$", name__iregex=r"^z\w+$")
+
+
+def test_maintenance_pragma_succeeds(database: Any) -> None:
+    with database.cursor() as cursor:
+        assert cursor.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall() == [(0, 0, 0)]
+
+
 def test_rejects_nowait(account: models.Account) -> None:
     with pytest.raises(NotSupportedError), transaction.atomic():
         models.Account.objects.select_for_update(nowait=True).get()

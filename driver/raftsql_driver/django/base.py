@@ -21,6 +21,7 @@ from django.db.backends.base.client import BaseDatabaseClient
 from django.db.backends.sqlite3 import base as sqlite
 from django.db.backends.sqlite3.operations import DatabaseOperations as SQLiteOperations
 from django.db.backends.utils import debug_transaction
+from django.db.models.sql import compiler
 from django.utils.asyncio import async_unsafe
 from django.utils.dateparse import parse_date, parse_datetime, parse_time
 
@@ -106,8 +107,23 @@ class Cursor(Database.Cursor):
         return super().executemany(self.convert_query(query, param_names=names), rows)
 
 
+class SQLCompiler(compiler.SQLCompiler):
+    """Compiles `select_for_update()` outside a transaction to a plain read, as on SQLite."""
+
+    query: Any
+
+    def as_sql(self, *args: Any, **kwargs: Any) -> Any:
+        if self.query.select_for_update and self.connection.get_autocommit():
+            self.query = self.query.clone()
+            self.query.select_for_update = False
+        return super().as_sql(*args, **kwargs)
+
+
 class DatabaseOperations(SQLiteOperations):
     """Generates SQL for the nodes' SQLite version instead of the local sqlite3 module's."""
+
+    def compiler(self, compiler_name: str) -> Any:
+        return SQLCompiler if compiler_name == "SQLCompiler" else super().compiler(compiler_name)
 
     def force_group_by(self) -> list[str]:
         return []

@@ -12,6 +12,11 @@ _SKIPS: Final = {
     "There are no row locks to skip, so SKIP LOCKED waits for the write lock.": {
         "select_for_update.tests.SelectForUpdateTests.test_skip_locked_skips_locked_rows",
     },
+    "As on SQLite, select_for_update() outside a transaction is a plain read.": {
+        "select_for_update.tests.SelectForUpdateTests.test_for_update_requires_transaction",
+        "select_for_update.tests.SelectForUpdateTests"
+        ".test_for_update_requires_transaction_only_in_execution",
+    },
     "A test database is a cluster, not a file.": {
         "backends.sqlite.test_creation.TestDbSignatureTests.test_custom_test_name",
         "backends.sqlite.test_creation.TestDbSignatureTests.test_get_test_db_clone_settings_name",
