@@ -16,6 +16,7 @@ See docs/decisions/0031-local-reads.md.
 
 from __future__ import annotations
 
+import logging
 import time
 from typing import Final
 
@@ -25,6 +26,8 @@ from raftsql.replica.loop import ReplicaLoop
 from raftsql.replica.maintenance import Periodic
 from raftsql.replica.reads.worker_pool import ReadView
 from raftsql_common.replica_status import Instant
+
+log = logging.getLogger("raftsql.replica")
 
 CHECK_SECONDS: Final = 0.1
 """Interval between updates of the status file."""
@@ -92,7 +95,7 @@ class LocalReads:
         """Evict the readers if the checkpoint is stalled, and the node itself is not the cause.
 
         The checkpoint is stalled if it keeps stopping at the same page during a pause. Only a read
-        read view that was open when the checkpoint first stopped there can be the cause. The node
+        view that was open when the checkpoint first stopped there can be the cause. The node
         therefore records its own views at that time, and counts blocked restarts only after all
         of those views have closed. A busy node always has newer views, which don't matter.
         """
@@ -107,6 +110,13 @@ class LocalReads:
         elif self._own_views.isdisjoint(views):
             self._blocked_restarts += total - self._counted_restarts
         self._counted_restarts, self._blocked_at = total, blocked_at
-        if self._blocked_restarts >= MAX_BLOCKED_RESTARTS:
+        if self._blocked_restarts >= MAX_BLOCKED_RESTARTS and not replica_loop.replica.suspended:
             self._blocked_restarts = 0
-            replica_loop.repair_runner.evict_readers()
+            replica_loop.database.submit(replica_loop.installer.evict_readers, _log, short=False)
+
+
+def _log(_: None) -> None:
+    log.warning(
+        "evicted a local reader that kept the WAL from restarting. Its process may be suspended, or"
+        " stuck in a Python function"
+    )

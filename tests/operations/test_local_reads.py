@@ -127,7 +127,7 @@ def test_node_evicts_stuck_reader(cluster):
                 busy.rollback()
                 busy.execute("BEGIN CONCURRENT")
                 busy.execute(QUERY).fetchall()
-            return "reopened the database" in node.output()
+            return "evicted a local reader" in node.output()
 
         started.wait(30)
         try:
@@ -145,6 +145,7 @@ def test_node_evicts_stuck_reader(cluster):
         assert query.result().fetchall() == [(2, 1)]
         assert read_locally(writer, QUERY) == [(2,)]
         assert writer.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
+    assert "repair" not in node.output()
 
 
 def wal_bytes(node: Node) -> int:

@@ -289,6 +289,33 @@ async def test_install_fails_if_snapshot_file_is_missing(
         await assert_install_fails(node, SnapshotMeta(Position(99, 9), b""))
 
 
+@pytest.mark.parametrize("mode", [Mode.IMMEDIATE, Mode.CONCURRENT])
+async def test_evicting_readers_keeps_leadership_and_open_writes(
+    tmp_path: Path, mode: Mode
+) -> None:
+    async with running(tmp_path / "d") as node:
+        replica_loop, inserted, committed = node.replica_loop, FutureResponder(), FutureResponder()
+        await node.write("CREATE TABLE t (x)")
+        transaction = replica_loop.replica.scheduler.begin(Settings.FOREIGN_KEYS, mode=mode)
+        insert = Statement("INSERT INTO t VALUES (1)")
+        transaction.execute(TransactionRequest([insert], 10, inserted))
+        replica_loop.wake()
+        await inserted.future
+        term, wal_index = replica_loop.node.term, Path(f"{replica_loop.stores.database}-shm")
+        old_index = tmp_path / "old-index"
+        old_index.hardlink_to(wal_index)
+
+        await replica_loop.database.run(replica_loop.installer.evict_readers)
+
+        assert not old_index.samefile(wal_index)
+        transaction.commit(Write(CommandKind.WRITE, b"", committed))
+        replica_loop.wake()
+        await committed.future
+        await node.write("INSERT INTO t VALUES (2)")
+        assert await node.rows("SELECT x FROM t") == [[1], [2]]
+        assert (replica_loop.node.term, replica_loop.repair.count) == (term, 0)
+
+
 async def test_read_after_database_replacement_reports_new_index(
     tmp_path: Path,
 ) -> None:

@@ -6,7 +6,8 @@ transaction. A rollback also restores the state in memory.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -141,6 +142,14 @@ class Writer:
         old = self.connection
         self._connect()
         old.close()
+        self.sessions.move(self.connection)
+
+    @contextmanager
+    def disconnected(self) -> Iterator[None]:
+        """Close the writer connection during the `with` block. No transaction may be open."""
+        self.connection.close()
+        yield
+        self._connect()
         self.sessions.move(self.connection)
 
     def close(self) -> None:

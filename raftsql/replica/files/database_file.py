@@ -41,18 +41,36 @@ LOCK_WARNING_TRIES: Final = 100
 
 def open_machine(path: Path) -> StateMachine:
     """Open or create the node's database. This process must not have the file open yet."""
-    wal, link = sibling_path(path, "-wal"), sibling_path(path, WAL_LINK)
-    _link_wal(path, wal, link)
+    _link_wal(path)
     machine = StateMachine.open(path)
-    if not _is_same_file(wal, link):
-        machine.close()
-        raise StateMachineStopped(f"another program deleted {wal} during startup; restart the node")
+    _check_wal_link(machine)
     machine.wait_for_lock = _wait_for_lock
     return machine
 
 
-def _link_wal(path: Path, wal: Path, link: Path) -> None:
-    """Make `wal` and `link` refer to the same file, restoring the WAL if it was deleted."""
+def replace_wal_index(machine: StateMachine) -> None:
+    """Delete the WAL index, on which readers hold their locks. SQLite rebuilds it from the WAL.
+
+    The state machine must have this process's only connection to the database. The leader replays
+    its uncommitted work afterward, when it needs that work again.
+    """
+    machine.pipeline.unwind()
+    with machine.guard, machine.disconnected():
+        sibling_path(machine.path, "-shm").unlink(missing_ok=True)
+        _link_wal(machine.path)
+    _check_wal_link(machine)
+
+
+def _check_wal_link(machine: StateMachine) -> None:
+    wal = sibling_path(machine.path, "-wal")
+    if not _is_same_file(wal, sibling_path(machine.path, WAL_LINK)):
+        machine.close()
+        raise StateMachineStopped(f"another program has deleted {wal}; restart the node")
+
+
+def _link_wal(path: Path) -> None:
+    """Make the WAL and its link refer to the same file, restoring the WAL if it was deleted."""
+    wal, link = sibling_path(path, "-wal"), sibling_path(path, WAL_LINK)
     if _is_empty(path):  # SQLite would delete a WAL that has no database.
         wal.unlink(missing_ok=True)
         link.unlink(missing_ok=True)

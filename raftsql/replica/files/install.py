@@ -29,7 +29,7 @@ from raftsql.raft.node import Node
 from raftsql.replica.executor import SerialExecutor
 from raftsql.replica.files.background_jobs import BackgroundJobs, Checksums
 from raftsql.replica.files.compaction import Checkpoints
-from raftsql.replica.files.database_file import open_machine
+from raftsql.replica.files.database_file import open_machine, replace_wal_index
 from raftsql.replica.files.file_store import (
     SNAPSHOT_UNUSED_SECONDS,
     FileStore,
@@ -311,20 +311,23 @@ class DatabaseInstaller:
             self.disk.remove(left)
         self._open_database()
 
-    def reopen_database(self, *, evicts_readers: bool = False) -> None:
-        """Close and reopen the database, as a restart of the node would.
-
-        With `evicts_readers`, delete the WAL index, on which readers hold their locks. SQLite
-        rebuilds the index from the WAL.
-        """
+    def reopen_database(self) -> None:
+        """Close and reopen the database, as a restart of the node would."""
         self._close_database()
-        if evicts_readers:
-            self.disk.remove(sibling_path(self._stores.database, "-shm"))
         self._open_database()
 
+    def evict_readers(self) -> None:
+        """End the read views of all processes. Writes and the state machine are not affected."""
+        self._close_readers()
+        replace_wal_index(self._stores.machine)
+        self._open_readers()
+
     def _open_database(self) -> None:
+        self._stores.machine = open_machine(self._stores.database)
+        self._open_readers()
+
+    def _open_readers(self) -> None:
         stores = self._stores
-        stores.machine = open_machine(stores.database)
         stores.readers = open_readers(stores.database, stores.machine)
         self._checkpoints.database_opened()
         self.jobs.open()
@@ -332,13 +335,16 @@ class DatabaseInstaller:
             stores.shared.database_opened()
 
     def _close_database(self) -> None:
-        """Close every connection. Running reads are cancelled, and their clients retry."""
+        self._close_readers()
+        self._stores.machine.close()
+
+    def _close_readers(self) -> None:
+        """Close all connections but the writer's. Running reads fail, and their clients retry."""
         stores = self._stores
         if stores.shared is not None:
             stores.shared.database_closing()
         self.jobs.close()
         self._checkpoints.close_database()
-        stores.machine.close()
         stores.readers.close()
 
     def remove_unused_files(self, *, leads: bool) -> None:

@@ -57,17 +57,6 @@ class Fault(Struct, frozen=True):
     reason: str
     majority: Sequence[NodeId] = ()
     """The nodes with other data, if a verification has put this node in the minority."""
-    evicts_readers: bool = False
-    """Whether reopening the database must invalidate the read views of other processes."""
-
-
-STUCK_READER: Final = Fault(
-    Health.REOPENING,
-    "another process has held a read snapshot for too long, so the WAL keeps growing. The process"
-    " may be suspended, or stuck in a Python function of a local read",
-    evicts_readers=True,
-)
-"""The data is correct, but the WAL can't restart (see `replica/local_reads.py`)."""
 
 
 class Wait(Struct, frozen=True):

@@ -19,7 +19,6 @@ from raftsql.replica.files.install import (
 from raftsql.replica.files.stores import Stores
 from raftsql.replica.health import Health
 from raftsql.replica.repair.rules import (
-    STUCK_READER,
     Action,
     Fault,
     Fetch,
@@ -76,11 +75,6 @@ class RepairRunner:
         """Start a repair if this node differs from the majority. Return whether one started."""
         return self._begin(self._repair.handle_report(report))
 
-    def evict_readers(self) -> None:
-        """Reopen the database, so that no other process has a read view."""
-        if not self._replica.suspended:
-            self._begin(STUCK_READER)
-
     def stop(self) -> None:
         if self._task is not None:
             self._task.cancel()
@@ -96,11 +90,11 @@ class RepairRunner:
             self._installer.jobs.cancel()  # No backup or snapshot may be made of corrupt data.
         self._repair.begin(fault)
         log.error("%s", self._repair.reason, exc_info=error)
-        self._task = asyncio.create_task(self._run(fault))
+        self._task = asyncio.create_task(self._run())
         self._wake()
         return True
 
-    async def _run(self, fault: Fault) -> None:
+    async def _run(self) -> None:
         faulty, action = self._stores.machine, None
         try:
             await self._close_database()
@@ -110,9 +104,9 @@ class RepairRunner:
                 if self._repair.update_record():
                     await self._database.run(self._stores.save_repair_record)
                 try:
-                    await self._perform(action, fault)
+                    await self._perform(action)
                 except FileMissing as missing:
-                    await self._perform(self._repair.wait_for(str(missing)), fault)
+                    await self._perform(self._repair.wait_for(str(missing)))
         except Exception as error:
             self._replica.io.fail(error)
             return
@@ -136,7 +130,7 @@ class RepairRunner:
         statuses = [status for status in responses if status is not None]
         return self._repair.next_action(statuses, self._now_ms())
 
-    async def _perform(self, action: Action, fault: Fault) -> None:
+    async def _perform(self, action: Action) -> None:
         """Perform a repair action. Raise `FileMissing` if the action must be retried later."""
         match action:
             case Wait():
@@ -144,14 +138,14 @@ class RepairRunner:
             case Fetch():
                 await self._fetch(action.nodes, action.index)
             case Reopen():
-                await self._database.run(partial(self._reopen, fault))
+                await self._database.run(self._reopen)
             case _:
                 assert_never(action)
 
-    def _reopen(self, fault: Fault) -> None:
+    def _reopen(self) -> None:
         self._stores.save_repair_record()
         if self._stores.machine.is_stopped:  # A snapshot from the leader may have come first.
-            self._installer.reopen_database(evicts_readers=fault.evicts_readers)
+            self._installer.reopen_database()
 
     async def _fetch(self, nodes: Sequence[NodeId], index: int) -> None:
         problems = []
