@@ -131,8 +131,8 @@ class LoopbackStream(AsyncStream):
         await super()._close_with_loop()
         self.end("the node closed the stream")
 
-    def on_unresponsive(self) -> None:
-        """Ignore the driver's report that the node is unresponsive.
+    def on_silence(self) -> None:
+        """Ignore the driver's report that the node is silent.
 
         The driver and the node share one event loop, so a delay only means that the loop is busy.
         """

@@ -344,6 +344,8 @@ class Connection:
         return self.out.put_nowait(response)
 
     async def dispatch(self, frame: Any) -> Any:
+        if isinstance(frame, f.Validate):  # A probe can arrive at any time, so it isn't recorded.
+            return f.ValidationResult(frame.id, "read", "pure")
         self.server.seen[type(frame).__name__] += 1
         self.server.frames.append(frame)
         if isinstance(frame, f.Run):
@@ -368,8 +370,6 @@ class Connection:
         if isinstance(frame, f.Rollback):
             self.rollback(frame.transaction)
             return f.Result(frame.id, msgspec.Raw(f.encode(f.Done(0, 0))))
-        if isinstance(frame, f.Validate):
-            return f.ValidationResult(frame.id, "read", "pure")
         return None
 
     def end(self) -> None:
@@ -423,6 +423,7 @@ class Node:
             server.leader_address,
             members,
             "0.0",
+            term=server.term,
         )
 
     @property
@@ -479,6 +480,7 @@ class Node:
 
     def take(self, frame: Any, connection: Connection) -> None:
         if self.number in self.server.faults.unresponsive:
+            self.server.ignored.append(frame)
             return
         if isinstance(frame, f.Hello):
             if frame.user and self.server.faults.password:
@@ -511,10 +513,13 @@ class FakeServer:
         self.faults = Faults()
         self.cluster = "c1"
         self.leader = 1
+        self.term = 0
         self.nodes: list[Node] = []
         self.connections = 0
         self.seen: Counter[str] = Counter()
         self.frames: list[Any] = []
+        self.ignored: list[Any] = []
+        """The frames that unresponsive nodes have received."""
         self._count = nodes
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
@@ -587,6 +592,18 @@ class FakeServer:
                     stream.out.put_nowait(frame)
 
         self.call(broadcast())
+
+    def elect(self, number: int) -> None:
+        """Make a node the leader in a new term. The responsive nodes tell their clients."""
+
+        async def announce() -> None:
+            self.leader, self.term = number, self.term + 1
+            for node in self.nodes:
+                if node.number not in self.faults.unresponsive:
+                    for stream in node.streams:
+                        stream.out.put_nowait(f.Leader(self.leader_address, {}, self.term))
+
+        self.call(announce())
 
     def forget_sessions(self) -> None:
         self.database.sessions.clear()

@@ -3,6 +3,16 @@
 A stream carries the requests of all connections in a process to one node. `BaseStream` batches
 queued requests into messages, and delivers each response to the request's ticket. The I/O is done
 by the calling threads in `transport`, and by an event loop in `transport_async`.
+
+TCP doesn't detect a suspended process or a network partition, so a stream watches for silence
+while it has requests in flight:
+
+1. After `SILENCE_S`, the stream sends a probe. A node that is only busy with a slow statement
+   responds, and is then probed only every `PROBE_INTERVAL_S`.
+2. If the probe has no response after another `SILENCE_S`, the node is *suspected*. The driver opens
+   streams to the other nodes, and closes this stream once one of them reports a newer leader.
+3. After `UNRESPONSIVE_S`, the stream closes in any case. The node may be a follower, or only this
+   client may have lost its connection to the leader.
 """
 
 from __future__ import annotations
@@ -10,6 +20,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from enum import Enum, auto
 from itertools import count
 from typing import Any, Final, Protocol
 
@@ -197,10 +208,15 @@ def loss_reason(error: Exception | None) -> str:
 
 # The stream.
 
-PROBE_AFTER_S: Final = 1.5
-"""Seconds without any received data after which the driver probes a node that has requests in
-flight. If the node stays unresponsive for the same time again, the driver closes the stream. TCP
-alone would not detect a suspended process or a network partition."""
+SILENCE_S: Final = 0.25
+"""Seconds without any received data after which a transport calls `BaseStream.on_silence`. Two such
+intervals are shorter than an election timeout."""
+
+PROBE_INTERVAL_S: Final = 1.5
+"""Seconds between probes of a node that responds to probes, but not yet to a slow request."""
+
+UNRESPONSIVE_S: Final = 3.0
+"""Seconds without any received data after which a stream with requests in flight is closed."""
 
 LARGE_MESSAGE_BYTES: Final = 64 << 10
 
@@ -212,6 +228,17 @@ _LAST_FRAMES: Final = (Fatal, Welcome, Challenge)
 """The frames that cause an established stream to close."""
 
 _next_serial: Final = count(1).__next__
+
+
+class Liveness(Enum):
+    """What a stream has concluded from the node's silence. Any received data resets the state."""
+
+    RESPONSIVE = auto()
+    PROBED = auto()
+    SUSPECTED = auto()
+
+
+_RESPONSIVE: Final = Liveness.RESPONSIVE
 
 
 class Ticket(Protocol):
@@ -248,17 +275,21 @@ class BaseStream:
         """The reason why the stream was closed, or an empty string while it is open."""
         self.on_leader: Callable[[Leader], None] = lambda leader: None
         self.on_close: Callable[[BaseStream], None] = lambda stream: None
+        self.on_suspected: Callable[[Any], None] = lambda stream: None
         self._pending: dict[int, Ticket] = {}
         self._executing: set[int] = set()
         """The pending requests for which the node has sent `Executing`."""
-        self._term = self.welcome.term
+        self.leader, self.term = self.welcome.leader, self.welcome.term
+        """The leader's address and the Raft term, as last reported by the node."""
         self._waiting: list[Any] = []
         """The frames that haven't been sent yet. Any thread may append a frame. The sending thread
         removes frames from the front."""
-        self._is_probed = False
-        """Whether the node has been probed and has sent nothing since."""
+        self.liveness = _RESPONSIVE
+        self._silent_s = 0.0
+        self._last_probe = 0
+        """The request ID of the last probe. Later requests have higher IDs."""
         self._grace_s = 0.0
-        """Additional seconds to wait before probing, because large messages are in transit."""
+        """Additional seconds of silence to tolerate, because large messages are in transit."""
 
     def submit(self, frame: Any, ticket: Ticket | None) -> None:
         """Send a frame without waiting. Its response is delivered to the ticket."""
@@ -276,7 +307,7 @@ class BaseStream:
 
     def receive(self, data: bytes) -> None:
         """Process bytes from the node. If they are invalid, close the stream."""
-        self._is_probed = False
+        self.liveness, self._silent_s = _RESPONSIVE, 0.0
         messages = self._messages
         messages.feed(data)
         while not self.closed:
@@ -294,7 +325,7 @@ class BaseStream:
         """Deliver each response to its ticket, and handle the node's notices."""
         for frame in frames:
             if isinstance(frame, Leader):
-                self._term = frame.term
+                self.leader, self.term = frame.address, frame.term
                 self.on_leader(frame)
                 continue
             if type(frame) is Executing:
@@ -319,26 +350,31 @@ class BaseStream:
                 self.discard(frame)
 
     def _lost(self, number: int, reason: str, *, sent: bool) -> Lost:
-        return Lost(reason, sent, term=self._term, was_executing=number in self._executing)
+        return Lost(reason, sent, term=self.term, was_executing=number in self._executing)
 
     def discard(self, response: Any) -> None:
         """Drop a response that arrived too late, and release its cursor on the node."""
         if type(response) is Page and response.cursor:
             self._waiting.append(Release(response.cursor))
 
-    def on_unresponsive(self) -> None:
-        """Handle a node that has sent nothing for `PROBE_AFTER_S`.
-
-        The first call sends a probe. If the node is still unresponsive, the second call closes the
-        stream.
-        """
+    def on_silence(self) -> None:
+        """Take the next step after `SILENCE_S` in which the node has sent nothing."""
         if self._grace_s > 0:
-            self._grace_s -= PROBE_AFTER_S
-        elif self._is_probed:
-            self.end(f"{self.node} has not responded for {2 * PROBE_AFTER_S:g} s")
+            self._grace_s -= SILENCE_S
         else:
-            self._is_probed = True
-            self._waiting.append(Validate(next_id(), "SELECT 1"))
+            self._silent_s += SILENCE_S
+        if self._silent_s >= UNRESPONSIVE_S:
+            self.end(f"{self.node} has not responded for {UNRESPONSIVE_S:g} s")
+        elif self.liveness is Liveness.PROBED:
+            self.liveness = Liveness.SUSPECTED
+            self.on_suspected(self)
+        elif self.liveness is _RESPONSIVE and self._is_probe_due():
+            self.liveness, self._last_probe = Liveness.PROBED, next_id()
+            self._waiting.append(Validate(self._last_probe, "SELECT 1"))
+
+    def _is_probe_due(self) -> bool:
+        newest = max(self._pending.copy(), default=0)  # Other threads may add requests.
+        return newest > self._last_probe or self._silent_s >= PROBE_INTERVAL_S
 
     def end(self, reason: str) -> None:
         """Close the stream, and complete all pending requests with `Lost`.

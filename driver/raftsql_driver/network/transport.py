@@ -18,36 +18,47 @@ import socket
 import threading
 import time
 from _thread import LockType, allocate_lock, get_ident
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
-from typing import TYPE_CHECKING, Any, Final
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 from weakref import WeakSet
 
 from raftsql_common import platform
 from raftsql_common.frames import Cancel, CloseSession, Rollback
-from raftsql_driver.errors import AuthenticationFailed, InterfaceError, Unavailable
+from raftsql_driver.errors import AuthenticationFailed, Error, InterfaceError, Unavailable
 from raftsql_driver.network import dial
-from raftsql_driver.network.cluster import BaseCluster, stream_lost, unreachable_error
+from raftsql_driver.network.cluster import (
+    BaseCluster,
+    deposed_reason,
+    stream_lost,
+    unreachable_error,
+)
 from raftsql_driver.network.protocol import (
-    PROBE_AFTER_S,
+    SILENCE_S,
     BaseStream,
     Handshake,
+    Liveness,
     Ticket,
     loss_reason,
 )
 from raftsql_driver.steps import Lost, Pause, Request, Wait
 
 if TYPE_CHECKING:
-    import ssl
-
     from raftsql_driver.conninfo import ConnInfo
+
+T = TypeVar("T")
 
 WAIT_SLICE_S: Final = 0.5
 """Maximum length of one wait in seconds. A signal that arrives just before a wait doesn't
 interrupt the wait, so the thread must wake up regularly to handle it."""
 
 POLL_S: Final = 0.02
-"""Interval in seconds at which a thread that is waiting to retry checks for a new leader."""
+"""Interval in seconds at which a thread checks the other streams for a new leader."""
+
+ASK_S: Final = 0.5
+"""The timeout in seconds for opening a stream only to hear of a new leader. The thread can't
+receive its own response in the meantime."""
 
 IDLE_S: Final = 1.0
 """Seconds of inactivity after which a stream is checked before use, because the node may have
@@ -63,6 +74,8 @@ MAX_IDLE_YIELDS: Final = 2
 
 At this limit, the collecting thread sends the batch.
 """
+
+_SUSPECTED: Final = Liveness.SUSPECTED
 
 
 class ThreadTicket:
@@ -118,6 +131,8 @@ class Stream(BaseStream):
         self._expected = 0
         """Number of threads that just received responses, and will probably send new requests."""
         self._is_collecting = False
+        self.inquire: Callable[[float], None] = lambda deadline: None
+        """The function that a waiting thread calls regularly while the node is suspected."""
 
     def fileno(self) -> int:
         return self._fileno
@@ -139,10 +154,13 @@ class Stream(BaseStream):
                 remaining = deadline - time.monotonic()
                 if remaining <= 0:
                     return self._cancel(frame.id, ticket)
-                if self._reader is None or self._unsent:
-                    self._poll_socket(ticket, min(remaining, WAIT_SLICE_S))
-                else:
+                if self._reader is not None and not self._unsent:
                     self._sleep(ticket, min(remaining, WAIT_SLICE_S))
+                elif self.liveness is _SUSPECTED:
+                    self._poll_socket(ticket, min(remaining, POLL_S))
+                    self.inquire(deadline)
+                else:
+                    self._poll_socket(ticket, min(remaining, SILENCE_S))
             return ticket.outcome
         except BaseException:  # Usually KeyboardInterrupt.
             self.submit(Cancel(frame.id), None)
@@ -318,9 +336,9 @@ class Stream(BaseStream):
                 break
         if self._sleepers:
             self._expected = pending - len(self._pending)
-        if self._unresponsive_s >= PROBE_AFTER_S:
+        if self._unresponsive_s >= SILENCE_S:
             self._unresponsive_s = 0.0
-            self.on_unresponsive()
+            self.on_silence()
 
     def _send(self) -> None:
         if self._unsent:
@@ -350,10 +368,10 @@ class Stream(BaseStream):
                 self._socket.shutdown(socket.SHUT_RDWR)
             self._socket.close()
 
-    def close(self) -> None:
+    def close(self, reason: str = "the connection was closed") -> None:
         """Close the stream, and complete all pending requests with `Lost`."""
         with self._lock:
-            self.end("the connection was closed")
+            self.end(reason)
 
     def close_in_child(self) -> None:
         """Close a forked child's copy of the socket, without affecting the parent's connection."""
@@ -372,32 +390,43 @@ def _would_block(opened: socket.socket) -> tuple[type[OSError], ...]:
     return ssl.SSLWantReadError, ssl.SSLWantWriteError
 
 
-def open_socket(node: str, context: ssl.SSLContext | None, deadline: float) -> socket.socket:
-    """Connect to a node, using TLS if `context` is given. Raises OSError or ValueError."""
-    host, _, port = node.rpartition(":")
-    host = host.strip("[]")
-    opened = dial.connect(host, int(port), max(0.001, deadline - time.monotonic()))
-    if context is None:
-        return opened
-    try:
-        opened.settimeout(max(0.001, deadline - time.monotonic()))
-        return context.wrap_socket(opened, server_hostname=host)
-    except BaseException:
-        opened.close()
-        raise
+def open_stream(
+    node: str,
+    address: ConnInfo,
+    seconds: float,
+    token: str = "",
+    on_silence: Callable[[], None] = lambda: None,
+) -> Stream:
+    """Connect to a node and log in. Raises Unavailable if the node can't be reached.
 
-
-def open_stream(node: str, address: ConnInfo, seconds: float, token: str = "") -> Stream:
-    """Connect to a node and log in. Raises Unavailable if the node can't be reached."""
+    `on_silence` is called every `POLL_S` while a connected node sends nothing. It may raise an
+    exception to abandon the handshake.
+    """
     deadline = time.monotonic() + seconds
     handshake = Handshake(node, address, token)
+    host, _, port = node.rpartition(":")
+    host = host.strip("[]")
+
+    def wait_for(call: Callable[[], T]) -> T:
+        while time.monotonic() < deadline:
+            opened.settimeout(POLL_S)
+            with suppress(TimeoutError):
+                return call()
+            on_silence()
+        raise TimeoutError
+
     with handshake.translating_errors(seconds), ExitStack() as on_error:
-        opened = on_error.enter_context(open_socket(node, handshake.context, deadline))
+        opened = on_error.enter_context(dial.connect(host, int(port), max(0.001, seconds)))
+        if handshake.context is not None:
+            opened = handshake.context.wrap_socket(
+                opened, server_hostname=host, do_handshake_on_connect=False
+            )
+            wait_for(on_error.enter_context(opened).do_handshake)
         while not handshake.frames:
-            opened.settimeout(max(0.001, deadline - time.monotonic()))
             if output := handshake.take_output():
+                opened.settimeout(max(0.001, deadline - time.monotonic()))
                 opened.sendall(output)
-            data = opened.recv(RECEIVE_BYTES)
+            data = wait_for(partial(opened.recv, RECEIVE_BYTES))
             if not data:
                 raise handshake.lost(None)
             handshake.receive(data)
@@ -437,9 +466,12 @@ class Cluster(BaseCluster):
 
     def use(self) -> None:
         with self._lock:
-            for stream in list(self.streams.values()):
-                stream.poll()  # The node may have closed the stream while it was idle.
+            self._poll_streams()  # A node may have closed its stream while it was idle.
             super().use()
+
+    def _poll_streams(self) -> None:
+        for stream in list(self.streams.values()):
+            stream.poll()
 
     def release(self) -> None:
         with self._lock:
@@ -510,12 +542,35 @@ class Cluster(BaseCluster):
         return lost or stream
 
     def _handshake(self, node: str, seconds: float) -> Stream:
+        was_leader = self.state.routes.leader == node
+
+        def abandon_if_deposed() -> None:
+            if was_leader:
+                self._poll_streams()
+                if self.has_other_leader(node):
+                    raise Unavailable(deposed_reason(node))
+
         if token := self.valid_token():
             try:
-                return open_stream(node, self.address, seconds, token)
+                return open_stream(node, self.address, seconds, token, abandon_if_deposed)
             except AuthenticationFailed:
                 self.token = ""  # A password change revokes tokens, so try the password instead.
-        return open_stream(node, self.address, seconds)
+        return open_stream(node, self.address, seconds, "", abandon_if_deposed)
+
+    def ask_other_nodes(self, stream: Stream) -> None:
+        stream.inquire = partial(self._inquire, stream, iter(self.nodes_to_ask()))
+
+    def _inquire(self, stream: Stream, unasked: Iterator[str], deadline: float) -> None:
+        """Close a suspected stream if its node was deposed. Otherwise ask one more node.
+
+        The caller must not hold the lock of any stream.
+        """
+        self._poll_streams()
+        if self.is_deposed(stream):
+            stream.close(deposed_reason(stream.node))
+        elif stream.liveness is _SUSPECTED and (node := next(unasked, "")):
+            with suppress(Error):  # A rejected login must not fail a request to another node.
+                self.open(node, min(deadline, time.monotonic() + ASK_S))
 
     def wake_retries(self) -> None:
         self._leader_reports += 1

@@ -19,9 +19,14 @@ from raftsql_common.frames import Cancel, MessageReader, Run
 from raftsql_driver.errors import AuthenticationFailed, Unavailable
 from raftsql_driver.failover.session import Session
 from raftsql_driver.network import dial
-from raftsql_driver.network.cluster import BaseCluster, stream_lost, unreachable_error
+from raftsql_driver.network.cluster import (
+    BaseCluster,
+    deposed_reason,
+    stream_lost,
+    unreachable_error,
+)
 from raftsql_driver.network.protocol import (
-    PROBE_AFTER_S,
+    SILENCE_S,
     BaseStream,
     Handshake,
     Ticket,
@@ -97,7 +102,7 @@ class AsyncStream(BaseStream):
             self._pending[frame.id] = ticket
             if self._liveness_timer is None:
                 self._has_heard = True
-                self._liveness_timer = self._loop.call_later(PROBE_AFTER_S, self._check_liveness)
+                self._liveness_timer = self._loop.call_later(SILENCE_S, self._check_liveness)
         elif type(frame) is Cancel:
             self._pending.pop(frame.id, None)
         waiting = self._waiting
@@ -124,16 +129,16 @@ class AsyncStream(BaseStream):
         self._loop.call_soon(self.flush)  # Send the Release even if no other request follows.
 
     def _check_liveness(self) -> None:
-        """Probe an unresponsive node, or close its stream if it was already probed."""
+        """Call `on_silence` if the node has sent nothing since the last check."""
         self._liveness_timer = None
         if not self._pending:
             return
         if not self._has_heard:
-            self.on_unresponsive()
+            self.on_silence()
             self.flush()
         self._has_heard = False
         if not self.closed:
-            self._liveness_timer = self._loop.call_later(PROBE_AFTER_S, self._check_liveness)
+            self._liveness_timer = self._loop.call_later(SILENCE_S, self._check_liveness)
 
     def end(self, reason: str) -> None:
         """Start closing the stream, without waiting for the socket to close."""
@@ -251,6 +256,8 @@ class AsyncCluster(BaseCluster):
         """The deadline, stream and request ID of each response that a task is waiting for."""
         self._deadline_timer: asyncio.TimerHandle | None = None
         self._opening: dict[str, asyncio.Task[AsyncStream | Lost]] = {}
+        self._leader_handshakes: dict[str, asyncio.Timeout] = {}
+        """The scopes that abandon the handshakes with supposed leaders, by address."""
         self._closer: asyncio.TimerHandle | None = None
         self._polled_at = 0.0
         self._closing: asyncio.Task[None] | None = None
@@ -307,26 +314,43 @@ class AsyncCluster(BaseCluster):
         stream = self.streams.get(node)
         if stream is not None:
             return stream
+        return await asyncio.shield(self._start_opening(node))
+
+    def _start_opening(self, node: str) -> asyncio.Task[AsyncStream | Lost]:
         task = self._opening.get(node)
         if task is None:
             task = self._opening[node] = self.loop.create_task(self._open(node))
             task.add_done_callback(partial(self._forget_opening, node))
-        return await asyncio.shield(task)
+        return task
 
     def _forget_opening(self, node: str, task: asyncio.Task[AsyncStream | Lost]) -> None:
         if self._opening.get(node) is task:
             del self._opening[node]
+        if not task.cancelled():
+            task.exception()  # Nobody waits for the streams that `ask_other_nodes` opens.
 
     async def _open(self, node: str) -> AsyncStream | Lost:
         try:
-            stream = await self._handshake(node, self.handshake_seconds)
+            stream = await self._handshake_unless_deposed(node)
         except Unavailable as error:
             self.unreachable(node)
             return Lost(str(error), sent=False)
         lost = self.add_stream(stream)
         if lost is not None:
             await stream.close()
+        self._drop_deposed()
         return lost or stream
+
+    async def _handshake_unless_deposed(self, node: str) -> AsyncStream:
+        try:
+            async with asyncio.timeout(None) as scope:
+                if self.state.routes.leader == node:
+                    self._leader_handshakes[node] = scope
+                return await self._handshake(node, self.handshake_seconds)
+        except TimeoutError:
+            raise Unavailable(deposed_reason(node)) from None
+        finally:
+            self._leader_handshakes.pop(node, None)
 
     async def _handshake(self, node: str, seconds: float) -> AsyncStream:
         if token := self.valid_token():
@@ -336,7 +360,23 @@ class AsyncCluster(BaseCluster):
                 self.token = ""  # A password change revokes tokens, so try the password instead.
         return await open_stream(node, self.address, seconds)
 
+    def ask_other_nodes(self, stream: AsyncStream) -> None:
+        self._drop_deposed()
+        if not stream.closed:
+            for node in self.nodes_to_ask():
+                self._start_opening(node)
+
+    def _drop_deposed(self) -> None:
+        """Close the streams to deposed leaders, and abandon the handshakes with them."""
+        for stream in list(self.streams.values()):
+            if self.is_deposed(stream):
+                stream.end(deposed_reason(stream.node))
+        for node in list(self._leader_handshakes):
+            if self.has_other_leader(node):
+                self._leader_handshakes.pop(node).reschedule(self.loop.time())
+
     def wake_retries(self) -> None:
+        self._drop_deposed()
         self._leader_reported.set()
         self._leader_reported = asyncio.Event()
 

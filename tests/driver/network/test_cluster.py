@@ -98,7 +98,7 @@ async def test_request_bound_to_stream_is_not_rerouted(server: FakeServer) -> No
 async def test_blocked_event_loop_does_not_mark_node_unresponsive(
     server: FakeServer, aconnection: AsyncConnection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(transport_async, "PROBE_AFTER_S", 30.0)
+    monkeypatch.setattr(transport_async, "SILENCE_S", 30.0)
     (stream,) = shared_cluster(parse(server.url), asyncio.get_running_loop()).streams.values()
     async with aconnection.transaction():
         await aconnection.execute("CREATE TABLE t(a)")

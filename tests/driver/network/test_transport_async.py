@@ -123,8 +123,7 @@ async def test_slow_large_message_does_not_mark_node_unresponsive(
     """If the driver treated a slow transfer as a sign of an unresponsive node, a large value could
     never be sent over a slow link.
     """
-    monkeypatch.setattr(protocol, "PROBE_AFTER_S", 0.05)
-    monkeypatch.setattr("raftsql_driver.network.transport_async.PROBE_AFTER_S", 0.05)
+    monkeypatch.setattr(protocol, "UNRESPONSIVE_S", 0.75)
     finished = asyncio.Event()
 
     async def forward(
@@ -164,9 +163,9 @@ async def test_tolerates_late_delivery_of_large_message(
     stream.flush()
     checks = 0
     while not stream.closed:
-        stream.on_unresponsive()
+        stream.on_silence()
         checks += 1
-    assert checks > (1 << 20) / protocol.MIN_BYTES_PER_SECOND / protocol.PROBE_AFTER_S
+    assert checks > (1 << 20) / protocol.MIN_BYTES_PER_SECOND / protocol.SILENCE_S
     assert type(await ticket) is Lost
 
 
