@@ -6,8 +6,12 @@ costs at least `REQUEST_BYTES`, so the same number also limits how many items th
 use as much of `NODE_BYTES` as remains free (`share_left`). Work that doesn't fit is rejected with
 an error that clients retry.
 
-**Time.** Slow parsing runs in a thread, and each user has at most one job there, so a user's jobs
-only wait for each other. Encoding results may take a fixed share of the event loop's time.
+**Time.** Some work isn't limited by the event loop's scheduling: encoding results in many tasks,
+and parsing HTTP/2 on grpcio's threads. A user may `spend` one second per second on such work, and
+further work is delayed. Slow parsing runs in a thread, and each user has at most one job there.
+
+**Other resources.** The replica applies the same `share_left` rule to read workers and to client
+sessions. It counts them itself, because workers are processes, and sessions are replicated.
 
 A forwarded request is charged to its user on both the follower and the leader.
 """
@@ -45,16 +49,25 @@ REQUEST_BYTES: Final = 8 << 10
 CONNECTION_BYTES: Final = 24 << 10
 """The fixed charge for a client's connection."""
 
+HTTP_BYTES: Final = 128 << 10
+"""The fixed charge for the buffers of an HTTP connection, a gRPC connection or a gRPC call.
+
+These may use the overdraft, because they can carry a COMMIT or an administrator's command.
+"""
+
+MAX_RECEIVING: Final = 8
+"""Maximum number of a user's requests that grpcio receives at a time. The size of such a request is
+unknown, and so can't be charged, until it has arrived."""
+
 PARSER_THREADS: Final = 2
 """The number of threads that parse long requests. More threads would compete with the event loop
 for the GIL."""
 
 LOOP_SHARE: Final = 0.5
-"""Maximum fraction of the event loop's time for work that calls `Quota.pause`."""
+"""Maximum fraction of the event loop's time for a user's work that calls `Quota.pause`."""
 
-BURST_SECONDS: Final = 0.02
-"""The amount of such work that runs without a delay. Most responses take less time to encode."""
-
+BURST_SECONDS: Final = 0.1
+"""The time that a previously idle user may spend without a delay."""
 
 VALUE_BYTES: Final = 64
 """The charge for each decoded parameter, row or name, in addition to its encoded size."""
@@ -77,7 +90,6 @@ class _Node:
     """The resources that all users share."""
 
     used: int = 0
-    busy_until: float = 0.0
     threads: ThreadPoolExecutor = field(
         default_factory=partial(ThreadPoolExecutor, PARSER_THREADS, "admission")
     )
@@ -86,12 +98,15 @@ class _Node:
 class Quota:
     """One user's use of a node. Call the methods only from the event loop."""
 
-    __slots__ = ("_node", "_thread", "_user", "used")
+    __slots__ = ("_busy_until", "_node", "_thread", "_user", "receiving", "used")
 
     def __init__(self, user: int, node: _Node) -> None:
         self._user = user
         self._node = node
         self._thread = asyncio.Lock()
+        self._busy_until = 0.0
+        self.receiving = asyncio.Semaphore(MAX_RECEIVING)
+        """Held while a request of unknown size is being received."""
         self.used = 0
         """The number of bytes that are charged to this user."""
 
@@ -106,9 +121,9 @@ class Quota:
         self.used += size
         self._node.used += size
 
-    def acquire(self, size: int) -> None:
+    def acquire(self, size: int, *, has_begun: bool = False) -> None:
         """Charge `size` bytes until `release` is called. Raises QuotaExceeded."""
-        if not self.fits(size):
+        if not self.fits(size, has_begun=has_begun):
             raise QuotaExceeded
         self.charge(size)
 
@@ -132,14 +147,18 @@ class Quota:
         running.add_done_callback(end_turn)
         return await asyncio.wrap_future(running)
 
+    def spend(self, seconds: float) -> float:
+        """Charge CPU time, and return the number of seconds by which further work must wait."""
+        now = perf_counter()
+        self._busy_until = max(self._busy_until, now) + seconds
+        return max(0.0, self._busy_until - now - BURST_SECONDS)
+
     async def pause(self, began: float) -> None:
         """Yield to the event loop for long enough to stay within `LOOP_SHARE`.
 
         `began` is the `perf_counter` value at which the caller began to work without yielding.
         """
-        node, now = self._node, perf_counter()
-        node.busy_until = max(node.busy_until, now) + (now - began) / LOOP_SHARE
-        await asyncio.sleep(max(0.0, node.busy_until - now - BURST_SECONDS))
+        await asyncio.sleep(self.spend((perf_counter() - began) / LOOP_SHARE))
 
 
 class Quotas(dict[int, Quota]):

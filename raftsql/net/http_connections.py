@@ -22,7 +22,9 @@ from typing import Any, Final, cast
 from starlette.responses import PlainTextResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from raftsql.limits.quota import HTTP_BYTES, Quota
 from raftsql.net.listener import Connection
+from raftsql.util.time_slices import TimeSlices
 
 log = logging.getLogger("raftsql.net")
 
@@ -35,19 +37,16 @@ LINGER_SECONDS: Final = 1.0
 PARSE_BYTES: Final = 16 << 10
 """Maximum number of bytes that are parsed in one step."""
 
-Scheduler = Callable[[Callable[[], bool]], None]
-"""Calls a step until it returns False, and lets the event loop run other work in between."""
-
 _CONNECTION: Final = "connection"
 _IS_AUTHENTICATED: Final = "is_authenticated"
 """Keys in the ASGI state, of which each request has its own copy."""
 
 
-def mark_authenticated(scope: Scope) -> None:
-    """Record that a request has authenticated, so that its connection leaves the budget."""
+def mark_authenticated(scope: Scope, quota: Quota) -> None:
+    """Record that a request has authenticated as the user of `quota`. Raises QuotaExceeded."""
     state = scope["state"]
+    state[_CONNECTION].mark_authenticated(quota)
     state[_IS_AUTHENTICATED] = True
-    state[_CONNECTION].accepted.mark_authenticated()
 
 
 def track_requests(app: ASGIApp) -> ASGIApp:
@@ -103,7 +102,7 @@ class HttpConnection(asyncio.Protocol):
         self,
         accepted: Connection,
         create_http: Callable[[dict[str, Any]], asyncio.Protocol],
-        schedule: Scheduler,
+        slices: TimeSlices,
         idle_seconds: float,
     ) -> None:
         """Create the protocol. `create_http` returns uvicorn's protocol, given its ASGI state.
@@ -111,9 +110,11 @@ class HttpConnection(asyncio.Protocol):
         `idle_seconds` limits the time from the end of a request until the next request's headers
         are complete. uvicorn's own timeout ends with the first byte that arrives.
         """
-        self.accepted = accepted
+        self._accepted = accepted
         self._http = create_http({_CONNECTION: self})
-        self._schedule = schedule
+        self._slices = slices
+        self._quota: Quota | None = None
+        """The quota of the first user who authenticated, which pays for the connection."""
         self._idle_seconds = idle_seconds
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
@@ -126,6 +127,13 @@ class HttpConnection(asyncio.Protocol):
         self._linger: asyncio.TimerHandle | None = None
         self._idle_timer: asyncio.TimerHandle | None = None
         self._send_timer: asyncio.TimerHandle | None = None
+
+    def mark_authenticated(self, quota: Quota) -> None:
+        """Move the connection from the budget to a user's quota. Raises QuotaExceeded."""
+        if self._quota is None and self._transport is not None:
+            quota.acquire(HTTP_BYTES, has_begun=True)
+            self._quota = quota
+            self._accepted.mark_authenticated()
 
     def is_closing(self) -> bool:
         return self._transport is None or self._linger is not None or self._transport.is_closing()
@@ -156,6 +164,8 @@ class HttpConnection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
         self._input.clear()
+        if self._quota is not None:
+            self._quota.release(HTTP_BYTES)
         if self._linger is not None:
             self._linger.cancel()
         self._stop_idle_timer()
@@ -185,8 +195,8 @@ class HttpConnection(asyncio.Protocol):
         if self._is_parsing or not self._can_parse():
             return
         self._is_parsing = True
-        if self.accepted.is_authenticated:
-            self._schedule(self._parse)
+        if self._accepted.is_authenticated:
+            self._slices.run(self._parse)
         else:  # The budget has scheduled this input already, and measures the time.
             while self._parse():
                 pass

@@ -156,8 +156,9 @@ class NodeServer:
             add_admin_services(server)  # Nodes forward administrative calls to the leader.
             add_PeersServicer_to_server(self.peer_service, server)
 
-        for_clients = GrpcServer(self.authenticator, CLIENT_OPTIONS, add_client_services)
-        for_nodes = GrpcServer(self.authenticator, NODE_OPTIONS, add_node_services)
+        quotas = self.clients.quotas
+        for_clients = GrpcServer(self.authenticator, quotas, CLIENT_OPTIONS, add_client_services)
+        for_nodes = GrpcServer(self.authenticator, quotas, NODE_OPTIONS, add_node_services)
 
         def accept_grpc(connection: Connection) -> asyncio.Protocol:
             return (for_nodes if connection.is_node else for_clients).accept(connection)

@@ -44,14 +44,6 @@ request on a connection that the node has just closed.
 MAX_HEADER_BYTES: Final = 32 << 10
 """Maximum size of a request line and its headers."""
 
-MAX_CONNECTIONS: Final = 2_000
-"""Maximum number of connections, and of running requests. Unauthenticated clients can occupy only
-a part of them, because the budget limits those clients."""
-
-MONITORING_PATHS: Final = frozenset({"/livez", "/readyz", "/metrics"})
-"""The paths that are served even at `MAX_CONNECTIONS`. Otherwise a user could make the health
-checks fail, and so have the node restarted."""
-
 STOPPED: Final = "the node has stopped; see its log"
 REPAIRING: Final = "the node is repairing its database; see its log or `raftsql status`"
 """Responses of the health checks, which require no login. The full reasons can quote SQL."""
@@ -125,25 +117,18 @@ class HttpServer:
         if self._services and node.settings.tls_cert:
             tls = client_certificates(node.settings, HTTP1).server_context
         self.url = f"{'http' if tls is None else 'https'}://{address}"
-        self._application = application(node, self.console, self.sql)
-        self._server = uvicorn.Server(_config(track_requests(self._serve_unless_full)))
-        self._schedule = node.frame_server.round_robin.run
+        app = track_requests(application(node, self.console, self.sql))
+        self._server = uvicorn.Server(_config(app))
+        self._slices = node.frame_server.slices
         self._connections: WeakSet[HttpConnection] = WeakSet()
         self._task: asyncio.Task[None] | None = None
         self._listener = Listener(node.budget, self._accept)
         self._listener.bind(address, PortKind.CLIENTS, tls)
 
     def _accept(self, accepted: Connection, _: bytes) -> HttpConnection:
-        connection = HttpConnection(accepted, self._create_http, self._schedule, KEEP_ALIVE_SECONDS)
+        connection = HttpConnection(accepted, self._create_http, self._slices, KEEP_ALIVE_SECONDS)
         self._connections.add(connection)
         return connection
-
-    async def _serve_unless_full(self, scope: Scope, receive: Receive, send: Send) -> None:
-        state, app = self._server.server_state, self._application
-        is_full = max(len(state.connections), len(state.tasks)) > MAX_CONNECTIONS
-        if is_full and scope["path"] not in MONITORING_PATHS:
-            app = PlainTextResponse("too many HTTP connections; try again later\n", 503)
-        await app(scope, receive, send)
 
     def _create_http(self, state: dict[str, Any]) -> asyncio.Protocol:
         config = self._server.config

@@ -16,7 +16,6 @@ The requests of all APIs pass through a stream, so this is where they are charge
 
 from __future__ import annotations
 
-import asyncio
 from enum import Enum
 from functools import partial
 from time import perf_counter
@@ -60,10 +59,6 @@ FORWARDED_WATCH_MS = 1_000
 """Timeout of a Watch request that is forwarded to the leader. The timeout is short because this
 node can serve the client's next Watch request locally."""
 
-SLOW_SECONDS = 0.02
-"""Processing time above which a batch of frames counts as slow. After a slow batch, the stream
-sleeps for as long as the batch took, so that other work can run."""
-
 _FRAME_BYTES = 64
 """The fixed cost that is charged for each frame, in bytes of SQL that take equally long to
 handle."""
@@ -97,8 +92,8 @@ class ClientStream:
         """Open a stream for an authenticated caller. Raises QuotaExceeded."""
         database = self._database = context.database
         self._context = context
-        self._quota = context.quotas.of(caller)
-        self._quota.acquire(CONNECTION_BYTES)
+        self.quota = context.quotas.of(caller)
+        self.quota.acquire(CONNECTION_BYTES)
         self._state = _State.OPEN
         self.is_draining = False
         """Whether the node is shutting down, so that the stream rejects new work."""
@@ -107,14 +102,14 @@ class ClientStream:
         self.responses = responses or ResponseQueue(
             database.after_turn, context.metrics.record_completed
         )
-        self.responses.quota = self._quota
+        self.responses.quota = self.quota
         self.over = self.responses.over
         """An event that is set when the stream must be closed, for example because this node is
         shutting down."""
         self.identity = StreamIdentity(context.authenticator, database, caller)
         self.cursors = OpenCursors(database.now_ms)
         self.requests = OpenRequests(
-            self.responses, self.cursors, self._quota, context.metrics, context.tracing,
+            self.responses, self.cursors, self.quota, context.metrics, context.tracing,
             context.forwarder.leader_address,
         )  # fmt: skip
         self._autocommit = Autocommit(database, self.identity, self.requests, self._forward)
@@ -141,7 +136,7 @@ class ClientStream:
     def close(self) -> None:
         """Cancel the client's requests, roll back its transactions and close its cursors."""
         if self._state is not _State.CLOSED:
-            self._quota.release(CONNECTION_BYTES)
+            self.quota.release(CONNECTION_BYTES)
         self._state = _State.CLOSED
         self.responses.close()
         self.requests.close(self._cancel_forwarded)
@@ -172,8 +167,7 @@ class ClientStream:
                     self.receive(batch[start : position + 1])
                     start, length = position + 1, 0
                     self._database.flush()
-                    elapsed_s = perf_counter() - began
-                    await asyncio.sleep(elapsed_s if elapsed_s > SLOW_SECONDS else 0)
+                    await self.quota.pause(began)
                 continue
             if isinstance(frame, frames.Run | frames.Validate):
                 self.receive(batch[start:position])
@@ -283,7 +277,7 @@ class ClientStream:
     def _quota_of(self, frame: ClientFrame) -> Quota:
         """Return the quota of a frame's user. A forwarding node names that user in the frame."""
         if self.forwarding_node is None:
-            return self._quota
+            return self.quota
         return self._context.quotas[getattr(frame, "user", 0)]
 
     def _admit(self, frame: Numbered, size: int = 0, *, has_begun: bool = False) -> None:

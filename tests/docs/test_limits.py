@@ -32,9 +32,6 @@ CONSTANTS = {
     "Lifetime of a partly fetched result": (
         "raftsql.session.cursors.MAX_CURSOR_IDLE_MS raftsql.session.cursors.MAX_CURSOR_AGE_MS"
     ),
-    "Time to receive one message from a client": (
-        "raftsql.api.frames.limits.PARTIAL_TIMEOUT_SECONDS"
-    ),
     "Time that `raftsql verify` waits for a node": "raftsql.backup.backups.VERIFY_SECONDS",
     "Size of a local result": "raftsql_driver.local.replica.MAX_RESULT_BYTES",
     "Length of a local query": "raftsql_driver.local.reads.MAX_SQL_LENGTH",
@@ -129,6 +126,7 @@ CONSTANTS = {
     "Memory for all users": "raftsql.limits.quota.NODE_BYTES",
     "Overdraft": "raftsql.limits.quota.OVERDRAFT_BYTES",
     "Charge for a connection": "raftsql.limits.quota.CONNECTION_BYTES",
+    "Charge for an HTTP": "raftsql.limits.quota.HTTP_BYTES",
     "Charge for a request": "raftsql.limits.quota.REQUEST_BYTES",
     "Charge for each parameter": "raftsql.limits.quota.VALUE_BYTES",
     "Additional charge": "raftsql.engine.transactions.concurrent.MAX_HISTORY_BYTES",
@@ -141,7 +139,6 @@ CONSTANTS = {
         "raftsql.replica.requests.MAX_QUEUED_WRITES raftsql.replica.requests.MAX_QUEUED_WRITE_BYTES"
     ),
     "Writes queued for forwarding": "raftsql.session.forwarding.MAX_QUEUED_BYTES",
-    "Partly received messages": "raftsql.api.frames.limits.MAX_PARTIAL_BYTES",
     "Unread responses per connection": "raftsql.session.responses.MAX_QUEUED_BYTES",
     "Concurrent backups per node": "raftsql.backup.backups.MAX_BACKUPS",
     "Connections per node": "raftsql.net.listener.RESERVED_FILE_DESCRIPTORS",
@@ -164,12 +161,9 @@ CONSTANTS = {
     "Records of failed logins": (
         "raftsql.auth.login_guards.MAX_FAILURE_RECORDS raftsql.auth.login_guards.UNKNOWN_NAME_SLOTS"
     ),
-    "gRPC connections per user and node": "raftsql.api.grpc.throttle.MAX_CONNECTIONS_PER_USER",
-    "gRPC calls in flight": "raftsql.api.grpc.throttle.MAX_CALLS_PER_USER",
-    "gRPC requests being received": "raftsql.api.grpc.throttle.MAX_READS_PER_USER",
+    "gRPC requests being received": "raftsql.limits.quota.MAX_RECEIVING",
     "gRPC calls in flight per connection": "raftsql.api.grpc.server.MAX_CONCURRENT_CALLS",
     "Size of a read's result in `Execute`": "raftsql.api.grpc.database_service.MAX_READ_BYTES",
-    "HTTP connections per node": "raftsql.server.web.MAX_CONNECTIONS",
     "Size of the request headers": "raftsql.server.web.MAX_HEADER_BYTES",
     "Time to send the request body": "raftsql.api.common.messages.BODY_SECONDS",
     "Idle time between HTTP requests": "raftsql.server.web.KEEP_ALIVE_SECONDS",

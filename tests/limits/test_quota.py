@@ -69,7 +69,7 @@ async def test_slow_jobs_delay_only_their_own_user(quotas: Quotas) -> None:
     assert await quotas[1].in_thread(lambda: "own") == "own"
 
 
-async def test_all_users_together_get_a_share_of_the_event_loop(
+async def test_each_user_gets_a_share_of_the_event_loop(
     quotas: Quotas, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pauses: list[float] = []
@@ -80,7 +80,7 @@ async def test_all_users_together_get_a_share_of_the_event_loop(
     with monkeypatch.context() as patch:
         patch.setattr(quota, "perf_counter", lambda: 100.0)
         patch.setattr(asyncio, "sleep", sleep)
-        for user, seconds in ((1, 0.001), (1, 0.499), (2, 0.5)):
+        for user, seconds in ((1, 0.001), (1, 0.499), (1, 0.5), (2, 0.001)):
             await quotas[user].pause(100.0 - seconds)
     expected = [seconds / quota.LOOP_SHARE - quota.BURST_SECONDS for seconds in (0.5, 1.0)]
-    assert pauses == pytest.approx([0, *expected])
+    assert pauses == pytest.approx([0, *expected, 0])

@@ -17,13 +17,14 @@ from unittest.mock import AsyncMock
 import grpc
 import pytest
 
-from raftsql.api.grpc import throttle
+from raftsql.api.grpc import frame_meter
 from raftsql.api.grpc.server import CLIENT_OPTIONS, GrpcServer
 from raftsql.auth.authenticator import Audit, Authenticator
 from raftsql.auth.derived_certificates import NODE_NAME
 from raftsql.auth.secret import new_secret
-from raftsql.limits import budget
+from raftsql.limits import budget, quota
 from raftsql.limits.budget import Budget
+from raftsql.limits.quota import HTTP_BYTES, Quotas
 from raftsql.net import listener
 from raftsql.net.calls import STATUS
 from raftsql.net.dialer import Dialer, bearer
@@ -73,7 +74,10 @@ class Port:
         for index, name in enumerate(("root", "other"), start=1):
             access = apply_change(access, AddUser(name, b"", Role.ADMIN), by=1, index=index)
         self.authenticator.attach(lambda: access)
-        self.server = GrpcServer(self.authenticator, CLIENT_OPTIONS, self._add_services)
+        self.quotas = Quotas()
+        self.server = GrpcServer(
+            self.authenticator, self.quotas, CLIENT_OPTIONS, self._add_services
+        )
         self.budget = Budget()
         choose = frames_or_grpc(frames=self._echo, grpc=self.server.accept)
         self.listener = Listener(self.budget, choose)
@@ -461,7 +465,7 @@ def test_unauthenticated_frames_are_charged_to_the_budget(
         await port.connect(http2.PREFACE + http2.frame(0x42) * 200)
         assert await until(lambda: bool(port.budget.guests()), 20)
         (guest,) = port.budget.guests()
-        assert await until(lambda: guest.source.used_seconds > 200 * throttle.FRAME_SECONDS, 20)
+        assert await until(lambda: guest.source.used_seconds > 200 * frame_meter.FRAME_SECONDS, 20)
 
     run(scenario)
 
@@ -528,7 +532,7 @@ def test_stops_reading_while_the_server_does_not_read(
             client = await port.connect(http2.PREFACE)
             with (await port.loop.sock_accept(server))[0] as accepted:
                 (splice,) = port.server._splices.values()
-                splice.mark_authenticated(throttle.Throttle())
+                splice.mark_authenticated(port.quotas[1])
                 sent = 0
                 frame = http2.frame(http2.DATA, 0, 1, MEGABYTE)
 
@@ -558,12 +562,19 @@ def test_half_close_ends_the_connection(run: Run) -> None:
     run(scenario)
 
 
-def test_limits_concurrent_calls(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(throttle, "MAX_CALLS_PER_USER", 6)
+def set_share(monkeypatch: pytest.MonkeyPatch, size: int) -> None:
+    """Make the quota of a user who is alone `size` bytes."""
+    monkeypatch.setattr(quota, "NODE_BYTES", 2 * size)
+    monkeypatch.setattr(quota, "OVERDRAFT_BYTES", 0)
+
+
+def test_calls_are_charged_to_the_quota(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    set_share(monkeypatch, 7 * HTTP_BYTES)
 
     async def scenario(port: Port) -> None:
         async with port.channel() as channel:
             await channel.unary_unary(STATUS)(b"", metadata=bearer(port.token()))
+            assert await until(lambda: port.quotas.used == HTTP_BYTES, 20)
             watches = []
             for _ in range(6):
                 watches.append(channel.unary_stream(WATCH)(b""))
@@ -574,8 +585,8 @@ def test_limits_concurrent_calls(run: Run, monkeypatch: pytest.MonkeyPatch) -> N
     run(scenario)
 
 
-def test_limits_the_connections_of_each_user(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(throttle, "MAX_CONNECTIONS_PER_USER", 1)
+def test_connections_are_charged_to_the_quota(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    set_share(monkeypatch, 4 * HTTP_BYTES)
 
     async def scenario(port: Port) -> None:
         async def code(channel: grpc.aio.Channel, user: str) -> grpc.StatusCode:
@@ -583,30 +594,54 @@ def test_limits_the_connections_of_each_user(run: Run, monkeypatch: pytest.Monke
 
         async with port.channel() as first, port.channel() as second, port.channel() as third:
             assert await code(first, "root") is grpc.StatusCode.OK
+            assert await until(lambda: port.quotas[1].used == HTTP_BYTES, 20)
+            port.quotas[1].charge(3 * HTTP_BYTES)
             assert await code(second, "root") is grpc.StatusCode.RESOURCE_EXHAUSTED
             assert await code(third, "other") is grpc.StatusCode.OK
-            await first.close()
-            while await code(second, "root") is not grpc.StatusCode.OK:  # noqa: ASYNC110
-                await asyncio.sleep(0.05)
+        assert await until(lambda: port.quotas.used == 3 * HTTP_BYTES, 20)
 
     run(scenario)
 
 
-def test_reads_few_requests_of_a_user_at_a_time(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(throttle, "MAX_READS_PER_USER", 1)
+def test_frames_of_a_user_are_charged_to_the_quota(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(quota, "perf_counter", lambda: 0.0)
+    monkeypatch.setattr(quota, "BURST_SECONDS", 0.0)
+
+    async def scenario(port: Port) -> None:
+        client = await port.connect(call(STATUS, port.token(), b""))
+        assert await until(lambda: port.quotas.used > 0, 20)
+        client.send(http2.frame(0x42) * 100)
+        assert await until(lambda: port.quotas[1].spend(0) > 99 * frame_meter.FRAME_SECONDS, 20)
+
+    run(scenario)
+
+
+def test_request_waits_for_its_turn_to_be_received(run: Run) -> None:
+    async def scenario(port: Port) -> None:
+        async with port.channel() as channel:
+            port.quotas[1].receiving = receiving = asyncio.Semaphore(0)
+            waiting = channel.unary_unary(STATUS)(b"abc", metadata=bearer(port.token()))
+            assert await until(lambda: port.quotas.used == 2 * HTTP_BYTES, 20)
+            upload = channel.stream_unary(UPLOAD)(iter([b"ab"]), metadata=bearer(port.token()))
+            assert await upload == b"2"
+            assert not waiting.done()
+            receiving.release()
+            assert await waiting == b"3"
+
+    run(scenario)
+
+
+def test_request_stream_pays_for_the_largest_request(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    set_share(monkeypatch, 4 * HTTP_BYTES)
 
     async def scenario(port: Port) -> None:
         async with port.channel() as channel:
-            login = bearer(port.token())
-            idle = channel.stream_unary(UPLOAD)(metadata=login)
-            await idle.write(MEGABYTE)
-            waiting = channel.stream_unary(UPLOAD)(metadata=login)
-            writing = asyncio.ensure_future(waiting.write(MEGABYTE))
-            assert await channel.unary_unary(STATUS)(b"", metadata=login) == b"0"
-            done, _ = await asyncio.wait([writing], timeout=0.3)
-            assert not done, "flow control holds back a request that is not being read"
-            await idle.done_writing()
-            await writing
+            upload = channel.stream_unary(UPLOAD)(metadata=bearer(port.token()))
+            assert await upload.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
 
     run(scenario)
 
@@ -615,7 +650,7 @@ def test_frame_meter_does_not_depend_on_how_the_bytes_arrive() -> None:
     frames = http2.frame(http2.PING, payload=bytes(8)) * 50 + call(STATUS, "", bytes(20_000))[24:]
     stream, totals = http2.PREFACE + frames, []
     for chunk in (1, 7, len(stream)):
-        meter, held, total = throttle.FrameMeter(), bytearray(), 0.0
+        meter, held, total = frame_meter.FrameMeter(), bytearray(), 0.0
         for start in range(0, len(stream), chunk):
             held += stream[start : start + chunk]
             while (step := meter.measure(held))[0]:
@@ -624,4 +659,4 @@ def test_frame_meter_does_not_depend_on_how_the_bytes_arrive() -> None:
         assert not held
         totals.append(total)
     assert totals == pytest.approx([totals[0]] * 3)
-    assert totals[0] > 50 * throttle.FRAME_SECONDS + throttle.CALL_SECONDS
+    assert totals[0] > 50 * frame_meter.FRAME_SECONDS + frame_meter.CALL_SECONDS

@@ -16,7 +16,6 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from raftsql.api.frames import connection as client_connection
-from raftsql.api.frames import limits as frame_limits
 from raftsql.auth.authenticator import AuthError
 from raftsql.limits import quota
 from raftsql.raft.leader import Leader
@@ -27,6 +26,7 @@ from raftsql.session.client_service import ClientService
 from raftsql.session.client_stream import ClientStream
 from raftsql.session.forwarding import MAX_MISSED_CHECKS
 from raftsql.session.metrics import Client
+from raftsql.util import time_slices
 from raftsql_common import frames
 from raftsql_common.frames import PREAMBLE, CloseReason, Statement, encode
 from tests.support.grpc_calls import without_users
@@ -172,7 +172,6 @@ async def test_serves_client_from_handshake_to_close(service: ClientService) -> 
     assert wire.is_closed
     assert not (service.streams)
     assert not (server_of(service).connections)
-    assert not (server_of(service).partial_messages.size)
     assert service.quotas.used == 0
 
 
@@ -321,7 +320,6 @@ async def test_arbitrary_input_causes_no_internal_error_and_leaks_nothing(
     assert not [record for record in caplog.records if record.levelname == "ERROR"]
     assert not (service.streams)
     assert not (server_of(service).connections)
-    assert not (server_of(service).partial_messages.size)
     assert service.quotas.used == 0
 
 
@@ -348,8 +346,8 @@ async def test_floods_share_one_time_slice_per_iteration_of_the_loop(
         receive(stream, batch, *more)
 
     monkeypatch.setattr(ClientStream, "receive", counted)
-    step_seconds = frame_limits.SLICE_SECONDS / 5
-    monkeypatch.setattr(frame_limits, "perf_counter", lambda: len(sizes) * step_seconds)
+    step_seconds = time_slices.SLICE_SECONDS / 5
+    monkeypatch.setattr(time_slices, "perf_counter", lambda: len(sizes) * step_seconds)
     for wire in wires:
         wire.send_bytes(flood)
     assert len(sizes) <= 6
@@ -388,31 +386,27 @@ async def test_large_message_is_decoded_in_steps(service: ClientService) -> None
         tracemalloc.stop()
 
 
-async def test_largest_partial_message_is_dropped_at_the_memory_limit(
-    service: ClientService, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(frame_limits, "MAX_PARTIAL_BYTES", 10_000)
-    large, small = await connect(service), await connect(service)
-    request = frames.encode_message([frames.Validate(1, "SELECT 1" + " " * 9_000)])
-    large.send_bytes(request[:8_000])
-    small.send_bytes(request[:3_000])
-    assert await large.close_reason() == CloseReason.UNAVAILABLE
-    small.send_bytes(request[3_000:])
-    assert (await small.next()).id == 1
-    assert server_of(service).partial_messages.size == 0
+async def test_partial_message_is_charged_until_it_is_handled(service: ClientService) -> None:
+    wire = await connect(service)
+    request = frames.encode_message([frames.Validate(1, "SELECT 1" + " " * 12_000)])
+    wire.send_bytes(request[:10_000])
+    assert service.quotas.used == quota.CONNECTION_BYTES + 10_000
+    wire.send_bytes(request[10_000:])
+    assert (await wire.next()).id == 1
+    await until(lambda: service.quotas.used == quota.CONNECTION_BYTES)
 
 
-async def test_partial_message_times_out_but_a_completed_one_does_not(
+async def test_input_beyond_the_quota_disconnects_a_client_but_not_a_node(
     service: ClientService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(frame_limits, "PARTIAL_TIMEOUT_SECONDS", 0.05)
-    completed, stalled = await connect(service), await connect(service)
-    request = frames.encode_message([frames.Release(1)])
-    completed.send_bytes(request[:5])
-    completed.send_bytes(request[5:])
-    stalled.send_bytes(request[:5])
-    assert await stalled.close_reason() == CloseReason.UNAVAILABLE
-    assert len(service.streams) == 1
+    client, node = await connect(service), await connect(service, node=2)
+    monkeypatch.setattr(quota, "NODE_BYTES", service.quotas.used)
+    monkeypatch.setattr(quota, "OVERDRAFT_BYTES", 10_000)
+    request = frames.encode_message([frames.Release(1)] * 16_000)
+    for wire in (client, node):
+        wire.send_bytes(request[:-1])
+    assert await client.close_reason() == CloseReason.UNAVAILABLE
+    assert service.quotas.used == quota.CONNECTION_BYTES + len(request) - 1
 
 
 async def test_disconnect_releases_write_lock(service: ClientService, node: RunningReplica) -> None:

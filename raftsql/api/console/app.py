@@ -142,7 +142,7 @@ def endpoint(console: Console, route: Route) -> Callable[[Request], Awaitable[Re
             request = ConsoleRequest(console, http, cookie, console.logins.find(cookie))
             if route.role is not None:
                 console.host.authenticator.check_role(request.login.caller, route.role)
-                mark_authenticated(http.scope)
+                mark_authenticated(http.scope, console.sessions.quota(request.login.caller))
                 memory = console.sessions.reservation(request.login.caller)
             if is_mutation:
                 request.body = await _body(http.receive, route, memory)

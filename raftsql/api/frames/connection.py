@@ -4,9 +4,10 @@ A connection passes through three states:
 
 1. HANDSHAKE. A task reads `Hello`, and `Proof` if there is a password. The client is unknown, so it
    may send only those two messages, of at most `MAX_HANDSHAKE_BYTES` each.
-2. OPEN. Frames go to the client's `ClientStream` in small steps, which `RoundRobin` schedules. The
+2. OPEN. Frames go to the client's `ClientStream` in small steps, which `TimeSlices` schedules. The
    socket is read only while there is nothing left to handle and the client reads its responses, so
-   TCP applies backpressure to a client that sends too fast.
+   TCP applies backpressure to a client that sends too fast. Input is charged to the user's quota
+   until it has been handled.
 3. CLOSING. The node has sent `Fatal`, and gives the client a moment to read that frame. Closing a
    socket that has unread input resets the connection, which can discard the `Fatal` frame.
 """
@@ -25,11 +26,12 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import msgspec
 from grpc import StatusCode
 
-from raftsql.api.frames.limits import PartialMessages, RoundRobin
 from raftsql.auth.authenticator import NODE, AuthError, Caller, CallRejected, as_token
+from raftsql.limits.quota import REQUEST_BYTES, QuotaExceeded
 from raftsql.session.client_stream import ClientStream, inline_count
 from raftsql.session.forwarding import ForwardingNode
 from raftsql.session.metrics import named_client
+from raftsql.util.time_slices import TimeSlices
 from raftsql_common import frames
 from raftsql_common.frames import MAX_HANDSHAKE_BYTES, CloseReason, FramingError
 
@@ -80,8 +82,7 @@ class FrameServer:
         self.service = service
         self.connections: set[ClientConnection] = set()
         """All open sockets, including those that are not authenticated yet."""
-        self.partial_messages = PartialMessages()
-        self.round_robin = RoundRobin()
+        self.slices = TimeSlices()
 
     def accept(self, connection: Connection) -> asyncio.Protocol:
         """Return the protocol for a connection that the listener has accepted."""
@@ -115,6 +116,8 @@ class ClientConnection(asyncio.Protocol):
         self._encoded: deque[msgspec.Raw] = deque()
         """The frames of a large message that have not been decoded yet. These frames are handled
         after those in `_frames`."""
+        self._charged_bytes = 0
+        """The size of the input that is charged to the stream's quota."""
         self._is_idle = False
         """Whether all complete messages have been handled and no step is scheduled."""
         self._is_reading = True
@@ -132,6 +135,8 @@ class ClientConnection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self._state is _State.OPEN:
             self._reader.feed(data)
+            if self._reader.buffered > REQUEST_BYTES and not self._admit_input():
+                return  # The charge for the connection pays for smaller input.
             if self._is_idle:
                 self._schedule()
             if self._is_idle and self._reader.buffered > PACED_READ_BYTES:
@@ -268,7 +273,7 @@ class ClientConnection(asyncio.Protocol):
         Pause reading from the socket if they can't all be handled immediately.
         """
         self._is_idle = False
-        self._server.round_robin.run(self._step)
+        self._server.slices.run(self._step)
         if self._state is _State.OPEN and not self._is_idle:
             self._set_reading(False)
 
@@ -292,8 +297,8 @@ class ClientConnection(asyncio.Protocol):
             message = self._reader.next_message()
             if message is None:
                 return self._become_idle()
-            self._server.partial_messages.release(self._disconnect)
             if len(message) > frames.MAX_BATCH_BYTES:  # Splitting it would take too long.
+                self._charge_input(self._reader.buffered)  # The stream charges the only frame.
                 self._frames = _decode(frames.decode_large_message, message)
             elif len(message) > DECODE_BYTES:
                 self._encoded = deque(_decode(frames.split_client_frames, message))
@@ -319,9 +324,28 @@ class ClientConnection(asyncio.Protocol):
     def _become_idle(self) -> bool:
         self._is_idle = True
         self._set_reading(True)
-        if size := self._reader.buffered:
-            self._server.partial_messages.hold(self._disconnect, size)
+        if self._charged_bytes:
+            self._charge_input(self._reader.buffered)
         return False
+
+    def _admit_input(self) -> bool:
+        """Charge the buffered input. If it doesn't fit, close the connection and return False.
+
+        The connection of a forwarding node is never closed, because all users share it.
+        """
+        stream = self._stream
+        assert stream is not None, "an open connection has a stream"
+        self._charge_input(self._reader.buffered)
+        if stream.forwarding_node is None and not stream.quota.fits(0, has_begun=True):
+            self._fail(QuotaExceeded())
+            return False
+        return True
+
+    def _charge_input(self, size: int) -> None:
+        """Replace the charge for input that has not been handled yet."""
+        if self._stream is not None:
+            self._stream.quota.charge(size - self._charged_bytes)
+            self._charged_bytes = size
 
     def _wait_for(self, work: Callable[[], Awaitable[None]]) -> bool:
         """Run `work` in a task, and resume handling frames when the task finishes.
@@ -390,7 +414,7 @@ class ClientConnection(asyncio.Protocol):
         self._frames = []
         self._encoded.clear()
         self._reader.clear()
-        self._server.partial_messages.release(self._disconnect)
+        self._charge_input(0)
         stream, self._stream = self._stream, None
         if stream is not None:
             stream.responses.pause()

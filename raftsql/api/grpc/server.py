@@ -3,7 +3,7 @@
 grpcio can't adopt a socket that was accepted outside grpcio. So the server listens on a Unix socket
 in a private directory, and `_Splice` copies the bytes of each connection to and from that socket.
 The node can't measure the time that grpcio's threads spend on a client. So the splice charges an
-estimate to the budget of unauthenticated connections, or to the user's gRPC limits (`throttle.py`).
+estimate to the budget of unauthenticated connections, or to the user's quota.
 
 Each splice binds its end of the Unix connection to a unique name. grpcio reports that name as the
 peer of a call, which lets the interceptor find the client's real connection.
@@ -17,19 +17,19 @@ import logging
 import os
 import socket
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
-from contextlib import aclosing, suppress
+from contextlib import AbstractAsyncContextManager, aclosing, nullcontext, suppress
 from functools import partial
 from itertools import count
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final, cast
-from weakref import WeakValueDictionary
 
 import grpc
 from google.protobuf.message import DecodeError
 
-from raftsql.api.grpc.throttle import FrameMeter, Throttle
+from raftsql.api.grpc.frame_meter import FrameMeter
 from raftsql.auth.authenticator import Authenticator, CallRejected
+from raftsql.limits.quota import HTTP_BYTES, Quota, Quotas
 from raftsql.net.calls import Call, Context, credentials_in
 from raftsql.net.dialer import MAX_MESSAGE_BYTES, NODE_FLOW_CONTROL, Options
 from raftsql.net.listener import Connection
@@ -63,7 +63,7 @@ CLIENT_OPTIONS: Final[Options] = (
     # By default, grpcio buffers 4 MiB or more for every call until its request is read.
     ("grpc.http2.bdp_probe", 0),
     ("grpc.http2.lookahead_bytes", CLIENT_WINDOW_BYTES),
-    # A `Throttle` charges for each frame, which would slow an upload in the default 16 KiB frames.
+    # Each frame is charged, which would slow an upload in the default 16 KiB frames.
     ("grpc.http2.max_frame_size", 256 << 10),
 )
 """The grpcio options for the server that handles clients."""
@@ -75,6 +75,9 @@ NODE_OPTIONS: Final[Options] = (
 )
 """The grpcio options for the server that handles other nodes."""
 
+_Turn = AbstractAsyncContextManager[None]
+"""Held while a request is being received."""
+
 
 class GrpcServer:
     """A grpcio server that serves the connections passed to `accept`."""
@@ -82,13 +85,14 @@ class GrpcServer:
     def __init__(
         self,
         authenticator: Authenticator,
+        quotas: Quotas,
         options: Options,
         add_services: Callable[[grpc.aio.Server], None],
     ) -> None:
         self._splices: dict[int, _Splice] = {}
         """The open connections, by the name of their Unix socket."""
         self._numbers = count(1)
-        self._guard = _Guard(authenticator, self._find_splice)
+        self._guard = _Guard(authenticator, quotas, self._find_splice)
         self._options = options
         self._add_services = add_services
         self._backends: list[_Backend] = []
@@ -186,8 +190,8 @@ class _Splice(asyncio.Protocol):
         closed: Callable[[], Any],
     ) -> None:
         self.connection = connection
-        self.throttle = Throttle()
-        """The user's throttle. Until the client has authenticated, the budget applies instead."""
+        self.quota: Quota | None = None
+        """The quota that pays for the connection, or None for a node and before authentication."""
         self._number = number
         self._server_path = server_path
         self._closed = closed
@@ -197,13 +201,14 @@ class _Splice(asyncio.Protocol):
         self._server_is_full = False
         self._meter = FrameMeter()
         self._delayed: asyncio.TimerHandle | None = None
-        """The timer that sends the bytes that the throttle has delayed."""
+        """The timer that sends the bytes that the quota has delayed."""
 
-    def mark_authenticated(self, throttle: Throttle) -> None:
-        """Lift the limits for unauthenticated connections. Raises CallRejected."""
+    def mark_authenticated(self, quota: Quota) -> None:
+        """Move the connection from the budget to a user's quota. Raises QuotaExceeded."""
         if not (self.connection.is_authenticated or self.client.is_closing()):
-            throttle.add_connection(self)
-            self.throttle = throttle
+            if not self.connection.is_node:
+                quota.acquire(HTTP_BYTES, has_begun=True)
+                self.quota = quota
             self.connection.mark_authenticated()
             self._pass_on()
 
@@ -235,7 +240,8 @@ class _Splice(asyncio.Protocol):
         if self._delayed is not None:
             self._delayed.cancel()
         self._held.clear()
-        self.throttle.remove_connection(self)
+        if self.quota is not None:
+            self.quota.release(HTTP_BYTES)
         self._closed()
 
     def _pass_on(self) -> None:
@@ -247,7 +253,7 @@ class _Splice(asyncio.Protocol):
             step = self._held[:size]
             del self._held[:size]
             self.connection.charge(seconds)
-            if delay := self.throttle.charge(seconds):
+            if self.quota is not None and (delay := self.quota.spend(seconds)):
                 self._delayed = asyncio.get_running_loop().call_later(delay, self._resume, step)
             else:
                 self._send(step)
@@ -330,11 +336,14 @@ class _Guard(grpc.aio.ServerInterceptor):
     """
 
     def __init__(
-        self, authenticator: Authenticator, find_splice: Callable[[str], _Splice | None]
+        self,
+        authenticator: Authenticator,
+        quotas: Quotas,
+        find_splice: Callable[[str], _Splice | None],
     ) -> None:
         self._authenticator = authenticator
         self._find_splice = find_splice
-        self._user_throttles: WeakValueDictionary[str, Throttle] = WeakValueDictionary()
+        self._quotas = quotas
 
     async def intercept_service(
         self, continuation: Callable[[Any], Awaitable[Any]], details: Any
@@ -372,20 +381,12 @@ class _Guard(grpc.aio.ServerInterceptor):
             raise CallRejected("the connection is closed", grpc.StatusCode.UNAVAILABLE)
         with splice.connection.call(), Call(self._authenticator, method, splice.connection) as call:
             if await call.authenticate(credentials_in(context)):
-                splice.mark_authenticated(self._throttle_of(call))
+                splice.mark_authenticated(self._quotas.of(call.caller))
             call.authorize()
-            with splice.throttle.call():
-                await _run(handler, call, context, splice.throttle)
-
-    def _throttle_of(self, call: Call) -> Throttle:
-        """Return the caller's throttle.
-
-        The throttle is unlimited for other nodes. It is also unlimited if the cluster has no
-        users, because every client then has every permission.
-        """
-        if call.caller is None or call.connection.is_node:
-            return Throttle()
-        return self._user_throttles.setdefault(call.caller.name, Throttle.of_user())
+            if splice.quota is None:
+                await _run(handler, call, context, nullcontext())
+            else:
+                await _run_within(splice.quota, handler, call, context)
 
 
 async def _abort(context: Context, status: grpc.StatusCode, message: str) -> None:
@@ -398,14 +399,26 @@ async def _abort(context: Context, status: grpc.StatusCode, message: str) -> Non
         await context.abort(status, message)
 
 
-async def _run(handler: Any, call: Call, context: Context, throttle: Throttle) -> None:
+async def _run_within(quota: Quota, handler: Any, call: Call, context: Context) -> None:
+    """Run a method, and charge the memory that grpcio uses for it. Raises QuotaExceeded."""
+    # A request stream can stay idle while its client waits for another call, as grpcurl's
+    # reflection stream does. So it pays for the largest request instead of taking a turn.
+    is_stream = handler.request_streaming
+    size = HTTP_BYTES + (MAX_REQUEST_BYTES if is_stream else 0)
+    quota.acquire(size, has_begun=True)
+    try:
+        await _run(handler, call, context, nullcontext() if is_stream else quota.receiving)
+    finally:
+        quota.release(size)
+
+
+async def _run(handler: Any, call: Call, context: Context, turn: _Turn) -> None:
     """Run a unary or streaming method, and check the caller's permission again for each streamed
     message."""
     method = (
         handler.unary_unary or handler.unary_stream or handler.stream_unary or handler.stream_stream
     )
-    reads = throttle.stream_reads if handler.request_streaming else throttle.reads
-    async with aclosing(_requests(handler.request_deserializer, call, context, reads)) as requests:
+    async with aclosing(_requests(handler.request_deserializer, call, context, turn)) as requests:
         if handler.request_streaming:
             result = method(requests, context)
         else:
@@ -425,10 +438,10 @@ async def _run(handler: Any, call: Call, context: Context, throttle: Throttle) -
 
 
 async def _requests(
-    deserialize: Callable[[bytes], Any], call: Call, context: Context, reads: asyncio.Semaphore
+    deserialize: Callable[[bytes], Any], call: Call, context: Context, turn: _Turn
 ) -> AsyncGenerator[Any, None]:
     while True:
-        async with reads:
+        async with turn:
             data = await context.read()
         if data is grpc.aio.EOF:
             return

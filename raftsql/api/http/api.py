@@ -148,7 +148,7 @@ class Api:
         caller = await self._server.authenticator.identify(credentials, client_address(scope))
         self._server.authenticator.user_of(caller)
         exchange.identify(caller)
-        mark_authenticated(scope)
+        mark_authenticated(scope, self.sessions.quota(caller))
         return await endpoint.serve(exchange, await exchange.body(endpoint.body))
 
     def start(self) -> None:

@@ -8,6 +8,7 @@ from time import monotonic
 from typing import Final
 
 from raftsql.auth.authenticator import Caller
+from raftsql.limits.quota import Quota
 from raftsql.session.client_service import ClientService
 from raftsql.session.idempotency import IdempotencyKeys
 from raftsql.session.loopback import LoopbackCluster
@@ -46,15 +47,18 @@ class SqlSessions:
         else:
             cluster = self._clusters[caller, api] = LoopbackCluster(self._clients, caller, api)
             cluster.use()  # Keep the client open between sessions.
-        quota = self._clients.quotas.of(caller)
+        quota = self.quota(caller)
         return SqlSession(cluster, self.parser(caller), quota, owns_cluster=key is not None)
 
+    def quota(self, caller: Caller | None) -> Quota:
+        return self._clients.quotas.of(caller)
+
     def parser(self, caller: Caller | None) -> Parser:
-        return Parser(self._clients.quotas.of(caller))
+        return Parser(self.quota(caller))
 
     def reservation(self, caller: Caller | None) -> Reservation:
         """Return an empty reservation, to which an API charges a request and its response."""
-        return Reservation(self._clients.quotas.of(caller))
+        return Reservation(self.quota(caller))
 
     async def run(self) -> None:
         """Periodically close idle sessions, and the clients of removed or changed users."""

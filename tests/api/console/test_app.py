@@ -134,6 +134,7 @@ async def test_export_over_quota_returns_busy(
     """The error must be sent before the download starts, because an aborted download can't show
     an error message."""
     monkeypatch.setattr(quota, "NODE_BYTES", PAGE_BYTES)
+    monkeypatch.setattr("raftsql.net.http_connections.HTTP_BYTES", 0)
     async with served(tmp_path) as node:
         browser = await node.browser()
         sql = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT i FROM n"
@@ -200,6 +201,7 @@ async def test_charges_request_body_to_quota(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(quota, "NODE_BYTES", 20_000)
+    monkeypatch.setattr("raftsql.net.http_connections.HTTP_BYTES", 0)
     async with served(tmp_path) as node:
         browser = await node.browser()
         response = await browser.post("/api/check", {"sql": f"SELECT '{'x' * 20_000}'"})

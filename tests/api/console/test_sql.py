@@ -242,6 +242,7 @@ async def test_transactions_count_toward_quota_and_are_private_to_login(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(quota, "NODE_BYTES", 4 * quota.CONNECTION_BYTES + 1_000)
+    monkeypatch.setattr("raftsql.net.http_connections.HTTP_BYTES", 0)
     async with served(tmp_path) as node:
         browser = await node.browser()
         replies = [await browser.post("/api/transactions") for _ in range(5)]

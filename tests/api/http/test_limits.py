@@ -13,7 +13,6 @@ from typing import Any
 import pytest
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
-from raftsql.api.frames import limits as frame_limits
 from raftsql.api.http import exchange
 from raftsql.api.http.api import Api
 from raftsql.limits import budget, quota
@@ -21,6 +20,7 @@ from raftsql.net import http_connections
 from raftsql.server import web
 from raftsql.server.settings import SettingsError
 from raftsql.session.sql.limits import PAGE_BYTES
+from raftsql.util import time_slices
 from raftsql_common import tokens
 from tests.api.http.client import Client, execute
 from tests.security.test_attacks import ATTACKS
@@ -162,6 +162,7 @@ async def test_closes_idle_stream(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 
 async def test_streams_count_toward_quota(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(quota, "NODE_BYTES", quota.CONNECTION_BYTES + 1_000)
+    monkeypatch.setattr(http_connections, "HTTP_BYTES", 0)
     async with served(tmp_path, "--http-sql") as node:
         client = Client(node.address)
         _, payload = await post(client, "/v3/pipeline", {"requests": [execute("BEGIN")]})
@@ -194,14 +195,15 @@ async def test_times_out_incomplete_body(tmp_path: Path, monkeypatch: pytest.Mon
         head = f"POST /query HTTP/1.1\r\nhost: {node.address}\r\ncontent-length: 100\r\n\r\n"
         writer.write(head.encode() + b'{"sql": ')
         assert (await reader.readuntil(b"\r\n")).startswith(b"HTTP/1.1 408 ")
-        await until(lambda: not node.charged)
         writer.close()
+        await until(lambda: not node.charged)
 
 
 async def test_requests_and_results_count_toward_quota(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(quota, "NODE_BYTES", 100_000)
+    monkeypatch.setattr(http_connections, "HTTP_BYTES", 0)
     async with served(tmp_path, "--http-sql") as node:
         idle = await idle_charge(node)
         client = Client(node.address)
@@ -255,19 +257,21 @@ async def test_times_out_incomplete_headers_after_a_login(
         writer.close()
 
 
-async def test_connection_limit_spares_health_checks(
+async def test_connections_are_charged_to_the_quota(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(web, "MAX_CONNECTIONS", 1)
+    monkeypatch.setattr(quota, "NODE_BYTES", 2 * quota.HTTP_BYTES - 1)
+    monkeypatch.setattr(quota, "OVERDRAFT_BYTES", 0)
     async with served(tmp_path, "--http-sql") as node:
         query = request_of(node, "/query", {"sql": "SELECT 1"})
         health_check = b"GET /livez HTTP/1.1\r\nhost: x\r\n\r\n"
         with ExitStack() as connections:
-            for request, status in (query, b"200"), (query, b"503"), (health_check, b"200"):
+            for request, status in (query, b"200"), (query, b"429"), (health_check, b"200"):
                 reader, writer = await asyncio.open_connection(*node.address.split(":"))
                 connections.callback(writer.close)
                 writer.write(request)
                 assert (await reader.readline()).split()[1] == status
+        await until(lambda: node.charged < quota.HTTP_BYTES)
 
 
 async def test_authenticated_requests_are_not_limited_by_the_budget(tmp_path: Path) -> None:
@@ -284,7 +288,7 @@ async def test_parses_tiny_chunks_over_many_loop_iterations(
 ) -> None:
     """Parsing everything that has arrived in one step would delay heartbeats."""
     monkeypatch.setattr(http_connections, "PARSE_BYTES", 100)
-    monkeypatch.setattr(frame_limits, "SLICE_SECONDS", 0)
+    monkeypatch.setattr(time_slices, "SLICE_SECONDS", 0)
     parsed, parse = [0], H11Protocol.data_received
 
     def record(protocol: H11Protocol, data: bytes) -> None:
