@@ -61,6 +61,7 @@ nav:
       - Installation: guides/installation.md
       - Python driver: guides/driver.md
       - Migrating from sqlite3: guides/from-sqlite3.md
+      - Running unmodified programs: guides/redirect.md
       - Migrating from PostgreSQL: guides/from-postgresql.md
       - SQLAlchemy, pandas and Polars: guides/sqlalchemy.md
       - FastAPI: guides/fastapi.md

@@ -71,6 +71,7 @@ if TYPE_CHECKING:
     from raftsql_driver.errors import Warning as Warning
     from raftsql_driver.pool import AsyncConnectionPool as AsyncConnectionPool
     from raftsql_driver.pool import ConnectionPool as ConnectionPool
+    from raftsql_driver.redirect.mapping import redirect_sqlite3 as redirect_sqlite3
     from raftsql_driver.rows import Row as Row
     from raftsql_driver.rows import RowFactory as RowFactory
     from raftsql_driver.rows import class_row as class_row
@@ -107,6 +108,7 @@ _EXPORTS: Final = {
     "AsyncWatch",
     "conninfo": "ConsistencyLevel IsolationLevel TransactionMode",
     "pool": "ConnectionPool AsyncConnectionPool",
+    "redirect.mapping": "redirect_sqlite3",
     "rows": "Row RowFactory tuple_row dict_row class_row namedtuple_row scalar_row",
     "sql.conversion": "Parameters adapt adapters converters register_adapter register_converter "
     "PrepareProtocol PARSE_DECLTYPES PARSE_COLNAMES Date Time Timestamp DateFromTicks "

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 import sqlite3
 from collections import UserString, namedtuple
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, TypeVar
@@ -246,17 +246,23 @@ def describe(columns: list[Column], first: Values | None, detect_types: int) -> 
     return tuple(described)
 
 
-def converters(columns: list[Column], detect_types: int) -> list[Converter | None] | None:
+def converters(
+    columns: list[Column],
+    detect_types: int,
+    registered: Mapping[str, Converter] = conversion.converters,
+) -> list[Converter | None] | None:
     """Return the converter for each column, or None if no column has one."""
-    per_column = [_converter(column, detect_types) for column in columns]
+    per_column = [_converter(column, detect_types, registered) for column in columns]
     return per_column if any(per_column) else None
 
 
-def _converter(column: Column, detect_types: int) -> Converter | None:
+def _converter(
+    column: Column, detect_types: int, registered: Mapping[str, Converter]
+) -> Converter | None:
     if detect_types & PARSE_COLNAMES and (alias := _ALIAS.match(column.name)):
-        return conversion.converters.get(alias[2].upper())
+        return registered.get(alias[2].upper())
     if detect_types & PARSE_DECLTYPES and column.declared:
-        return conversion.converters.get(re.split(r"[\s(]", column.declared, maxsplit=1)[0].upper())
+        return registered.get(re.split(r"[\s(]", column.declared, maxsplit=1)[0].upper())
     return None
 
 

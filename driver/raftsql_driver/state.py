@@ -53,6 +53,8 @@ class ConnectionState:
         self.detect_types = detect_types
         self.closed = True  # The connection clears this after registering with the cluster.
         self.timeout = address.timeout
+        self.min_timeout = 1.0
+        """The lowest timeout that `set_busy_timeout` sets, which leaves time for a round trip."""
         self.timeouts = timeouts.from_options(address)
         """The overrides of the server's timeouts, or None if there are none."""
         self.consistency = address.consistency
@@ -108,6 +110,10 @@ class ConnectionState:
         if self.timeouts is None:
             return self.timeout
         return self.timeout + self.timeouts.statement_ms / 1000
+
+    def set_busy_timeout(self, seconds: float) -> None:
+        """Set `timeout` from a value that was meant as SQLite's busy timeout."""
+        self.timeout = max(self.min_timeout, seconds)
 
     def raise_timeouts(self) -> Callable[[], None]:
         """Increase the timeouts for a migration, and return a function that restores them."""

@@ -23,6 +23,7 @@ INTERRUPTED: Final = 130
 COMMANDS = {
     "serve": "Run a node",
     "up": "Run a local cluster for development",
+    "run": "Run a Python program with its SQLite files redirected to a cluster",
     "status": "Show the health of the cluster and list its members",
     "members": "List the members of the cluster",
     "promote": "Promote a learner to a voter",
@@ -91,8 +92,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     arguments = _command_first(list(sys.argv[1:] if argv is None else argv))
     command = arguments[0] if arguments and arguments[0] in COMMANDS else ""
     open_missing_streams()
-    for name, value in _GRPC_ENVIRONMENT.items():
-        os.environ.setdefault(name, value)
+    if command != "run":  # The program that it starts would inherit these variables.
+        for name, value in _GRPC_ENVIRONMENT.items():
+            os.environ.setdefault(name, value)
     _reuse_large_buffers()
     try:
         return _main(arguments)
@@ -221,6 +223,8 @@ def _command(arguments: list[str]) -> int:
             return 0
         case "up":
             from raftsql.cli.up import run
+        case "run":
+            from raftsql.cli.run import run
         case "cert":
             from raftsql.cli.cert import run
         case "repair":

@@ -552,7 +552,7 @@ def is_loopback(address: str) -> bool:
 
 DEFAULT: Final = "default"
 
-OTHER_VARIABLES: Final = ("CONFIG", "URL")
+OTHER_VARIABLES: Final = ("CONFIG", "REDIRECTS", "URL")
 """The RAFTSQL_* environment variables that are valid but are not node settings."""
 
 _USER_IN_URL: Final = re.compile(r"(?<=://)[^/@]*@")

@@ -5,7 +5,7 @@ A cursor holds at most two pages of a large result in memory: the current page a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -51,6 +51,7 @@ from raftsql_driver.rows import (
     sqlite3_cursor,
     tuple_row,
 )
+from raftsql_driver.sql import conversion
 from raftsql_driver.sql.conversion import Converter
 from raftsql_driver.sql.statements import StatementTraits
 from raftsql_driver.state import ConnectionState
@@ -176,6 +177,7 @@ class BaseCursor(Generic[ConnectionT]):
     """Whether the cursor has executed a statement. If so, the result must be reset before the next
     statement runs."""
     _lastrowid: int | None = None
+    _registered_converters: Mapping[str, Converter] = conversion.converters
 
     # These are class-level defaults, which makes a cursor cheap to create.
     _rowcount = -1
@@ -353,7 +355,7 @@ class BaseCursor(Generic[ConnectionT]):
         if columns is not None:
             self._columns = columns
             if detect_types := self._connection._state.detect_types:
-                self._converters = converters(columns, detect_types)
+                self._converters = converters(columns, detect_types, self._registered_converters)
         self._seen += len(rows)
         if self._first is None and rows:
             self._first = rows[0]

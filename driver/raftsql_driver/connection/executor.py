@@ -302,7 +302,7 @@ class Executor:
         name, value = traits.argument, traits.value
         if name == statements.BUSY_TIMEOUT:
             if value is not None:
-                state.timeout = statements.pragma_timeout(value)
+                state.set_busy_timeout(statements.pragma_timeout(value))
             cursor._load([(int(state.timeout * 1000),)], [Column("timeout", None)])
         elif name in TIMEOUT_PRAGMAS:
             if value is not None:

@@ -236,10 +236,9 @@ def pragma_integer(value: str) -> int:
 
 
 def pragma_timeout(value: str) -> float:
-    """Convert the value of PRAGMA busy_timeout to seconds. The result is at least one second, to
-    leave time for a round trip."""
+    """Convert the value of PRAGMA busy_timeout to seconds."""
     number = _NUMBER.match(value)
-    return max(1.0, int(number[1]) / 1000 if number else 0.0)
+    return int(number[1]) / 1000 if number else 0.0
 
 
 def with_setting(settings: int, name: str, value: str) -> int:

@@ -1,0 +1,166 @@
+"""The connection and cursor that a redirected `sqlite3.connect()` returns.
+
+The program was written for sqlite3, so these classes take sqlite3's arguments, and use its
+adapters, converters and defaults. They also derive from sqlite3's classes, for two reasons:
+`isinstance` checks succeed, and the program's own subclasses can be placed in front of them, where
+`super()` leads to the driver.
+
+The inherited sqlite3 object is a closed in-memory database. A call that bypasses the driver, such
+as `sqlite3.Connection.commit(connection)`, therefore raises an error.
+"""
+
+# The driver's method signatures differ from sqlite3's in their details.
+# mypy: disable-error-code="misc, override"
+
+from __future__ import annotations
+
+import functools
+import sqlite3
+import warnings
+from collections.abc import Iterable, Mapping
+from contextlib import closing
+from typing import Any, Final, NamedTuple, Self
+
+from raftsql_driver.connection import blocking
+from raftsql_driver.errors import InvalidType, from_sqlite
+from raftsql_driver.sql import statements
+
+_POSITIONAL: Final = (
+    "timeout",
+    "detect_types",
+    "isolation_level",
+    "check_same_thread",
+    "factory",
+    "cached_statements",
+    "uri",
+)
+"""The parameters of `sqlite3.connect` that follow the database."""
+
+# The nodes implement the functions that these libraries register on every SQLite connection.
+warnings.filterwarnings(
+    "ignore",
+    "raftsql uses its built-in function",
+    RuntimeWarning,
+    r"django\.db\.backends\.sqlite3\.|sqlalchemy\.dialects\.sqlite\.",
+)
+
+
+class Target(NamedTuple):
+    """The cluster that a path is redirected to, and how the program has opened the path."""
+
+    url: str
+    is_read_only: bool = False
+
+
+def connect(target: Target, database: object, /, *args: Any, **kwargs: Any) -> RedirectedConnection:
+    """Connect to `target`. The other arguments are those of `sqlite3.connect`."""
+    factory = _by_name(args, kwargs).get("factory", sqlite3.Connection)
+    kind = _combined(factory, sqlite3.Connection, RedirectedConnection)
+    connection: RedirectedConnection = kind.__new__(kind)
+    connection._target = target  # A subclass's constructor wouldn't pass it on.
+    kind.__init__(connection, database, *args, **kwargs)
+    return connection
+
+
+def _by_name(args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+    return dict(zip(_POSITIONAL, args, strict=False), **kwargs)
+
+
+@functools.lru_cache(maxsize=128)
+def _combined(factory: Any, base: type, redirected: type) -> Any:
+    """Return a class like `factory`, a subclass of sqlite3's `base`, that uses the driver."""
+    if not (isinstance(factory, type) and issubclass(factory, base)):
+        raise InvalidType(
+            f"unsupported factory for a redirected database: {factory!r}; use a subclass of"
+            f" sqlite3.{base.__name__}"
+        )
+    if factory is base:
+        return redirected
+    if issubclass(factory, redirected):
+        return factory
+    return type(factory.__name__, (factory, redirected), {"__module__": factory.__module__})
+
+
+class RedirectedConnection(blocking.Connection[Any], sqlite3.Connection):
+    """A connection to a cluster that can take the place of a `sqlite3.Connection`."""
+
+    _target: Target
+
+    def __init__(self, database: object, *args: Any, **kwargs: Any) -> None:
+        options = _by_name(args, kwargs)
+        options.pop("factory", None)
+        busy_timeout = options.pop("timeout", 0)
+        super().__init__(self._target.url, cursor_factory=RedirectedCursor, **options)
+        sqlite3.Connection.__init__(self, ":memory:", check_same_thread=False)
+        sqlite3.Connection.close(self)
+        # SQLite's timeout only limits the wait for a lock. The driver's timeout must also cover the
+        # statement and a failover, so the program may increase it, but not reduce it.
+        self._state.min_timeout = self._state.timeout
+        self._state.set_busy_timeout(busy_timeout)
+        self._state.settings = statements.with_setting(self._state.settings, "foreign_keys", "off")
+
+    def cursor(self, factory: Any = sqlite3.Cursor) -> Any:
+        return super().cursor(_combined(factory, sqlite3.Cursor, RedirectedCursor))
+
+    # As in sqlite3, these shortcuts don't call a subclass's `cursor` method.
+
+    def execute(self, sql: str, parameters: Any = (), /) -> Any:
+        return RedirectedCursor(self).execute(sql, parameters)
+
+    def executemany(self, sql: str, rows: Iterable[Any], /) -> Any:
+        return RedirectedCursor(self).executemany(sql, rows)
+
+    def executescript(self, script: str, /) -> Any:
+        return RedirectedCursor(self).executescript(script)
+
+
+class RedirectedCursor(blocking.Cursor[Any], sqlite3.Cursor):
+    """A cursor of a `RedirectedConnection`."""
+
+    _connection: RedirectedConnection
+    _registered_converters = sqlite3.converters
+
+    def __init__(self, connection: RedirectedConnection, /) -> None:
+        # sqlite3 would keep a reference to every cursor if they all used the same connection.
+        with closing(sqlite3.Connection(":memory:")) as placeholder:
+            sqlite3.Cursor.__init__(self, placeholder)
+        super().__init__(connection)
+
+    def execute(self, sql: str, parameters: Any = (), /) -> Self:
+        self._check_writable([sql])
+        return super().execute(sql, _adapted(sql, parameters))
+
+    def executemany(self, sql: str, rows: Iterable[Any], /) -> Self:
+        self._check_writable([sql])
+        return super().executemany(sql, (_adapted(sql, row) for row in rows))
+
+    def executescript(self, script: str, /) -> Self:
+        if self._connection._target.is_read_only:
+            self._check_writable(statements.split(script))
+        return super().executescript(script)
+
+    def _check_writable(self, texts: list[str]) -> None:
+        """Reject writes if the program has opened the database with `mode=ro`."""
+        if self._connection._target.is_read_only:
+            for traits in map(statements.statement_traits, texts):
+                if traits.is_plain and not traits.reads:
+                    raise from_sqlite(
+                        sqlite3.SQLITE_READONLY, "attempt to write a readonly database"
+                    )
+
+
+def _adapted(sql: str, parameters: Any) -> Any:
+    """Apply sqlite3's adapters. Invalid parameters are left for the driver to report."""
+    if isinstance(parameters, Mapping):
+        try:
+            values = {name: parameters[name] for name in statements.parameter_names(sql)}
+        except LookupError:
+            return parameters
+        return {name: _adapt(value) for name, value in values.items()}
+    if hasattr(parameters, "__len__") and hasattr(parameters, "__getitem__"):
+        return [_adapt(parameters[index]) for index in range(len(parameters))]
+    return parameters
+
+
+def _adapt(value: Any) -> Any:
+    return sqlite3.adapt(value, sqlite3.PrepareProtocol, value)

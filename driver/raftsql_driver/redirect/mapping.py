@@ -1,0 +1,110 @@
+"""Validates redirects, and applies them to this process and its children."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import warnings
+from collections.abc import Iterable, Iterator, Mapping, MutableMapping
+from typing import Final, TypeVar
+
+from raftsql_driver import conninfo
+from raftsql_driver.errors import InvalidType, InvalidValue, ProgrammingError, describe_type
+from raftsql_driver.redirect import hook
+
+PathT = TypeVar("PathT", bound=str | os.PathLike[str])
+
+_STARTUP_DIRECTORY: Final = os.path.join(os.path.dirname(os.path.abspath(__file__)), "startup")
+
+_SQLITE_HEADER: Final = b"SQLite format 3\0"
+
+
+def redirect_sqlite3(mapping: Mapping[PathT, str], /) -> None:
+    """Make `sqlite3.connect()` open a cluster instead of certain files.
+
+    Other files and `:memory:` still use SQLite. The redirects also apply to libraries that call
+    `sqlite3.connect()`, such as aiosqlite. They last until the process exits, and a later call adds
+    to them. Python child processes inherit them through the `PYTHONPATH` and `RAFTSQL_REDIRECTS`
+    environment variables.
+
+    This function doesn't connect. It issues a `RuntimeWarning` if a path already contains a SQLite
+    database, because that file is ignored.
+
+    Args:
+        mapping: The cluster URL for each path. A relative path refers to the current directory at
+            the time of this call.
+
+    Raises:
+        ProgrammingError: A path or a URL is invalid. Nothing was redirected.
+    """
+    if not isinstance(mapping, Mapping):
+        raise InvalidType(
+            f"redirect_sqlite3() requires a mapping of paths to URLs, not {describe_type(mapping)}"
+        )
+    urls = validate(mapping.items())
+    for message in ignored_files(urls):
+        warnings.warn(message, RuntimeWarning, stacklevel=2)
+    hook.install(urls)
+    export(urls, os.environ)
+
+
+def validate(redirects: Iterable[tuple[object, object]]) -> dict[str, str]:
+    """Check pairs of a path and a URL, and return the URL for each absolute path."""
+    urls: dict[str, str] = {}
+    by_file: dict[str, str] = {}
+    for name, url in redirects:
+        path = _absolute_path(name)
+        if not isinstance(url, str) or "://" not in url:
+            raise InvalidValue(f"invalid URL for {path}; expected raftsql://host:port/")
+        try:
+            conninfo.parse(url)
+        except ProgrammingError as error:
+            raise InvalidValue(f"invalid URL for {path}: {error}") from None
+        if by_file.setdefault(hook.canonical(path), url) != url:
+            raise InvalidValue(f"{path} is redirected to two different URLs; remove one of them")
+        urls[path] = url
+    return urls
+
+
+def _absolute_path(name: object) -> str:
+    if not isinstance(name, str | os.PathLike):
+        raise InvalidType(f"a redirected path must be a str or a Path, not {describe_type(name)}")
+    path = os.fsdecode(name)
+    if "://" in path or path.startswith("file:"):  # Don't quote it, as it may contain a password.
+        raise InvalidValue("expected a file's path, not a URL; put the path first, then the URL")
+    if path in ("", ":memory:") or "\0" in path or os.path.isdir(path):
+        raise InvalidValue(f"cannot redirect {path!r}; use the path of a database file")
+    return os.path.join(os.getcwd(), path)  # abspath() would misread `link/..`.
+
+
+def is_sqlite_file(path: str) -> bool:
+    """Return whether a path contains a SQLite database."""
+    try:
+        with open(path, "rb") as file:
+            return file.read(len(_SQLITE_HEADER)) == _SQLITE_HEADER
+    except OSError:
+        return False
+
+
+def ignored_files(urls: Mapping[str, str]) -> Iterator[str]:
+    """Yield a warning for each redirected path that contains a SQLite database."""
+    for path, url in urls.items():
+        if is_sqlite_file(path):
+            address = str(conninfo.parse(url))  # This omits the password.
+            restore = shlex.join(["raftsql", "restore", path, "--url", address])
+            yield (
+                f"the SQLite database in {path} is ignored, because the path is redirected to"
+                f" raftsql; to replace the cluster's data with it, run `{restore}`, and then move"
+                " the file away"
+            )
+
+
+def export(urls: Mapping[str, str], environment: MutableMapping[str, str]) -> None:
+    """Add redirects to an environment, so that Python installs them when it starts."""
+    inherited = json.loads(environment.get(hook.VARIABLE, "{}"))
+    environment[hook.VARIABLE] = json.dumps({**inherited, **urls})
+    search_path = environment.get("PYTHONPATH")
+    entries = search_path.split(os.pathsep) if search_path else []
+    others = [entry for entry in entries if entry != _STARTUP_DIRECTORY]
+    environment["PYTHONPATH"] = os.pathsep.join([_STARTUP_DIRECTORY, *others])

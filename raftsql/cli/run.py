@@ -1,0 +1,179 @@
+"""`raftsql run`, which runs a Python program with its SQLite files redirected to a cluster.
+
+The redirects travel in environment variables, so they miss some processes: one that isn't Python,
+that gets a new environment, or that uses another SQLite library. This process therefore stays
+alive, and stops the command if a redirected path is written as a local database.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Final
+
+from raftsql_common import platform
+from raftsql_driver.connection.blocking import connect
+from raftsql_driver.errors import Error, InvalidValue, ProgrammingError
+from raftsql_driver.redirect import mapping
+
+CHECK_INTERVAL_SECONDS: Final = 0.25
+
+CANNOT_EXECUTE: Final = 126
+NOT_FOUND: Final = 127
+"""The exit codes that a shell uses if it can't start a command."""
+
+_FORWARDED: Final = ("SIGHUP", "SIGINT", "SIGQUIT", "SIGTERM", "SIGUSR1", "SIGUSR2")
+
+_PYTHON: Final = re.compile(r"(python|pypy)[\d.]*t?(\.exe)?")
+
+_ISOLATING_OPTION: Final = re.compile(r"-[bBdiOPqRsuvx]*([EIS])")
+"""Matches the options with which Python ignores PYTHONPATH or `sitecustomize`."""
+
+
+def run(name: str, parser: argparse.ArgumentParser, arguments: list[str]) -> int:
+    parser.usage = "%(prog)s --sqlite PATH=URL [--sqlite PATH=URL ...] -- COMMAND [ARGUMENT ...]"
+    parser.add_argument(
+        "--sqlite",
+        action="append",
+        required=True,
+        metavar="PATH=URL",
+        help="Open the cluster at URL instead of the file PATH. Without =URL, use $RAFTSQL_URL",
+    )
+    parser.add_argument("command", nargs="+", metavar="COMMAND", help="The program to run")
+    options = parser.parse_args(arguments)
+    try:
+        urls = mapping.validate(map(_path_and_url, options.sqlite))
+        _check_interpreter(options.command)
+    except ProgrammingError as error:
+        _report(str(error))
+        return 2
+    for path, url in urls.items():
+        try:
+            connect(url).close()
+        except Error as error:
+            _report(f"cannot redirect {path}: {error}")
+            return 1
+    for message in mapping.ignored_files(urls):
+        _report(f"warning: {message}")
+    return _supervise(options.command, urls)
+
+
+def _report(message: str) -> None:
+    print(f"raftsql run: {message}", file=sys.stderr, flush=True)
+
+
+def _path_and_url(argument: str) -> tuple[str, str]:
+    path, separator, url = argument.partition("=")
+    if not separator and not (url := os.environ.get("RAFTSQL_URL", "")):
+        raise InvalidValue("--sqlite requires PATH=URL, such as app.db=raftsql://127.0.0.1:4001/")
+    return path, url
+
+
+def _check_interpreter(command: list[str]) -> None:
+    """Reject a command, or a script's first line, that starts Python without the redirects."""
+    words = command
+    with suppress(OSError), open(shutil.which(command[0]) or command[0], "rb") as file:
+        if (line := file.readline(1024)).startswith(b"#!") and b"python" in line:
+            words = os.fsdecode(line[2:]).split()
+    if not _PYTHON.fullmatch(os.path.basename(words[0])):
+        return
+    options = iter(words[1:])
+    for option in options:
+        if match := _ISOLATING_OPTION.match(option):
+            raise InvalidValue(
+                f"cannot redirect {command[0]}: Python's -{match[1]} option disables the redirects;"
+                " start Python without that option, or call raftsql.redirect_sqlite3()"
+            )
+        if option in ("-W", "-X"):
+            next(options, None)
+        elif not option.startswith("-") or option[:2] in ("-", "--", "-c", "-m"):
+            return
+
+
+def _supervise(command: list[str], urls: dict[str, str]) -> int:
+    """Run the command, and return its exit code."""
+    environment = dict(os.environ)
+    mapping.export(urls, environment)
+    before = _local_databases(urls)
+    child = Child()
+    try:
+        process = child.start(command, environment)
+    except OSError as error:
+        _report(f"cannot run {command[0]}: {error.strerror}")
+        return NOT_FOUND if isinstance(error, FileNotFoundError) else CANNOT_EXECUTE
+    while True:
+        with suppress(subprocess.TimeoutExpired):
+            process.wait(CHECK_INTERVAL_SECONDS)
+        for path, *_ in _local_databases(urls) - before:
+            _report(
+                f"stopping, because a process wrote to the local file {path} instead of the"
+                " cluster; only Python's sqlite3 module is redirected, and only in processes that"
+                " use the inherited PYTHONPATH and RAFTSQL_REDIRECTS"
+            )
+            process.terminate()
+            process.wait()
+            return 1
+        if process.returncode is not None:
+            return _exit_like(process.returncode)
+
+
+def _local_databases(paths: Iterable[str]) -> set[tuple[str, int, int]]:
+    """Return the path, size and modification time of each database and write-ahead log."""
+    found = set()
+    for path in filter(mapping.is_sqlite_file, paths):
+        for file in (path, f"{os.path.realpath(path)}-wal"):
+            with suppress(OSError):
+                if (status := os.stat(file)).st_size:  # A reader may create an empty log.
+                    found.add((path, status.st_size, status.st_mtime_ns))
+    return found
+
+
+class Child:
+    """Starts a process, and forwards signals to it, including those that arrive while it starts."""
+
+    def __init__(self) -> None:
+        self._process: subprocess.Popen[bytes] | None = None
+        self._pending: list[int] = []
+
+    def start(self, command: list[str], environment: dict[str, str]) -> subprocess.Popen[bytes]:
+        for name in _FORWARDED:
+            number = getattr(signal, name, None)
+            if number and signal.getsignal(number) != signal.SIG_IGN:  # As with nohup.
+                signal.signal(number, self._forward)
+        self._process = subprocess.Popen(command, env=environment, close_fds=False)
+        for number in self._pending:
+            self._process.send_signal(number)
+        return self._process
+
+    def _forward(self, number: int, _: object) -> None:
+        if self._process is None:
+            self._pending.append(number)
+        elif not _is_from_keyboard(number):
+            self._process.send_signal(number)
+
+
+def _is_from_keyboard(number: int) -> bool:
+    """Return whether a terminal has probably sent a signal, in which case the child got it too."""
+    if platform.IS_WINDOWS:
+        return number == signal.SIGINT
+    if number in (signal.SIGINT, signal.SIGQUIT):
+        with suppress(OSError), open("/dev/tty", "rb", buffering=0) as terminal:
+            return os.tcgetpgrp(terminal.fileno()) == os.getpgrp()
+    return False
+
+
+def _exit_like(code: int) -> int:
+    """Return a child's exit code. If a signal has killed the child, die from the same signal."""
+    if code >= 0:
+        return code
+    with suppress(OSError):  # SIGKILL has no handler.
+        signal.signal(-code, signal.SIG_DFL)
+    signal.raise_signal(-code)
+    return 128 - code  # The first process of a container ignores the signal.

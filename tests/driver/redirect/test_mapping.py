@@ -1,0 +1,162 @@
+"""Tests for `redirect_sqlite3`. A redirect is permanent, so valid ones run in other processes."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import subprocess
+import sys
+from contextlib import closing
+from pathlib import Path
+from textwrap import dedent
+from typing import Any
+
+import pytest
+
+import raftsql
+from tests.driver.fake import FakeServer
+from tests.support.ports import free_port
+
+URL = "raftsql://ada:secret@127.0.0.1:1/"
+
+
+def run_program(directory: Path, url: str, code: str, *options: str) -> str:
+    """Run `code` after redirecting app.db, and return its standard error."""
+    start = f"import raftsql, sqlite3\nraftsql.redirect_sqlite3({{'app.db': {url!r}}})\n"
+    command = [sys.executable, *options, "-c", start + dedent(code)]
+    result = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
+    return result.stderr
+
+
+@pytest.mark.parametrize(
+    "mapping",
+    [
+        URL,
+        [("app.db", URL)],
+        {URL: "app.db"},
+        {1: URL},
+        {"": URL},
+        {":memory:": URL},
+        {".": URL},
+        {"file:app.db": URL},
+        {"app.db": None},
+        {"app.db": ""},
+        {"app.db": "other.db"},
+        {"app.db": "postgresql://ada:secret@host/"},
+        {"app.db": f"{URL}?colour=red"},
+        {"app.db": URL, "./app.db": "raftsql://other/"},
+    ],
+)
+def test_rejects_invalid_mapping_without_showing_password(mapping: Any) -> None:
+    before = sqlite3.connect, dict(os.environ)
+    with pytest.raises(raftsql.ProgrammingError) as caught:
+        raftsql.redirect_sqlite3(mapping)
+    assert "secret" not in str(caught.value)
+    assert (sqlite3.connect, dict(os.environ)) == before
+
+
+@pytest.mark.e2e
+def test_redirects_every_name_of_the_file(server: FakeServer, table: Any, tmp_path: Path) -> None:
+    code = """
+        import os, pathlib
+        from sqlite3 import connect, dbapi2
+        path = pathlib.Path("app.db").absolute()
+        os.symlink("app.db", "link")
+        os.mkdir("sub")
+        os.chdir("sub")
+        names = [path, bytes(path), "../app.db", "../link", path.as_uri(), "file:../%61pp.db?a=b"]
+        for name in names:
+            with connect(name, uri=True) as connection:
+                connection.execute("INSERT INTO t(b) VALUES ('x')")
+        assert dbapi2.connect(database=path).execute("SELECT count(*) FROM t").fetchone() == (6,)
+        assert connect("file:../app.db?mode=ro", uri=True)._target.is_read_only
+        for name in [":memory:", "", "other.db", "file:../app.db?mode=memory"]:
+            assert type(connect(name, uri=True)) is sqlite3.Connection
+    """
+    assert run_program(tmp_path, server.url, code) == ""
+    assert len(server.query("SELECT * FROM t")) == 6
+    assert not (tmp_path / "app.db").exists()
+
+
+@pytest.mark.e2e
+def test_never_opens_the_local_file(tmp_path: Path) -> None:
+    code = """
+        import _sqlite3
+        for function, expected in [
+            (sqlite3.connect, raftsql.Unavailable),
+            (sqlite3.Connection, sqlite3.NotSupportedError),
+            (_sqlite3.connect, sqlite3.NotSupportedError),
+        ]:
+            try:
+                function("app.db")
+            except expected:
+                continue
+            raise AssertionError(function)
+    """
+    run_program(tmp_path, f"raftsql://127.0.0.1:{free_port()}/?connect_timeout=0.1", code)
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.e2e
+def test_warns_about_existing_database_without_showing_password(tmp_path: Path) -> None:
+    with closing(sqlite3.connect(tmp_path / "app.db")) as connection:
+        connection.execute("CREATE TABLE t(a)")
+    errors = run_program(tmp_path, URL, "")
+    warning = errors.splitlines()[0]  # Python 3.13 then prints the program's source line.
+    assert "raftsql restore" in warning
+    assert "secret" not in warning
+
+
+@pytest.mark.e2e
+def test_warns_about_same_name_in_another_directory(tmp_path: Path) -> None:
+    (tmp_path / "sub").mkdir()
+    errors = run_program(tmp_path, URL, "import os; os.chdir('sub'); sqlite3.connect('app.db')")
+    assert os.path.join("sub", "app.db") in errors
+
+
+@pytest.mark.e2e
+def test_child_processes_inherit_redirects(server: FakeServer, table: Any, tmp_path: Path) -> None:
+    code = """
+        import multiprocessing, subprocess, sys
+        write = '''
+        import sqlite3
+        sqlite3.connect("app.db", isolation_level=None).execute("INSERT INTO t(b) VALUES (1)")
+        '''
+        subprocess.run([sys.executable, "-c", write], check=True)
+        for method in ("fork", "spawn"):
+            child = multiprocessing.get_context(method).Process(target=exec, args=(write, {}))
+            child.start()
+            child.join()
+    """
+    run_program(tmp_path, server.url, code)
+    assert len(server.query("SELECT * FROM t")) == 3
+
+
+@pytest.mark.e2e
+@pytest.mark.slow
+def test_redirects_libraries(server: FakeServer, table: Any, tmp_path: Path) -> None:
+    for name in ("aiosqlite", "django", "sqlalchemy"):
+        pytest.importorskip(name)
+    code = """
+        import asyncio, aiosqlite, sqlalchemy
+        import django
+        from django.conf import settings
+        from django.db import connection, transaction
+
+        async def write():
+            async with aiosqlite.connect("app.db", isolation_level=None) as database:
+                await database.execute("INSERT INTO t(b) VALUES (?)", ["aiosqlite"])
+        asyncio.run(write())
+
+        with sqlalchemy.create_engine("sqlite:///app.db").begin() as database:
+            database.exec_driver_sql("INSERT INTO t(b) VALUES (?)", ("sqlalchemy",))
+
+        database = {"ENGINE": "django.db.backends.sqlite3", "NAME": "app.db"}
+        settings.configure(DATABASES={"default": database})
+        django.setup()
+        with transaction.atomic(), connection.cursor() as cursor:
+            cursor.execute("INSERT INTO t(b) VALUES (%s)", ["django"])
+    """
+    assert run_program(tmp_path, server.url, code) == ""
+    assert server.query("SELECT b FROM t") == [("aiosqlite",), ("sqlalchemy",), ("django",)]
