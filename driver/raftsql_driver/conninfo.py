@@ -169,7 +169,7 @@ class ConnInfo:
     """
     max_staleness: float = 0.0
     replica: str = ""
-    autocommit: bool = False
+    autocommit: bool | None = None
     isolation_level: IsolationLevel = ""
     application_name: str = ""
     sslmode: str = ""

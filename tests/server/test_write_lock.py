@@ -136,6 +136,7 @@ ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)"
 def test_statement_timeout_stops_endless_write(nodes: AdminCluster, autocommit: bool) -> None:
     with client.connect(nodes.url, autocommit=autocommit) as connection:
         connection.execute("CREATE TABLE t(a)")
+        connection.commit()
         connection.execute("PRAGMA statement_timeout = 300")
         connection.execute("INSERT INTO t VALUES(0)")
         with pytest.raises(client.TimedOut, match="statement_timeout_ms"):

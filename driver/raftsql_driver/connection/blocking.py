@@ -814,7 +814,9 @@ def connect(
         host (str): Node addresses separated by commas, such as `"a:4001,b:4001"`.
         user (str): The user name, if the cluster has users.
         password (str): The user's password.
-        autocommit (bool): Whether to commit each statement immediately. The default is False.
+        autocommit (bool): Whether to commit each statement immediately. As in sqlite3, False makes
+            every statement part of a serializable transaction. By default, `isolation_level`
+            determines the mode.
         isolation_level (IsolationLevel | None): The rule for beginning transactions implicitly.
             None enables autocommit, as in sqlite3.
         consistency (ConsistencyLevel): The consistency level of reads. The default is

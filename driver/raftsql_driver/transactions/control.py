@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from raftsql_common.frames import Begin, Consistency, Run
 from raftsql_driver import conninfo, errors
-from raftsql_driver.conninfo import Options
+from raftsql_driver.conninfo import IsolationLevel, Options
 from raftsql_driver.constants import LEGACY_TRANSACTION_CONTROL
 from raftsql_driver.failover import retries
 from raftsql_driver.failover.retries import StatementResult
@@ -50,14 +50,13 @@ class TransactionControl:
 
     def __init__(self, state: ConnectionState, options: Options[Any, Any]) -> None:
         self._state = state
-        self.autocommit = state.address.autocommit
-        self.isolation_level = state.address.isolation_level
+        self.autocommit = bool(state.address.autocommit)
+        self._isolation_level = state.address.isolation_level
         self._legacy_autocommit = options.get("isolation_level", "") is None
         """Whether `isolation_level` was set to None, which enables autocommit unless `autocommit`
         was set explicitly."""
-        self._is_autocommit_explicit = (
-            options.get("autocommit") in (True, False)
-            or self.autocommit != self._legacy_autocommit  # The URL has set it.
+        self._is_autocommit_explicit = options.get("autocommit") in (True, False) or (
+            state.address.autocommit is not None and not self._legacy_autocommit  # From the URL.
         )
         self.current: RemoteTransaction | None = None
         """The open transaction."""
@@ -77,6 +76,17 @@ class TransactionControl:
         if self._is_autocommit_explicit:
             return self.autocommit
         return LEGACY_TRANSACTION_CONTROL if self.autocommit else _LEGACY_WITHOUT_AUTOCOMMIT
+
+    @property
+    def isolation_level(self) -> IsolationLevel:
+        """The rule for beginning transactions.
+
+        If `autocommit` was explicitly set to False, reads are part of a transaction, as in sqlite3.
+        """
+        level = self._isolation_level
+        if self._is_autocommit_explicit and not self.autocommit and level not in SERIALIZABLE:
+            return "SERIALIZABLE"
+        return level
 
     @property
     def is_legacy(self) -> bool:
@@ -112,7 +122,7 @@ class TransactionControl:
 
     def set_isolation_level(self, level: str | None) -> Steps[None]:
         if level is not None:
-            self.isolation_level = conninfo.isolation_level(level)
+            self._isolation_level = conninfo.isolation_level(level)
         yield from self._switch_mode(level is None)
         self._legacy_autocommit, self._is_autocommit_explicit = level is None, False
 

@@ -92,7 +92,7 @@ def test_enabling_autocommit_commits_open_transaction(
     assert server.query("SELECT b FROM t") == [("x",)]
     assert (table.autocommit, table.isolation_level) == (True, None)
     table.set_autocommit(False)
-    assert table.isolation_level == ""
+    assert table.isolation_level == "SERIALIZABLE"
 
 
 def test_isolation_level_selects_begin_mode(server: FakeServer, table: Connection) -> None:

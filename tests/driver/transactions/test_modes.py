@@ -158,6 +158,20 @@ def test_for_update_and_serializable_prevent_lost_updates(url: str) -> None:
     one.close()
 
 
+def test_only_explicit_autocommit_false_includes_reads_in_transaction(url: str) -> None:
+    def read_begins(connection: raftsql.Connection) -> bool:
+        with connection:
+            connection.execute("SELECT 1").fetchall()
+            return connection.in_transaction
+
+    with closing(raftsql.connect(f"{url}?autocommit=false")) as connection:
+        assert read_begins(connection)
+        connection.autocommit = raftsql.LEGACY_TRANSACTION_CONTROL
+        assert not read_begins(connection)
+        connection.autocommit = False
+        assert read_begins(connection)
+
+
 def test_transaction_after_conflict_holds_write_lock(url: str) -> None:
     one = raftsql.connect(url, isolation_level="SERIALIZABLE")
     two = raftsql.connect(url, isolation_level="SERIALIZABLE")
