@@ -29,7 +29,9 @@ def configured() -> None:
         }
         settings.configure(
             DATABASES={"default": database, "near": database | near},
-            INSTALLED_APPS=["django.contrib.contenttypes", "django.contrib.auth"],
+            INSTALLED_APPS=[
+                f"django.contrib.{app}" for app in ("contenttypes", "auth", "sessions")
+            ],
             MIDDLEWARE=["raftsql.django.RetryMiddleware"],
             ROOT_URLCONF="tests.django.test_retry",
             ALLOWED_HOSTS=["*"],

@@ -78,16 +78,27 @@ def rolled_back(block: AbstractContextManager[Any]) -> Iterator[Any]:
         raise Rollback
 
 
+@pytest.mark.parametrize(
+    ("options", "seen"), [({}, 100), ({"isolation_level": "READ COMMITTED"}, 200)]
+)
 def test_reads_and_savepoints_before_first_write_do_not_block_writers(
-    database: Any, account: models.Account, other: raftsql.Connection, nodes: AdminCluster
+    database: Any,
+    account: models.Account,
+    other: raftsql.Connection,
+    nodes: AdminCluster,
+    monkeypatch: pytest.MonkeyPatch,
+    options: dict[str, str],
+    seen: int,
 ) -> None:
+    database.close()
+    monkeypatch.setitem(database.settings_dict, "OPTIONS", options)
     with transaction.atomic(), transaction.atomic():
         assert cents() == 100
         with transaction.atomic():
             assert cents() == 100
         other.execute("UPDATE bank_account SET cents = 200")
-        assert cents() == 200
-        assert not database.connection.in_transaction
+        assert cents() == seen
+        other.execute("UPDATE bank_account SET cents = 100")
         account.save()
         assert database.connection.in_transaction
         assert is_blocked(nodes)

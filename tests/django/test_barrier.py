@@ -98,6 +98,8 @@ def test_serializable_reads_stay_in_their_transaction(local):
             True,
         )
         with transaction.atomic():
+            assert (read(local), local.connection.in_transaction) == ((0, False), True)
+        with local.isolated(""), transaction.atomic():
             local.cursor().execute("SELECT a FROM t FOR UPDATE")
             assert local.connection.in_transaction
 

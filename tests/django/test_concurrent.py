@@ -103,6 +103,6 @@ def test_conflict_in_on_commit_hook_does_not_repeat_the_transaction(
 def test_migration_holds_the_write_lock(other: raftsql.Connection) -> None:
     database: Any = connections["default"]
     with database.schema_editor():
-        deposit()
+        models.Account.objects.get()
         with pytest.raises((raftsql.TimedOut, raftsql.TransactionLost, raftsql.Unavailable)):
             other.execute("BEGIN IMMEDIATE", timeout=0.3)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from threading import Barrier
 from typing import Any
 
 import pytest
@@ -17,11 +19,14 @@ from tests.django.conftest import connect_databases
 from tests.support import slow_transaction
 from tests.support.admin_cluster import AdminCluster as SharedNodes
 from tests.support.nodes import Nodes
+from tests.support.waiting import WAIT_TIMEOUT_SECONDS
 
+from django.conf import settings  # isort: skip
 from django.core.files.uploadedfile import SimpleUploadedFile  # isort: skip
 from django.db import OperationalError, connections, transaction  # isort: skip
+from django.db.models import F  # isort: skip
 from django.http import HttpRequest, HttpResponse  # isort: skip
-from django.test import Client, RequestFactory  # isort: skip
+from django.test import Client, RequestFactory, override_settings  # isort: skip
 from django.urls import path  # isort: skip
 from tests.support.nodes import STABLE_LEADER
 
@@ -60,7 +65,8 @@ def deposit_without_transaction(request: HttpRequest) -> HttpResponse:
 def deposit_with_side_write(request: HttpRequest) -> HttpResponse:
     """Write outside the request's transaction, then deposit."""
     models.Account.objects.using("near").update(cents=7)
-    add(1)
+    with transaction.atomic():
+        add(1)
     return HttpResponse()
 
 
@@ -71,7 +77,32 @@ def deposit_slowly(request: HttpRequest) -> HttpResponse:
     return HttpResponse(str(models.Account.objects.get().cents))
 
 
+@transaction.atomic
+def deposit_one(request: HttpRequest) -> HttpResponse:
+    add(1)
+    return HttpResponse()
+
+
+def deposit_twice(request: HttpRequest) -> HttpResponse:
+    """Deposit in autocommit mode, and then in a transaction on a new connection."""
+    models.Account.objects.update(cents=F("cents") + 1)
+    connections.close_all()
+    return deposit_one(request)
+
+
+def deposit_and_remember(request: HttpRequest) -> HttpResponse:
+    """Deposit, and store the balance in the session."""
+    add(1)
+    request.session["cents"] = models.Account.objects.get().cents
+    if "now" in request.GET:
+        request.session.save()
+    return HttpResponse(request.session["cents"])
+
+
 urlpatterns = [
+    path("one", deposit_one),
+    path("twice", deposit_twice),
+    path("remember", deposit_and_remember),
     path("whole", deposit),
     path("parts", deposit_without_transaction),
     path("noted", deposit_with_side_write),
@@ -106,19 +137,101 @@ def test_function_is_not_retried_after_other_error(account: models.Account) -> N
 
 
 @pytest.mark.smoke
-def test_request_is_retried_after_conflict(database: Any, account: models.Account) -> None:
+def test_request_is_retried_after_conflict(
+    account: models.Account, caplog: pytest.LogCaptureFixture
+) -> None:
     body = {"cents": "1", "more": SimpleUploadedFile("more", b"10")}
-    with database.isolated("SERIALIZABLE"):
-        response = Client().post("/whole", body)
+    response = Client().post("/whole", body)
     assert (response.status_code, response.content) == (200, b"1111")
+    (record,) = (each for each in caplog.records if each.name == "raftsql.django")
+    assert "/whole" in record.getMessage()
+
+
+@pytest.mark.parametrize("has_middleware", [False, True])
+def test_concurrent_requests_lose_no_updates(
+    account: models.Account, monkeypatch: pytest.MonkeyPatch, has_middleware: bool
+) -> None:
+    """All requests read the account before any of them saves it."""
+    monkeypatch.setitem(
+        connections.settings["default"], "OPTIONS", {"idle_transaction_timeout": 60}
+    )
+    count = 40
+    everyone_has_read = Barrier(count, timeout=WAIT_TIMEOUT_SECONDS)
+    concurrent_actions[:] = [everyone_has_read.wait] * count
+
+    def post(_: int) -> int:
+        try:
+            status: int = Client(raise_request_exception=False).get("/one").status_code
+            return status
+        finally:
+            connections.close_all()
+
+    middleware = ["raftsql.django.RetryMiddleware"] if has_middleware else []
+    with override_settings(MIDDLEWARE=middleware), ThreadPoolExecutor(count) as pool:
+        succeeded = list(pool.map(post, range(count))).count(200)
+    assert succeeded == (count if has_middleware else 1)
+    assert models.Account.objects.get().cents == 100 + succeeded
+
+
+@pytest.mark.parametrize(("path", "status", "cents"), [("/one", 200, 1101), ("/noted", 500, 1007)])
+def test_request_without_atomic_requests_is_retried_unless_it_has_committed(
+    account: models.Account, monkeypatch: pytest.MonkeyPatch, path: str, status: int, cents: int
+) -> None:
+    monkeypatch.setitem(connections.settings["default"], "ATOMIC_REQUESTS", False)
+    # In this mode, the first attempt may change a row before it conflicts.
+    with connections["default"].isolated("CONCURRENT"):
+        assert Client(raise_request_exception=False).get(path).status_code == status
+    assert models.Account.objects.get().cents == cents
+
+
+def test_request_is_not_retried_after_it_has_committed_and_reconnected(
+    account: models.Account, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(connections.settings["default"], "ATOMIC_REQUESTS", False)
+    connections.close_all()
+    assert Client(raise_request_exception=False).get("/twice").status_code == 500
+    assert models.Account.objects.get().cents == 1101
+
+
+@pytest.mark.parametrize("engine", ["db", "cached_db"])
+@pytest.mark.parametrize("is_new", [True, False], ids=["insert", "update"])
+@pytest.mark.parametrize("path", ["/remember", "/remember?now"], ids=["after view", "in view"])
+def test_request_survives_lost_session_save(
+    database: Any, account: models.Account, engine: str, is_new: bool, path: str
+) -> None:
+    from django.contrib.sessions.models import Session
+
+    concurrent_actions.clear()
+    with database.schema_editor() as editor:
+        editor.create_model(Session)
+    saves = []
+
+    def lose_first_save(execute: Callable[..., Any], sql: str, *arguments: Any) -> Any:
+        result = execute(sql, *arguments)
+        if "django_session" in sql and not sql.startswith("SELECT"):
+            saves.append(sql)
+            if len(saves) == 1:
+                database.connection._transactions.abandon()
+        return result
+
+    with override_settings(
+        MIDDLEWARE=[*settings.MIDDLEWARE, "django.contrib.sessions.middleware.SessionMiddleware"],
+        SESSION_ENGINE=f"django.contrib.sessions.backends.{engine}",
+    ):
+        client = Client()
+        cents = 101 if is_new else int(client.get(path).content) + 1
+        with database.execute_wrapper(lose_first_save):
+            assert client.get(path).status_code == 200
+    assert len(saves) > 1
+    assert models.Account.objects.get().cents == cents
+    assert Session.objects.get().get_decoded() == {"cents": cents}
 
 
 @pytest.mark.parametrize(("path", "cents"), [("/parts", 1100), ("/noted", 1007)])
 def test_request_with_writes_outside_transaction_is_not_retried(
-    database: Any, account: models.Account, path: str, cents: int
+    account: models.Account, path: str, cents: int
 ) -> None:
-    with database.isolated("SERIALIZABLE"):
-        assert Client(raise_request_exception=False).get(path).status_code == 500
+    assert Client(raise_request_exception=False).get(path).status_code == 500
     assert models.Account.objects.get().cents == cents
 
 

@@ -265,6 +265,14 @@ class BaseConnection(Generic[CursorT]):
         self._state.check_open()
         self._state.trace = callback
 
+    def raise_timeouts(self) -> Callable[[], None]:
+        """Raise the statement, transaction and idle timeouts to one hour, for a migration.
+
+        Returns:
+            A function that restores the previous timeouts.
+        """
+        return self._state.raise_timeouts()
+
     backup = _needs_local_file("backup", "run `raftsql backup FILE`")
     serialize = _needs_local_file("serialize", "run `raftsql backup FILE`")
     deserialize = _needs_local_file("deserialize", "run `raftsql restore FILE`")
@@ -322,10 +330,6 @@ class BaseConnection(Generic[CursorT]):
         attribute assignments.
         """
         self._transactions.is_managed = is_managed
-
-    def _raise_timeouts(self) -> Callable[[], None]:
-        """Increase the timeouts for a migration, and return a function that restores them."""
-        return self._state.raise_timeouts()
 
     # Helpers for the blocking and asyncio classes.
 

@@ -35,6 +35,7 @@ from raftsql_driver.django.schema import DatabaseSchemaEditor
 from raftsql_driver.django.transactions import ManagedTransactions
 from raftsql_driver.errors import TooStale
 from raftsql_driver.sql.statements import statement_traits
+from raftsql_driver.transactions.remote import SERIALIZABLE
 
 for _name, _parse in {
     "date": parse_date,
@@ -55,22 +56,49 @@ class Connection(Database.Connection):
 
     _transactions: ManagedTransactions
     _transactions_type = ManagedTransactions
+    _changes_at_begin = 0
+    _changes_rolled_back = 0
 
-    def begin(self, level: IsolationLevel | None) -> None:
-        """Begin a transaction at `level`, which defaults to the configured isolation level.
+    def begin(self, level: IsolationLevel) -> None:
+        """Leave autocommit mode. BEGIN is sent with a later statement, which `level` selects."""
+        self.isolation_level = level
+        self._changes_at_begin = self.total_changes
 
-        BEGIN is sent with the first write, or with the first statement if the level is
-        serializable.
-        """
-        self.isolation_level = level or self._state.address.isolation_level
+    def commit(self) -> None:
+        try:
+            super().commit()
+        finally:
+            if not self.in_transaction:  # The commit has succeeded, or its outcome is unknown.
+                self._changes_at_begin = self.total_changes
 
-    def _level_after_barrier(self, sql: str) -> ConsistencyLevel | None:
+    def rollback(self) -> None:
+        if self.in_transaction and not self.autocommit:
+            self._changes_rolled_back += self.total_changes - self._changes_at_begin
+        self._changes_at_begin = self.total_changes
+        super().rollback()
+
+    @property
+    def kept_changes(self) -> int:
+        """`total_changes`, without the changes of transactions that were rolled back."""
+        return self.total_changes - self._changes_rolled_back
+
+    @property
+    def configured_level(self) -> IsolationLevel:
+        """The isolation level in the connection's URL or options."""
+        return self._state.address.isolation_level
+
+    @property
+    def has_written(self) -> bool:
+        """Whether the open transaction has written."""
+        return self._transactions.has_written
+
+    def level_after_barrier(self, sql: str) -> ConsistencyLevel | None:
         """Return "session" for a query that a `read_barrier()` block covers, or else None.
 
         The block's first such query performs the barrier. A query that would begin a serializable
         transaction is not covered, because a session read would run outside that transaction.
         """
-        block = current_block()
+        block = None if self._local is None else current_block()
         if block is None or self.consistency == "stale":
             return None
         transactions = self._transactions
@@ -95,10 +123,8 @@ class Cursor(Database.Cursor):
         if params is not None:
             names = list(params) if isinstance(params, Mapping) else None
             query = self.convert_query(query, param_names=names)
-        connection: Any = self._connection
-        level = None
-        if connection._local is not None and self.consistency is None:
-            level = connection._level_after_barrier(query)
+        connection: Any = self.connection
+        level = connection.level_after_barrier(query) if self.consistency is None else None
         return super().execute(query, () if params is None else params, consistency=level)
 
     def executemany(self, query: str, param_list: Any) -> Cursor:  # type: ignore[override]
@@ -169,7 +195,13 @@ def driver_options(settings_dict: dict[str, Any]) -> dict[str, Any]:
         )
     login = {"user": settings_dict["USER"], "password": settings_dict["PASSWORD"]}
     options = {name: value for name, value in login.items() if value} | settings_dict["OPTIONS"]
+    if _is_read_committed(settings_dict):  # This is the driver's default, which has no name.
+        del options["isolation_level"]
     return {name: value for name, value in options.items() if name not in _BACKEND_OPTIONS}
+
+
+def _is_read_committed(settings_dict: dict[str, Any]) -> bool:
+    return str(settings_dict["OPTIONS"].get("isolation_level")).upper() == "READ COMMITTED"
 
 
 class DatabaseWrapper(sqlite.DatabaseWrapper):
@@ -185,9 +217,10 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
 
     connection: Connection
     _isolation_level: IsolationLevel | None = None
-    write_commits = 0
-    """The number of write transactions that this connection has committed. The retry helpers check
-    this counter to avoid repeating code that has already committed."""
+    _earlier_writes = 0
+    """The number of committed write transactions, plus the rows that closed connections changed."""
+    lost_transactions = 0
+    """The number of this connection's transactions that the cluster has rolled back."""
 
     def get_connection_params(self) -> dict[str, Any]:
         """Return the driver's options, and set `transaction_mode` as the SQLite backend does."""
@@ -231,7 +264,7 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
         `transaction_mode` is read on every call, because third-party packages may change the mode
         for a single block.
         """
-        mode, level = self.transaction_mode, self._isolation_level
+        mode, level = self.transaction_mode, self.transaction_level
         if mode in ("IMMEDIATE", "EXCLUSIVE"):
             level = "SERIALIZABLE IMMEDIATE"
         with debug_transaction(self, f"BEGIN {mode or ''}".strip()), self.wrap_database_errors:
@@ -242,18 +275,40 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
             if autocommit:
                 self.connection.autocommit = True
             else:
-                self.connection.begin(self._isolation_level)
+                self.connection.begin(self.transaction_level)
 
     def _commit(self) -> None:
-        has_written = self.connection is not None and self.connection._transactions.has_written
+        has_written = self.connection is not None and self.connection.has_written
         super()._commit()
-        self.write_commits += has_written
+        self._earlier_writes += has_written
+
+    def _rollback(self) -> None:
+        self.lost_transactions += self.connection is not None and self.connection.transaction_lost
+        super()._rollback()
+
+    def _close(self) -> None:
+        self._earlier_writes = self.committed_writes
+        super()._close()
+
+    @property
+    def committed_writes(self) -> int:
+        """A number that grows whenever a write is committed, in a transaction or by itself.
+
+        The retry helpers compare this number outside transactions, to avoid repeating code that has
+        already committed.
+        """
+        return self._earlier_writes + (self.connection.kept_changes if self.connection else 0)
 
     @property
     def transaction_level(self) -> IsolationLevel:
         """The driver isolation level of the next transaction."""
+        if self._isolation_level is not None:
+            return self._isolation_level
+        if _is_read_committed(self.settings_dict):
+            return ""
         self.ensure_connection()
-        return self._isolation_level or self.connection._state.address.isolation_level
+        level = self.connection.configured_level
+        return level if level in SERIALIZABLE else "SERIALIZABLE"
 
     @contextmanager
     def isolated(self, level: IsolationLevel) -> Iterator[None]:

@@ -17,6 +17,9 @@ _SKIPS: Final = {
         "select_for_update.tests.SelectForUpdateTests"
         ".test_for_update_requires_transaction_only_in_execution",
     },
+    "The test requires READ COMMITTED, but atomic() is serializable, as on SQLite.": {
+        "delete_regress.tests.DeleteLockingTest.test_concurrent_delete",
+    },
     "A test database is a cluster, not a file.": {
         "backends.sqlite.test_creation.TestDbSignatureTests.test_custom_test_name",
         "backends.sqlite.test_creation.TestDbSignatureTests.test_get_test_db_clone_settings_name",

@@ -2,15 +2,18 @@
 
 A transaction that fails with `SerializationFailure` was rolled back, so it can safely run again
 from the start. The driver can't retry automatically, because the application's code has
-to run again too. This module retries either a function or a whole HTTP request.
+to run again too. This module retries a function, a whole HTTP request, or the saving of a
+session.
 """
 
 from __future__ import annotations
 
+import logging
 import math
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, transaction
@@ -24,6 +27,8 @@ from raftsql_driver.transactions.remote import SERIALIZABLE
 from raftsql_driver.transactions.retries import MAX_RETRIES, TransactionRetries
 
 T = TypeVar("T")
+
+logger: Final = logging.getLogger("raftsql.django")
 
 _LOCKING: Final[IsolationLevel] = "SERIALIZABLE IMMEDIATE"
 """The isolation level for retries. At this level, a transaction acquires the write lock before its
@@ -56,7 +61,7 @@ def run_transaction(
         RuntimeError: The function was called inside an `atomic()` block.
     """
     connection: Any = connections[using]
-    configured, commits = connection.transaction_level, connection.write_commits
+    configured, commits = connection.transaction_level, connection.committed_writes
     first_level = configured if configured in SERIALIZABLE else "SERIALIZABLE"
 
     def attempt(is_retry: bool) -> T:
@@ -65,15 +70,25 @@ def run_transaction(
             return work()
 
     def is_retryable(error: Exception) -> bool:
-        if connection.write_commits != commits:  # The error came from an on_commit() hook.
+        if connection.committed_writes != commits:  # The error came from an on_commit() hook.
             return False
-        return isinstance(error, DatabaseError) and _is_rolled_back(error)
+        return isinstance(error, DatabaseError) and isinstance(
+            error.__cause__, SerializationFailure
+        )
 
     return retry(attempt, max_retries, is_retryable)
 
 
-def _is_rolled_back(error: BaseException) -> bool:
-    return isinstance(error.__cause__, SerializationFailure)
+def _rollback_behind(error: BaseException | None) -> DatabaseError | None:
+    """Return the conflict or failover that led to an exception, or None.
+
+    Some code replaces such an error. For example, Django's session store raises `UpdateError`.
+    """
+    while error is not None:
+        if isinstance(error, DatabaseError) and isinstance(error.__cause__, SerializationFailure):
+            return error
+        error = error.__context__
+    return None
 
 
 class _RolledBack(HttpResponseServerError):
@@ -92,12 +107,11 @@ _BODY: Final = ("_stream", "_read_started", "_body", "_post", "_files")
 because the body can be read only once."""
 
 _CHANGES: Final = "_raftsql_changes"
-"""The name of the request attribute that stores each connection's count of changed rows at the
-start of the request.
-"""
+"""The name of the request attribute that stores each database's `_changes` at the start of the
+request."""
 
 _COMMITS: Final = "_raftsql_commits"
-"""The name of the request attribute that stores the commit count from before the view ran."""
+"""The name of the request attribute that stores `_committed_writes` from before the view ran."""
 
 
 class RetryMiddleware:
@@ -105,11 +119,12 @@ class RetryMiddleware:
 
     List `"raftsql.django.RetryMiddleware"` first in `MIDDLEWARE`, and enable `ATOMIC_REQUESTS` so
     that each request is one transaction. A request is retried up to 10 times. After a conflict,
-    the retry takes the write lock first, so that it can't conflict again.
+    the retry takes the write lock first, so that it can't conflict again. Each retry is logged as
+    a warning of the `raftsql.django` logger.
 
-    To avoid applying changes twice, the middleware doesn't retry a request that has changed rows in
-    a database outside the request's transaction. The middleware also doesn't retry if the view's
-    transaction was committed before the error.
+    To avoid applying changes twice, the middleware doesn't retry a request whose view has committed
+    a write, or that has changed rows in a database without `ATOMIC_REQUESTS`. Django saves the
+    session after the view has committed. If that save fails, only the save is retried.
 
     Args:
         get_response: The next middleware or the view. Django passes this argument.
@@ -120,16 +135,18 @@ class RetryMiddleware:
 
     def __call__(self, request: HttpRequest) -> HttpResponse:
         original = dict(request.__dict__)
-        response = self._respond(request)
         retries = TransactionRetries(MAX_RETRIES, lambda error: True)
+        lost = {each: each.lost_transactions for each in _raftsql_connections()}
+        response = self._respond(request)
         while isinstance(response, _RolledBack):
-            if (delay := retries.next_delay(response.error)) is None:
+            if not _wait_for_retry(retries, response.error, "request", request):
                 raise response.error
-            time.sleep(delay)
             with ExitStack() as stack:
                 if not isinstance(response.error.__cause__, TransactionLost):
-                    for connection in _connections_that_can_conflict():
-                        stack.enter_context(connection.isolated(_LOCKING))
+                    # Lock only where it is needed, because two aliases may share one write lock.
+                    for connection, before in lost.items():
+                        if connection.lost_transactions != before:
+                            stack.enter_context(connection.isolated(_LOCKING))
                 response = self._respond(_fresh_copy(request, original))
         return response
 
@@ -138,52 +155,86 @@ class RetryMiddleware:
         return self.get_response(request)
 
     def process_view(self, request: HttpRequest, *view: Any) -> None:
-        """Record the number of commits, so that `process_exception` can tell if the view
-        committed."""
-        request.__dict__[_COMMITS] = _write_commits()
+        """Record the number of commits before the view, and make the session's save retry.
+
+        Wrapping the method, instead of providing a session engine, covers every engine that uses
+        the database.
+        """
+        request.__dict__[_COMMITS] = _committed_writes()
+        if (session := getattr(request, "session", None)) is not None:
+            session.save = partial(_save_session, request, session.save)
 
     def process_exception(self, request: HttpRequest, error: Exception) -> HttpResponse | None:
         """Replace a retryable error with a response that makes `__call__` retry the request."""
-        if _write_commits() != request.__dict__[_COMMITS]:
+        rollback = _rollback_behind(error)
+        if rollback is None or _committed_writes() != request.__dict__[_COMMITS]:
             return None  # For example, the error came from an on_commit() hook.
         match = request.resolver_match
-        exempt = getattr(match.func, "_non_atomic_requests", ()) if match else ()
-        before = request.__dict__[_CHANGES]
-        non_atomic = {
-            alias
-            for alias, settings in connections.settings.items()
-            if not settings["ATOMIC_REQUESTS"] or alias in exempt
-        }
+        exempt = set(getattr(match.func, "_non_atomic_requests", ()) if match else ())
+        atomic = {
+            alias for alias, settings in connections.settings.items() if settings["ATOMIC_REQUESTS"]
+        } - exempt
+        if exempt and not atomic:
+            return None
         # A retry would repeat the writes to databases for which the request isn't atomic.
-        is_repeatable = len(non_atomic) < len(before) and all(
-            before[a] == _changes(a) for a in non_atomic
-        )
-        return _RolledBack(error) if is_repeatable and _is_rolled_back(error) else None
+        before = request.__dict__[_CHANGES]
+        if any(before[alias] != _changes(alias) for alias in before.keys() - atomic):
+            return None
+        return _RolledBack(rollback)
+
+
+def _save_session(request: HttpRequest, save: Callable[..., T], *args: Any, **kwargs: Any) -> T:
+    """Call a session's `save` method, and retry if its own transaction is rolled back."""
+    retries = TransactionRetries(MAX_RETRIES, lambda error: True)
+    while True:
+        try:
+            return save(*args, **kwargs)
+        except Exception as error:
+            rollback = _rollback_behind(error)
+            # An enclosing transaction has been rolled back too, so the whole view must run again.
+            if rollback is None or any(each.in_atomic_block for each in _raftsql_connections()):
+                raise
+            if not _wait_for_retry(retries, rollback, "session save of", request):
+                raise
+
+
+def _wait_for_retry(
+    retries: TransactionRetries, error: Exception, what: str, request: HttpRequest
+) -> bool:
+    """Log a retry and wait until it is due. Return False if there is no further retry."""
+    if (delay := retries.next_delay(error)) is None:
+        return False
+    logger.warning(
+        "Retrying %s %s %r after a %s (retry %d of %d): %s",
+        what,
+        request.method,
+        request.path,
+        "failover" if isinstance(error.__cause__, TransactionLost) else "conflict",
+        retries.failures,
+        MAX_RETRIES,
+        str(error).partition("\n")[0],
+    )
+    time.sleep(delay)
+    return True
 
 
 def _raftsql_connections() -> list[DatabaseWrapper]:
     return [each for each in connections.all() if isinstance(each, DatabaseWrapper)]
 
 
-def _connections_that_can_conflict() -> list[DatabaseWrapper]:
-    """Return the connections that wrap each request in a serializable transaction."""
-    return [
-        each
-        for each in _raftsql_connections()
-        if each.settings_dict["ATOMIC_REQUESTS"] and each.transaction_level in SERIALIZABLE
-    ]
-
-
-def _write_commits() -> int:
-    return sum(each.write_commits for each in _raftsql_connections())
+def _committed_writes() -> int:
+    return sum(each.committed_writes for each in _raftsql_connections())
 
 
 def _changes(alias: str) -> float:
-    """Return the number of rows that this thread's connection to a database has changed.
+    """Return a number that grows whenever this thread changes a database.
 
     If the backend doesn't count changes, the result is NaN, which never equals an earlier result.
     """
-    connection = connections[alias].connection
+    database = connections[alias]
+    if isinstance(database, DatabaseWrapper):
+        return database.committed_writes
+    connection = database.connection
     return 0 if connection is None else getattr(connection, "total_changes", math.nan)
 
 

@@ -9,7 +9,7 @@ from django.db.backends.sqlite3 import schema as sqlite
 
 
 class DatabaseSchemaEditor(sqlite.DatabaseSchemaEditor):
-    """A schema editor that increases the timeouts, and avoids concurrent mode, during a migration.
+    """A schema editor that increases the timeouts, and takes the write lock, for a migration.
 
     Django runs each migration inside one schema editor, including its `RunPython` steps.
     """
@@ -17,9 +17,9 @@ class DatabaseSchemaEditor(sqlite.DatabaseSchemaEditor):
     def __enter__(self) -> Self:
         self.connection.ensure_connection()
         with ExitStack() as stack:
-            stack.callback(self.connection.connection._raise_timeouts())
-            if self.connection.transaction_level == "CONCURRENT":  # Nothing retries a migration.
-                stack.enter_context(self.connection.isolated("SERIALIZABLE IMMEDIATE"))
+            stack.callback(self.connection.connection.raise_timeouts())
+            # Nothing retries a migration, so it must not conflict.
+            stack.enter_context(self.connection.isolated("SERIALIZABLE IMMEDIATE"))
             super().__enter__()
             self._restore_connection = stack.pop_all()
         return self

@@ -1,9 +1,10 @@
 """Adapts the driver's transactions to Django's `atomic()` blocks.
 
-By default, a transaction begins at its first write, which acquires the write lock. Reads and
-savepoints before that write don't begin a transaction in the cluster. Two options change this:
+By default, a transaction is serializable, as on SQLite. It begins at its first statement, and
+acquires the write lock at its first write. Savepoints are deferred until that write, because the
+cluster acquires the lock for a savepoint. Two options change this:
 
-- If `isolation_level` is a serializable level, a read also begins the transaction. If the level is
+- If `isolation_level` is READ COMMITTED, the transaction begins at its first write. If it is
   CONCURRENT, the transaction holds no lock between statements.
 - If `transaction_mode` is IMMEDIATE or EXCLUSIVE, the first statement of an `atomic()` block
   acquires the lock, regardless of the isolation level.

@@ -32,7 +32,7 @@ def raise_timeouts_for_alembic(statement: object, connection: Connection) -> Non
         return
     if columns == [VERSION_COLUMN] and _RESTORE not in connection.info:
         driver_connection: Any = connection.connection.driver_connection
-        connection.info[_RESTORE] = driver_connection._raise_timeouts()
+        connection.info[_RESTORE] = driver_connection.raise_timeouts()
 
 
 def restore_timeouts(dbapi_connection: Any, record: Any) -> None:
