@@ -36,8 +36,9 @@ to a different transaction. The transaction is open if the response is a `Page`,
 `Failed` that was caused by a constraint or by a row other than the first in a `Many`. After any
 other failure, send `Rollback` and use a new transaction number.
 
-- Statements may be sent without waiting for responses, and they run in order. After sending
-  `Commit`, wait for its response. A transaction is rolled back when its stream closes.
+- Statements may be sent without waiting for responses, and they run in order. `Commit` may follow
+  them at once if it sets `statements`. After sending `Commit`, wait for its response. A transaction
+  is rolled back when its stream closes.
 - Like an autocommit write, `Commit` has a session and a sequence number, and can be retried on any
   stream. `TRANSACTION_ABORTED`, `TRANSACTION_TIMEOUT` and `NOT_APPLIED` mean that the transaction
   was not committed and never will be. As in SQLite, a COMMIT that violates a constraint leaves the
@@ -346,6 +347,9 @@ class Commit(_Strict, frozen=True, tag=6):
     user: Number = 0
     """In a forwarded request, the ID of the user who sent it."""
     trace: Trace = ""
+    statements: Number = 0
+    """If not 0, the number of the transaction's `Run` frames that must have succeeded. Otherwise
+    the leader rolls back. A frame that was rejected before it reached the leader doesn't count."""
 
 
 class Rollback(_Strict, frozen=True, tag=7):

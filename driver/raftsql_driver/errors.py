@@ -176,7 +176,8 @@ class OutcomeUnknown(OperationalError):
 class ResultLost(OutcomeUnknown):
     """The write was applied, but its result is no longer available.
 
-    The response was lost, and the result was too large for the cluster to store for a retry.
+    The response was lost, and the cluster has not stored the result for a retry. Either the result
+    was too large, or it belongs to a statement of a pipeline that was sent with its COMMIT.
     """
 
 

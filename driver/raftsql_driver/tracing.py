@@ -21,7 +21,7 @@ from raftsql_common.frames import Commit, ErrorCode, ErrorResponse, OpenSession,
 from raftsql_driver.conninfo import ConnInfo
 from raftsql_driver.errors import InterfaceError, OutcomeUnknown
 from raftsql_driver.sql.statements import statement_traits
-from raftsql_driver.steps import Lost, Request, Send, Steps
+from raftsql_driver.steps import Lost, Request, Send, Steps, Wait
 from raftsql_driver.transactions.control import TransactionControl
 from raftsql_driver.transactions.remote import RemoteTransaction
 
@@ -98,6 +98,7 @@ class _Call:
         fails."""
         self._header = ""
         self._frame: Any = None
+        self._has_sent_commit = False
         self._size = 0
         self._retries = 0
         self._reason = ""
@@ -111,14 +112,24 @@ class _Call:
         if type(frame) is Run:
             self._on_request(step, frame)
             frame.trace = self._header
+            if (
+                type(step) is Request
+                and step.pipelined
+                and type(step.pipelined[-1].frame) is Commit
+            ):
+                self._on_commit(step.pipelined[-1])
         elif type(frame) is Commit:
             self._on_request(step, frame)
-            step.frame = msgspec.structs.replace(frame, trace=self._header)
+            self._on_commit(step)
         elif type(frame) is Rollback:
             if self._span is None:
                 self._on_request(step, frame)
         else:
             self._opens_session |= type(frame) is OpenSession
+
+    def _on_commit(self, step: Request | Send | Wait) -> None:
+        self._has_sent_commit = True
+        step.frame = msgspec.structs.replace(step.frame, trace=self._header)
 
     def _on_request(self, step: Request | Send, frame: Any) -> None:
         self._node = step.node
@@ -205,7 +216,7 @@ class _Call:
             outcome = "unknown"
         elif transaction.reads_only:
             outcome = "read only"
-        elif type(self._frame) is Commit and error is None:
+        elif self._has_sent_commit and error is None:
             outcome = "committed"
         else:
             outcome = "rolled back"

@@ -36,7 +36,7 @@ from raftsql.session.metrics import STEP, Kind
 from raftsql.session.open_requests import OpenRequests, Responder
 from raftsql.sql.admission import InvalidValue
 from raftsql.sql.classify import StatementKind
-from raftsql.sql.commands import STATEMENT_SETTINGS, CommandKind, ErrorCode, Settings
+from raftsql.sql.commands import STATEMENT_SETTINGS, CommandKind, Done, ErrorCode, Settings
 from raftsql_common import frames
 from raftsql_common.frames import Begin
 from raftsql_common.tokens import Control
@@ -121,14 +121,19 @@ class StreamTransactions:
         if control in _ENDS:
             self._end(run, control)
         elif admitted.kind is StatementKind.SETTING:
-            self._requests.respond(run.id, setting_result(run, admitted, self._identity))
+            self._succeed(transaction, run, setting_result(run, admitted, self._identity))
         elif control is not Control.BEGIN or run.begin in _LOCKING:
             self._execute(transaction, run, admitted)
         elif run.begin == Begin.NO:
             error = sql_error("cannot start a transaction within a transaction")
             self._requests.respond(run.id, error)
         else:
-            self._requests.respond(run.id, NOTHING)
+            self._succeed(transaction, run, NOTHING)
+
+    def _succeed(self, transaction: ClientTransaction, run: frames.Run, result: Done) -> None:
+        """Respond to a statement that needs no execution."""
+        transaction.successes += 1
+        self._requests.respond(run.id, result)
 
     def _begin(self, run: frames.Run) -> ClientTransaction | None:
         """Begin a local transaction. Return None if the frame was forwarded or rejected."""
@@ -196,7 +201,7 @@ class StreamTransactions:
         denial = "" if reads or identity.is_anonymous else identity.write_denial(run)
         is_empty = not admitted.statements or admitted.kind is StatementKind.EMPTY
         if is_empty or (denial and is_control):  # A read-only user has nothing to roll back.
-            requests.respond(run.id, NOTHING)
+            self._succeed(transaction, run, NOTHING)
             return
         if denial:
             raise InvalidValue(denial)
@@ -245,7 +250,7 @@ class StreamTransactions:
         transaction = self._local.get(number)
         if transaction is not None and not (transaction.is_commit_accepted and commit.session):
             requests.track(commit.id, write, Kind.COMMIT)
-            transaction.commit(write)
+            transaction.commit(write, commit.statements)
             self._forget_if_committed(number)
         elif not commit.session:
             reply.rejected(ErrorCode.TRANSACTION_ABORTED, _NO_SUCH_TRANSACTION)

@@ -150,6 +150,7 @@ class Connection:
         self.tasks: set[asyncio.Task[None]] = set()
         self.next_cursor = 1
         self.ended = set[int]()
+        self.successes: Counter[int] = Counter()
 
     @property
     def server(self) -> FakeServer:
@@ -279,6 +280,7 @@ class Connection:
             db.writer = owner
             db.connection.execute("BEGIN")
         response = self.work(run)
+        self.successes[run.transaction] += not isinstance(response, f.Failed)
         if isinstance(response, f.Page):
             return response
         return f.Result(run.id, msgspec.Raw(f.encode(response)), 0)
@@ -286,6 +288,8 @@ class Connection:
     def commit(self, commit: f.Commit) -> Any:
         db = self.db
         known = commit.sequence in db.sessions.get(commit.session, {})
+        if self.successes[commit.transaction] < commit.statements:
+            self.rollback(commit.transaction)
         if db.writer != (self.number, commit.transaction) and not known:
             return f.ErrorResponse(
                 commit.id, f.ErrorCode.TRANSACTION_ABORTED, "no such transaction"

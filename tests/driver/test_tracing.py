@@ -63,6 +63,17 @@ def test_span_records_unknown_outcome(
     assert attributes(only(spans))["error.type"] == "OutcomeUnknown"
 
 
+def test_pipelined_commit_is_traced(
+    server: FakeServer, traced: Connection, spans: InMemorySpanExporter
+) -> None:
+    with traced.pipeline():
+        traced.execute("INSERT INTO t VALUES (1, 'x')")
+    _, transaction = spans.get_finished_spans()
+    assert attributes(transaction)["raftsql.outcome"] == "committed"
+    run, commit = server.frames[-2:]
+    assert commit.trace == run.trace != ""
+
+
 def test_executemany_span_is_batch(traced: Connection, spans: InMemorySpanExporter) -> None:
     traced.executemany("INSERT INTO t VALUES (?, ?)", [(n, "secret") for n in range(12_000)])
     found = attributes(only(spans))

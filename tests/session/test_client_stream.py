@@ -178,6 +178,38 @@ def test_retried_commit_gets_outcome_from_log(harness: StreamHarness) -> None:
     assert never.error_code is ErrorCode.NOT_APPLIED
 
 
+@pytest.mark.parametrize("begin", [Begin.IMMEDIATE, Begin.CONCURRENT])
+def test_pipelined_commit_requires_every_statement(harness: StreamHarness, begin: Begin) -> None:
+    """The third statement of transaction 4 never arrives, as if a follower had rejected it."""
+    outcomes = []
+    for number, statements in ((4, 3), (5, 2)):
+        responses = harness.send(
+            harness.run("INSERT INTO t (y) VALUES (?)", number, transaction=number, begin=begin),
+            harness.run("PRAGMA foreign_keys", transaction=number),
+            Commit(50, number, statements=statements),
+        )
+        outcomes += [decode_response(frame) for frame in responses if frame.id == 50]
+    aborted, committed = outcomes
+    assert isinstance(aborted, ErrorResponse)
+    assert aborted.error_code == ErrorCode.TRANSACTION_ABORTED
+    assert isinstance(committed, Done)
+    assert harness.stage.rows("SELECT y FROM t") == [[5]]
+
+
+@pytest.mark.parametrize("begin", [Begin.IMMEDIATE, Begin.CONCURRENT])
+def test_pipeline_that_arrives_after_its_outcome_query_is_not_applied(
+    harness: StreamHarness, begin: Begin
+) -> None:
+    opened = decode_response(harness.request(OpenSession(1, b"nonce", 60_000)))
+    assert isinstance(opened, SessionOpened)
+    commit = Commit(50, 4, opened.session, 1, statements=1)
+    never = decode_response(harness.request(commit))
+    assert isinstance(never, Failed)
+    insert = harness.run("INSERT INTO t (y) VALUES (1)", transaction=4, begin=begin)
+    assert decode_response(harness.send(insert, commit)[-1]) == never
+    assert harness.stage.rows("SELECT y FROM t") == []
+
+
 @pytest.mark.parametrize(
     "frame",
     [

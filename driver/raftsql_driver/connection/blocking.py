@@ -749,9 +749,10 @@ class Pipeline(PipelineBlock[Connection[Any]]):
         """Send the queued statements, and wait for their results.
 
         The statements run in one transaction. In autocommit mode, this call also commits the
-        transaction.
+        transaction, in the same round trip.
 
         Raises:
+            ResultLost: The transaction was committed, but a statement's result was lost.
             Error: The error of the first statement that failed. None of the statements has a
                 result, and an open transaction must be rolled back.
         """

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from raftsql_common.frames import Begin, Consistency, Run
@@ -236,18 +237,31 @@ class TransactionControl:
         return current.execute(run, deadline, reads=reads)
 
     def commit(self, deadline: float) -> Steps[None]:
+        """Commit. If possible, COMMIT is sent together with the pipeline's queued statements."""
+        queue: list[Queued] = []
         if self.queue:
-            yield from self.sync()
+            queue, self.queue = self.queue, []
+            transaction = yield from self._prepare_pipeline(queue, deadline)
+            if not transaction.can_commit_pipeline(reads=_only_reads(queue)):
+                yield from self._send_pipeline(transaction, queue, deadline)
+                queue = []
         current = self.current
         if current is None:
             return
         self._state.trace_statement("COMMIT")
         try:
-            index = yield from current.commit(deadline)
-        except errors.OutcomeUnknown:
+            if queue:
+                runs, deliver = [run for run, _, _ in queue], partial(self._deliver, queue)
+                index = yield from current.commit_pipeline(runs, deadline, deliver)
+            else:
+                index = yield from current.commit(deadline)
+        except errors.OutcomeUnknown as error:
+            self._state.advance_bookmark(error.index)
             self._forget_transaction()
             raise
-        except errors.Error:  # The transaction is still open or is lost. Both need a rollback.
+        except errors.Error as error:  # The transaction is open or lost. Both need a rollback.
+            if queue:
+                yield from self._pipeline_failed(current, error)
             raise
         except BaseException:  # The caller was interrupted, so the outcome is unknown.
             self._forget_transaction()
@@ -346,31 +360,57 @@ class TransactionControl:
         self._state.check_open()
         if not self.queue:
             return
-        queue, self.queue = self.queue, []
-        current, deadline = self.current, self._state.deadline(None)
-        reads = all(traits.reads and not traits.locks for _, traits, _ in queue)
-        commits = current is None and (self.autocommit or (reads and self.is_legacy))
+        deadline = self._state.deadline(None)
+        if self.current is None and (
+            self.autocommit or (self.is_legacy and _only_reads(self.queue))
+        ):
+            try:
+                yield from self.commit(deadline)
+            except BaseException:
+                yield from self.rollback()
+                raise
+        else:
+            queue, self.queue = self.queue, []
+            current = yield from self._prepare_pipeline(queue, deadline)
+            yield from self._send_pipeline(current, queue, deadline)
+
+    def _prepare_pipeline(self, queue: list[Queued], deadline: float) -> Steps[RemoteTransaction]:
+        """Return the transaction for a pipeline's statements, beginning one if necessary."""
+        current = self.current
         if current is None:
             begin = self.begin_for_write
-            if reads and begin is Begin.IMMEDIATE:
+            if begin is Begin.IMMEDIATE and _only_reads(queue):
                 begin = Begin.DEFERRED
             current = self._new_transaction(begin)
         if any(traits.locks for _, traits, _ in queue):
             yield from self._acquire_write_lock(current, deadline)
-        runs = [run for run, _, _ in queue]
-        for run in runs:
+        for run, _, _ in queue:
             if run.consistency >= Consistency.SESSION:  # A transaction reads the latest state.
                 run.consistency = Consistency.LINEARIZABLE
+        return current
+
+    def _send_pipeline(
+        self, current: RemoteTransaction, queue: list[Queued], deadline: float
+    ) -> Steps[None]:
+        runs = [run for run, _, _ in queue]
         try:
-            results = yield from current.execute_pipeline(runs, deadline, reads=reads)
+            results = yield from current.execute_pipeline(runs, deadline, reads=_only_reads(queue))
         except BaseException as error:
-            if commits or not current.open:
-                yield from self.rollback()
-            if isinstance(error, errors.Error):
-                self._state.explain_missing_callback(error)
+            yield from self._pipeline_failed(current, error)
             raise
+        self._deliver(queue, results)
+
+    def _pipeline_failed(self, current: RemoteTransaction, error: BaseException) -> Steps[None]:
+        if not current.open:  # The first statement was rejected.
+            yield from self.rollback()
+        if isinstance(error, errors.Error):
+            self._state.explain_missing_callback(error)
+
+    def _deliver(self, queue: list[Queued], results: list[StatementResult]) -> None:
         for (_, traits, deliver), result in zip(queue, results, strict=True):
             self._state.record(traits, result)
             deliver(traits, result)
-        if commits:
-            yield from self.end_block(failed=False, deadline=deadline)
+
+
+def _only_reads(queue: list[Queued]) -> bool:
+    return all(traits.reads and not traits.locks for _, traits, _ in queue)

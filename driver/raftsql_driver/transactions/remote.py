@@ -4,11 +4,14 @@ A transaction is bound to one stream to the leader, and is rolled back if the st
 driver retries only the first statement and COMMIT. The first statement is safe to retry because the
 application hasn't seen any result yet. COMMIT is safe because it has a sequence number, like any
 other write. If any other response is lost, the transaction is `lost` and can only be rolled back.
+
+COMMIT may be sent together with a pipeline's statements. It then carries the number of statements
+in the transaction, and the leader rolls back unless that many have succeeded.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import count
 from typing import Any, Final
@@ -31,7 +34,9 @@ from raftsql_driver.constants import SQLITE_CONSTRAINT
 from raftsql_driver.errors import (
     TRANSIENT,
     Error,
+    OutcomeUnknown,
     ProgrammingError,
+    ResultLost,
     TimedOut,
     TransactionLost,
     from_error_response,
@@ -80,6 +85,21 @@ _BEGIN_IMMEDIATE: Final = pack("BEGIN IMMEDIATE", None)
 
 
 @dataclass(slots=True, eq=False)
+class _Pipeline:
+    """One attempt to send statements together with COMMIT."""
+
+    runs: list[Run]
+    statements: int
+    """The number of statements in the transaction, including `runs`."""
+    responses: list[tuple[Request | Wait, Any]] = field(default_factory=list)
+    """The step and the outcome of each statement that was attempted."""
+
+    @property
+    def has_failed(self) -> bool:
+        return not all(_has_succeeded(outcome) for _, outcome in self.responses)
+
+
+@dataclass(slots=True, eq=False)
 class RemoteTransaction:
     """A connection's transaction, which the leader opens on receiving the first statement."""
 
@@ -96,6 +116,9 @@ class RemoteTransaction:
     lost: Error | None = None
     """The error that made the transaction unusable, or None. After such an error, only a rollback
     is allowed."""
+    statements: int = 0
+    """The number of statements that were sent with the transaction's current number."""
+    has_failed_statement: bool = False
     savepoints: list[str] = field(default_factory=list)
     is_block: bool = False
     """Whether a `with connection.transaction()` block began the transaction."""
@@ -127,16 +150,19 @@ class RemoteTransaction:
         """Run a statement. The first statement also opens the transaction on the leader."""
         self._check_usable()
         if self.reads_only and (not reads or self.begin is Begin.IMMEDIATE):
-            # COMMIT needs a session, which can't be opened once the write lock is held.
-            try:
-                yield from ensure_session(self.state, deadline)
-            except ProgrammingError:  # A read-only user may still run BEGIN IMMEDIATE, and read.
-                if not reads:
-                    raise
-            self.reads_only = False
+            yield from self._prepare_to_lock(deadline, reads=reads)
         if not self.open:
             return (yield from self._open(run, deadline, pipelined, reads=reads))
         return (yield from self._wait_for(self.make_request(run, deadline, pipelined)))
+
+    def _prepare_to_lock(self, deadline: float, *, reads: bool) -> Steps[None]:
+        """Open the session that COMMIT needs, which is impossible once the write lock is held."""
+        try:
+            yield from ensure_session(self.state, deadline)
+        except ProgrammingError:  # A read-only user may still run BEGIN IMMEDIATE, and read.
+            if not reads:
+                raise
+        self.reads_only = False
 
     def execute_pipeline(
         self, runs: list[Run], deadline: float, *, reads: bool
@@ -156,11 +182,99 @@ class RemoteTransaction:
                 wait.node, wait.serial = self.node, self.serial
                 results.append((yield from self._wait_for(wait)))
         except Error as error:
-            number = len(results)
-            error.add_note(
-                f"statement {number} of the pipeline failed (counting from 0 since the last sync)"
+            self._fail_pipeline(error, len(results))
+            raise
+        return results
+
+    def _fail_pipeline(self, error: Error, number: int) -> None:
+        error.add_note(
+            f"statement {number} of the pipeline failed (counting from 0 since the last sync)"
+        )
+        self.lost = self.lost or error
+
+    def can_commit_pipeline(self, *, reads: bool) -> bool:
+        """Return whether `commit_pipeline` may be used. `reads` is true if no statement writes.
+
+        The leader only counts the statements that succeed, so none may have failed before. A
+        transaction that only reads sends no COMMIT.
+        """
+        return not (self.has_failed_statement or (reads and self.reads_only))
+
+    def commit_pipeline(
+        self, runs: list[Run], deadline: float, deliver: Callable[[list[StatementResult]], None]
+    ) -> Steps[int]:
+        """Send statements and COMMIT together, and return the commit's log index.
+
+        If all statements succeed, `deliver` receives their results. If one fails, nothing is
+        committed, and its error is raised as in `execute_pipeline`.
+        """
+        self._check_usable()
+        if self.reads_only:
+            yield from self._prepare_to_lock(deadline, reads=False)
+        retries, begins = Retries(self.state, deadline, idempotent=True), not self.open
+        while True:
+            if begins:
+                runs[0].begin, runs[0].max_term = self.begin, retries.lost_leaders.max_term
+                self.node, self.serial = self.state.routes.write_node(self.state.clock()), 0
+            pipeline = _Pipeline(runs, self.statements + len(runs))
+            try:
+                index = yield from self._commit(deadline, pipeline)
+                break
+            except OutcomeUnknown:
+                raise
+            except Error:
+                if not pipeline.has_failed:  # Only COMMIT has failed, or the login before it.
+                    if pipeline.responses:
+                        deliver(self._unpack_pipeline(pipeline))
+                    raise
+            # Nothing was committed, and a statement's error explains why.
+            self.lost, (request, outcome) = None, pipeline.responses[0]
+            if begins and not _has_begun(outcome):
+                assert type(request) is Request, "the other statements follow the first one"
+                yield self._discard(request)
+                if type(outcome) is not Result:
+                    yield retries.next_pause(request, outcome)
+                    continue
+                check_not_fenced(decode_result(outcome.payload))
+            self._unpack_pipeline(pipeline)  # This raises the error.
+        if pipeline.has_failed:  # The leader has counted these statements as successes.
+            error = ResultLost(
+                "the transaction was committed, but the results of its statements were lost; query"
+                " the database for them"
             )
-            self.lost = self.lost or error
+            error.index = index
+            raise error
+        deliver(self._unpack_pipeline(pipeline))
+        return index
+
+    def _send_pipeline(self, pipeline: _Pipeline, commit: Commit, deadline: float) -> Steps[Any]:
+        """Send a pipeline's statements and `commit`, and return the outcome of `commit`."""
+        first, *others = pipeline.runs
+        waits = [Wait(None, run, self.node, 0, deadline) for run in others]
+        request = self.make_request(first, deadline, waits)
+        last = Wait(None, commit, self.node, 0, deadline)
+        request.pipelined = [*waits, last]
+        try:
+            outcome = yield request
+        finally:  # After an interrupt, the caller must be able to roll back.
+            self.serial, self.open = request.serial, request.serial != 0
+        pipeline.responses.append((request, outcome))
+        if last.ticket is None:  # The transport had no stream, and has sent nothing.
+            return outcome
+        for wait in request.pipelined:
+            wait.serial = request.serial
+        for wait in waits:
+            pipeline.responses.append((wait, (yield wait)))
+        return (yield last)
+
+    def _unpack_pipeline(self, pipeline: _Pipeline) -> list[StatementResult]:
+        """Return the results of a pipeline's statements, or raise the first error."""
+        results: list[StatementResult] = []
+        try:
+            for step, outcome in pipeline.responses:
+                results.append(self.unpack_result(step, outcome))
+        except Error as error:
+            self._fail_pipeline(error, len(results))
             raise
         return results
 
@@ -168,6 +282,7 @@ class RemoteTransaction:
         """Assign IDs to `run` and the `pipelined` statements, and return their request."""
         timeout_ms = budget_ms(deadline - self.state.clock())
         run.id, run.transaction, run.timeout_ms = next_id(), self.number, timeout_ms
+        self.statements += 1 + len(pipelined)
         for wait in pipelined:
             frame = wait.frame
             frame.id, frame.transaction, frame.timeout_ms = next_id(), self.number, timeout_ms
@@ -184,7 +299,12 @@ class RemoteTransaction:
     def unpack_result(self, step: Request | Wait, outcome: Any) -> StatementResult:
         """Return the result of a statement in the open transaction, or raise its error."""
         if type(outcome) is Page or type(outcome) is Result:
-            return unpack_result(step, outcome)
+            try:
+                return unpack_result(step, outcome)
+            except Error:
+                self.has_failed_statement = True
+                raise
+        self.has_failed_statement = True
         error = _error_of(outcome)
         survivable = (ErrorCode.TIMEOUT, ErrorCode.CANCELLED, ErrorCode.BAD_REQUEST)
         if type(outcome) is Lost or outcome.error_code not in survivable:
@@ -211,14 +331,14 @@ class RemoteTransaction:
                 request = self.make_request(run, deadline, pipelined)
                 try:
                     outcome = yield request
-                    if type(outcome) is Page or (type(outcome) is Result and _has_begun(outcome)):
+                    if _has_begun(outcome):
                         self.serial, self.open = request.serial, True
                         self._check_usable()  # Another thread may have closed the connection.
                 except BaseException:  # Don't leave the transaction open on the node.
                     yield self._discard(request)
                     raise
                 if self.open:
-                    return unpack_result(request, outcome)
+                    return self.unpack_result(request, outcome)
                 yield self._discard(request)
                 if type(outcome) is Result:
                     check_not_fenced(decode_result(outcome.payload))
@@ -235,7 +355,7 @@ class RemoteTransaction:
         """
         self.open, self.serial = False, request.serial
         abort = self.abort()
-        self.number = _next_number()
+        self.number, self.statements = _next_number(), 0
         return abort
 
     def commit(self, deadline: float) -> Steps[int]:
@@ -246,11 +366,14 @@ class RemoteTransaction:
         if self.reads_only:
             yield self.abort()
             return 0
+        return (yield from self._commit(deadline, None))
+
+    def _commit(self, deadline: float, pipeline: _Pipeline | None) -> Steps[int]:
         while True:
             session, retries = self.state.session, Retries(self.state, deadline)
             sequence = session.next_sequence() if session.number else 0
             try:
-                result = yield from self._send_commit(retries, session, sequence)
+                result = yield from self._send_commit(retries, session, sequence, pipeline)
             finally:
                 if sequence:
                     session.settle(sequence)
@@ -264,21 +387,28 @@ class RemoteTransaction:
                 raise error
             # The session has expired. Resend the COMMIT without a session, so it can't be retried.
 
-    def _send_commit(self, retries: Retries, session: Session, sequence: int) -> Steps[Result]:
-        """Send COMMIT on the transaction's stream.
+    def _send_commit(
+        self, retries: Retries, session: Session, sequence: int, pipeline: _Pipeline | None
+    ) -> Steps[Result]:
+        """Send COMMIT on the transaction's stream, after the statements of `pipeline`.
 
-        If the outcome is unknown, retry the COMMIT on the current leader.
+        If the outcome is unknown, retry only the COMMIT, on the current leader.
         """
         state, node, serial = self.state, self.node, self.serial
         number = session.number if sequence else 0
         while True:
             timeout_ms = budget_ms(retries.deadline - state.clock())
             frame = Commit(
-                next_id(), self.number, number, sequence, session.acknowledged, timeout_ms
-            )
+                next_id(), self.number, number, sequence, session.acknowledged, timeout_ms,
+                statements=0 if pipeline is None else pipeline.statements,
+            )  # fmt: skip
             request = Request(node, frame, retries.deadline, serial)
             try:
-                outcome = yield request
+                if pipeline is None or pipeline.responses:
+                    outcome = yield request
+                else:
+                    outcome = yield from self._send_pipeline(pipeline, frame, retries.deadline)
+                    serial = self.serial
             except Error as error:  # The handshake failed, but an earlier attempt may have run.
                 raise retries.final(error)  # noqa: B904 - `final` sets the cause
             if type(outcome) is Result:
@@ -299,7 +429,11 @@ class RemoteTransaction:
             if retries.in_doubt:
                 if not sequence:
                     raise retries.final(_error_of(outcome))
-            elif type(outcome) is Lost or outcome.error_code != ErrorCode.OVERLOADED:
+            elif (
+                type(outcome) is Lost
+                or outcome.error_code != ErrorCode.OVERLOADED
+                or (pipeline is not None and pipeline.has_failed)
+            ):
                 self.lost = _error_of(outcome)
                 raise self.lost
             yield pause
@@ -328,14 +462,22 @@ class RemoteTransaction:
         return Send(self.node, Rollback(next_id(), self.number), self.serial)
 
 
-def _has_begun(result: Result) -> bool:
-    """Return whether the transaction is open after its first statement returned this result.
+def _has_succeeded(outcome: Any) -> bool:
+    if type(outcome) is Result:
+        return type(decode_result(outcome.payload)) is Done
+    return type(outcome) is Page
+
+
+def _has_begun(outcome: Any) -> bool:
+    """Return whether the transaction is open after its first statement had this outcome.
 
     A statement that fails validation is rejected before the transaction begins. A constraint
     violation, or an error in a later row of `executemany`, happens inside the transaction and may
     leave changes behind.
     """
-    payload = decode_result(result.payload)
+    if type(outcome) is not Result:
+        return type(outcome) is Page
+    payload = decode_result(outcome.payload)
     if type(payload) is not Failed:
         return type(payload) is Done
     return payload.row > 0 or payload.code & 0xFF == SQLITE_CONSTRAINT

@@ -232,6 +232,9 @@ class ClientTransaction:
         """The requests without a response. In state EXECUTING, the first one is running."""
         self._commit: Write | None = None
         """The client's COMMIT, which runs after the queued requests."""
+        self.successes = 0
+        """The number of the client's requests that have succeeded."""
+        self._required_successes = 0
         self._has_failed_commit = False
         self.began_ms = self._touched_ms = self._node.now
         self._ended_by = ErrorCode.TRANSACTION_ABORTED, "the transaction has already ended"
@@ -282,8 +285,11 @@ class ClientTransaction:
             self._requests.append(request)
             self._advance()
 
-    def commit(self, write: Write) -> None:
-        """Commit after the queued requests. `write` provides the session and the reply."""
+    def commit(self, write: Write, required_successes: int = 0) -> None:
+        """Commit after the queued requests. `write` provides the session and the reply.
+
+        If fewer than `required_successes` requests have succeeded by then, roll back instead.
+        """
         if self.state is State.ABORTED:
             write.reply.rejected(*self._ended_by)
         elif self.state is State.FINISHED or self._commit is not None:
@@ -292,6 +298,7 @@ class ClientTransaction:
             )
         else:
             write.settings, self._commit = self.settings, write
+            self._required_successes = required_successes
             write.limits = StatementLimits(self.timeouts.statement_ms, may_use_disk_reserve=True)
             self._advance()
 
@@ -346,13 +353,13 @@ class ClientTransaction:
         if self.state is State.READING and not self._view_reads:
             if self._requests:
                 self._request_lock()
-            elif self._commit is not None:
+            elif self._commit is not None and self._check_successes():
                 self._finish_without_command(self._commit)
         elif self.state is State.UNLOCKED and (self._requests or self._commit is not None):
             self._request_lock()
         while self.state is State.IDLE and self._requests:
             self._start(self._requests[0])
-        if self.state is State.IDLE and self._commit is not None:
+        if self.state is State.IDLE and self._commit is not None and self._check_successes():
             self._start_commit(self._commit)
         if self.state is State.IDLE and self._is_optimistic:
             self.state = State.UNLOCKED
@@ -603,6 +610,7 @@ class ClientTransaction:
         if result is ABANDONED:
             self._abandon(request, "the statement finished")
         else:
+            self.successes += isinstance(result, Done)
             # The statement saw every committed entry, so the client's bookmark must cover them.
             request.reply.result(encode(result), self._node.log.committed)
 
@@ -612,6 +620,13 @@ class ClientTransaction:
         self.end(ErrorCode.TRANSACTION_ABORTED, f"the transaction was rolled back: {reason}")
 
     # Committing.
+
+    def _check_successes(self) -> bool:
+        """Return whether COMMIT may proceed. Roll back if a request that it requires has failed."""
+        if self.successes < self._required_successes:
+            reason = "the transaction was rolled back: a statement before COMMIT has failed"
+            self.end(ErrorCode.TRANSACTION_ABORTED, reason)
+        return not self.has_ended
 
     def _start_commit(self, write: Write) -> None:
         assert self._open is not None, "the transaction must hold the write lock"
@@ -722,6 +737,7 @@ class _ViewReply(Struct):
 
     def page(self, page: Page, index: int, age_ms: int) -> None:
         self.reply.page(page, index, age_ms)
+        self.transaction.successes += 1
         self.transaction.view_read_finished()
 
     def executing(self) -> None:

@@ -38,6 +38,8 @@ ROLLED_BACK = (raftsql.SerializationFailure, raftsql.TransactionTimeout)
 
 def commit_status_of(error: raftsql.Error) -> CommitStatus:
     """Return the commit status that `error` implies. Re-raise `error` if it is unexpected."""
+    if isinstance(error, raftsql.ResultLost):
+        return CommitStatus.DONE
     if isinstance(error, raftsql.OutcomeUnknown):
         return CommitStatus.UNKNOWN
     if isinstance(error, (*ROLLED_BACK, raftsql.Unavailable, raftsql.TimedOut)):

@@ -1,4 +1,4 @@
-"""Threads and tasks that write with single statements, batches and transactions."""
+"""Threads and tasks that write with single statements, batches, transactions and pipelines."""
 
 from __future__ import annotations
 
@@ -25,8 +25,9 @@ LONG_TIMEOUT_S: Final = 150.0
 The timeout is much longer than any series of outages, even on a busy machine.
 """
 SHORT_TIMEOUT_RANGE_S: Final = (0.05, 0.6)
-KINDS: Final = ("single", "many", "transaction")
+KINDS: Final = ("single", "many", "transaction", "pipeline")
 MANY_ROWS: Final = 5
+FAILING: Final = "INSERT INTO ledger(worker, operation) VALUES(NULL, NULL)"
 
 
 class Worker:
@@ -63,9 +64,17 @@ class Worker:
         """Record an operation that failed or has an unknown outcome."""
         status = commit_status_of(error)
         self.ledger.note(self.number, operation, status, rows)
-        expected = self.kind == "transaction" and isinstance(error, ROLLED_BACK)
+        expected = self.kind in ("transaction", "pipeline") and isinstance(error, ROLLED_BACK)
+        expected |= self.kind == "pipeline" and isinstance(error, raftsql.ResultLost)
         if self.has_long_timeout and not expected and not is_suspected_of_crash(error):
             self.ledger.unexpected_errors.append(f"{operation}: {type(error).__name__}: {error}")
+
+    def pipeline(self, operation: str) -> tuple[int, list[tuple[str, tuple[Any, ...]]]]:
+        """Return the number of rows that a pipeline must write, and its statements."""
+        insert = INSERT, (self.number, operation)
+        if self.rng.random() < 0.2:
+            return 0, [insert, (FAILING, ()), insert]
+        return 2, [insert, insert]
 
     def rows(self, operation: str) -> list[tuple[int, str]]:
         """Return the parameter rows for a batch."""
@@ -90,6 +99,11 @@ class ThreadWorker(Worker):
                 elif self.kind == "many":
                     rows = MANY_ROWS
                     cursor = connection.executemany(INSERT, self.rows(operation))
+                elif self.kind == "pipeline":
+                    (rows, statements), cursor = self.pipeline(operation), None
+                    with suppress(raftsql.IntegrityError), connection.pipeline():
+                        for statement in statements:
+                            connection.execute(*statement)
                 else:
                     rows, cursor = 2, None
                     self._transact(connection, operation)
@@ -142,7 +156,7 @@ class TaskWorker(Worker):
         try:
             await task
         except asyncio.CancelledError:
-            rows = {"single": 1, "many": MANY_ROWS, "transaction": 2}[self.kind]
+            rows = {"single": 1, "many": MANY_ROWS}.get(self.kind, 2)
             self.ledger.note(self.number, operation, CommitStatus.UNKNOWN, rows)
         assert not connection.in_transaction, "cancellation must end the transaction"
 
@@ -154,6 +168,12 @@ class TaskWorker(Worker):
             elif self.kind == "many":
                 rows = MANY_ROWS
                 cursor = await connection.executemany(INSERT, self.rows(operation))
+            elif self.kind == "pipeline":
+                rows, statements = self.pipeline(operation)
+                with suppress(raftsql.IntegrityError):
+                    async with connection.pipeline():
+                        for statement in statements:
+                            await connection.execute(*statement)
             else:
                 rows = 2
                 await self._transact(connection, operation)

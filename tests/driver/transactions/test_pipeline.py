@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from contextlib import nullcontext, suppress
+from typing import Any
 
 import pytest
 
 from raftsql_common import frames as f
 from raftsql_driver import errors
 from raftsql_driver.connection.aio import AsyncConnection
-from raftsql_driver.connection.blocking import Connection
+from raftsql_driver.connection.blocking import Connection, Cursor
+from raftsql_driver.network import protocol
+from tests.driver import fake
 from tests.driver.fake import FakeServer
 
 INSERT = "INSERT INTO t(b) VALUES(?)"
@@ -167,4 +170,92 @@ async def test_statement_from_another_task_during_pipeline_exit_is_not_lost(
     assert not exit_task.done()
     assert (await aconnection.execute(INSERT, ("y",))).rowcount == 1
     await exit_task
+    assert server.query("SELECT b FROM t") == [("x",), ("y",)]
+
+
+# COMMIT is sent together with the statements.
+
+
+def insert_two(connection: Connection) -> Cursor:
+    with connection.pipeline(), connection.transaction():
+        connection.execute(INSERT, ("x",))
+        return connection.execute(INSERT, ("y",))
+
+
+@pytest.mark.parametrize("how", ["autocommit", "commit", "block", "open transaction"])
+def test_commit_is_sent_with_statements(
+    server: FakeServer, table: Connection, monkeypatch: pytest.MonkeyPatch, how: str
+) -> None:
+    table.autocommit = how == "autocommit"
+    table.execute(INSERT, ("x",))
+    if how != "open transaction":
+        table.commit()
+    sent, encode = list[list[type]](), protocol.encode_message
+
+    def record(batch: list[Any]) -> bytes:
+        if kinds := [type(frame) for frame in batch if type(frame) is not f.Validate]:
+            sent.append(kinds)
+        return encode(batch)
+
+    monkeypatch.setattr(protocol, "encode_message", record)
+    with table.pipeline(), table.transaction() if how == "block" else nullcontext():
+        cursors = [table.execute(INSERT, (value,)) for value in "yz"]
+        if how in ("commit", "open transaction"):
+            table.commit()
+    assert sent == [[f.Run, f.Run, f.Commit]]
+    assert [cursor.lastrowid for cursor in cursors] == [2, 3]
+    assert not table.in_transaction
+    assert server.query("SELECT b FROM t") == [("x",), ("y",), ("z",)]
+
+
+def test_handled_error_does_not_prevent_commit(server: FakeServer, table: Connection) -> None:
+    table.execute(INSERT, ("x",))
+    with pytest.raises(errors.IntegrityError):
+        table.execute("INSERT INTO t(a) VALUES(1)")
+    with table.pipeline():
+        table.execute(INSERT, ("y",))
+        table.commit()
+    assert server.query("SELECT b FROM t") == [("x",), ("y",)]
+
+
+@pytest.mark.parametrize("code", [f.ErrorCode.OVERLOADED, f.ErrorCode.NOT_LEADER])
+@pytest.mark.parametrize("rejected", [1, 3])
+def test_rejected_pipeline_is_sent_again(
+    server: FakeServer, table: Connection, code: f.ErrorCode, rejected: int
+) -> None:
+    server.faults.reject = [f.ErrorResponse(0, code, "later")] * rejected
+    assert insert_two(table).lastrowid == 2
+    assert server.query("SELECT b FROM t") == [("x",), ("y",)]
+
+
+def test_undelivered_pipeline_is_sent_again_after_outcome_query(
+    server: FakeServer, table: Connection
+) -> None:
+    server.faults.break_before = 3
+    assert insert_two(table).lastrowid == 2
+    assert server.query("SELECT b FROM t") == [("x",), ("y",)]
+
+
+@pytest.mark.parametrize("lost", [f.Commit, f.Run | f.Commit], ids=["commit", "everything"])
+def test_pipeline_with_lost_responses_is_applied_once(
+    server: FakeServer, table: Connection, monkeypatch: pytest.MonkeyPatch, lost: Any
+) -> None:
+    dispatch, has_broken = fake.Connection.dispatch, False
+
+    async def lose_responses(stream: fake.Connection, frame: Any) -> Any:
+        nonlocal has_broken
+        response = await dispatch(stream, frame)
+        if has_broken or not isinstance(frame, lost):
+            return response
+        if has_broken := isinstance(frame, f.Commit):
+            stream.out.put_nowait(None)
+        return None
+
+    monkeypatch.setattr(fake.Connection, "dispatch", lose_responses)
+    if lost is f.Commit:
+        assert insert_two(table).lastrowid == 2
+    else:
+        with pytest.raises(errors.ResultLost):
+            insert_two(table)
+    assert not table.in_transaction
     assert server.query("SELECT b FROM t") == [("x",), ("y",)]
