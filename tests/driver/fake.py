@@ -348,10 +348,12 @@ class Connection:
         return self.out.put_nowait(response)
 
     async def dispatch(self, frame: Any) -> Any:
-        if isinstance(frame, f.Validate):  # A probe can arrive at any time, so it isn't recorded.
+        # The driver's probe can arrive at any time, so it isn't recorded.
+        if not (isinstance(frame, f.Validate) and frame.sql == "SELECT 1"):
+            self.server.seen[type(frame).__name__] += 1
+            self.server.frames.append(frame)
+        if isinstance(frame, f.Validate):
             return f.ValidationResult(frame.id, "read", "pure")
-        self.server.seen[type(frame).__name__] += 1
-        self.server.frames.append(frame)
         if isinstance(frame, f.Run):
             return await self.run(frame)
         if isinstance(frame, f.Commit):

@@ -755,11 +755,11 @@ def test_retry_backoff_grows_up_to_limit() -> None:
 
 def test_validate_returns_named_fields(server: FakeServer) -> None:
     connection = connect(server.url)
-    validation = connection.validate("SELECT 1")
+    validation = connection.validate("SELECT 2")
     assert validation == raftsql.ValidationResult("pure", "read", "", -1, 0)
-    assert server.frames[-1].sql == "SELECT 1"
+    assert server.frames[-1].sql == "SELECT 2"
     assert not connection.in_transaction
-    connection.validate("SELECT 1", strict=True)
+    connection.validate("SELECT 2", strict=True)
     assert server.frames[-1].strict
     connection.close()
     with pytest.raises(errors.ProgrammingError, match="closed"):
