@@ -542,10 +542,10 @@ class Cluster(BaseCluster):
         return lost or stream
 
     def _handshake(self, node: str, seconds: float) -> Stream:
-        was_leader = self.state.routes.leader == node
+        may_lead = not self.has_other_leader(node)
 
         def abandon_if_deposed() -> None:
-            if was_leader:
+            if may_lead:
                 self._poll_streams()
                 if self.has_other_leader(node):
                     raise Unavailable(deposed_reason(node))

@@ -257,7 +257,7 @@ class AsyncCluster(BaseCluster):
         self._deadline_timer: asyncio.TimerHandle | None = None
         self._opening: dict[str, asyncio.Task[AsyncStream | Lost]] = {}
         self._leader_handshakes: dict[str, asyncio.Timeout] = {}
-        """The scopes that abandon the handshakes with supposed leaders, by address."""
+        """The scopes that abandon the handshakes with possible leaders, by address."""
         self._closer: asyncio.TimerHandle | None = None
         self._polled_at = 0.0
         self._closing: asyncio.Task[None] | None = None
@@ -344,7 +344,7 @@ class AsyncCluster(BaseCluster):
     async def _handshake_unless_deposed(self, node: str) -> AsyncStream:
         try:
             async with asyncio.timeout(None) as scope:
-                if self.state.routes.leader == node:
+                if not self.has_other_leader(node):
                     self._leader_handshakes[node] = scope
                 return await self._handshake(node, self.handshake_seconds)
         except TimeoutError:

@@ -170,10 +170,12 @@ async def test_write_moves_to_successor_and_is_applied_once(
     assert three.query("SELECT a FROM t") == [(1,), (2,)]
 
 
+@pytest.mark.parametrize("reported_leader", [1, 0])
 async def test_handshake_with_deposed_leader_is_abandoned(
-    three: FakeServer, connect_to: Connect
+    three: FakeServer, connect_to: Connect, reported_leader: int
 ) -> None:
-    three.faults.unresponsive = {1}
+    """During an election, node 2 reports no leader. The driver then tries node 1 on its own."""
+    three.faults.unresponsive, three.faults.follow, three.leader = {1}, False, reported_leader
     execute, _ = await connect_to(2)
     write = asyncio.ensure_future(execute("INSERT INTO t VALUES(1)"))
     assert await until(lambda: bool(three.nodes[0].streams))
