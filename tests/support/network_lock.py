@@ -14,6 +14,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
+DIRECTORY: Final = Path("/tmp")
+"""Every process must use the same lock files, whatever its TMPDIR."""
+
 LOCK_FILE: Final = "raftsql-tests-interfaces"
 QUEUE_FILE: Final = "raftsql-tests-interfaces-next"
 """The lock file that a process locks while it waits for the main lock.
@@ -41,10 +44,9 @@ def changing_network() -> Iterator[None]:
 
 @contextmanager
 def _locked(kind: int) -> Iterator[None]:
-    directory = Path("/tmp")  # Every process must use the same files, whatever its TMPDIR.
-    lock = _open(directory / LOCK_FILE)
+    lock = _open(DIRECTORY / LOCK_FILE)
     try:
-        queue = _open(directory / QUEUE_FILE)
+        queue = _open(DIRECTORY / QUEUE_FILE)
         try:
             fcntl.flock(queue, fcntl.LOCK_EX)
             fcntl.flock(lock, kind)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import fcntl
-import tempfile
 import threading
 from pathlib import Path
 
@@ -16,7 +15,7 @@ from tests.support.waiting import wait_until
 @pytest.fixture(autouse=True)
 def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A private directory for the lock files."""
-    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setattr("tests.support.network_lock.DIRECTORY", tmp_path)
     with stable_network():
         pass
     return tmp_path
