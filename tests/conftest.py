@@ -72,6 +72,7 @@ def pytest_configure(config: pytest.Config) -> None:
     if not hasattr(config, "workerinput"):  # The workers of pytest-xdist inherit the variable.
         # A node that a test kills can't remove its temporary files.
         directory = TemporaryDirectory(prefix="t", ignore_cleanup_errors=True)
+        os.chmod(directory.name, 0o711)  # Some tests run a process as another user.
         os.environ["TMPDIR"] = directory.name
         config.add_cleanup(directory.cleanup)
     config.add_cleanup(real_nodes.fork_server.close)
