@@ -42,7 +42,8 @@ other failure, send `Rollback` and use a new transaction number.
 - Like an autocommit write, `Commit` has a session and a sequence number, and can be retried on any
   stream. `TRANSACTION_ABORTED`, `TRANSACTION_TIMEOUT` and `NOT_APPLIED` mean that the transaction
   was not committed and never will be. As in SQLite, a COMMIT that violates a constraint leaves the
-  transaction open.
+  transaction open. Unless the COMMIT succeeds, send `Rollback` in the end, even if the outcome is
+  unknown. The rollback releases the transaction on the node, and can't undo a commit.
 - Commit a transaction that acquired the write lock even if it wrote nothing. The transaction's
   reads are only guaranteed to be current once the commit succeeds.
 

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from raftsql.session.tracing import Tracing
 
 EXPIRE_SECONDS = 5.0
-"""Interval between sweeps for expired cursors and finished transactions."""
+"""Interval between sweeps for expired cursors."""
 
 
 class ClientService:
@@ -87,7 +87,7 @@ class ClientService:
 
     def _expire_idle(self) -> None:
         for stream in self.streams:
-            stream.expire(self.database.now_ms())
+            stream.cursors.expire(self.database.now_ms())
         self._expiry_timer = asyncio.get_running_loop().call_later(
             EXPIRE_SECONDS, self._expire_idle
         )

@@ -128,11 +128,6 @@ class ClientStream:
             return False
         return self.transactions.is_idle
 
-    def expire(self, now_ms: int) -> None:
-        """Release finished transactions and expired cursors."""
-        self.transactions.forget_finished()
-        self.cursors.expire(now_ms)
-
     def close(self) -> None:
         """Cancel the client's requests, roll back its transactions and close its cursors."""
         if self._state is not _State.CLOSED:

@@ -7,6 +7,9 @@ a transaction is in one of three states:
 - Forwarded: this node sends the transaction's frames to the leader, which holds it.
 - Unknown: the transaction never began here, or has ended. A COMMIT with a session may be the retry
   of one that succeeded, so its outcome is looked up through the log.
+
+A transaction is charged to its user's quota until the stream forgets it: at a ROLLBACK, at the
+response to a COMMIT that has ended it, or when the stream closes.
 """
 
 from __future__ import annotations
@@ -64,6 +67,10 @@ class _CommitResponder(Responder, kw_only=True):
 
     def result(self, result: bytes, index: int) -> None:
         Responder.result(self, result, index)
+        self.responded()
+
+    def rejected(self, error_code: ErrorCode, message: str) -> None:
+        Responder.rejected(self, error_code, message)
         self.responded()
 
 
@@ -183,9 +190,9 @@ class StreamTransactions:
             quota, size = self._charges.pop(number)
             quota.release(size)
 
-    def _forget_if_committed(self, number: int) -> None:
+    def _forget_if_ended(self, number: int) -> None:
         transaction = self._local.get(number)
-        if transaction is not None and transaction.is_commit_accepted:
+        if transaction is not None and transaction.has_ended:
             self.forget(number)
 
     def _execute(
@@ -233,7 +240,7 @@ class StreamTransactions:
     def commit(self, commit: frames.Commit) -> None:
         number, requests = commit.transaction, self._requests
         reply = _CommitResponder(
-            requests, commit.id, responded=partial(self._forget_if_committed, number)
+            requests, commit.id, responded=partial(self._forget_if_ended, number)
         )
         if number in self.forwarded:
             if not self._forward(commit):
@@ -251,7 +258,7 @@ class StreamTransactions:
         if transaction is not None and not (transaction.is_commit_accepted and commit.session):
             requests.track(commit.id, write, Kind.COMMIT)
             transaction.commit(write, commit.statements)
-            self._forget_if_committed(number)
+            self._forget_if_ended(number)
         elif not commit.session:
             reply.rejected(ErrorCode.TRANSACTION_ABORTED, _NO_SUCH_TRANSACTION)
         elif self._database.group.leads or not self._forward(commit):
@@ -275,11 +282,6 @@ class StreamTransactions:
         """Restart a transaction's idle timeout, because its client is still reading a result."""
         if number in self._local:
             self._local[number].touch()
-
-    def forget_finished(self) -> None:
-        """Forget the transactions whose COMMIT was accepted, but has not returned a result."""
-        for number in list(self._local):
-            self._forget_if_committed(number)
 
     def close(self) -> None:
         """Roll back all transactions, because the client has disconnected."""

@@ -312,7 +312,7 @@ def test_cursor_closes_on_release_or_idle_timeout(harness: StreamHarness) -> Non
             harness.send(Release(page.cursor))
         else:
             harness.stage.advance(cursors.MAX_CURSOR_IDLE_MS + 1)
-            harness.stream.expire(harness.stage.now)
+            harness.stream.cursors.expire(harness.stage.now)
         assert harness.stage.io.readers.holds == 0
         assert (
             harness.request(Fetch(harness.next_id(), page.cursor)).error_code
@@ -326,11 +326,11 @@ def test_cursor_expires_at_max_age(harness: StreamHarness) -> None:
     page = harness.request(harness.run(endless))
     for _ in range(cursors.MAX_CURSOR_AGE_MS // cursors.MAX_CURSOR_IDLE_MS):
         harness.stage.advance(cursors.MAX_CURSOR_IDLE_MS)
-        harness.stream.expire(harness.stage.now)
+        harness.stream.cursors.expire(harness.stage.now)
         page = harness.request(Fetch(harness.next_id(), page.cursor))
         assert page.cursor
     harness.stage.advance(1_000)
-    harness.stream.expire(harness.stage.now)
+    harness.stream.cursors.expire(harness.stage.now)
     assert harness.stage.io.readers.holds == 0
     assert (
         harness.request(Fetch(harness.next_id(), page.cursor)).error_code == ErrorCode.CURSOR_CLOSED
@@ -540,7 +540,7 @@ def test_remote_cursor_expires_when_idle(follower: StreamHarness) -> None:
     follower.stream.relay(1, remote_page(7), upstream)
     (page,) = follower.received()
     follower.stage.advance(cursors.MAX_CURSOR_IDLE_MS + 1)
-    follower.stream.expire(follower.stage.now)
+    follower.stream.cursors.expire(follower.stage.now)
     assert upstream.released == [7]
     assert follower.stream.is_idle
     assert follower.request(Fetch(2, page.cursor)).error_code == ErrorCode.CURSOR_CLOSED

@@ -98,6 +98,20 @@ def test_charge_ends_with_the_transaction(client: StreamHarness, begin: Begin, e
     assert charged(client) == 0
 
 
+@pytest.mark.parametrize("is_queued", [False, True])
+def test_charge_ends_when_a_commit_is_rejected(client: StreamHarness, is_queued: bool) -> None:
+    client.stage.io.database_paused = is_queued
+    client.send(client.run(INSERT, transaction=1, begin=Begin.IMMEDIATE))
+    commit = Commit(client.next_id(), 1)
+    if is_queued:
+        client.stream.receive([commit])
+    client.stage.io.database_paused = False
+    client.stage.lose_leadership()
+    responses = client.send() if is_queued else client.send(commit)
+    assert (type(responses[-1]), responses[-1].id) == (frames.ErrorResponse, commit.id)
+    assert charged(client) == 0
+
+
 def test_charge_of_a_watch_ends_when_it_is_canceled(client: StreamHarness) -> None:
     client.service.replica_loop.watches = Mock()  # type: ignore[attr-defined]
     client.send(frames.Watch(1, tables=["t" * 10_000]))

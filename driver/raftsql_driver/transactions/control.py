@@ -258,6 +258,7 @@ class TransactionControl:
         except errors.OutcomeUnknown as error:
             self._state.advance_bookmark(error.index)
             self._forget_transaction()
+            self._abandon(current)  # The node keeps a transaction that it hasn't committed.
             raise
         except errors.Error as error:  # The transaction is open or lost. Both need a rollback.
             if queue:

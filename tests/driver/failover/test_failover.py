@@ -15,6 +15,7 @@ from raftsql_driver import errors
 from raftsql_driver.connection.aio import AsyncConnection
 from raftsql_driver.connection.blocking import Connection, connect
 from tests.driver.fake import FakeServer
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture
@@ -139,6 +140,18 @@ def test_undelivered_commit_aborts_transaction(three: FakeServer, counter: Conne
         counter.execute("COMMIT")
     counter.rollback()
     assert value(three) == 0
+
+
+def test_commit_with_unknown_outcome_is_followed_by_rollback(
+    three: FakeServer, counter: Connection
+) -> None:
+    """Otherwise the node would keep a transaction whose COMMIT it has not executed."""
+    counter.execute("BEGIN")
+    counter.execute(INCREMENT)
+    three.faults.reject = [f.ErrorResponse(0, ErrorCode.OUTCOME_UNKNOWN, "in doubt")] * 1000
+    with pytest.raises(errors.OutcomeUnknown):
+        counter.execute("COMMIT", timeout=0.3)
+    wait_until(lambda: three.database.writer is None, "the rollback")
 
 
 def test_read_survives_broken_stream(three: FakeServer, counter: Connection) -> None:
