@@ -1,4 +1,4 @@
-"""Schedules reads on worker processes: fair shares, deadlines, read views and cursors.
+"""Schedules reads on worker processes: quotas, deadlines, read views and cursors.
 
 SQLite can't move a read view to another connection. So each `ReadView` has a worker to
 itself, from its first query until it closes. An autocommit read has a read view that closes after
@@ -7,6 +7,8 @@ the last page. All reads of a transaction share one read view, and run one after
 When a client abandons a read, the pool responds immediately and interrupts the worker. A worker
 that is stuck in a single SQLite step doesn't notice the interrupt, and is killed after a grace
 period. The client then gets an error for every further use of that read view.
+
+Running reads and open read views follow the rule of each user's quota (`share_left`).
 
 The pool performs no I/O and reads no clock by itself. In production its workers are processes; the
 simulator gives it workers that run in the same process.
@@ -246,17 +248,11 @@ class WorkerPool:
     # Scheduling.
 
     def dispatch(self) -> None:
-        """Start waiting jobs, giving priority to the user with the fewest running jobs.
-
-        If authentication is enabled, a user's job starts only if the number of free slots exceeds
-        the number of jobs that the user is already running. The rule keeps capacity free for other
-        users.
-        """
+        """Start waiting jobs, giving priority to the user with the fewest running jobs."""
         while self._waiting and len(self._running) < self.max_running:
             running = Counter(job.view.user for job in self._running.values())
             user = min(self._waiting, key=running.__getitem__)
-            share = share_left(running[user], len(self._running), self.max_running)
-            if share <= 0 and self._access().is_enabled:
+            if not self._has_share(running[user], len(self._running), self.max_running):
                 return
             queue = self._waiting.pop(user)
             job, _ = queue.popitem(last=False)
@@ -268,6 +264,10 @@ class WorkerPool:
                 self._remove(job)
                 self._reject(job, ErrorCode.OVERLOADED, str(error))
                 self.release_unused(job.view)
+
+    def _has_share(self, own: int, total: int, limit: int) -> bool:
+        """Return whether a user may take another slot. A cluster without users has no shares."""
+        return share_left(own if self._access().is_enabled else 0, total, limit) > 0
 
     def _start(self, job: _Job) -> None:
         read, view = job.read, job.view
@@ -444,41 +444,19 @@ class WorkerPool:
     # Read views.
 
     def _hold(self, view: ReadView) -> bool:
-        """Keep `view` open between requests, and return False if there is no room for it.
-
-        At the `MAX_HELD` limit, make room by closing a read view of the user who has the most. The
-        oldest idle read view is preferred. Nothing is closed unless that user has at least two more
-        read views than the requesting user.
-        """
-        if len(self._held) >= MAX_HELD:
-            held = Counter(held_view.user for held_view in self._held)
-            user, most = held.most_common(1)[0]
-            if most <= held[view.user] + 1:
-                return False
-            oldest = min((s for s in self._held if s.user == user), key=lambda s: bool(s.jobs))
-            self.close_view(
-                oldest, "this user has too many open results and read transactions on this node"
-            )
+        """Keep `view` open between requests. Return False if its user has no room for it."""
+        own = sum(held.user == view.user for held in self._held)
+        if not self._has_share(own, len(self._held), MAX_HELD):
+            return False
         self._held[view] = None
         return True
 
     def _limit_held_memory(self) -> None:
-        """Close large read views until the remaining ones fit in the memory limit.
-
-        Each step closes the oldest large read view of the user who uses the most memory.
-        """
-        while True:
-            large = [
-                held_view for held_view in self._held if held_view.memory_bytes > SMALL_VIEW_BYTES
-            ]
-            by_user: Counter[int] = Counter()
-            for view in large:
-                by_user[view.user] += view.memory_bytes
-            if by_user.total() <= self.max_memory_bytes:
-                return
-            ((user, _),) = by_user.most_common(1)
-            oldest = next(held_view for held_view in large if held_view.user == user)
-            self._lose_worker(oldest, "the open results together exceed max_read_memory_bytes")
+        """Close the largest read views until the large ones fit in the memory limit."""
+        large = [view for view in self._held if view.memory_bytes > SMALL_VIEW_BYTES]
+        large.sort(key=lambda view: view.memory_bytes)
+        while sum(view.memory_bytes for view in large) > self.max_memory_bytes:
+            self._lose_worker(large.pop(), "the open results together exceed max_read_memory_bytes")
 
     def release_unused(self, view: ReadView) -> None:
         """Close `view` if no read or cursor needs it.
@@ -535,7 +513,8 @@ class WorkerPool:
 
 
 _TOO_MANY_HELD: Final = (
-    f"too many partly read results and open read transactions on this node (maximum {MAX_HELD})"
+    f"too many partly read results and open read transactions on this node (maximum {MAX_HELD}, of"
+    " which one user may have half); finish or close some"
 )
 
 _CRASHED: Final = Failed(

@@ -183,26 +183,6 @@ def test_cursor_limit_leaves_room_for_short_reads(readers: Readers) -> None:
     assert page(readers.read(MANY, [100], page_rows=SMALL)).more is not None
 
 
-def test_user_with_many_cursors_yields_to_user_with_few(
-    readers: Readers, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(worker_pool, "MAX_HELD", 4)
-
-    def read(user: int) -> ServerCursor:
-        counters = ConnectionCounters(user=user)
-        return remaining_cursor(readers.read(MANY, [100], page_rows=SMALL, counters=counters))
-
-    greedy = [read(1) for _ in range(4)]
-    modest = [read(2) for _ in range(2)]
-    with pytest.raises(Rejected):
-        read(2)
-    with pytest.raises(Rejected):
-        readers.next_page(greedy[0], SMALL)
-    for cursor in (*greedy[2:], *modest):
-        assert page(readers.next_page(cursor, SMALL)).length
-    readers.close()
-
-
 def test_rejects_fetch_from_closed_cursor(readers: Readers) -> None:
     more = remaining_cursor(readers.read(MANY, [100], page_rows=SMALL))
     more.close()

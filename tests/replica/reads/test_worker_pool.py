@@ -105,7 +105,7 @@ def test_busy_transactions_of_one_user_do_not_lock_out_others(harness: Harness) 
     for worker in harness.workers:
         worker.resume()
     assert isinstance(outcome(other), Page)
-    assert [outcome(read) for read in greedy].count(ErrorCode.TRANSACTION_ABORTED) == 1
+    assert [outcome(read) for read in greedy].count(ErrorCode.OVERLOADED) == MAX_HELD // 2
 
 
 def test_cluster_without_users_can_use_every_worker(harness: Harness) -> None:
@@ -179,12 +179,12 @@ def test_late_response_leaves_no_cursor_open(harness: Harness) -> None:
 
 def test_partly_read_results_share_memory_limit(harness: Harness) -> None:
     harness.pool.max_memory_bytes = 250 << 20
-    for user in (2, 1, 1):
-        harness.submit("VALUES (1), (2)", user=user, page_rows=1)
+    for megabytes in (90, 110, 100):
+        harness.submit("VALUES (1), (2)", page_rows=1)
         worker = harness.workers[-1]
         response = worker.query_worker.handle(worker.requests.popleft())
         assert response is not None
-        response.memory_bytes = 100 << 20
+        response.memory_bytes = megabytes << 20
         harness.pool.responded(worker, response)
     assert [worker.is_killed for worker in harness.workers] == [False, True, False]
 
