@@ -57,6 +57,7 @@ from raftsql.replica.write_queue.watchdog import Watchdog
 from raftsql.replica.write_queue.writer_executor import WriterExecutor
 from raftsql.sql.commands import Restore
 from raftsql.sql.timeouts import TimeoutPolicy
+from raftsql.util.time_slices import TimeSlices
 from raftsql_common import platform
 
 log = logging.getLogger("raftsql.replica")
@@ -105,9 +106,11 @@ class ReplicaLoop:
         database = self.database = WriterExecutor(
             self._database_failed, self.wake, lambda seconds: stores.machine.pipeline.spent(seconds)
         )
+        slices = TimeSlices()
         self.read_executor = ReadExecutor(
             stores,
             node,
+            slices,
             now_ms=now_ms,
             age_ms=lambda: self.replica.reads.age_ms(),
             reserve_bytes=lambda: self.disk_space.reserve_bytes,
@@ -124,7 +127,7 @@ class ReplicaLoop:
 
         self.replica: Replica = Replica(node, self)
         replica = self.replica
-        self.watches = Watches(stores, replica, self.read_failed)
+        self.watches = Watches(stores, replica, slices, self.read_failed)
         self.checkpoints = Checkpoints(stores, database, self.fail)
         self.log_compaction = LogCompaction(node, stores.journal, self._journal, self.checkpoints)
         self.installer = DatabaseInstaller(

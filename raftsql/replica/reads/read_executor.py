@@ -6,17 +6,14 @@ restarted in the `WorkerPool`. Reads in a transaction always go to the pool, bec
 statement may be expensive and must see the same read view.
 
 A large number of cheap reads could still block the event loop. Cheap reads therefore run in
-batches, and after `TURN_SECONDS` the remaining reads wait until the event loop has handled its
-other work.
+batches, which `TimeSlices` schedules.
 """
 
 from __future__ import annotations
 
 import asyncio
-import time
-from collections import deque
 from collections.abc import Callable
-from itertools import islice
+from functools import partial
 from typing import Final
 
 from raftsql.engine.queries.reader import FatalReadError, Page, ReadBusy, ServerCursor
@@ -26,6 +23,7 @@ from raftsql.replica.reads.worker_pool import WorkerPool
 from raftsql.replica.reads.worker_process import WorkerProcess
 from raftsql.replica.requests import Read, RequestStage, out_of_time
 from raftsql.sql.commands import Consistency, ErrorCode, Failed, encode
+from raftsql.util.time_slices import TimeSlices
 
 MAX_BATCH: Final = 64
 """Maximum number of reads in a batch.
@@ -33,9 +31,6 @@ MAX_BATCH: Final = 64
 The node sends a batch's responses before running the next batch. Clients can then prepare their
 next requests while the node works.
 """
-
-TURN_SECONDS: Final = 0.01
-"""Maximum time spent on inline reads before yielding to the event loop."""
 
 
 class ReadExecutor:
@@ -45,6 +40,7 @@ class ReadExecutor:
         self,
         stores: OpenDatabase,
         node: Node,
+        slices: TimeSlices,
         *,
         now_ms: Callable[[], int],
         age_ms: Callable[[], int | None],
@@ -61,6 +57,7 @@ class ReadExecutor:
         """
         self._stores = stores
         self._node = node
+        self._slices = slices
         self._age_ms = age_ms
         self._wake = wake
         self._fail = fail
@@ -72,39 +69,30 @@ class ReadExecutor:
             respond=lambda read, page: self._respond([(read, page)]),
             fail=fail,
         )
-        self._seconds_left = TURN_SECONDS
-        """The time budget that remains for inline reads in this turn."""
-        self._backlog: deque[deque[Read]] = deque()
-        """Groups of reads that exceeded the time budget. Later turns serve them round-robin."""
-        self._next_turn: asyncio.Handle | None = None
+        self._is_stopped = False
 
-    def run(self, reads: list[Read]) -> None:
-        """Run as many reads as the time budget allows, and queue the rest for later turns."""
-        done = self._run_batch(reads[:MAX_BATCH]) if self._seconds_left > 0 else 0
-        if done < len(reads):
-            self._backlog.append(deque(reads[done:]))
-        self._schedule_turn()
+    def run(self, reads: list[Read], start: int = 0) -> None:
+        """Run the reads from position `start`, one batch in each iteration of the event loop."""
+        self._slices.run(partial(self._step, reads, start))
 
-    def _schedule_turn(self) -> None:
-        if self._next_turn is None and (self._backlog or self._seconds_left <= 0):
-            self._next_turn = self._loop.call_soon(self._turn)
-
-    def _turn(self) -> None:
-        self._next_turn, self._seconds_left = None, TURN_SECONDS
-        if self._backlog:
-            group = self._backlog.popleft()
-            for _ in range(self._run_batch(list(islice(group, MAX_BATCH)))):
-                group.popleft()
-            if group:
-                self._backlog.append(group)
-            self._schedule_turn()
-            self._wake()
+    def _step(self, reads: list[Read], start: int) -> bool:
+        if self._is_stopped:
+            for read in reads[start:]:
+                read.reply.rejected(ErrorCode.SHUTTING_DOWN, "the node is shutting down")
+            return False
+        start += self._run_batch(reads[start : start + MAX_BATCH])
+        if start < len(reads):
+            self._loop.call_soon(self.run, reads, start)
+        self._wake()
+        return False
 
     def _run_batch(self, reads: list[Read]) -> int:
-        """Run `reads` until the time budget is used up, and return the number of reads started."""
+        """Run `reads` until the time slice ends, and return the number of reads started."""
         inline = [read for read in reads if not (read.cancelled or read.view or read.hold)]
         try:
-            results = self._read_inline(inline) if inline else []
+            results = (
+                self._stores.readers.read_inline(inline, self._slices.deadline) if inline else []
+            )
         except (ReadBusy, FatalReadError) as error:
             self._reject(reads, error)
             return len(reads)
@@ -124,12 +112,6 @@ class ReadExecutor:
         if completed:
             self._respond(completed)
         return len(reads)
-
-    def _read_inline(self, reads: list[Read]) -> list[Page | Failed | None]:
-        until = time.perf_counter() + self._seconds_left
-        results = self._stores.readers.read_inline(reads, until)
-        self._seconds_left = until - time.perf_counter()
-        return results
 
     def next_page(self, cursor: ServerCursor, read: Read) -> None:
         """Fetch a cursor's next page. `read` provides the reply, the page size and the deadline."""
@@ -167,6 +149,4 @@ class ReadExecutor:
     def stop(self) -> None:
         """Reject all unfinished reads and kill the workers, for shutdown."""
         self.pool.stop()
-        while self._backlog:
-            for read in self._backlog.popleft():
-                read.reply.rejected(ErrorCode.SHUTTING_DOWN, "the node is shutting down")
+        self._is_stopped = True

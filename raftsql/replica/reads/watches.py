@@ -5,8 +5,7 @@ The node buffers nothing for a client, so a slow client costs no memory. If the 
 behind that its changes have expired, it receives an error. Any node that has applied an entry can
 serve its changes.
 
-All watchers together may use only a fixed share of the event loop's time. Under load, they receive
-larger batches less often.
+Polls are served in time slices, so many watchers delay other work but never block it.
 """
 
 from __future__ import annotations
@@ -14,6 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import partial
+from time import perf_counter
 from typing import Final, Protocol
 
 import apsw
@@ -35,12 +35,7 @@ from raftsql.replica.reads.readers import OpenDatabase
 from raftsql.replica.replica import Replica
 from raftsql.replica.requests import CommandReply, Reply, Write
 from raftsql.sql.commands import CommandKind, ErrorCode, Failed, encode
-
-SHARE: Final = 0.2
-"""Maximum fraction of the event loop's time that is spent serving watchers."""
-
-TURN_SECONDS: Final = 0.02
-"""Maximum time spent serving watchers before yielding to the event loop."""
+from raftsql.util.time_slices import TimeSlices
 
 MAX_POLL_MS: Final = 60_000
 """Maximum duration of a poll in milliseconds. A poll without changes returns an empty response."""
@@ -48,7 +43,7 @@ MAX_POLL_MS: Final = 60_000
 NO_CHANGES: Final = encode([])
 
 ResultCache = dict[tuple[int, ChangeFilter, int, bool], tuple[int, bytes | Failed]]
-"""The query results that identical polls share during one turn of the event loop.
+"""The query results that identical polls share during one time slice.
 
 The key is the start index, the filter, the user and `Poll.is_new`.
 """
@@ -90,10 +85,15 @@ class Watches:
     """The pending polls of one node."""
 
     def __init__(
-        self, stores: OpenDatabase, replica: Replica, fail: Callable[[BaseException], None]
+        self,
+        stores: OpenDatabase,
+        replica: Replica,
+        slices: TimeSlices,
+        fail: Callable[[BaseException], None],
     ) -> None:
         self._stores = stores
         self._replica = replica
+        self._slices = slices
         self._fail = fail
         self._loop = asyncio.get_running_loop()
         self.waiting: list[Poll] = []
@@ -104,7 +104,6 @@ class Watches:
         """The command for the polls that arrived after `_command` was queued."""
         self._served = 0
         """The index of the newest entry with changes when `_serve` last ran."""
-        self._paused_until = 0.0
         self._is_due = False
 
     @property
@@ -219,18 +218,17 @@ class Watches:
     def _serve_soon(self) -> None:
         if not self._is_due:
             self._is_due = True
-            self._loop.call_at(max(self._paused_until, self._loop.time()), self._serve)
+            self._loop.call_soon(self._slices.run, self._serve)
 
-    def _serve(self) -> None:
-        """Respond to the polls that have matching changes, within the time limit of one turn."""
-        began = self._loop.time()
+    def _serve(self) -> bool:
+        """Respond to the polls that have matching changes, until the time slice ends."""
         self._is_due = False
         self._served = self._stores.machine.newest_change
         waiting, self.waiting = self.waiting, []
         cache: ResultCache = {}
         remaining: list[Poll] = []
         for count, poll in enumerate(waiting):
-            if cache and self._loop.time() - began > TURN_SECONDS:
+            if cache and perf_counter() > self._slices.deadline:
                 remaining = waiting[count:]
                 break
             try:
@@ -241,11 +239,10 @@ class Watches:
             except FatalReadError as error:
                 poll.reply.rejected(ErrorCode.SHUTTING_DOWN, "the node is shutting down")
                 self._fail(error.reason(self._stores.database))
-        now = self._loop.time()
-        self._paused_until = now + (now - began) * (1 / SHARE - 1)
         if remaining:
             self.waiting[:0] = remaining
             self._serve_soon()
+        return False
 
     def _respond(self, poll: Poll, cache: ResultCache) -> bool:
         """Respond to `poll` if there are changes or an error. Return whether a response was sent.

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from raftsql.engine.queries.reader import FatalReadError
-from raftsql.replica.reads import read_executor as replica_read_executor
 from raftsql.replica.reads.read_executor import MAX_BATCH, ReadExecutor
 from raftsql.replica.requests import Read, RequestError
 from raftsql.sql.commands import ErrorCode
+from raftsql.util import time_slices
 from raftsql_common.frames import decode_rows
 from tests.support.running_replica import FutureResponder, running
 
@@ -46,7 +46,7 @@ async def test_event_loop_runs_between_batches(
     """The node can send heartbeats and the responses to earlier batches while later reads are
     waiting.
     """
-    monkeypatch.setattr(replica_read_executor, "TURN_SECONDS", 60)
+    monkeypatch.setattr(time_slices, "SLICE_SECONDS", 60)
     async with running(tmp_path / "d") as node:
         replies = [FutureResponder() for _ in range(3 * MAX_BATCH)]
         assert isinstance(node.replica_loop.read_executor, ReadExecutor)
@@ -61,7 +61,7 @@ async def test_event_loop_runs_between_batches(
 async def test_large_group_of_reads_does_not_starve_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(replica_read_executor, "TURN_SECONDS", 1e-9)  # Every read exceeds this.
+    monkeypatch.setattr(time_slices, "SLICE_SECONDS", 1e-9)  # Every read exceeds this.
     async with running(tmp_path / "d") as node:
         crowd, others = ([FutureResponder() for _ in range(count)] for count in (500, 5))
         for replies in (crowd, others):

@@ -11,10 +11,10 @@ import apsw
 import pytest
 
 from raftsql.engine.changes import ChangeFilter, filter_error
-from raftsql.replica.reads import watches
 from raftsql.replica.reads.watches import Poll
 from raftsql.sql.access import Access, User
 from raftsql.sql.commands import ErrorCode, Failed, decode_result
+from raftsql.util import time_slices
 from tests.support.running_replica import running
 from tests.support.waiting import until
 
@@ -30,7 +30,7 @@ def test_repeated_table_is_looked_up_once() -> None:
 async def test_event_loop_runs_between_slow_polls(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(watches, "TURN_SECONDS", 0)
+    monkeypatch.setattr(time_slices, "SLICE_SECONDS", 0)
     async with running(tmp_path / "d") as node:
         await node.write("CREATE TABLE t(a)")
         take, wanted, first = node.replica_loop.watches.take, ChangeFilter((), ()), Mock()
