@@ -55,6 +55,11 @@ MAX_DECODED_PARAMETERS = 100
 
 _CONSISTENCIES = {consistency.value: consistency for consistency in Consistency}
 
+_FORWARDABLE = Consistency.LINEARIZABLE, Consistency.QUORUM
+"""The consistency levels of the reads that a follower may pass to the leader."""
+
+_CASE_SENSITIVE_LIKE = Settings.CASE_SENSITIVE_LIKE.value
+
 
 class Autocommit:
     """Handles the requests of one stream that are outside a transaction."""
@@ -91,7 +96,7 @@ class Autocommit:
 
     def _read(self, run: frames.Run, admitted: AdmittedRequest) -> None:
         read = read_of(run, admitted, self._identity, self._requests)
-        read.is_forwardable = read.consistency in (Consistency.LINEARIZABLE, Consistency.QUORUM)
+        read.is_forwardable = read.consistency in _FORWARDABLE
         if self._database.should_forward_read(read) and self._forward(run):
             return
         self._requests.track(run.id, read, READ)
@@ -196,7 +201,7 @@ def read_of(
         run.page_rows,
         requests.deadline_ms(run.timeout_ms),
         identity.timeouts(run).statement_ms,
-        case_sensitive_like=Settings.CASE_SENSITIVE_LIKE in settings_of(run),
+        case_sensitive_like=bool(run.settings & _CASE_SENSITIVE_LIKE),
     )
 
 

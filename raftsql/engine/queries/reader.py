@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import chain
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, TypeVar
 
 import apsw
 import msgspec
@@ -96,7 +96,7 @@ class FatalReadError(StateMachineStopped):
         return fatal_error_for(path, cause) if isinstance(cause, apsw.Error) else self
 
 
-class ConnectionCounters(NamedTuple):
+class ConnectionCounters(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The values of last_insert_rowid(), changes() and total_changes() for a client's query."""
 
     last_insert_rowid: int = 0
@@ -120,7 +120,7 @@ class _NotOneQuery(ValueError):
     """The SQL is not exactly one query. The message is returned to the client."""
 
 
-class Limits(NamedTuple):
+class Limits(msgspec.Struct, frozen=True):
     """The size limits for one page of a result, and the callback that cancels the query."""
 
     max_rows: int = MAX_PAGE_ROWS
@@ -128,7 +128,7 @@ class Limits(NamedTuple):
     expired: Expired | None = None
 
 
-class Page(NamedTuple):
+class Page(msgspec.Struct, frozen=True):
     """A batch of consecutive rows of a result."""
 
     columns: list[Column]
