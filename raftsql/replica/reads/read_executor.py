@@ -53,7 +53,7 @@ class ReadExecutor:
         Args:
             age_ms: Returns the maximum age of this node's data.
             reserve_bytes: Returns the disk space that temporary files must leave free.
-            wake: Called after responses are produced outside a turn of the replica.
+            wake: Called after responses are produced, because they may give the replica work.
         """
         self._stores = stores
         self._node = node
