@@ -173,7 +173,7 @@ class Bootstrap:
 
     async def _join_or_bootstrap(self, others: Sequence[str]) -> DataDir:
         """Poll the other nodes until this node has joined a cluster or may bootstrap a cluster."""
-        self._wait_for(f"a response from {', '.join(others)}")
+        self._wait_for(f"a response from {', '.join(map(self.me.dialer.describe, others))}")
         while True:
             reachable = await self._introduce_to(others)
             for peer in reachable:
@@ -245,16 +245,19 @@ class Bootstrap:
         Return the assigned node ID, or 0 if a retry is needed.
         """
         self._write_marker(bootstraps=False)
+        address = member.leader or member.address
         try:
             response = await join(
-                member.leader or member.address, self.me, seconds=JOIN_SECONDS,
+                address, self.me, seconds=JOIN_SECONDS,
                 learner=self._settings.learner, priority=self._settings.priority,
             )  # fmt: skip
         except UntrustedPeer as error:
             raise JoinError(f"cannot join through the leader: {error}") from error
-        if response is not None and response.accepted:
+        if response is None:
+            self._wait_for(f"a response from {self.me.dialer.describe(address)}")
+        elif response.accepted:
             return response.node
-        if response is not None and not response.leader:
+        elif not response.leader:
             if not response.retry:
                 raise JoinError(response.reason)
             self._wait_for(f"the cluster to accept this node: {response.reason}")

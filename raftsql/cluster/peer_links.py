@@ -83,8 +83,8 @@ class LinkEvents(Protocol):
         exited."""
 
     def rejected(self, node: NodeId, reason: str, *, removed: bool) -> None:
-        """Report that the handshake failed. If `removed` is true, this node was removed from the
-        cluster."""
+        """Report why a stream could not be opened. If `removed` is true, this node was removed
+        from the cluster."""
 
 
 class PeerLinks:
@@ -172,8 +172,8 @@ class PeerLink:
         self._loss_is_reported = False
         self._exit_is_reported = False
         self._last_rejection = ""
-        """The reason for the last rejected handshake. The same reason is not reported twice in a
-        row."""
+        """The reason why the last stream could not be opened. The same reason is not reported
+        twice in a row."""
         self._retry_now = asyncio.Event()
         self._task = self._loop.create_task(self._run(), name=f"link to node {node}")
         self._task.add_done_callback(_log_failure)
@@ -293,12 +293,17 @@ class PeerLink:
         """
         address, dialer = self.member.address, self._me.dialer
         self._has_moved.clear()
-        match await probe(dialer.peer_address(address)):
-            case Probe.REFUSED:
-                self._report_exit()
-                return 0.0
-            case Probe.UNKNOWN:
-                return 0.0
+        result = await probe(dialer.peer_address(address))
+        if result is Probe.REFUSED:
+            self._report_exit()
+        if result is not Probe.OPEN:
+            if dialer.has_peer_port:  # The node may look healthy, because clients can reach it.
+                self._report_rejection(
+                    f"no response from {dialer.describe(address)}. If the node is running, check"
+                    " that no firewall blocks that port",
+                    removed=False,
+                )
+            return 0.0
         async with dialer.channel(address) as channel:
             # Without a serializer, the stream takes the bytes that `encode_message` returns.
             deliver: Any = channel.stream_stream(

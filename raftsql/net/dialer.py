@@ -80,10 +80,21 @@ class Dialer:
 
     def peer_address(self, address: str) -> str:
         """Return the address at which a node accepts other nodes."""
-        if not self._offset:
+        if not self.has_peer_port:
             return address
         host, _, port = address.rpartition(":")
         return f"{host}:{int(port) + self._offset}"
+
+    @property
+    def has_peer_port(self) -> bool:
+        """Whether nodes accept other nodes on a separate port."""
+        return self._offset != 0
+
+    def describe(self, address: str) -> str:
+        """Return a node's peer address for a message, with the setting from which it is derived."""
+        if not self.has_peer_port:
+            return address
+        return f"{self.peer_address(address)} (the port of {address} plus peer_port_offset)"
 
     def channel(self, address: str) -> grpc.aio.Channel:
         """Return a gRPC channel that uses its own connection to the node at `address`."""

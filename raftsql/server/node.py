@@ -170,8 +170,16 @@ class NodeServer:
             listener.bind(address, PortKind.SHARED, dialer.tls.server_context)
         else:
             listener.bind(address, PortKind.CLIENTS, self.tls.clients.server_context)
-            listener.bind(dialer.peer_address(address), PortKind.NODES, dialer.tls.server_context)
-            log.info("peers are served on %s", dialer.peer_address(address))
+            peer_address = dialer.peer_address(address)
+            try:
+                listener.bind(peer_address, PortKind.NODES, dialer.tls.server_context)
+            except OSError as error:
+                raise OSError(
+                    f"{error}. With TLS, a node accepts other nodes on its port plus"
+                    " peer_port_offset. Free that port, change --listen, or change"
+                    " --peer-port-offset on every node"
+                ) from error
+            log.info("peers are served on %s", peer_address)
         for grpc_server in (for_clients, for_nodes):
             await grpc_server.start()
             self._grpc_servers.append(grpc_server)

@@ -32,7 +32,7 @@ from tests.support import raw_http2 as http2
 from tests.support import usage
 from tests.support.nodes import Node
 from tests.support.raw_http2 import END_HEADERS, END_STREAM, frame
-from tests.support.secure_cluster import Secured
+from tests.support.secure_cluster import OFFSET, Secured
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(180), pytest.mark.nightly]
@@ -357,11 +357,16 @@ def connection_flood(
 
 @pytest.mark.parametrize("kind", ["idle", "handshakes"])
 def test_connection_flood(target: Target, leader: Node, kind: str) -> None:
-    """A restarted follower can reconnect to a leader that is flooded with connections."""
+    """A restarted follower can reconnect to a leader that is flooded with connections, on its
+    client port or on its peer port."""
     follower = next(node for node in target.cluster.nodes if node is not leader)
-    follower.stop()
-    with connection_flood(target, leader.address, b"" if kind == "idle" else http2.client_hello()):
-        follower.start().wait_until_ready()
-        check_serves_clients(target, follower)
-        target.cluster.change("eva", port=host_and_port(follower.address)[1], grant=READ_PRICES)
-        check_serves_clients(target, leader)
+    host, client_port = host_and_port(leader.address)
+    ports = [client_port, client_port + OFFSET] if target.cluster.has_tls else [client_port]
+    first_bytes = b"" if kind == "idle" else http2.client_hello()
+    for port in ports:
+        follower.stop()
+        with connection_flood(target, f"{host}:{port}", first_bytes):
+            follower.start().wait_until_ready()
+            check_serves_clients(target, follower)
+            target.cluster.change("eva", port=host_and_port(follower.address)[1], grant=READ_PRICES)
+            check_serves_clients(target, leader)
