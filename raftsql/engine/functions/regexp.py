@@ -22,7 +22,7 @@ MAX_PATTERN_LENGTH: Final = 10_000
 
 MAX_PATTERN_MEMORY: Final = 1 << 20
 """Maximum size of a compiled pattern in bytes. Compiling holds the GIL. Within this limit and
-`MAX_PATTERN_LENGTH`, the slowest known pattern takes 0.25 s to compile."""
+`MAX_PATTERN_LENGTH`, the slowest known pattern takes about 1 s to compile."""
 
 MAX_SEARCH_COST: Final = 200_000_000
 """Maximum cost of a search: the size of the text in bytes times the number of instructions in the
