@@ -67,7 +67,11 @@ def tables_read(text: str) -> set[str]:
 
     The result can also contain other names, such as those of schemas and common table expressions.
     """
-    tokens = tokenize(text)
+    return tables_in(tokenize(text))
+
+
+def tables_in(tokens: list[Token]) -> set[str]:
+    """Return the result of `tables_read` for a statement that is already tokenized."""
     return {ascii_upper(tokens[index].key) for index in _table_names(tokens)}
 
 
@@ -78,5 +82,10 @@ def joined_tables(text: str) -> set[str]:
     these joins compare. A FULL JOIN returns those columns, so without this check a user could read
     a table without permission.
     """
+    return tables_read(text) if may_join_by_name(text) else set()
+
+
+def may_join_by_name(text: str) -> bool:
+    """Return whether a statement may contain a NATURAL or USING join."""
     lowercase = text.lower()
-    return tables_read(text) if "using" in lowercase or "natural" in lowercase else set()
+    return "using" in lowercase or "natural" in lowercase

@@ -67,6 +67,7 @@ CONSTANTS = {
     "Memory that SQLite allocates": "raftsql.engine.statements.interrupt.MAX_MEMORY_BYTES",
     "Size of the schema": (
         "raftsql.engine.statements.schema_rules.MAX_SCHEMA_CHARACTERS"
+        " raftsql.engine.statements.schema_rules.MAX_SCHEMA_TOKENS"
         " raftsql.engine.statements.schema_rules.MAX_SCHEMA_BYTES"
     ),
     "Memory for compiling the external": "raftsql.engine.statements.schema_state.MAX_CONTENT_BYTES",

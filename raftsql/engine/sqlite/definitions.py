@@ -16,7 +16,7 @@ from raftsql.engine.sqlite.shadow_tables import Layout, created_layouts
 from raftsql.sql.access import fold_name
 from raftsql.sql.allowlist import COUNTER_FUNCTIONS, SUBTYPE_FUNCTIONS
 from raftsql.sql.nesting import depth_of
-from raftsql.sql.references import joined_tables, tables_read
+from raftsql.sql.references import may_join_by_name, tables_in
 from raftsql_common.tokens import (
     OPERATOR,
     Token,
@@ -49,9 +49,9 @@ class Definition:
         self.token_count = len(tokens)
         self.depth = depth_of(tokens)
         has_queries = kind in ("view", "trigger")
-        self.reads = set(map(fold_name, tables_read(sql) if has_queries else ()))
+        self.reads = set(map(fold_name, tables_in(tokens) if has_queries else ()))
         """The tables that a view or trigger may read."""
-        self.joins = set(map(fold_name, joined_tables(sql) if has_queries else ()))
+        self.joins = self.reads if may_join_by_name(sql) else set()
         """The tables that a view or trigger may read through NATURAL or USING joins."""
         self.contents = set(_contents(sql, tokens) if self.module == "FTS5" else ())
         """The tables that the `content` option of an FTS5 table may name."""

@@ -23,6 +23,10 @@ definition can take hundreds of megabytes."""
 MAX_SCHEMA_CHARACTERS: Final = 8 << 20
 """Maximum total length of all definitions, which every process of a node analyzes."""
 
+MAX_SCHEMA_TOKENS: Final = 1_000_000
+"""Maximum total number of tokens in all definitions. Analyzing this many takes about 4 s. A node's
+start, a rollback and a new read worker may all need that analysis, and can't interrupt it."""
+
 MAX_SHOWN_CHARACTERS: Final = 80
 """Maximum length of a name in an error message."""
 
@@ -107,6 +111,9 @@ def _excessive_size(connection: apsw.Connection, schema: Schema) -> Iterator[Vio
     if sum(len(each.sql) for each in schema.objects) > MAX_SCHEMA_CHARACTERS:
         problem = f"its definitions have more than {MAX_SCHEMA_CHARACTERS} characters"
         yield Violation("", _TOO_LARGE.format(problem))
+    elif sum(each.token_count for each in schema.objects) > MAX_SCHEMA_TOKENS:
+        problem = f"its definitions have more than {MAX_SCHEMA_TOKENS} tokens"
+        yield Violation("", _TOO_LARGE.format(problem))
     elif not 0 <= used <= MAX_SCHEMA_BYTES:  # SQLite's 32-bit count can overflow.
         problem = f"it needs more than {MAX_SCHEMA_BYTES >> 20} MiB of memory"
         yield Violation("", _TOO_LARGE.format(problem))
@@ -179,11 +186,14 @@ def _invalid_sources(schema: Schema) -> Iterator[Violation]:
     IDs or page numbers, which differ between nodes.
     """
     forbidden = schema.full_text | CATALOG_TABLES
+    allowed: set[str] = set()  # Many tables can share a view that names thousands of tables.
     for table in schema.virtual.values():
-        content = _read_through(schema, table.contents)
+        content = _read_through(schema, table.contents, allowed)
         local = {name for name in content if table_rejection(ascii_upper(name), in_write=True)}
         if others := local | (content & forbidden):
             yield _violation(_INVALID_CONTENT, table.name, min(others))
+        else:
+            allowed |= content
         if views := table.indexed & schema.views.keys():
             yield _violation(_VOCABULARY_OF_VIEW, table.name, min(views))
 
@@ -200,10 +210,13 @@ def _stored_raises(schema: Schema) -> Iterator[Violation]:
             yield _violation(_STORES_RAISE, each.name)
 
 
-def _read_through(schema: Schema, names: set[str]) -> set[str]:
-    """Return `names`, and all tables that the views among them read directly or indirectly."""
+def _read_through(schema: Schema, names: set[str], skipped: set[str]) -> set[str]:
+    """Return `names`, and all tables that the views among them read directly or indirectly.
+
+    The search leaves out the names in `skipped`.
+    """
     result: set[str] = set()
-    while names:
+    while names := names - skipped:
         result |= names
         views = (schema.views[name] for name in names if name in schema.views)
         names = {name for view in views for name in view.reads} - result

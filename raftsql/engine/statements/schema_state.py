@@ -129,6 +129,7 @@ class SchemaState:
         """
         total = 0
         for content in schema.full_text_contents:
+            self._stop_if_interrupted()  # SQLite ignores an interrupt while it expands a view.
             apsw.memory_high_water(reset=True)
             before = apsw.memory_used()
             with suppress(apsw.SQLError, *BINDING_ERRORS):

@@ -211,6 +211,44 @@ def test_text_of_definitions_does_not_add_up(
     assert "schema is too large" in harness.sql(f"CREATE TABLE b{columns}").message
 
 
+def test_tokens_of_definitions_do_not_add_up(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(schema_rules, "MAX_SCHEMA_TOKENS", 5_000)
+    columns = f"(x {'word ' * 3_000})"
+    assert isinstance(harness.sql(f"CREATE TABLE a{columns}"), Done)
+    assert "schema is too large" in harness.sql(f"CREATE TABLE b{columns}").message
+    assert isinstance(harness.script("DROP TABLE a", f"CREATE TABLE b{columns}"), Done)
+
+
+def test_shared_full_text_content_is_checked_once(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A view can name 60,000 tables, and hundreds of full-text tables can share that view."""
+    harness.script(*(f"CREATE VIRTUAL TABLE f{n} USING fts5(a, content=v)" for n in range(3)))
+    checked: list[str] = []
+    monkeypatch.setattr(schema_rules, "table_rejection", lambda name, **_: checked.append(name))
+    assert isinstance(harness.sql("CREATE VIEW v AS SELECT a FROM source"), Done)
+    assert checked.count("SOURCE") == 1
+
+
+def test_timeout_interrupts_compiling_of_full_text_contents(harness: Harness) -> None:
+    harness.script(*(f"CREATE VIRTUAL TABLE f{n} USING fts5(a, content=v)" for n in range(3)))
+    transaction = harness.machine.begin_transaction(Settings(0))
+    compiled: list[str] = []
+
+    def record(_: apsw.Cursor, sql: str, __: object) -> bool:
+        if sql.startswith('SELECT * FROM main."v"'):
+            compiled.append(sql)
+        return True
+
+    harness.machine.connection.exec_trace = record
+    sql = "CREATE VIEW v AS SELECT 1 AS a"
+    result = execute(transaction, sql, check=lambda: TIMED_OUT if compiled else None)
+    assert result.code == apsw.SQLITE_INTERRUPT
+    assert len(compiled) == 1
+
+
 def test_alter_table_cannot_extend_definition_without_limit(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
