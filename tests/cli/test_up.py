@@ -7,7 +7,8 @@ import signal
 import socket
 import subprocess
 import sys
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from urllib.parse import quote
 from urllib.request import urlopen
@@ -31,18 +32,40 @@ def three_free_ports() -> int:
     return next(row[0] for row in iter(lambda: free_ports(3), []) if row[2] - row[0] == 2)
 
 
-def start(
-    directory: Path, port: int, *flags: str, cwd: Path | None = None
-) -> tuple[subprocess.Popen[str], str]:
-    process = subprocess.Popen(
-        [
-            sys.executable, "-P", "-m", "raftsql", "up",
-            "--data-dir", str(directory), "--port", str(port), *flags,
-        ],
-        stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, cwd=cwd,
-    )  # fmt: skip
-    assert process.stdout is not None
-    return process, process.stdout.readline().strip()
+Start = Callable[..., tuple[subprocess.Popen[str], str]]
+
+
+@pytest.fixture
+def start() -> Iterator[Start]:
+    """Yield a function that runs `raftsql up`, and returns the process and the URL that it prints.
+
+    If a test fails before it has stopped a process, this fixture stops the process.
+    """
+
+    def run(
+        directory: Path, port: int, *flags: str, cwd: Path | None = None
+    ) -> tuple[subprocess.Popen[str], str]:
+        process = subprocess.Popen(
+            [
+                sys.executable, "-P", "-m", "raftsql", "up",
+                "--data-dir", str(directory), "--port", str(port), *flags,
+            ],
+            stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, cwd=cwd,
+        )  # fmt: skip
+        running.enter_context(process)
+        running.callback(end, process)
+        assert process.stdout is not None
+        return process, process.stdout.readline().strip()
+
+    def end(process: subprocess.Popen[str]) -> None:
+        try:
+            if process.poll() is None:
+                stop(process, signal.SIGTERM)  # SIGKILL alone would leave the nodes running.
+        finally:
+            process.kill()
+
+    with ExitStack() as running:
+        yield run
 
 
 def stop(process: subprocess.Popen[str], number: signal.Signals) -> int:
@@ -52,9 +75,7 @@ def stop(process: subprocess.Popen[str], number: signal.Signals) -> int:
 
 
 @pytest.mark.smoke
-def test_prints_writable_url_and_restarts_same_cluster(
-    tmp_path: Path,
-) -> None:
+def test_prints_writable_url_and_restarts_same_cluster(start: Start, tmp_path: Path) -> None:
     port = three_free_ports()
     process, url = start(tmp_path, port)
     try:
@@ -74,7 +95,7 @@ def test_prints_writable_url_and_restarts_same_cluster(
     assert result.returncode == 3, "no node may be left running"
 
 
-def test_tls_url_includes_ca_certificate(tmp_path: Path) -> None:
+def test_tls_url_includes_ca_certificate(start: Start, tmp_path: Path) -> None:
     directory = tmp_path / "with space"
     process, url = start(directory, 0, "--tls", "--nodes", "2")
     try:
@@ -96,7 +117,7 @@ def test_rejects_port_that_leaves_no_room_for_peer_ports(tmp_path: Path) -> None
     assert "--port is too high" in result.stderr
 
 
-def test_chooses_free_ports_for_port_0(tmp_path: Path) -> None:
+def test_chooses_free_ports_for_port_0(start: Start, tmp_path: Path) -> None:
     process, url = start(tmp_path, 0)
     try:
         ports = {int(node.rpartition(":")[2]) for node in parse(url).nodes}
@@ -108,7 +129,7 @@ def test_chooses_free_ports_for_port_0(tmp_path: Path) -> None:
         assert stop(process, signal.SIGTERM) == 0
 
 
-def test_reports_nodes_left_by_killed_run(tmp_path: Path) -> None:
+def test_reports_nodes_left_by_killed_run(start: Start, tmp_path: Path) -> None:
     process, _ = start(tmp_path, 0, "--nodes", "2")
     process.kill()
     process.communicate()
@@ -120,7 +141,7 @@ def test_reports_nodes_left_by_killed_run(tmp_path: Path) -> None:
     assert len(pids) == 2, stderr
 
 
-def test_stops_nodes_on_sighup(tmp_path: Path) -> None:
+def test_stops_nodes_on_sighup(start: Start, tmp_path: Path) -> None:
     process, _ = start(tmp_path, 0, "--nodes", "1")
     node = int((tmp_path / "node1" / "lock").read_text())
     try:
@@ -169,7 +190,7 @@ def test_rejects_invalid_flags(flags: list[str]) -> None:
     assert "Traceback" not in result.stderr
 
 
-def test_ignores_raftsql_package_in_working_directory(tmp_path: Path) -> None:
+def test_ignores_raftsql_package_in_working_directory(start: Start, tmp_path: Path) -> None:
     (tmp_path / "raftsql").mkdir()
     (tmp_path / "raftsql" / "__init__.py").touch()
     process, url = start(tmp_path / "data", 0, "--nodes", "1", cwd=tmp_path)
@@ -186,7 +207,7 @@ def test_rejects_file_as_data_directory(tmp_path: Path) -> None:
 
 
 def test_does_not_bootstrap_again_if_first_data_directory_is_lost(
-    tmp_path: Path,
+    start: Start, tmp_path: Path
 ) -> None:
     port = three_free_ports()
     process, url = start(tmp_path, port)
@@ -198,7 +219,7 @@ def test_does_not_bootstrap_again_if_first_data_directory_is_lost(
     assert "different data directory" in result.stderr
 
 
-def test_restarts_killed_node(tmp_path: Path) -> None:
+def test_restarts_killed_node(start: Start, tmp_path: Path) -> None:
     process, url = start(tmp_path, three_free_ports())
     try:
         first = (tmp_path / "node1" / "lock").read_text()
@@ -215,7 +236,7 @@ def test_restarts_killed_node(tmp_path: Path) -> None:
         assert stop(process, signal.SIGTERM) == 0
 
 
-def test_keeps_running_if_one_node_is_stopped(tmp_path: Path) -> None:
+def test_keeps_running_if_one_node_is_stopped(start: Start, tmp_path: Path) -> None:
     process, url = start(tmp_path, three_free_ports())
     try:
         with client.connect(url, autocommit=True, timeout=WAIT_TIMEOUT_SECONDS) as connection:
@@ -232,7 +253,7 @@ def test_keeps_running_if_one_node_is_stopped(tmp_path: Path) -> None:
         assert stop(process, signal.SIGTERM) == 0
 
 
-def test_prints_console_url(tmp_path: Path) -> None:
+def test_prints_console_url(start: Start, tmp_path: Path) -> None:
     process, url = start(tmp_path, 0, "--console")
     try:
         assert url, process.communicate(timeout=WAIT_TIMEOUT_SECONDS)[1]
@@ -248,7 +269,7 @@ def test_prints_console_url(tmp_path: Path) -> None:
         assert stop(process, signal.SIGTERM) == 0
 
 
-def test_enables_sql_over_http_and_local_reads(tmp_path: Path) -> None:
+def test_enables_sql_over_http_and_local_reads(start: Start, tmp_path: Path) -> None:
     process, url = start(tmp_path, 0, "--nodes", "1", "--http-sql", "--local-reads")
     try:
         assert url, process.communicate(timeout=WAIT_TIMEOUT_SECONDS)[1]
@@ -263,7 +284,7 @@ def test_enables_sql_over_http_and_local_reads(tmp_path: Path) -> None:
         assert stop(process, signal.SIGTERM) == 0
 
 
-def test_restarts_cluster_with_users(tmp_path: Path) -> None:
+def test_restarts_cluster_with_users(start: Start, tmp_path: Path) -> None:
     port = three_free_ports()
     process, url = start(tmp_path, port, "--nodes", "1")
     try:
@@ -293,7 +314,7 @@ def test_exit_message_includes_all_lines(tmp_path: Path) -> None:
     assert up._exit_message(log) == "Killed"
 
 
-def test_restarts_cluster_whose_first_node_was_removed(tmp_path: Path) -> None:
+def test_restarts_cluster_whose_first_node_was_removed(start: Start, tmp_path: Path) -> None:
     port = three_free_ports()
     process, url = start(tmp_path, port, "--nodes", "2")
     try:
