@@ -149,6 +149,7 @@ class Connection:
         self.out: asyncio.Queue[Any] = asyncio.Queue()
         self.tasks: set[asyncio.Task[None]] = set()
         self.next_cursor = 1
+        self.is_welcomed = False
         self.ended = set[int]()
         self.successes: Counter[int] = Counter()
 
@@ -496,6 +497,7 @@ class Node:
                 connection.out.put_nowait(f.Challenge(salt, scram.COST, scram.BLOCK, b"nonce"))
                 return
             connection.out.put_nowait(self.welcome())
+            connection.is_welcomed = True
             return
         if isinstance(frame, f.Proof):
             signature = self.verifier.signature(self.message, frame.proof)
@@ -506,6 +508,7 @@ class Node:
                 return
             welcome = msgspec.structs.replace(self.welcome(), signature=signature)
             connection.out.put_nowait(welcome)
+            connection.is_welcomed = True
             return
         task = asyncio.get_running_loop().create_task(connection.handle(frame))
         connection.tasks.add(task)
@@ -605,8 +608,8 @@ class FakeServer:
         async def announce() -> None:
             self.leader, self.term = number, self.term + 1
             for node in self.nodes:
-                if node.number not in self.faults.unresponsive:
-                    for stream in node.streams:
+                for stream in node.streams:
+                    if stream.is_welcomed and node.number not in self.faults.unresponsive:
                         stream.out.put_nowait(f.Leader(self.leader_address, {}, self.term))
 
         self.call(announce())

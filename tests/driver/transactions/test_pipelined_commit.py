@@ -41,7 +41,7 @@ def connection(
 
 def run(connection: Connection, mode: raftsql.TransactionMode, *sql: str) -> list[raftsql.Cursor]:
     while True:
-        # A slow machine can cause an election.
+        # On a slow machine, the driver may give up on a stream.
         with suppress(raftsql.TransactionLost), connection.pipeline(), connection.transaction(mode):
             return [connection.execute(statement) for statement in sql]
 
