@@ -171,6 +171,8 @@ class Stream(BaseStream):
 
     def enqueue(self, frame: Any, ticket: ThreadTicket) -> None:
         """Queue a request for the next message. Its response is delivered to the ticket."""
+        if self._exchanging == get_ident():
+            raise _reentrant_call_error()
         self._pending[frame.id] = ticket
         self._waiting.append(frame)
 
@@ -188,10 +190,7 @@ class Stream(BaseStream):
         Such a caller can't wait for a response, so only a rollback is allowed.
         """
         if type(frame) is not Rollback:
-            raise InterfaceError(
-                "cannot use the database from a finalizer or a signal handler that interrupted the"
-                " driver's I/O; only rollback is allowed there"
-            )
+            raise _reentrant_call_error()
         self._waiting.append(frame)
         return Lost("a finalizer cannot wait for the response", sent=True)
 
@@ -379,6 +378,13 @@ class Stream(BaseStream):
 
     def __del__(self) -> None:
         self._socket.close()  # Applications never close streams explicitly.
+
+
+def _reentrant_call_error() -> InterfaceError:
+    return InterfaceError(
+        "cannot use the database from a finalizer or a signal handler that interrupted the"
+        " driver's I/O; only rollback is allowed there"
+    )
 
 
 def _would_block(opened: socket.socket) -> tuple[type[OSError], ...]:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from functools import partial
 from typing import Any, Final, NamedTuple
 
 from raftsql_common.frames import Begin, Consistency, Run
@@ -238,31 +237,22 @@ class TransactionControl:
 
     def commit(self, deadline: float) -> Steps[None]:
         """Commit. If possible, COMMIT is sent together with the pipeline's queued statements."""
-        queue: list[Queued] = []
         if self.queue:
-            queue, self.queue = self.queue, []
-            transaction = yield from self._prepare_pipeline(queue, deadline)
-            if not transaction.can_commit_pipeline(reads=_only_reads(queue)):
-                yield from self._send_pipeline(transaction, queue, deadline)
-                queue = []
-        current = self.current
-        if current is None:
-            return
+            yield from self._send_queue(deadline, commits=True)
+        if (current := self.current) is not None:
+            yield from self._commit(current, current.commit(deadline))
+
+    def _commit(self, current: RemoteTransaction, steps: Steps[int]) -> Steps[None]:
+        """Run the `steps` that commit `current`, and forget the transaction if it has ended."""
         self._state.trace_statement("COMMIT")
         try:
-            if queue:
-                runs, deliver = [run for run, _, _ in queue], partial(self._deliver, queue)
-                index = yield from current.commit_pipeline(runs, deadline, deliver)
-            else:
-                index = yield from current.commit(deadline)
+            index = yield from steps
         except errors.OutcomeUnknown as error:
             self._state.advance_bookmark(error.index)
             self._forget_transaction()
             self._abandon(current)  # The node keeps a transaction that it hasn't committed.
             raise
-        except errors.Error as error:  # The transaction is open or lost. Both need a rollback.
-            if queue:
-                yield from self._pipeline_failed(current, error)
+        except errors.Error:  # The transaction is still open or is lost. Both need a rollback.
             raise
         except BaseException:  # The caller was interrupted, so the outcome is unknown.
             self._forget_transaction()
@@ -371,46 +361,48 @@ class TransactionControl:
                 yield from self.rollback()
                 raise
         else:
-            queue, self.queue = self.queue, []
-            current = yield from self._prepare_pipeline(queue, deadline)
-            yield from self._send_pipeline(current, queue, deadline)
+            yield from self._send_queue(deadline, commits=False)
 
-    def _prepare_pipeline(self, queue: list[Queued], deadline: float) -> Steps[RemoteTransaction]:
-        """Return the transaction for a pipeline's statements, beginning one if necessary."""
-        current = self.current
-        if current is None:
-            begin = self.begin_for_write
-            if begin is Begin.IMMEDIATE and _only_reads(queue):
-                begin = Begin.DEFERRED
-            current = self._new_transaction(begin)
-        if any(traits.locks for _, traits, _ in queue):
-            yield from self._acquire_write_lock(current, deadline)
-        for run, _, _ in queue:
+    def _send_queue(self, deadline: float, *, commits: bool) -> Steps[None]:
+        """Send the queued statements in the open transaction, or else in a new transaction.
+
+        If `commits` is true, COMMIT is sent with them where that is possible. Unless all statements
+        succeed, the transaction can only be rolled back.
+        """
+        undelivered, self.queue = self.queue or [], []
+        runs, reads = [run for run, _, _ in undelivered], _only_reads(undelivered)
+        for run in runs:
             if run.consistency >= Consistency.SESSION:  # A transaction reads the latest state.
                 run.consistency = Consistency.LINEARIZABLE
-        return current
+        current, begins = self.current, self.current is None
+        if current is None:
+            begin = self.begin_for_write
+            if reads and begin is Begin.IMMEDIATE:
+                begin = Begin.DEFERRED
+            current = self._new_transaction(begin)
 
-    def _send_pipeline(
-        self, current: RemoteTransaction, queue: list[Queued], deadline: float
-    ) -> Steps[None]:
-        runs = [run for run, _, _ in queue]
+        def deliver(results: list[StatementResult]) -> None:
+            for queued, result in zip(undelivered, results, strict=True):
+                self._state.record(queued.traits, result)
+                queued.deliver(queued.traits, result)
+            undelivered.clear()
+
         try:
-            results = yield from current.execute_pipeline(runs, deadline, reads=_only_reads(queue))
+            if any(traits.locks for _, traits, _ in undelivered):
+                yield from self._acquire_write_lock(current, deadline)
+            if commits and current.can_commit_pipeline(reads=reads):
+                yield from self._commit(current, current.commit_pipeline(runs, deadline, deliver))
+            else:
+                deliver((yield from current.execute_pipeline(runs, deadline, reads=reads)))
         except BaseException as error:
-            yield from self._pipeline_failed(current, error)
+            if not isinstance(error, errors.Error):
+                current.interrupted()
+            elif undelivered:
+                current.lost = current.lost or error
+                self._state.explain_missing_callback(error)
+            if begins and not current.open:  # The first statement was rejected.
+                yield from self.rollback()
             raise
-        self._deliver(queue, results)
-
-    def _pipeline_failed(self, current: RemoteTransaction, error: BaseException) -> Steps[None]:
-        if not current.open:  # The first statement was rejected.
-            yield from self.rollback()
-        if isinstance(error, errors.Error):
-            self._state.explain_missing_callback(error)
-
-    def _deliver(self, queue: list[Queued], results: list[StatementResult]) -> None:
-        for (_, traits, deliver), result in zip(queue, results, strict=True):
-            self._state.record(traits, result)
-            deliver(traits, result)
 
 
 def _only_reads(queue: list[Queued]) -> bool:

@@ -169,8 +169,8 @@ class RemoteTransaction:
     ) -> Steps[list[StatementResult]]:
         """Send several statements together. The node runs them in order.
 
-        If a statement fails, this method raises the statement's error. The transaction is then
-        lost, because later statements may have run.
+        If a statement fails, this method raises the statement's error. The caller must then treat
+        the transaction as lost, because later statements may have run.
         """
         first, *others = runs
         pipelined = [Wait(None, run, "", 0, deadline) for run in others]
@@ -182,15 +182,9 @@ class RemoteTransaction:
                 wait.node, wait.serial = self.node, self.serial
                 results.append((yield from self._wait_for(wait)))
         except Error as error:
-            self._fail_pipeline(error, len(results))
+            _note_position(error, len(results))
             raise
         return results
-
-    def _fail_pipeline(self, error: Error, number: int) -> None:
-        error.add_note(
-            f"statement {number} of the pipeline failed (counting from 0 since the last sync)"
-        )
-        self.lost = self.lost or error
 
     def can_commit_pipeline(self, *, reads: bool) -> bool:
         """Return whether `commit_pipeline` may be used. `reads` is true if no statement writes.
@@ -274,7 +268,7 @@ class RemoteTransaction:
             for step, outcome in pipeline.responses:
                 results.append(self.unpack_result(step, outcome))
         except Error as error:
-            self._fail_pipeline(error, len(results))
+            _note_position(error, len(results))
             raise
         return results
 
@@ -460,6 +454,12 @@ class RemoteTransaction:
     def abort(self) -> Send:
         """Return the step that rolls the transaction back without waiting."""
         return Send(self.node, Rollback(next_id(), self.number), self.serial)
+
+
+def _note_position(error: Error, number: int) -> None:
+    error.add_note(
+        f"statement {number} of the pipeline failed (counting from 0 since the last sync)"
+    )
 
 
 def _has_succeeded(outcome: Any) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from contextlib import nullcontext, suppress
 from typing import Any
 
@@ -13,6 +14,7 @@ from raftsql_driver import errors
 from raftsql_driver.connection.aio import AsyncConnection
 from raftsql_driver.connection.blocking import Connection, Cursor
 from raftsql_driver.network import protocol
+from raftsql_driver.transactions import remote
 from tests.driver import fake
 from tests.driver.fake import FakeServer
 
@@ -259,3 +261,51 @@ def test_pipeline_with_lost_responses_is_applied_once(
             insert_two(table)
     assert not table.in_transaction
     assert server.query("SELECT b FROM t") == [("x",), ("y",)]
+
+
+@pytest.mark.parametrize("commits", [False, True])
+def test_explicit_transaction_outlives_rejected_first_statement(
+    server: FakeServer, table: Connection, commits: bool
+) -> None:
+    """Otherwise the transaction's remaining statements would be committed one by one."""
+    table.autocommit = True
+    table.execute("BEGIN")
+    with table.pipeline() as pipeline:
+        table.execute("INSERT INTO missing VALUES(1)")
+        with pytest.raises(errors.OperationalError, match="missing"):
+            table.commit() if commits else pipeline.sync()
+    with pytest.raises(errors.OperationalError, match="roll back"):
+        table.execute(INSERT, ("x",))
+    table.rollback()
+    assert server.query("SELECT b FROM t") == []
+
+
+def test_transaction_cannot_commit_without_its_unsent_statements(
+    server: FakeServer, table: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*_: Any) -> None:
+        raise errors.Unavailable("no session")
+
+    table.execute("BEGIN")
+    table.execute("SELECT 1")
+    monkeypatch.setattr(remote, "ensure_session", fail)
+    with table.pipeline():
+        table.execute(INSERT, ("x",))
+        for _ in range(2):
+            with pytest.raises(errors.Unavailable):
+                table.commit()
+
+
+def test_pipeline_that_interrupts_io_is_not_applied(
+    server: FakeServer, table: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A finalizer or a signal handler can run while the driver is handling a message."""
+    (stream,) = table._cluster.streams.values()
+    table.autocommit = True
+    table.execute(INSERT, ("first",))
+    with monkeypatch.context() as patch:
+        patch.setattr(stream, "_exchanging", threading.get_ident())
+        with pytest.raises(errors.InterfaceError, match="finalizer"):
+            insert_two(table)
+    table.execute(INSERT, ("last",))
+    assert server.query("SELECT b FROM t") == [("first",), ("last",)]
