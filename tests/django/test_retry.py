@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, suppress
 from threading import Barrier
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -13,7 +15,8 @@ pytest.importorskip("django")
 
 import raftsql
 from raftsql.django import run_transaction
-from raftsql_driver.django.retry import _fresh_copy
+from raftsql_driver.django.retry import RetryMiddleware, _fresh_copy
+from raftsql_driver.state import ConnectionState
 from tests.django import models
 from tests.django.conftest import connect_databases
 from tests.support import slow_transaction
@@ -99,7 +102,27 @@ def deposit_and_remember(request: HttpRequest) -> HttpResponse:
     return HttpResponse(request.session["cents"])
 
 
+def deposit_after_unknown_outcome(request: HttpRequest) -> HttpResponse:
+    """Deposit in autocommit mode, ignore that the response is lost, and deposit again."""
+    lose_response = patch.object(ConnectionState, "record", side_effect=raftsql.OutcomeUnknown)
+    with lose_response, suppress(OperationalError):
+        models.Account.objects.update(cents=F("cents") + 1)
+    return deposit_one(request)
+
+
+def deposit_and_log(request: HttpRequest) -> HttpResponse:
+    """Write to another backend, and deposit in a transaction that conflicts when it commits."""
+    connections["log"].cursor().execute("INSERT INTO log VALUES (1)")
+    account = models.Account.objects.get()
+    models.Owner.objects.update(name=str(account.cents))
+    if concurrent_actions:
+        concurrent_actions.pop()()
+    return HttpResponse()
+
+
 urlpatterns = [
+    path("unknown", deposit_after_unknown_outcome),
+    path("logged", deposit_and_log),
     path("one", deposit_one),
     path("twice", deposit_twice),
     path("remember", deposit_and_remember),
@@ -184,13 +207,37 @@ def test_request_without_atomic_requests_is_retried_unless_it_has_committed(
     assert models.Account.objects.get().cents == cents
 
 
-def test_request_is_not_retried_after_it_has_committed_and_reconnected(
-    account: models.Account, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("path", ["/twice", "/unknown"], ids=["reconnected", "unknown outcome"])
+def test_request_is_not_retried_after_autocommit_write(
+    account: models.Account, monkeypatch: pytest.MonkeyPatch, path: str
 ) -> None:
     monkeypatch.setitem(connections.settings["default"], "ATOMIC_REQUESTS", False)
     connections.close_all()
-    assert Client(raise_request_exception=False).get("/twice").status_code == 500
+    assert Client(raise_request_exception=False).get(path).status_code == 500
     assert models.Account.objects.get().cents == 1101
+
+
+@pytest.mark.parametrize(("commits_first", "status"), [(False, 200), (True, 500)])
+def test_write_to_other_backend_is_not_doubled(
+    account: models.Account, monkeypatch: pytest.MonkeyPatch, commits_first: bool, status: int
+) -> None:
+    ours = connections.settings
+    log = {"log": ours["default"] | {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}}
+    monkeypatch.setattr(connections, "settings", log | ours if commits_first else ours | log)
+    cursor = connections["log"].cursor()
+    with closing(connections["log"].connection), ExitStack() as stack:
+        stack.callback(connections.__delitem__, "log")
+        stack.enter_context(connections["default"].isolated("CONCURRENT"))
+        cursor.execute("CREATE TABLE log(a)")
+        assert Client(raise_request_exception=False).get("/logged").status_code == status
+        assert cursor.execute("SELECT a FROM log").fetchall() == [(1,)]
+
+
+def test_session_needs_no_save_method(database: Any) -> None:
+    request = RequestFactory().get("/")
+    request.session = {}
+    RetryMiddleware(HttpResponse).process_view(request)
+    assert request.session == {}
 
 
 @pytest.mark.parametrize("engine", ["db", "cached_db"])

@@ -12,6 +12,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from functools import cached_property
 from typing import Any, Final
 from urllib.parse import urlencode
 
@@ -22,6 +23,7 @@ from django.db.backends.sqlite3 import base as sqlite
 from django.db.backends.sqlite3.operations import DatabaseOperations as SQLiteOperations
 from django.db.backends.utils import debug_transaction
 from django.db.models.sql import compiler
+from django.db.utils import DatabaseErrorWrapper
 from django.utils.asyncio import async_unsafe
 from django.utils.dateparse import parse_date, parse_datetime, parse_time
 
@@ -33,7 +35,7 @@ from raftsql_driver.django.creation import DatabaseCreation
 from raftsql_driver.django.features import DatabaseFeatures
 from raftsql_driver.django.schema import DatabaseSchemaEditor
 from raftsql_driver.django.transactions import ManagedTransactions
-from raftsql_driver.errors import TooStale
+from raftsql_driver.errors import OutcomeUnknown, TooStale
 from raftsql_driver.sql.statements import statement_traits
 from raftsql_driver.transactions.remote import SERIALIZABLE
 
@@ -204,6 +206,15 @@ def _is_read_committed(settings_dict: dict[str, Any]) -> bool:
     return str(settings_dict["OPTIONS"].get("isolation_level")).upper() == "READ COMMITTED"
 
 
+class _ErrorWrapper(DatabaseErrorWrapper):
+    """Converts the driver's errors to Django's, and counts the writes with an unknown outcome."""
+
+    def __exit__(self, kind: Any, error: BaseException | None, traceback: Any) -> None:
+        if error is not None:
+            self.wrapper.counted_writes += isinstance(error, OutcomeUnknown)
+            super().__exit__(kind, error, traceback)
+
+
 class DatabaseWrapper(sqlite.DatabaseWrapper):
     """Django's connection to a raftsql cluster."""
 
@@ -217,10 +228,15 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
 
     connection: Connection
     _isolation_level: IsolationLevel | None = None
-    _earlier_writes = 0
-    """The number of committed write transactions, plus the rows that closed connections changed."""
+    counted_writes = 0
+    """The writes that `kept_changes` may lack: committed write transactions, writes with an unknown
+    outcome, and the rows that closed connections changed."""
     lost_transactions = 0
     """The number of this connection's transactions that the cluster has rolled back."""
+
+    @cached_property
+    def wrap_database_errors(self) -> _ErrorWrapper:
+        return _ErrorWrapper(self)
 
     def get_connection_params(self) -> dict[str, Any]:
         """Return the driver's options, and set `transaction_mode` as the SQLite backend does."""
@@ -280,24 +296,24 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
     def _commit(self) -> None:
         has_written = self.connection is not None and self.connection.has_written
         super()._commit()
-        self._earlier_writes += has_written
+        self.counted_writes += has_written
 
     def _rollback(self) -> None:
         self.lost_transactions += self.connection is not None and self.connection.transaction_lost
         super()._rollback()
 
     def _close(self) -> None:
-        self._earlier_writes = self.committed_writes
+        self.counted_writes = self.committed_writes
         super()._close()
 
     @property
     def committed_writes(self) -> int:
-        """A number that grows whenever a write is committed, in a transaction or by itself.
+        """A number that grows whenever a write may have committed, in a transaction or by itself.
 
         The retry helpers compare this number outside transactions, to avoid repeating code that has
         already committed.
         """
-        return self._earlier_writes + (self.connection.kept_changes if self.connection else 0)
+        return self.counted_writes + (self.connection.kept_changes if self.connection else 0)
 
     @property
     def transaction_level(self) -> IsolationLevel:

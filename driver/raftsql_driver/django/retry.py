@@ -161,7 +161,8 @@ class RetryMiddleware:
         the database.
         """
         request.__dict__[_COMMITS] = _committed_writes()
-        if (session := getattr(request, "session", None)) is not None:
+        session: Any = getattr(request, "session", None)
+        if hasattr(session, "save"):
             session.save = partial(_save_session, request, session.save)
 
     def process_exception(self, request: HttpRequest, error: Exception) -> HttpResponse | None:
@@ -171,14 +172,21 @@ class RetryMiddleware:
             return None  # For example, the error came from an on_commit() hook.
         match = request.resolver_match
         exempt = set(getattr(match.func, "_non_atomic_requests", ()) if match else ())
-        atomic = {
-            alias for alias, settings in connections.settings.items() if settings["ATOMIC_REQUESTS"]
-        } - exempt
+        atomic = [
+            alias
+            for alias, settings in connections.settings.items()
+            if settings["ATOMIC_REQUESTS"] and alias not in exempt
+        ]
         if exempt and not atomic:
             return None
-        # A retry would repeat the writes to databases for which the request isn't atomic.
+        # Django commits in this order. Only raftsql counts its commits, so assume that the other
+        # databases before it have committed.
+        ours = [each.alias for each in _raftsql_connections()]
+        last = max((index for index, alias in enumerate(atomic) if alias in ours), default=0)
+        undone = {alias for index, alias in enumerate(atomic) if alias in ours or index >= last}
+        # A retry would repeat the writes that were not undone.
         before = request.__dict__[_CHANGES]
-        if any(before[alias] != _changes(alias) for alias in before.keys() - atomic):
+        if any(before[alias] != _changes(alias) for alias in before.keys() - undone):
             return None
         return _RolledBack(rollback)
 
