@@ -10,8 +10,9 @@ an error that clients retry.
 and parsing HTTP/2 on grpcio's threads. A user may `spend` one second per second on such work, and
 further work is delayed. Slow parsing runs in a thread, and each user has at most one job there.
 
-**Other resources.** The replica applies the same `share_left` rule to read workers and to client
-sessions. It counts them itself, because workers are processes, and sessions are replicated.
+**Other resources.** The same `share_left` rule applies to read workers, to client sessions and
+their stored results, and to the console's logins. Each is counted where it is kept, because workers
+are processes, sessions are replicated, and a login outlives its connections.
 
 A forwarded request is charged to its user on both the follower and the leader.
 """

@@ -19,12 +19,10 @@ from raftsql.api.common.errors import HttpError
 from raftsql.auth.authenticator import Authenticator, Caller
 from raftsql.session.sql.service import SqlSessions
 from raftsql.session.sql.session import SqlSession
-from raftsql.sql.access import Role
+from raftsql.sql.access import Role, share_left
 
 MAX_LOGINS: Final = 512
-"""Maximum number of logins on a node. At the limit, the least recently used login is closed."""
-MAX_LOGINS_PER_USER: Final = 64
-"""Maximum number of logins per user, so that one user cannot evict everyone else."""
+"""Maximum number of logins on a node. The rule of each user's quota applies (`share_left`)."""
 MAX_LOGIN_SECONDS: Final = 12 * 3600.0
 """Maximum lifetime of a login, even if it is in use."""
 
@@ -138,10 +136,9 @@ class Logins:
         """Create a login, and return it with its cookie. Only a hash of the cookie is stored."""
         name = "" if caller is None else caller.name
         user_logins = [login for login in self._logins.values() if login.user_name == name]
-        if len(user_logins) >= MAX_LOGINS_PER_USER:
-            await self.end(user_logins[0])
-        if len(self._logins) >= MAX_LOGINS:
-            await self.end(next(iter(self._logins.values())))
+        if share_left(len(user_logins), len(self._logins), MAX_LOGINS) <= 0:
+            # Close the user's least recently used login, or another user's if this user has none.
+            await self.end(next(iter(user_logins or self._logins.values())))
         cookie = secrets.token_urlsafe(32)
         login = Login(_hashed(cookie), caller, self._sessions, self._clock())
         self._logins[login.key] = login

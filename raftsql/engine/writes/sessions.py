@@ -107,7 +107,7 @@ TOO_MANY_SESSIONS: Final = encode(
     Failed(
         ErrorCode.TOO_MANY_SESSIONS,
         0,
-        "too many sessions for this user; close some client processes",
+        "too many sessions for this user; use fewer client processes or idempotency keys",
     )
 )
 

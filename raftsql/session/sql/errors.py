@@ -45,7 +45,7 @@ class Category(Enum):
     """The user has too much work in progress. A later retry can succeed."""
     RESULT_TOO_LARGE = auto()
     EXHAUSTED = auto()
-    """The cluster ran out of disk space, memory or client sessions."""
+    """The cluster ran out of disk space or memory."""
 
     TIMEOUT = auto()
     CANCELED = auto()
@@ -66,7 +66,7 @@ class SqlSessionError(errors.Error):
 
 _BY_ERROR_CODE: Final[dict[int | None, Category]] = {
     ErrorCode.PERMISSION_DENIED: Category.PERMISSION_DENIED,
-    ErrorCode.TOO_MANY_SESSIONS: Category.EXHAUSTED,
+    ErrorCode.TOO_MANY_SESSIONS: Category.OVER_QUOTA,
 }
 
 _BY_SQLITE_CODE: Final[dict[int | None, Category]] = {

@@ -10,7 +10,7 @@ from typing import Final
 from raftsql.auth.authenticator import Caller
 from raftsql.limits.quota import Quota
 from raftsql.session.client_service import ClientService
-from raftsql.session.idempotency import IdempotencyKeys
+from raftsql.session.idempotency import bind_key
 from raftsql.session.loopback import LoopbackCluster
 from raftsql.session.sql.limits import Reservation
 from raftsql.session.sql.session import SqlSession
@@ -29,7 +29,6 @@ class SqlSessions:
     def __init__(self, clients: ClientService) -> None:
         self.store = SqlSessionStore(monotonic)
         self._clients = clients
-        self._keys = IdempotencyKeys()
         self._clusters: dict[tuple[Caller | None, str], LoopbackCluster] = {}
         """The in-process client that a caller's sessions on one API share."""
 
@@ -37,11 +36,11 @@ class SqlSessions:
         """Open a session. `api` is the name to show in logs.
 
         A session with an idempotency key must be used for a single write. Raises SqlSessionError if
-        the caller's quota is used up, and CallRejected if the key is not accepted.
+        the caller's quota is used up, and CallRejected if the key is invalid.
         """
         if key is not None:
             cluster = LoopbackCluster(self._clients, caller, api)
-            self._keys.bind(cluster, caller, key)
+            bind_key(cluster, key)
         elif (caller, api) in self._clusters:
             cluster = self._clusters[caller, api]
         else:

@@ -133,16 +133,15 @@ async def test_anonymous_login_is_valid_only_without_users() -> None:
 async def test_one_user_cannot_evict_all_other_logins(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(module, "MAX_LOGINS_PER_USER", 3)
-    monkeypatch.setattr(module, "MAX_LOGINS", 5)
-    harness = Harness("ann", "eva", "rea")
+    monkeypatch.setattr(module, "MAX_LOGINS", 4)
+    harness = Harness("ann", "eva", "rea", "zoe")
     anns, _ = await harness.logins.begin(harness.caller("ann"))
     evas = [(await harness.logins.begin(harness.caller("eva")))[0] for _ in range(10)]
     assert harness.logins.find(anns) is not None
-    assert [harness.logins.find(cookie) is not None for cookie in evas] == [False] * 7 + [True] * 3
-    for _ in range(2):
-        await harness.logins.begin(harness.caller("rea"))
-    assert len(harness.logins) == 5
+    assert [harness.logins.find(cookie) is not None for cookie in evas] == [False] * 8 + [True] * 2
+    for name in ("rea", "zoe"):
+        await harness.logins.begin(harness.caller(name))
+    assert len(harness.logins) == 4
     assert harness.logins.find(anns) is None, "the least recently used login is evicted"
 
 

@@ -176,14 +176,14 @@ async def test_streams_count_toward_quota(tmp_path: Path, monkeypatch: pytest.Mo
 async def test_one_user_cannot_exhaust_the_idempotency_keys_of_another(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftsql.session.idempotency.MAX_KEYS", 2)
+    monkeypatch.setattr("raftsql.engine.writes.sessions.MAX_SESSIONS", 4)
     async with served(tmp_path, "--http-sql") as node:
         await node.add("root", role="admin")
-        await node.add("nil")
-        root, nil = Client(node.address, basic("root")), Client(node.address, basic("nil"))
-        read, write = {"sql": "SELECT 1"}, {"sql": "CREATE TABLE t(x)"}
-        statuses = [(await post(nil, "/query", read, idempotency_key=key))[0] for key in "abc"]
-        assert statuses == [200, 200, 429]
+        await node.add("eva", role="admin")
+        root, eva = Client(node.address, basic("root")), Client(node.address, basic("eva"))
+        write = {"sql": "CREATE TABLE IF NOT EXISTS t(x)"}
+        statuses = [(await post(eva, "/query", write, idempotency_key=key))[0] for key in "abca"]
+        assert statuses == [200, 200, 429, 200]
         assert (await post(root, "/query", write, idempotency_key="d"))[0] == 200
 
 

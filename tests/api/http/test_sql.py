@@ -16,8 +16,6 @@ import pytest
 
 from raftsql.api.http.api import ENDPOINTS
 from raftsql.api.http.pipeline import STATELESS
-from raftsql.auth.authenticator import CallRejected
-from raftsql.session import idempotency
 from raftsql.session.sql.limits import MAX_REQUEST_BYTES
 from raftsql_driver.sql.statements import numbered_parameters
 from tests.api.http.client import Client, execute, rows, statement
@@ -351,17 +349,6 @@ def test_stream_continues_with_stateless_baton(client: Client) -> None:
         assert baton not in (None, STATELESS)
         baton, _ = client.pipeline(execute("COMMIT"), baton=baton)
     assert client.pipeline(CLOSE, baton=baton) == (None, [CLOSE])
-
-
-def test_repeated_idempotency_key_counts_once_toward_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(idempotency, "MAX_KEYS", 2)
-    keys = idempotency.IdempotencyKeys()
-    for nonce in (b"a", b"a", b"b", b"a"):
-        keys.take(1, nonce)
-    with pytest.raises(CallRejected):
-        keys.take(1, b"c")
-    monkeypatch.setattr(idempotency, "KEEP_MS", -1)  # The earlier keys have expired.
-    keys.take(1, b"c")
 
 
 PRISMA_DB_PUSH = (
