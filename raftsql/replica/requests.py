@@ -21,6 +21,7 @@ from raftsql.raft.node import Node
 from raftsql.raft.ready import Proposed, ReadGranted
 from raftsql.sql.commands import (
     ZERO_COUNTERS,
+    Batch,
     CommandKind,
     Consistency,
     Counters,
@@ -136,8 +137,8 @@ class Write(Struct, eq=False):
     term: int = 0
     """The term in which the write was proposed."""
     observer: RequestObserver | None = None
-    statement: Statement | None = None
-    """The decoded `body` of a single statement, or None if the engine has to decode the body."""
+    statement: Statement | Batch | None = None
+    """The decoded `body`, or None if the engine has to decode the body."""
 
 
 class TransactionReadView(Protocol):

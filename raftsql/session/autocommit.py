@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from raftsql.engine.queries.reader import ConnectionCounters
 from raftsql.engine.statements.changed_rows import MAX_ROWID
-from raftsql.engine.statements.cost import MAX_CHEAP_BYTES
+from raftsql.engine.writes.chunks import needs_chunks
 from raftsql.engine.writes.sessions import MAX_KEEP_MS, UNKNOWN, user_nonce
 from raftsql.replica.database import (
     CommandReply,
@@ -31,6 +31,7 @@ from raftsql.sql.admission import InvalidValue
 from raftsql.sql.classify import FixedSetting, StatementKind, leading_word
 from raftsql.sql.commands import (
     ZERO_COUNTERS,
+    Batch,
     Column,
     CommandKind,
     Consistency,
@@ -49,9 +50,6 @@ from raftsql_common.tokens import Control
 
 NOTHING = Done(0, 0)
 """The result of a statement that has no effect."""
-
-MAX_DECODED_PARAMETERS = 100
-"""Maximum number of parameters that a queued write keeps in decoded form."""
 
 _CONSISTENCIES = {consistency.value: consistency for consistency in Consistency}
 
@@ -130,7 +128,7 @@ class Autocommit:
             run.acknowledged, requests.deadline_ms(run.timeout_ms), admitted.work,
             counters_of(run) if uses_counters else ZERO_COUNTERS,
             StatementLimits(identity.timeouts(run).statement_ms, frees_space(admitted.statements)),
-            statement=_small_statement(admitted),
+            statement=_decoded_body(admitted),
         )  # fmt: skip
         requests.track(run.id, write, WRITE)
         self._database.write(write)
@@ -238,16 +236,14 @@ def counters_of(run: frames.Run) -> Counters:
     return Counters(min(run.last_insert_rowid, MAX_ROWID), run.changes, run.total_changes)
 
 
-def _small_statement(admitted: AdmittedRequest) -> Statement | None:
-    """Return a request's only statement, if it is small enough to be queued in decoded form.
+def _decoded_body(admitted: AdmittedRequest) -> Statement | Batch | None:
+    """Return the statement that a write keeps, so that the engine need not decode its body.
 
-    Decoded values can take twenty times as much memory as the body, which the queue's limit counts.
+    A large write keeps none, because a second copy would stay in memory until it is committed.
     """
-    statement = admitted.statements[0]
-    if admitted.work is not Work.EXECUTE or not isinstance(statement, Statement):
+    if admitted.work is Work.SCRIPT or needs_chunks(admitted.body):
         return None
-    has_few_values = len(statement.parameters or ()) <= MAX_DECODED_PARAMETERS
-    return statement if has_few_values and len(admitted.body) <= MAX_CHEAP_BYTES else None
+    return admitted.statements[0]
 
 
 def _command_kind(admitted: AdmittedRequest) -> CommandKind:

@@ -226,7 +226,7 @@ class ChunkedWrite(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Batch(msgspec.Struct, frozen=True):
-    """An `executemany` request in a transaction, both decoded and in its original encoding."""
+    """An `executemany` request, both decoded and in its original encoding."""
 
     many: Many
     body: bytes

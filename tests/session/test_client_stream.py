@@ -12,7 +12,8 @@ import msgspec
 import pytest
 
 from raftsql.auth.authenticator import Caller
-from raftsql.engine.writes import sessions
+from raftsql.engine.statements import runner
+from raftsql.engine.writes import pipeline, reservations, sessions
 from raftsql.raft.log import Log
 from raftsql.raft.messages import Position
 from raftsql.replica.database import Database
@@ -87,6 +88,23 @@ def test_executemany_and_script(harness: StreamHarness) -> None:
         2, 3, counted=(1, 2)
     )
     assert harness.execute("SELECT y FROM t") == [[2], [3]]
+
+
+@pytest.mark.parametrize("has_reservation", [False, True])
+def test_leader_does_not_decode_an_admitted_write_again(
+    harness: StreamHarness, monkeypatch: pytest.MonkeyPatch, has_reservation: bool
+) -> None:
+    harness.execute("CREATE TABLE other (a)")
+    if has_reservation:
+        harness.execute("INSERT INTO t (y) VALUES (1)", transaction=1, begin=Begin.CONCURRENT)
+    assert harness.stage.io.machine.pipeline.reservations.is_empty is not has_reservation
+    for module in (runner, pipeline, reservations):
+        for name in ("decode_statement", "decode_many"):
+            monkeypatch.setattr(module, name, None, raising=False)
+    insert = "INSERT INTO other VALUES (?)"
+    assert harness.execute(insert + ", (?)" * 499, *range(500)).changes == 500
+    many = Run(harness.next_id(), Work.MANY, encode(Many(insert, [[1], [b"2"]])))
+    assert decode_response(harness.request(many)).changes == 2
 
 
 def test_settings_come_from_each_request(harness: StreamHarness) -> None:

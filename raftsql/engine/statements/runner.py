@@ -188,7 +188,7 @@ class Statements:
     # Requests. Each starts from its client's counters.
 
     def run(
-        self, work: Work, body: bytes, counters: Counters, decoded: Statement | None = None
+        self, work: Work, body: bytes, counters: Counters, decoded: Statement | Batch | None = None
     ) -> Done:
         """Run an autocommit write. `decoded` is the statement in `body`, if the caller has it.
 
@@ -199,11 +199,13 @@ class Statements:
             return self.script(decode_large(decode_script, body), counters)
         self._start_request(counters)
         result = _Result()
-        if work is Work.EXECUTE:
-            decoded = decoded or decode_large(decode_statement, body)
+        if decoded is None and work is Work.MANY:
+            decoded = Batch(decode_large(decode_many, body), body)
+        decoded = decoded or decode_large(decode_statement, body)
+        if isinstance(decoded, Statement):
             statement = self._run(decoded.sql, decoded.parameters, result)
-        elif (many := decode_large(decode_many, body)).rows:
-            statement = self._run_many(many.sql, iter(many.rows), result, keep_rows=True)
+        elif rows := decoded.many.rows:
+            statement = self._run_many(decoded.sql, iter(rows), result, keep_rows=True)
         else:
             return Done(0, 0)
         rowid = self.connection.last_insert_rowid() if statement.inserts else 0

@@ -35,6 +35,7 @@ from raftsql.engine.writes.writer import Writer
 from raftsql.raft.messages import Entry
 from raftsql.sql.commands import (
     PRAGMA_SETTINGS,
+    Batch,
     CommandKind,
     Counters,
     Done,
@@ -60,7 +61,7 @@ class WriteRequest(Protocol):
 
     work: Work
     body: bytes
-    statement: Statement | None
+    statement: Statement | Batch | None
     settings: Settings
     counters: Counters
     session: int

@@ -98,8 +98,8 @@ class AutocommitWrite:
 
     work: Work
     body: bytes
-    statement: Statement | None
-    """The original `body`, if it is a single statement that is already decoded."""
+    statement: Statement | Batch | None
+    """The decoded `body`, or None if it has yet to be decoded."""
 
 
 class Rewritten(NamedTuple):
@@ -212,15 +212,15 @@ class RowidReservations:
                 write.body = encode(script)
                 return done
             is_batch = write.work is Work.MANY
-            original = write.statement or (
+            original = write.statement = write.statement or (
                 Batch(decode_many(body), body) if is_batch else decode_statement(body)
             )
             statement = self.avoid(original)
             if statement is not original and len(packed := packed_form(statement)) <= max_bytes:
-                write.body = packed
+                write.body, write.statement = packed, None
             elif statement is not original:
                 self._contest_target(original.sql)
-        return statements.run(write.work, write.body, counters)
+        return statements.run(write.work, write.body, counters, write.statement)
 
     def _avoid_in(self, script: list[Statement], spare_bytes: int) -> Iterator[Statement]:
         """Rewrite a script in place. Each statement is rewritten just before it runs, because the
