@@ -424,29 +424,33 @@ _ON: Final = "1 ON YES TRUE"
 NO_OP_PRAGMAS: Final = {
     "ANALYSIS_LIMIT": NoOpPragma("", 0),
     "AUTOMATIC_INDEX": NoOpPragma(_ON),
-    "AUTO_VACUUM": NoOpPragma("0 NONE"),
+    "AUTO_VACUUM": NoOpPragma("0 1 2 NONE FULL INCREMENTAL"),
     "CACHE_SIZE": NoOpPragma(""),
+    "CACHE_SPILL": NoOpPragma(f"{_ON} {_OFF}"),
     "CELL_SIZE_CHECK": NoOpPragma(f"{_ON} {_OFF}"),
+    "CHECKPOINT_FULLFSYNC": NoOpPragma(f"{_ON} {_OFF}"),
     "COUNT_CHANGES": NoOpPragma(_OFF),
     "EMPTY_RESULT_CALLBACKS": NoOpPragma(_OFF),
     "ENCODING": NoOpPragma("UTF-8 UTF8"),
+    "FULLFSYNC": NoOpPragma(f"{_ON} {_OFF}"),
     "FULL_COLUMN_NAMES": NoOpPragma(_OFF),
     "IGNORE_CHECK_CONSTRAINTS": NoOpPragma(_OFF),
     "JOURNAL_MODE": NoOpPragma("WAL", "wal"),
     "JOURNAL_SIZE_LIMIT": NoOpPragma("", -1),
     "LOCKING_MODE": NoOpPragma("NORMAL", "normal"),
     "MMAP_SIZE": NoOpPragma("", 0),
-    "PAGE_SIZE": NoOpPragma("4096"),
+    "PAGE_SIZE": NoOpPragma(""),
     "READ_UNCOMMITTED": NoOpPragma(f"{_ON} {_OFF}"),
     "REVERSE_UNORDERED_SELECTS": NoOpPragma(_OFF),
     "SHORT_COLUMN_NAMES": NoOpPragma(_ON),
     "SYNCHRONOUS": NoOpPragma("0 1 2 3 OFF NORMAL FULL EXTRA"),
     "TEMP_STORE": NoOpPragma("0 1 2 DEFAULT FILE MEMORY"),
+    "THREADS": NoOpPragma("", 0),
     "WAL_AUTOCHECKPOINT": NoOpPragma("", 0),
 }
 """PRAGMAs that applications commonly set after connecting. The listed values are accepted and
-ignored, because they match the node's behavior or only tune performance. Any other value is
-rejected."""
+ignored, because they match the node's behavior or only tune performance and storage. Any other
+value is rejected. SQLite also ignores `page_size` and `auto_vacuum` for an existing file."""
 
 
 def no_op_pragma(name: str, value: str) -> NoOpPragma | None:

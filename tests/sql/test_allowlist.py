@@ -65,6 +65,13 @@ def test_ignored_pragma_returns_same_columns_as_sqlite(text: str) -> None:
 
 
 @pytest.mark.parametrize(
+    "text", ["auto_vacuum = 1", "auto_vacuum = incremental", "page_size = 8192", "fullfsync = on"]
+)
+def test_ignores_pragma_that_only_tunes_storage(text: str) -> None:
+    assert isinstance(statement_info(f"PRAGMA {text}").setting, FixedSetting)
+
+
+@pytest.mark.parametrize(
     "text",
     [
         "journal_mode = delete",
