@@ -65,6 +65,8 @@ class ConnectionState:
         """The limits that `setlimit` has lowered."""
         self.callbacks = NO_CALLBACKS
         """The registered Python functions and collations. A registration replaces the mapping."""
+        self.replaced_callbacks: set[str] = set()
+        """The uppercase names of registered callbacks that the nodes' built-in ones replace."""
         self.trace: Callable[[str], Any] | None = None
         self.seen_index = 0
         """The highest log index whose effects this connection has seen."""

@@ -14,7 +14,6 @@ import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 
@@ -101,7 +100,7 @@ def _supervise(command: list[str], urls: dict[str, str]) -> int:
     """Run the command, and return its exit code."""
     environment = dict(os.environ)
     mapping.export(urls, environment)
-    before = _local_databases(urls)
+    local_files = mapping.LocalFiles(urls)
     child = Child()
     try:
         process = child.start(command, environment)
@@ -111,28 +110,13 @@ def _supervise(command: list[str], urls: dict[str, str]) -> int:
     while True:
         with suppress(subprocess.TimeoutExpired):
             process.wait(CHECK_INTERVAL_SECONDS)
-        for path, *_ in _local_databases(urls) - before:
-            _report(
-                f"stopping, because a process wrote to the local file {path} instead of the"
-                " cluster; only Python's sqlite3 module is redirected, and only in processes that"
-                " use the inherited PYTHONPATH and RAFTSQL_REDIRECTS"
-            )
+        if problem := local_files.check():
+            _report(f"stopping, because {problem}")
             process.terminate()
             process.wait()
             return 1
         if process.returncode is not None:
             return _exit_like(process.returncode)
-
-
-def _local_databases(paths: Iterable[str]) -> set[tuple[str, int, int]]:
-    """Return the path, size and modification time of each database and write-ahead log."""
-    found = set()
-    for path in filter(mapping.is_sqlite_file, paths):
-        for file in (path, f"{os.path.realpath(path)}-wal"):
-            with suppress(OSError):
-                if (status := os.stat(file)).st_size:  # A reader may create an empty log.
-                    found.add((path, status.st_size, status.st_mtime_ns))
-    return found
 
 
 class Child:

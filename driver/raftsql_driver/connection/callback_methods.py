@@ -67,6 +67,7 @@ def _register(
     if function is None:
         state.callbacks = {k: v for k, v in state.callbacks.items() if k != key}
     elif key.name in _BUILT_IN[kind]:
+        state.replaced_callbacks.add(key.name)
         _warn_once(
             f"raftsql uses its built-in {kind} {name.lower()!r} instead of the Python {kind} with"
             " that name, because the cluster's nodes cannot call into this process",

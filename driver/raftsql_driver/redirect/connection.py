@@ -19,10 +19,12 @@ import sqlite3
 import warnings
 from collections.abc import Iterable, Mapping
 from contextlib import closing
+from itertools import pairwise
 from typing import Any, Final, NamedTuple, Self
 
+from raftsql_common.tokens import tokenize
 from raftsql_driver.connection import blocking
-from raftsql_driver.errors import InvalidType, from_sqlite
+from raftsql_driver.errors import InvalidType, InvalidValue, NotSupportedError, from_sqlite
 from raftsql_driver.sql import statements
 
 _POSITIONAL: Final = (
@@ -35,6 +37,31 @@ _POSITIONAL: Final = (
     "uri",
 )
 """The parameters of `sqlite3.connect` that follow the database."""
+
+_CONFIG_PRAGMAS: Final = {1002: "foreign_keys", 1012: "legacy_alter_table"}
+"""The `SQLITE_DBCONFIG_*` options that are equivalent to a PRAGMA. They are numbers here, because
+Python 3.11 has no names for them."""
+
+_FIXED_CONFIG: Final = {
+    1003: True,  # ENABLE_TRIGGER
+    1004: False,  # ENABLE_FTS3_TOKENIZER
+    1005: False,  # ENABLE_LOAD_EXTENSION
+    1006: True,  # NO_CKPT_ON_CLOSE
+    1007: True,  # ENABLE_QPSG
+    1008: False,  # TRIGGER_EQP
+    1009: False,  # RESET_DATABASE
+    1010: True,  # DEFENSIVE
+    1011: False,  # WRITABLE_SCHEMA
+    1013: True,  # DQS_DML
+    1014: True,  # DQS_DDL
+    1015: True,  # ENABLE_VIEW
+    1016: False,  # LEGACY_FILE_FORMAT
+    1017: True,  # TRUSTED_SCHEMA
+}
+"""The nodes' values of the other options."""
+
+_IGNORED_CONFIG: Final = frozenset({1005, 1006, 1007, 1010, 1013, 1014, 1017})
+"""The options that only tune performance, or only decide whether SQLite rejects a statement."""
 
 # The nodes implement the functions that these libraries register on every SQLite connection.
 warnings.filterwarnings(
@@ -102,6 +129,28 @@ class RedirectedConnection(blocking.Connection[Any], sqlite3.Connection):
     def cursor(self, factory: Any = sqlite3.Cursor) -> Any:
         return super().cursor(_combined(factory, sqlite3.Cursor, RedirectedCursor))
 
+    @property
+    def _has_own_regexp(self) -> bool:
+        return "REGEXP" in self._state.replaced_callbacks
+
+    def getconfig(self, op: int, /) -> bool:
+        if op in _CONFIG_PRAGMAS:
+            cursor = RedirectedCursor(self)
+            cursor.row_factory = None
+            return bool(cursor.execute(f"PRAGMA {_CONFIG_PRAGMAS[op]}").fetchone()[0])
+        if op not in _FIXED_CONFIG:
+            raise InvalidValue(f"unknown configuration option: {op!r}; use SQLITE_DBCONFIG_*")
+        return _FIXED_CONFIG[op]
+
+    def setconfig(self, op: int, enable: bool = True, /) -> None:
+        if op in _CONFIG_PRAGMAS:
+            RedirectedCursor(self).execute(f"PRAGMA {_CONFIG_PRAGMAS[op]} = {bool(enable)}")
+        if op not in _IGNORED_CONFIG and self.getconfig(op) != bool(enable):
+            raise NotSupportedError(
+                f"cannot change SQLite's configuration option {op}; raftsql can change only"
+                " ENABLE_FKEY, outside a transaction, and LEGACY_ALTER_TABLE"
+            )
+
     # As in sqlite3, these shortcuts don't call a subclass's `cursor` method.
 
     def execute(self, sql: str, parameters: Any = (), /) -> Any:
@@ -127,26 +176,47 @@ class RedirectedCursor(blocking.Cursor[Any], sqlite3.Cursor):
         super().__init__(connection)
 
     def execute(self, sql: str, parameters: Any = (), /) -> Self:
-        self._check_writable([sql])
+        self._check(sql)
         return super().execute(sql, _adapted(sql, parameters))
 
     def executemany(self, sql: str, rows: Iterable[Any], /) -> Self:
-        self._check_writable([sql])
+        self._check(sql)
         return super().executemany(sql, (_adapted(sql, row) for row in rows))
 
     def executescript(self, script: str, /) -> Self:
-        if self._connection._target.is_read_only:
-            self._check_writable(statements.split(script))
+        if self._connection._target.is_read_only or self._connection._has_own_regexp:
+            for sql in statements.split(script):
+                self._check(sql)
         return super().executescript(script)
 
-    def _check_writable(self, texts: list[str]) -> None:
-        """Reject writes if the program has opened the database with `mode=ro`."""
+    def _check(self, sql: str) -> None:
+        """Reject a statement that the nodes would accept, but not run as the program expects."""
         if self._connection._target.is_read_only:
-            for traits in map(statements.statement_traits, texts):
-                if traits.is_plain and not traits.reads:
-                    raise from_sqlite(
-                        sqlite3.SQLITE_READONLY, "attempt to write a readonly database"
-                    )
+            traits = statements.statement_traits(sql)
+            if traits.is_plain and not traits.reads:
+                raise from_sqlite(sqlite3.SQLITE_READONLY, "attempt to write a readonly database")
+        # The REGEXP operator fixes the order of the arguments, so the nodes' function can replace
+        # the program's. In a direct call, some programs pass the pattern last.
+        if self._connection._has_own_regexp and _calls_regexp(sql):
+            raise NotSupportedError(
+                "cannot call the Python function regexp(): raftsql's nodes cannot call into this"
+                " process; only the REGEXP operator is supported"
+            )
+
+
+def _calls_regexp(sql: str) -> bool:
+    """Return whether a statement contains `regexp(a, b)`, as opposed to `a REGEXP (b)`."""
+    if "regexp" not in sql.lower():
+        return False
+    callers: list[str] = []  # The token before each open parenthesis.
+    for previous, key in pairwise(["", *(token.key for token in tokenize(sql))]):
+        if key == "(":
+            callers.append(previous)
+        elif key == ")":
+            del callers[-1:]
+        elif key == "," and callers[-1:] == ["REGEXP"]:
+            return True
+    return False
 
 
 def _adapted(sql: str, parameters: Any) -> Any:

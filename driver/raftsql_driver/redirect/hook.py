@@ -97,7 +97,7 @@ def _warn_if_similar(path: str) -> None:
 def _reject_local_file(event: str, arguments: tuple[Any, ...]) -> None:
     if event == "sqlite3.connect" and _url_of(path := _parse(arguments[0])[0]):
         raise sqlite3.NotSupportedError(
-            f"cannot open {path} as a local file, because it is redirected to raftsql; call"
-            " sqlite3.connect() instead of sqlite3.Connection(), and set up the redirect before"
-            " any `from sqlite3 import connect`"
+            f"cannot open {path} as a local file, because it is redirected to raftsql; the program"
+            " must call sqlite3.connect() instead of sqlite3.Connection(), import `connect` only"
+            " after the redirect, and use super().__init__() in a connection factory"
         )

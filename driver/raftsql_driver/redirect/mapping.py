@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import atexit
 import json
 import os
 import shlex
 import warnings
 from collections.abc import Iterable, Iterator, Mapping, MutableMapping
+from contextlib import suppress
 from typing import Final, TypeVar
 
 from raftsql_driver import conninfo
@@ -29,7 +31,8 @@ def redirect_sqlite3(mapping: Mapping[PathT, str], /) -> None:
     environment variables.
 
     This function doesn't connect. It issues a `RuntimeWarning` if a path already contains a SQLite
-    database, because that file is ignored.
+    database, because that file is ignored. It issues another when the process exits, if something
+    has bypassed the redirect and written to the local file.
 
     Args:
         mapping: The cluster URL for each path. A relative path refers to the current directory at
@@ -47,6 +50,12 @@ def redirect_sqlite3(mapping: Mapping[PathT, str], /) -> None:
         warnings.warn(message, RuntimeWarning, stacklevel=2)
     hook.install(urls)
     export(urls, os.environ)
+    atexit.register(_warn_if_written, LocalFiles(urls))
+
+
+def _warn_if_written(files: LocalFiles) -> None:
+    if problem := files.check():
+        warnings.warn(problem, RuntimeWarning, stacklevel=1)
 
 
 def validate(redirects: Iterable[tuple[object, object]]) -> dict[str, str]:
@@ -70,7 +79,7 @@ def validate(redirects: Iterable[tuple[object, object]]) -> dict[str, str]:
 def _absolute_path(name: object) -> str:
     if not isinstance(name, str | os.PathLike):
         raise InvalidType(f"a redirected path must be a str or a Path, not {describe_type(name)}")
-    path = os.fsdecode(name)
+    path = os.path.expanduser(os.fsdecode(name))
     if "://" in path or path.startswith("file:"):  # Don't quote it, as it may contain a password.
         raise InvalidValue("expected a file's path, not a URL; put the path first, then the URL")
     if path in ("", ":memory:") or "\0" in path or os.path.isdir(path):
@@ -78,7 +87,7 @@ def _absolute_path(name: object) -> str:
     return os.path.join(os.getcwd(), path)  # abspath() would misread `link/..`.
 
 
-def is_sqlite_file(path: str) -> bool:
+def _is_sqlite_file(path: str) -> bool:
     """Return whether a path contains a SQLite database."""
     try:
         with open(path, "rb") as file:
@@ -90,7 +99,7 @@ def is_sqlite_file(path: str) -> bool:
 def ignored_files(urls: Mapping[str, str]) -> Iterator[str]:
     """Yield a warning for each redirected path that contains a SQLite database."""
     for path, url in urls.items():
-        if is_sqlite_file(path):
+        if _is_sqlite_file(path):
             address = str(conninfo.parse(url))  # This omits the password.
             restore = shlex.join(["raftsql", "restore", path, "--url", address])
             yield (
@@ -98,6 +107,34 @@ def ignored_files(urls: Mapping[str, str]) -> Iterator[str]:
                 f" raftsql; to replace the cluster's data with it, run `{restore}`, and then move"
                 " the file away"
             )
+
+
+class LocalFiles:
+    """Detects a write to a redirected path by a process or a library that isn't redirected."""
+
+    def __init__(self, paths: Iterable[str]) -> None:
+        self._paths = list(paths)
+        self._before = self._databases()
+
+    def check(self) -> str | None:
+        """Describe a write that has happened since this object was created, or return None."""
+        for path, *_ in self._databases() - self._before:
+            return (
+                f"a process wrote to the local file {path} instead of the cluster; only Python's"
+                " sqlite3 module is redirected, and only in processes that use the inherited"
+                f" PYTHONPATH and {hook.VARIABLE}"
+            )
+        return None
+
+    def _databases(self) -> set[tuple[str, int, int]]:
+        """Return the path, size and modification time of each database and write-ahead log."""
+        found = set()
+        for path in filter(_is_sqlite_file, self._paths):
+            for file in (path, f"{os.path.realpath(path)}-wal"):
+                with suppress(OSError):
+                    if (status := os.stat(file)).st_size:  # A reader may create an empty log.
+                        found.add((path, status.st_size, status.st_mtime_ns))
+        return found
 
 
 def export(urls: Mapping[str, str], environment: MutableMapping[str, str]) -> None:

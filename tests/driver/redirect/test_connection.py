@@ -10,9 +10,11 @@ from fractions import Fraction
 from functools import partial
 from typing import Any
 
+import apsw
 import pytest
 
 import raftsql
+from raftsql_common.sqlite_config import DB_CONFIG
 from raftsql_driver.redirect import connection as redirected
 from tests.driver.fake import FakeServer
 
@@ -139,3 +141,34 @@ def test_read_only_connection_rejects_writes(server: FakeServer, table: Any) -> 
             assert caught.value.sqlite_errorcode == sqlite3.SQLITE_READONLY
         connection.executescript("BEGIN; SELECT 1; COMMIT")
         assert connection.execute("SELECT * FROM t").fetchall() == []
+
+
+def test_setconfig_applies_ignores_or_rejects_an_option(server: FakeServer) -> None:
+    foreign_keys, triggers, double_quotes = 1002, 1003, 1013
+    with closing(redirected.connect(redirected.Target(server.url), "app.db")) as connection:
+        assert not connection.getconfig(foreign_keys)
+        connection.setconfig(foreign_keys)
+        assert connection.execute("PRAGMA foreign_keys").fetchone() == (1,)
+        connection.setconfig(double_quotes, False)
+        connection.setconfig(triggers, True)
+        with pytest.raises(sqlite3.NotSupportedError):
+            connection.setconfig(triggers, False)
+        with pytest.raises(ValueError, match="7"):
+            connection.getconfig(7)
+
+
+def test_getconfig_returns_configuration_of_nodes(server: FakeServer) -> None:
+    with closing(redirected.connect(redirected.Target(server.url), "app.db")) as connection:
+        for op in range(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, apsw.SQLITE_DBCONFIG_STMT_SCANSTATUS):
+            assert connection.getconfig(op) == DB_CONFIG.get(op, 0), op
+
+
+@pytest.mark.filterwarnings("ignore:raftsql uses its built-in function")
+def test_rejects_direct_call_of_own_regexp_function(server: FakeServer) -> None:
+    with closing(redirected.connect(redirected.Target(server.url), "app.db")) as connection:
+        connection.create_function("regexp", 2, lambda text, pattern: pattern in text)
+        for call in (connection.execute, connection.executescript):
+            with pytest.raises(sqlite3.NotSupportedError):
+                call("SELECT 1 WHERE regexp(lower('a'), '^a')")
+        connection.execute("SELECT 'regexp(a, b)' AS regexp, max(1, 2)")
+    assert not redirected._calls_regexp("SELECT a REGEXP (coalesce(b, c)), d FROM t")

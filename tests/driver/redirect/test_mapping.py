@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 import raftsql
+from raftsql_driver.redirect.mapping import validate
 from tests.driver.fake import FakeServer
 from tests.support.ports import free_port
 
@@ -54,6 +55,10 @@ def test_rejects_invalid_mapping_without_showing_password(mapping: Any) -> None:
         raftsql.redirect_sqlite3(mapping)
     assert "secret" not in str(caught.value)
     assert (sqlite3.connect, dict(os.environ)) == before
+
+
+def test_expands_home_directory() -> None:
+    assert validate([("~/app.db", URL)]) == {str(Path.home() / "app.db"): URL}
 
 
 @pytest.mark.e2e
@@ -113,6 +118,16 @@ def test_warns_about_same_name_in_another_directory(tmp_path: Path) -> None:
     (tmp_path / "sub").mkdir()
     errors = run_program(tmp_path, URL, "import os; os.chdir('sub'); sqlite3.connect('app.db')")
     assert os.path.join("sub", "app.db") in errors
+
+
+@pytest.mark.e2e
+def test_warns_at_exit_if_isolated_child_wrote_the_local_file(tmp_path: Path) -> None:
+    code = """
+        import subprocess, sys
+        write = "import sqlite3; sqlite3.connect('app.db').execute('CREATE TABLE t(a)')"
+        subprocess.run([sys.executable, "-I", "-c", write], check=True)
+    """
+    assert str(tmp_path / "app.db") in run_program(tmp_path, URL, code)
 
 
 @pytest.mark.e2e
