@@ -106,8 +106,8 @@ class Replica:
         self.reads = PendingReads(node, io.query, io.now_ms)
         lock = self.lock = WriteLock(io.now_ms)
         proposer = self.proposer = Proposer(node, io, self.writes)
-        commits = self.commits = PendingCommits(node, io, proposer, self.writes)
-        self.batcher = WriteBatcher(node, io, lock, proposer, self.writes)
+        commits = self.commits = PendingCommits(node, io, lock, proposer, self.writes)
+        self.batcher = WriteBatcher(io, lock, proposer, commits, self.writes)
         context = TransactionContext(
             node, io, lock, proposer, commits, ConcurrencyStats(), self.read, io.query
         )
@@ -149,10 +149,7 @@ class Replica:
         """Whether `advance` may be able to make progress."""
         if self.node.has_ready or self.reads.has_new or self.proposer.has_chunks:
             return True
-        lock = self.lock
-        return lock.holder is None and bool(
-            self.writes.queued or lock.waiting_transactions or self.commits
-        )
+        return self.lock.can_grant
 
     def _unavailable(self) -> str:
         return "the node is shutting down" if self.stopped else self.suspended
@@ -216,17 +213,15 @@ class Replica:
         This is safe because the Raft core holds back any message that depends on the save.
         """
         if self.leads:
+            self.batcher.take_place()
             self.lock.grant()
             if self.lock.holder is None:
                 self.commits.flush()
         self.proposer.advance_chunks()
         if self.reads.has_new:
             self.reads.begin()
-        defers_apply = (
-            self.scheduler.defers_apply(is_awaited=bool(self.reads.waiting or self.changes))
-            if self.commits
-            else self.batcher.awaits_commit
-        )
+        is_awaited = bool(self.reads.waiting or self.changes)
+        defers_apply = bool(self.commits) and self.scheduler.defers_apply(is_awaited=is_awaited)
         applies = not (
             self._applying or defers_apply or (not self.leads and self._defers_follower_apply())
         )
@@ -305,7 +300,6 @@ class Replica:
             return
         self.node.applied(entries[-1].index)
         self.commits.applied(entries)
-        self.batcher.applied()
         self.writes.respond(entries, results)
         if self.changes:
             terms = {entry.index: entry.term for entry in entries}

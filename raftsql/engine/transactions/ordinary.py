@@ -340,5 +340,5 @@ class OpenTransaction:
                     self._release_savepoint()
             elif self.logged or not pipeline.executed:
                 pipeline.unwind()
-        elif self._command in pipeline.executed:
-            pipeline.discard(pipeline.executed.index(self._command))
+        elif self._command is not None:
+            pipeline.withdraw(self._command)

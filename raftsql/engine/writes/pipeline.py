@@ -131,11 +131,12 @@ class Pipeline:
     @property
     def has_room(self) -> bool:
         """Whether another write may execute before the earlier ones are applied."""
-        if not self.executed:
-            return True
-        return (
-            self.is_open and not self.writer.must_commit and self._result_bytes <= MAX_RESULT_BYTES
-        )
+        return not self.executed or (self.is_open and not self.is_full)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the executed commands must be applied before any further work."""
+        return self.writer.must_commit or self._result_bytes > MAX_RESULT_BYTES
 
     def spent(self, seconds: float) -> None:
         """Record the duration of a job that has just used the writer connection."""
@@ -373,6 +374,11 @@ class Pipeline:
             self.is_open = False
             with self.writer.guard:
                 self.writer.roll_back()
+
+    def withdraw(self, command: Executed) -> None:
+        """Drop a command that was not proposed and all later work, unless that has been done."""
+        if command in self.executed:
+            self.discard(self.executed.index(command))
 
     def discard(self, first: int = 0) -> None:
         """Roll back the open transaction, and drop the commands in `executed[first:]`."""

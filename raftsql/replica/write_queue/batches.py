@@ -1,12 +1,13 @@
 """Group commit: executes queued autocommit writes in batches and proposes them to Raft.
 
-A batch is executed on the leader's database (`engine/writes/pipeline.py`), proposed, and applied
-with one SQLite COMMIT. SQLite cannot commit part of a transaction, so only one batch is in flight:
-the next one starts when the whole log is applied. Writes that arrive in the meantime form that next
-batch, so batching needs no timer and a single write never waits.
+A batch is executed on the leader's database (`engine/writes/pipeline.py`), and then proposed like a
+transaction's COMMIT (`commits.py`). Only one batch is being replicated at a time. Writes that
+arrive in the meantime form the next batch, so batching needs no timer and a single write never
+waits.
 
-This rule has two further effects. A new leader applies its whole log before it executes anything.
-Readers never wait for a long write, because every committed entry is applied before a batch starts.
+Cheap writes may execute on top of transactions that are being replicated. Any other batch starts
+when the whole log is applied. A new leader therefore applies its whole log before it executes
+anything, and readers never wait for a long write.
 
 A request that is too large for one log entry is a batch of its own, and is proposed in chunks.
 
@@ -18,6 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from itertools import takewhile
 from typing import Final
 
 from msgspec import Struct
@@ -26,7 +28,6 @@ from raftsql.engine.apply import MAX_BATCH_ENTRIES
 from raftsql.engine.statements.cost import MAX_CHEAP_BYTES, MAX_CHEAP_STATEMENTS
 from raftsql.engine.writes import chunks
 from raftsql.engine.writes.pipeline import Executed
-from raftsql.raft.node import Node
 from raftsql.raft.ready import DropReason, ProposalDropped
 from raftsql.replica.requests import (
     PendingWrites,
@@ -36,6 +37,7 @@ from raftsql.replica.requests import (
     not_leader,
     out_of_time,
 )
+from raftsql.replica.write_queue.commits import PendingCommits
 from raftsql.replica.write_queue.io import WriterIO
 from raftsql.replica.write_queue.lock import Turn, WriteLock
 from raftsql.replica.write_queue.proposer import Proposer
@@ -61,20 +63,12 @@ A command of any other kind ends its batch.
 """
 
 
-class _Executing(Struct, eq=False):
+class _Batch(Struct, eq=False):
     """A batch that is not in the log yet."""
 
     writes: list[Write]
     followups: list[Callable[[], None]] = []
     """The calls to make after the batch has been proposed or rejected."""
-
-
-class _Replicating(Struct, frozen=True):
-    """A batch that is in the log, but not applied yet."""
-
-    last_executed: int
-    """The index of the last command that was executed before it was proposed."""
-    last: int
 
 
 class WriteBatcher:
@@ -83,15 +77,25 @@ class WriteBatcher:
     turn = Turn.BATCH
 
     def __init__(
-        self, node: Node, io: WriterIO, lock: WriteLock, proposer: Proposer, writes: PendingWrites
+        self,
+        io: WriterIO,
+        lock: WriteLock,
+        proposer: Proposer,
+        commits: PendingCommits,
+        writes: PendingWrites,
     ) -> None:
-        self._node = node
         self._io = io
         self._lock = lock
         self._proposer = proposer
+        self._commits = commits
         self._writes = writes
-        self._batch: _Executing | _Replicating | None = None
-        lock.request(self)
+        self._batch: _Batch | None = None
+        self.take_place()
+
+    def take_place(self) -> None:
+        """Queue for the next batch, unless the previous batch is not committed yet."""
+        if not (self._lock.has_batch or self._commits.is_replicating_batch):
+            self._lock.request(self)
 
     @property
     def has_work(self) -> bool:
@@ -99,39 +103,30 @@ class WriteBatcher:
 
     @property
     def can_execute(self) -> bool:
-        return self._proposer.is_drained
+        if not self._commits.is_replicating:  # Applying the log takes only a moment.
+            return self._proposer.is_drained
+        first = self._writes.queued[0]
+        return self._may_join(first) and self._commits.admits(first.settings)
 
-    @property
-    def awaits_commit(self) -> bool:
-        """Whether some entries of the proposed batch are still uncommitted.
-
-        The batch must be applied as a whole. Applying only the committed entries would roll back
-        the writes that were executed for the remaining entries.
-        """
-        batch, log = self._batch, self._node.log
-        return (
-            isinstance(batch, _Replicating) and min(log.committed, log.stored) < batch.last_executed
-        )
+    def _may_join(self, write: Write) -> bool:
+        """Return whether `write` may execute on top of other commits."""
+        is_small_write = write.kind is CommandKind.WRITE and not chunks.needs_chunks(write.body)
+        return is_small_write and self._is_cheap([write])
 
     def between_batches(self, call: Callable[[], None]) -> None:
         """Run `call` now, or else after the executing batch has been proposed or rejected.
 
         An executing batch has already been assigned the next log indexes.
         """
-        if isinstance(self._batch, _Executing):
+        if self._batch is not None:
             self._batch.followups.append(call)
         else:
             call()
 
     def lock_granted(self, _inline_until_ms: int) -> None:
         """Execute the next batch of queued writes, and then propose it."""
-        taken = self._writes.take(max_entries=MAX_BATCH_ENTRIES, max_bytes=chunks.CHUNK_BYTES)
-        for count, write in enumerate(taken, start=1):
-            if write.kind not in _CAN_SHARE:
-                self._writes.put_back(taken[count:])
-                del taken[count:]
-                break
-        batch = self._batch = _Executing(taken)
+        taken = self._take()
+        batch = self._batch = _Batch(taken)
         writes = [write for write in taken if write.kind is CommandKind.WRITE]
         if not writes:
             self._executed(batch, [])
@@ -141,6 +136,17 @@ class WriteBatcher:
         commands = self._io.on_database(execute, done, short=self._is_cheap(writes))
         if commands is not None:
             done(commands)
+
+    def _take(self) -> list[Write]:
+        """Remove the next batch from the queue. `can_execute` has checked its first write."""
+        if self._commits:
+            taken = self._writes.take(max_entries=MAX_CHEAP_STATEMENTS, max_bytes=MAX_CHEAP_BYTES)
+            count = len(list(takewhile(self._may_join, taken[1:]))) + 1
+        else:
+            taken = self._writes.take(max_entries=MAX_BATCH_ENTRIES, max_bytes=chunks.CHUNK_BYTES)
+            count = len(list(takewhile(lambda write: write.kind in _CAN_SHARE, taken))) + 1
+        self._writes.put_back(taken[count:])
+        return taken[:count]
 
     def propose_directly(self, write: Write) -> None:
         """Propose a command without waiting for the log to be applied, on a stuck leader."""
@@ -175,7 +181,7 @@ class WriteBatcher:
             commands.append(pipeline.execute(write, clock_ms=clock_ms, seed=io.seed(), check=check))
         return commands
 
-    def _executed(self, batch: _Executing, commands: list[Executed | None]) -> None:
+    def _executed(self, batch: _Batch, commands: list[Executed | None]) -> None:
         if batch is not self._batch:
             return  # `abort` has already rejected the batch.
         propose = partial(self._propose_batch, batch, commands)
@@ -184,10 +190,10 @@ class WriteBatcher:
         else:
             propose()
 
-    def _propose_batch(self, batch: _Executing, commands: list[Executed | None]) -> None:
+    def _propose_batch(self, batch: _Batch, commands: list[Executed | None]) -> None:
         self._batch = None
         writes: list[Write] = []
-        payloads: list[bytes] = []
+        executed: list[Executed] = []
         others: list[Write] = []
         remaining = commands[::-1]
         for number, write in enumerate(batch.writes):
@@ -199,14 +205,13 @@ class WriteBatcher:
                 break
             elif (command := remaining.pop()) is not None:
                 writes.append(write)
-                payloads.append(command.payload)
+                executed.append(command)
             else:
                 error_code, reason = out_of_time("the write finished", cancelled=write.cancelled)
                 write.reply.rejected(error_code, f"{reason}, so it was rolled back")
         if writes or others:
-            self._propose(writes, others, payloads + [self._command(other) for other in others])
-        if self._batch is None:
-            self._release()
+            self._propose(writes, others, executed)
+        self._release()
         for call in batch.followups:
             call()
 
@@ -228,48 +233,31 @@ class WriteBatcher:
             acknowledged=write.acknowledged,
         )  # fmt: skip
 
-    def _propose(self, writes: list[Write], others: list[Write], payloads: list[bytes]) -> None:
-        proposal = self._proposer.propose(writes + others, payloads)
-        if isinstance(proposal, ProposalDropped):
-            self._roll_back()
+    def _propose(self, writes: list[Write], others: list[Write], executed: list[Executed]) -> None:
+        more = [self._command(other) for other in others]
+        if dropped := self._commits.propose(self.turn, writes + others, executed, more):
+            if executed:
+                withdraw = partial(self._io.machine.pipeline.withdraw, executed[0])
+                self._io.on_database(withdraw, short=False)
             for write in writes + others:
-                write.reply.rejected(*_rejection(proposal))
-        else:
-            before = proposal.first - 1
-            self._batch = _Replicating(before + len(writes), before + len(payloads))
-
-    def applied(self) -> None:
-        """Release the write lock if the proposed batch has been applied."""
-        if isinstance(self._batch, _Replicating) and self._batch.last <= self._node.log.applied:
-            self._batch = None
-            self._release()
+                write.reply.rejected(*_rejection(dropped))
 
     def abort(self, error_code: ErrorCode, reason: str) -> None:
-        """Roll back the batch in flight, because this node can no longer lead.
-
-        An executing batch is interrupted and rejected. A proposed batch may still be committed by
-        the next leader, and this node then replays it like any other entry.
-        """
+        """Interrupt and reject the executing batch, because this node can no longer lead."""
         batch, self._batch = self._batch, None
+        if batch is None:
+            return
         self._release()
-        if isinstance(batch, _Executing):
-            for write in batch.writes:
-                write.cancelled = True
-                write.reply.rejected(error_code, reason)
-            self._roll_back()
-            for call in batch.followups:
-                call()
-        elif batch is not None and batch.last_executed > self._node.log.applied:
-            self._roll_back()
-
-    def _roll_back(self) -> None:
+        for write in batch.writes:
+            write.cancelled = True
+            write.reply.rejected(error_code, reason)
         self._io.on_database(lambda: self._io.machine.pipeline.discard(), short=False)
+        for call in batch.followups:
+            call()
 
     def _release(self) -> None:
-        """Release the write lock if a batch holds it, and take a place for the next batch."""
-        if self._lock.holder is self:
-            self._lock.release(self)
-            self._lock.request(self)
+        self._lock.release(self)
+        self.take_place()
 
 
 def _rejection(dropped: ProposalDropped) -> tuple[ErrorCode, str]:

@@ -1,10 +1,11 @@
-"""The COMMITs that are in the leader's log, but not applied yet.
+"""The pipeline: commands that the leader has executed and proposed, but not applied yet.
 
-While a COMMIT is being replicated, the next transaction may already execute on top of it
-(`engine/writes/pipeline.py`). SQLite cannot commit the earlier transaction without the later one.
-The leader therefore responds to the clients of committed transactions immediately, and applies all
-of them later with one SQLite COMMIT. If a read is waiting for those transactions, the leader
-applies them sooner.
+The unit is a *commit*, which is a transaction's COMMIT or a batch of autocommit writes. While a
+commit is being replicated, the next writer may already execute on top of it
+(`engine/writes/pipeline.py`). SQLite cannot commit the earlier work without the later work. The
+leader therefore responds to the clients as soon as a majority has stored their commit, and applies
+several commits later with one SQLite COMMIT. If a read is waiting for them, the leader applies them
+sooner.
 """
 
 from __future__ import annotations
@@ -20,55 +21,63 @@ from raftsql.raft.node import Node
 from raftsql.raft.ready import ProposalDropped, Proposed
 from raftsql.replica.requests import PendingWrites, Write
 from raftsql.replica.write_queue.io import WriterIO
+from raftsql.replica.write_queue.lock import Turn, WriteLock
 from raftsql.replica.write_queue.proposer import Proposer
 from raftsql.sql.commands import Settings, changes_data
 
 MAX_PIPELINE_DEPTH = 32
-"""Maximum number of unapplied commits in the pipeline. Further transactions wait."""
+"""Maximum number of unapplied commits in the pipeline. Further writers wait."""
 
 DRAIN_AFTER_MS = 50
 """Maximum time in milliseconds that committed entries may stay unapplied before no further
-transaction may start.
+writer may start.
 
-Transactions then wait until the entries have been applied.
+Writers then wait until the entries have been applied.
 """
 
 MAX_DEFER_MS = 200
 """Maximum delay in applying committed entries.
 
-After this delay, the entries are applied even if later transactions then have to be replayed.
+After this delay, the entries are applied even if later work then has to be replayed.
 """
 
 COMMIT_BATCH_SIZE = 8
-"""Number of COMMITs that are saved and sent as one batch.
+"""Number of entries that are saved and sent together.
 
 Batching happens only while at least this many transactions wait for the write lock, because they
 keep the writer connection busy during replication.
 """
 
 COMMIT_BATCH_MS = 50
-"""Maximum time that a COMMIT waits for its batch to fill."""
+"""Maximum time that an entry waits for further entries."""
 
 
 class _Commit(Struct, eq=False):
     proposal: Proposed
+    commands: Sequence[Executed]
+    last: int
+    """The index of the last command."""
     settings: Settings
-    result: bytes
-    is_chunked: bool
-    """Whether the command has chunks. If so, no other transaction may execute on top of it."""
+    """The settings of the last command."""
+    turn: Turn
 
 
 class PendingCommits:
-    """Proposes COMMITs, and decides when they are applied and what may execute on top of them."""
+    """Proposes commits, and decides when they are applied and what may execute on top of them."""
 
-    def __init__(self, node: Node, io: WriterIO, proposer: Proposer, writes: PendingWrites) -> None:
+    def __init__(
+        self, node: Node, io: WriterIO, lock: WriteLock, proposer: Proposer, writes: PendingWrites
+    ) -> None:
         self._node = node
         self._io = io
+        self._lock = lock
         self._proposer = proposer
         self._writes = writes
         self.batch_size = COMMIT_BATCH_SIZE
         self._commits: deque[_Commit] = deque()
         """The proposed commits that are not applied yet, in log order."""
+        self._last_batch = 0
+        """The last index of the pipeline's newest batch."""
         self._last_applied_change = 0
         self._deferred_at: int | None = None
         """The time at which the leader began to defer applying committed entries, or None."""
@@ -79,43 +88,70 @@ class PendingCommits:
         return len(self._commits)
 
     @property
+    def _committed(self) -> int:
+        """The index up to which entries may be applied and acknowledged."""
+        return min(self._node.log.committed, self._node.log.stored)
+
+    @property
     def last_change(self) -> int:
         """The index of the last entry whose changes the next transaction would see."""
-        return self._commits[-1].proposal.first if self._commits else self._last_applied_change
+        return self._commits[-1].last if self._commits else self._last_applied_change
+
+    @property
+    def has_transaction(self) -> bool:
+        """Whether the pipeline contains a transaction's COMMIT."""
+        return any(commit.turn is not Turn.BATCH for commit in self._commits)
+
+    @property
+    def is_replicating(self) -> bool:
+        """Whether the pipeline contains a commit that is not committed yet."""
+        return bool(self._commits) and self._commits[-1].last > self._committed
+
+    @property
+    def is_replicating_batch(self) -> bool:
+        """Whether the pipeline contains a batch that is not committed yet."""
+        return bool(self._commits) and self._last_batch > self._committed
 
     def admits(self, settings: Settings) -> bool:
-        """Return whether a transaction with `settings` may start to execute now.
+        """Return whether a writer with `settings` may start to execute now.
 
-        It may if every unapplied log entry is a COMMIT that it can execute on top of.
+        It may if every unapplied log entry belongs to a commit that it can execute on top of.
         """
         if not self._commits:
             return self._proposer.is_drained
         if self._deferred_at is not None and self._node.now - self._deferred_at >= DRAIN_AFTER_MS:
             return False
-        newest = self._commits[-1]
+        newest, pipeline = self._commits[-1], self._io.machine.pipeline
         return (
             len(self._commits) < MAX_PIPELINE_DEPTH
             and newest.settings == settings
-            and newest.proposal.first == self._node.log.last.index
-            and not (newest.is_chunked or self._proposer.has_chunks)
-            and self._io.machine.pipeline.is_cheap  # A read may force a replay.
+            and newest.last == self._node.log.last.index
+            and newest.commands[-1].chunks is None
+            and not (self._proposer.has_chunks or pipeline.is_full)
+            and pipeline.is_cheap  # A read may force a replay.
         )
 
-    def propose(self, write: Write, command: Executed, *, waiting: int) -> ProposalDropped | None:
-        """Propose a COMMIT, and return the error if Raft rejects it.
+    def propose(
+        self, turn: Turn, writes: list[Write], commands: list[Executed], more: Sequence[bytes] = ()
+    ) -> ProposalDropped | None:
+        """Propose executed `commands`, and then `more` commands that run when they are applied.
 
-        `waiting` is the number of transactions that wait for the write lock.
+        `writes` has one item for each command. If Raft rejects the proposal, return the error. The
+        caller must then roll `commands` back.
         """
-        log = self._node.log
-        should_batch = log.last.index + 1 - log.stored < self.batch_size <= waiting
-        self._node.batch_for(COMMIT_BATCH_MS if should_batch else 0)
-        proposal = self._proposer.propose([write], [command.payload])
+        log, waiting = self._node.log, self._lock.waiting_transactions
+        should_batch = log.last.index + len(writes) - log.stored < self.batch_size <= waiting
+        self._node.batch_for(COMMIT_BATCH_MS if should_batch and not more else 0)
+        proposal = self._proposer.propose(writes, [*(each.payload for each in commands), *more])
         if isinstance(proposal, ProposalDropped):
             return proposal
-        if not self._commits:
-            self._deferred_at = None
-        is_chunked = command.chunks is not None
-        self._commits.append(_Commit(proposal, write.settings, command.result, is_chunked))
+        if commands:
+            if not self._commits:
+                self._deferred_at, self._last_batch = None, 0
+            last, settings = proposal.first + len(commands) - 1, writes[len(commands) - 1].settings
+            self._commits.append(_Commit(proposal, commands, last, settings, turn))
+            if turn is Turn.BATCH:
+                self._last_batch = last
         return None
 
     def flush(self) -> None:
@@ -126,20 +162,21 @@ class PendingCommits:
     def defers_apply(self, *, has_later_work: bool, is_awaited: bool) -> bool:
         """Return whether to defer applying committed entries. If so, respond to their clients now.
 
-        Later transactions have executed on top of these entries. Applying the entries now would
-        require rolling those transactions back and replaying them.
+        Later writers have executed on top of these entries. Applying the entries now would require
+        rolling that work back and replaying it.
 
         Args:
-            has_later_work: Whether an open transaction is executing on top of the last commit.
+            has_later_work: Whether a writer is executing on top of the last commit.
             is_awaited: Whether a request is waiting for the entries to be applied.
         """
-        node = self._node
-        committed = min(node.log.committed, node.log.stored)
+        node, committed = self._node, self._committed
         if committed <= node.log.applied:
             self._deferred_at = None
             return False
-        if not has_later_work and self._commits[-1].proposal.first <= committed:
+        if not (has_later_work or self.is_replicating):
             return False  # The whole pipeline is committed, so one SQLite COMMIT applies it.
+        if any(commit.proposal.first <= committed < commit.last for commit in self._commits):
+            return True  # A batch is applied as a whole, because its replay could be slow.
         if self._deferred_at is None:
             self._deferred_at = node.now
         if is_awaited or node.now - self._deferred_at >= MAX_DEFER_MS:
@@ -149,16 +186,15 @@ class PendingCommits:
         return True
 
     def _respond_committed(self, committed: int) -> None:
-        """Respond to the clients of committed transactions that are not applied yet."""
-        log = self._node.log
+        """Respond to the clients of committed commands that are not applied yet."""
         for commit in self._commits:
-            index, term = commit.proposal.first, commit.proposal.term
-            if index <= self._responded_index:
+            if commit.last <= self._responded_index:
                 continue
-            if index > committed or log.term(index) != term:
+            if commit.last > committed or self._node.log.term(commit.last) != commit.proposal.term:
                 return
-            self._writes.respond_committed(index, commit.result)
-            self._responded_index = index
+            for index, command in enumerate(commit.commands, commit.proposal.first):
+                self._writes.respond_committed(index, command.result)
+            self._responded_index = commit.last
 
     def applied(self, entries: Sequence[Entry]) -> None:
         """Record that `entries` were applied, and remove the commits among them."""
@@ -167,7 +203,7 @@ class PendingCommits:
                 self._last_applied_change = entry.index
                 break
         self._deferred_at = None
-        while self._commits and self._commits[0].proposal.first <= entries[-1].index:
+        while self._commits and self._commits[0].last <= entries[-1].index:
             self._commits.popleft()
 
     def installed(self, index: int) -> None:

@@ -2,8 +2,9 @@
 
 The lock has at most one holder, and one queue. There are three kinds of turns:
 
-* A batch of autocommit writes holds the lock until it is applied. All queued autocommit writes
-  share one place in the queue, which is skipped if there are none.
+* A batch of autocommit writes holds the lock until it is proposed. All queued autocommit writes
+  share one place in the queue, which they take when the previous batch is committed. While there
+  are no such writes, others overtake that place.
 * A transaction holds the lock from its first write until its COMMIT is proposed. The next batch
   then goes first, so batches and transactions alternate.
 * A concurrent transaction holds the lock for one request. Such a turn is much shorter than a batch,
@@ -43,7 +44,7 @@ class Contender(Protocol):
 
     @property
     def has_work(self) -> bool:
-        """Whether the writer has anything to execute. If not, its turn is skipped."""
+        """Whether the writer has anything to execute. If not, later writers overtake it."""
 
     @property
     def can_execute(self) -> bool:
@@ -64,7 +65,7 @@ class WriteLock:
         self.holder: Contender | None = None
         self._queue: deque[Contender] = deque()
         self._next_batch: Contender | None = None
-        """The place of the autocommit writes in the queue, or None while they hold the lock."""
+        """The place of the autocommit writes in the queue, or None if they have no place."""
         self.transaction_turns = 0
         """The number of times that a transaction has received the lock."""
         self.is_closed = False
@@ -74,6 +75,12 @@ class WriteLock:
     def waiting_transactions(self) -> int:
         """The number of transactions in the queue."""
         return len(self._queue) - (self._next_batch is not None)
+
+    @property
+    def has_batch(self) -> bool:
+        """Whether the autocommit writes hold the lock or have a place in the queue."""
+        holder = self.holder
+        return self._next_batch is not None or (holder is not None and holder.turn is Turn.BATCH)
 
     @property
     def is_full(self) -> bool:
@@ -107,9 +114,8 @@ class WriteLock:
         """Grant the lock to the queued writers in order, until one keeps it or has to wait."""
         inline_until_ms = None
         while (contender := self._next_holder()) is not None:
-            while self._queue[0] is not contender:
-                self._queue.rotate(-1)  # A writer without work goes to the end of the queue.
-            self.holder = self._queue.popleft()
+            self._queue.remove(contender)
+            self.holder = contender
             if contender is self._next_batch:
                 self._next_batch = None
             else:

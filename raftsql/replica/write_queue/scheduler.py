@@ -94,7 +94,7 @@ class TransactionScheduler:
     @property
     def is_busy(self) -> bool:
         """Whether a transaction has returned a result to its client, and is not applied yet."""
-        return bool(self._commits) or any(
+        return self._commits.has_transaction or any(
             transaction.has_responded for transaction in self.transactions
         )
 
@@ -140,9 +140,10 @@ class TransactionScheduler:
         self.transactions.pop(transaction, None)
 
     def defers_apply(self, *, is_awaited: bool) -> bool:
-        """Return whether to defer applying the committed COMMITs (see `commits.py`)."""
+        """Return whether to defer applying the committed entries (see `commits.py`)."""
         holder = self.holder
-        has_later_work = holder is not None and holder[0].state is not State.DRAINING
+        is_draining = holder is not None and holder[0].state is State.DRAINING
+        has_later_work = self._lock.holder is not None and not is_draining
         return self._commits.defers_apply(has_later_work=has_later_work, is_awaited=is_awaited)
 
     def applied(self) -> None:
@@ -205,7 +206,7 @@ class TransactionScheduler:
             _time_out(transaction, "idle_transaction_timeout", limit_ms, "the client was idle")
 
     def reset(self, reason: str) -> None:
-        """Roll back all transactions, because this node cannot continue them."""
+        """Roll back all transactions and the pipeline, because this node cannot continue them."""
         for transaction in list(self.transactions):
             transaction.abort(reason)
         self._commits.discard()

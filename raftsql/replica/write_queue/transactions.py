@@ -117,9 +117,9 @@ class State(Enum):
     IDLE = "idle"
     """The transaction has the write lock, and is waiting for the client's next request."""
     DRAINING = "draining"
-    """The next request may be slow, so it waits until the earlier transactions are applied.
+    """The next request may be slow, so it waits until the earlier commits are applied.
 
-    Otherwise, reads that must see those transactions would have to wait for the slow request.
+    Otherwise, reads that must see those commits would have to wait for the slow request.
     """
     EXECUTING = "executing"
     """A request is executing on the writer connection."""
@@ -532,7 +532,7 @@ class ClientTransaction:
         self._commits.flush()
 
     def drained(self) -> None:
-        """Continue after the earlier transactions in the pipeline have been applied."""
+        """Continue after the earlier commits in the pipeline have been applied."""
         if self.state is State.DRAINING:
             self.state = State.IDLE
             self._advance()
@@ -666,7 +666,7 @@ class ClientTransaction:
 
     def _propose(self, write: Write, command: Executed) -> None:
         self._commit = None
-        dropped = self._commits.propose(write, command, waiting=self._lock.waiting_transactions)
+        dropped = self._commits.propose(self.turn, [write], [command])
         if dropped is None:
             self.state = State.FINISHED
             self._leave()

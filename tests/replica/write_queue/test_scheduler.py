@@ -21,9 +21,17 @@ from raftsql.sql.commands import (
     of_user,
 )
 from raftsql.sql.timeouts import DEFAULT_TIMEOUTS
+from tests.replica.conftest import HarnessFactory
 from tests.support.replica_harness import Client, RecordingReply, ReplicaHarness, command, noop
 
 pytestmark = pytest.mark.usefixtures("cheap_statements")
+
+INSERT = "INSERT INTO t (y) VALUES (1)"
+
+LONG = (
+    "WITH RECURSIVE x (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM x LIMIT 9000)"
+    " INSERT INTO t (y) SELECT sum(i) FROM x"
+)
 
 
 def test_autocommit_write_waits_for_open_transaction(single_node: ReplicaHarness) -> None:
@@ -68,26 +76,104 @@ def test_batches_and_transactions_alternate(single_node: ReplicaHarness) -> None
     assert single_node.rows("SELECT y FROM t ORDER BY x") == [["t1"], ["s1"], ["t2"], ["s2"]]
 
 
-def test_autocommit_writes_do_not_starve_transaction(leader: ReplicaHarness) -> None:
-    leader.write("INSERT INTO t (y) VALUES ('s1')")
+@pytest.mark.parametrize("sql", [INSERT, LONG])
+def test_autocommit_writes_do_not_starve_transaction(leader: ReplicaHarness, sql: str) -> None:
+    leader.write(sql)
     leader.pump()
-    client = leader.begin()
+    late, client = leader.write(sql), leader.begin()
     client.execute("INSERT INTO t (y) VALUES ('t')")
-    assert client.state == "waiting", "the proposed write must be applied first"
-    late = leader.write("INSERT INTO t (y) VALUES ('s2')")
+    assert client.state == ("idle" if sql is INSERT else "waiting")
     leader.settle()
     assert client.state == "idle"
     assert late.response_count == 0
 
 
-def test_transaction_sees_earlier_proposals(leader: ReplicaHarness) -> None:
-    leader.write("INSERT INTO t (y) VALUES ('before')")
+def test_transaction_executes_on_top_of_batch(leader: ReplicaHarness) -> None:
+    writes = [leader.write("INSERT INTO t (y) VALUES ('before')") for _ in range(2)]
     leader.pump()
     client = leader.begin()
-    reply = client.execute("UPDATE t SET y = 'after' WHERE y = 'before'")
-    assert reply.response_count == 0
+    assert client.execute("UPDATE t SET y = 'after'").done.changes == 2
+    assert [write.response_count for write in writes] == [0, 0]
     leader.settle()
-    assert reply.done.changes == 1
+    assert [write.done.last_insert_rowid for write in writes] == [1, 2]
+    assert leader.rows("SELECT y FROM t") == [], "the apply is deferred until a read needs it"
+    read = leader.read("SELECT y FROM t")
+    leader.settle()
+    assert read.rows == [["before"], ["before"]]
+    client.commit()
+    leader.settle()
+    assert leader.rows("SELECT y FROM t") == [["after"], ["after"]]
+
+
+def commit_in_flight(leader: ReplicaHarness, session: int = 0) -> RecordingReply:
+    """Propose a transaction that inserts row 1, and return the reply to its COMMIT."""
+    client = leader.begin()
+    client.execute("INSERT INTO t VALUES (1, 't')")
+    return client.commit(session, 1)
+
+
+def test_only_cheap_writes_of_one_batch_join_pipeline(leader: ReplicaHarness) -> None:
+    commit_in_flight(leader)
+    last = leader.node.log.last.index
+    writes = [leader.write(sql) for sql in (INSERT, INSERT, LONG, INSERT)]
+    leader.pump()
+    assert leader.node.log.last.index == last + 2
+    leader.settle()
+    assert [write.done.last_insert_rowid for write in writes] == [2, 3, 4, 5]
+
+
+def test_transactions_overtake_writes_that_wait_for_previous_batch(leader: ReplicaHarness) -> None:
+    leader.write(INSERT)
+    leader.pump()
+    late, last = leader.write(INSERT), leader.node.log.last.index
+    for _ in range(2):
+        client = leader.begin()
+        client.execute(INSERT)
+        client.commit()
+    assert leader.node.log.last.index == last + 2
+    leader.settle()
+    assert late.done.last_insert_rowid == 4
+
+
+@pytest.mark.parametrize("is_retry", [False, True])
+def test_result_that_depends_on_uncommitted_transaction_is_withheld(
+    leader: ReplicaHarness, is_retry: bool
+) -> None:
+    """The write's result is a constraint error, or the stored result of the COMMIT."""
+    session = leader.session()
+    commit_in_flight(leader, session)
+    index = leader.node.log.last.index
+    reply = leader.write("INSERT INTO t VALUES (1, 's')", session=session, sequence=2 - is_retry)
+    leader.pump()
+    assert (leader.node.log.last.index, reply.response_count) == (index + 1, 0)
+    leader.lose_leadership()
+    leader.replicate(noop(index, leader.node.term))
+    assert reply.error_code is ErrorCode.OUTCOME_UNKNOWN
+    assert leader.rows("SELECT y FROM t") == []
+
+
+def test_dropped_batch_keeps_earlier_commit(make_harness: HarnessFactory) -> None:
+    leader = make_harness(3, max_uncommitted_entries=1).lead()
+    leader.wrote("CREATE TABLE t (x INTEGER PRIMARY KEY, y)")
+    commit_in_flight(leader)
+    dropped = leader.write(INSERT)
+    leader.pump()
+    assert dropped.error_code is ErrorCode.OVERLOADED
+    assert leader.begin(immediate=True).execute("SELECT y FROM t").done.rows == [["t"]]
+
+
+def test_read_conflicts_with_batch_in_flight(leader: ReplicaHarness) -> None:
+    client = leader.begin()
+    client.select("SELECT count(*) FROM t")
+    leader.write(INSERT)
+    leader.pump()
+    assert client.execute(INSERT).error_code is ErrorCode.SERIALIZATION
+
+
+def test_transfer_does_not_wait_for_batch(leader: ReplicaHarness) -> None:
+    leader.write(INSERT)
+    leader.pump()
+    assert not leader.replica.scheduler.is_busy
 
 
 def test_lock_queue_is_limited(
@@ -172,9 +258,7 @@ def test_queued_write_runs_before_next_transaction(leader: ReplicaHarness) -> No
     waiting = second.execute("SELECT y FROM t", "INSERT INTO t (y) SELECT max(y) || '2' FROM t")
     first.commit()
     leader.pump()
-    assert (single.response_count, waiting.response_count) == (0, 0), (
-        "the commit must be applied first"
-    )
+    assert (single.response_count, waiting.response_count) == (0, 0)
     leader.settle()
     assert single.done.changes == 1
     assert waiting.response_count == 1
@@ -234,14 +318,6 @@ def test_stop_does_not_grant_lock_to_waiting_transaction(
     second.commit()
     leader.replica.stop()
     assert waiting.error_code is ErrorCode.NOT_LEADER
-
-
-INSERT = "INSERT INTO t (y) VALUES (1)"
-
-LONG = (
-    "WITH RECURSIVE x (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM x LIMIT 9000)"
-    " INSERT INTO t (y) SELECT sum(i) FROM x"
-)
 
 
 def test_slow_statement_does_not_delay_earlier_commit(leader: ReplicaHarness) -> None:
@@ -349,7 +425,7 @@ def test_commit_batching_has_time_limit(leader: ReplicaHarness) -> None:
     assert any(isinstance(envelope.message, Append) for envelope in leader.io.sent)
 
 
-def test_autocommit_write_ends_commit_batching(leader: ReplicaHarness) -> None:
+def test_slow_autocommit_write_ends_commit_batching(leader: ReplicaHarness) -> None:
     """The leader must not wait for more commits to batch, because no transaction can start until
     the autocommit write is applied.
     """
@@ -357,7 +433,7 @@ def test_autocommit_write_ends_commit_batching(leader: ReplicaHarness) -> None:
     clients = [leader.begin() for _ in range(4)]
     for client in clients:
         client.execute("INSERT INTO t (y) VALUES (1)")
-    single = leader.write("INSERT INTO t (y) VALUES (2)")
+    single = leader.write(LONG)
     commit = clients[0].commit()
     leader.settle()
     assert single.done.changes == 1

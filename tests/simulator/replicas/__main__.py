@@ -42,7 +42,7 @@ def main() -> int:
     modes = {"corrupt": options.corrupt, "chunked": options.chunked, "mixed": options.mixed}
     command = " ".join([parser.prog, *(f"--{mode}" for mode, is_on in modes.items() if is_on)])
     started = time.perf_counter()
-    failed = counts = transactions = reads = snapshots = crashes = 0
+    failed = counts = transactions = reads = snapshots = crashes = mixed_commits = 0
     concurrent_commits: Counter[str] = Counter()
     run = partial(simulate, trace=options.verbose and single_seed, **modes)
     for outcome in parallel_map(run, seeds, 1 if single_seed else options.jobs):
@@ -50,6 +50,7 @@ def main() -> int:
         counts, transactions = counts + outcome.counts, transactions + outcome.transactions
         reads, snapshots = reads + outcome.reads, snapshots + outcome.snapshots
         crashes += outcome.crashes
+        mixed_commits += outcome.mixed_commits.total()
         if outcome.failure is not None:
             failed += 1
             if single_seed:
@@ -62,6 +63,7 @@ def main() -> int:
     )
     endings = ", ".join(f"{count} {ending}" for ending, count in concurrent_commits.most_common())
     print(f"COMMITs of concurrent transactions: {endings or 'none'}")
+    print(f"Commits in pipelines with both batches and transactions: {mixed_commits}")
     return 1 if failed else 0
 
 

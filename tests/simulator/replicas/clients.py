@@ -64,6 +64,13 @@ Other clients can write during the pause.
 DEPOSE_PROBABILITY = 0.02
 """Probability that the leader is deposed just before or during a concurrent COMMIT."""
 
+BURST_EVERY_US = 1_000 * MS
+BURST_US = 70 * MS
+"""Duration of a burst, in which clients send cheap writes and transactions with hardly a pause.
+
+Bursts fill the leader's pipeline with both kinds of commits.
+"""
+
 INSERT_ORDER = "INSERT INTO orders (number, lines) VALUES (?, ?)"
 INSERT_LINE = "INSERT INTO lines (parent, number) VALUES (?, ?)"
 
@@ -172,6 +179,9 @@ class Client:
         rng = self.sim.rng
         while self.sim.workload_running:
             yield rng.randrange(1, self.sim.think_us)
+            while self.sim.workload_running and self.sim.timeline.now % BURST_EVERY_US < BURST_US:
+                yield from rng.choice([self._increment, self._increment_in_transaction])()
+                yield rng.randrange(1, MS)
             kind = rng.choices(
                 [
                     self._increment,

@@ -28,9 +28,9 @@ from raftsql.raft.node import Node
 from raftsql.replica.health import RepairStatus
 from raftsql.replica.repair.rules import Repair
 from raftsql.replica.requests import CommandReply, PendingReads, PendingWrites, Write
-from raftsql.replica.write_queue.batches import WriteBatcher, _Executing
+from raftsql.replica.write_queue.batches import WriteBatcher, _Batch
 from raftsql.replica.write_queue.commits import PendingCommits
-from raftsql.replica.write_queue.lock import Contender, WriteLock
+from raftsql.replica.write_queue.lock import Contender, Turn, WriteLock
 from raftsql.sql.commands import (
     CommandKind,
     ErrorCode,
@@ -103,8 +103,13 @@ def _responds_before_commit(self: PendingCommits, committed: int) -> None:
 _respond_committed = PendingCommits._respond_committed
 
 
+def _last_change_without_batches(self: PendingCommits) -> int:
+    indexes = [commit.last for commit in self._commits if commit.turn is not Turn.BATCH]
+    return max(indexes, default=self._last_applied_change)
+
+
 def _responds_after_executing(
-    self: WriteBatcher, batch: _Executing, commands: list[Executed | None]
+    self: WriteBatcher, batch: _Batch, commands: list[Executed | None]
 ) -> None:
     writes = [write for write in batch.writes if write.kind is CommandKind.WRITE]
     for write, command in zip(writes if batch is self._batch else (), commands, strict=False):
@@ -232,10 +237,13 @@ BUGS: dict[str, Patch] = {
     "a COMMIT is acknowledged before a majority has it": (
         PendingCommits, "_respond_committed", _responds_before_commit,
     ),
+    "a transaction's reads are not validated against a batch in flight": (
+        PendingCommits, "last_change", property(_last_change_without_batches),
+    ),
     "a write is acknowledged before it is committed": (
         WriteBatcher, "_executed", _responds_after_executing,
     ),
-    "a deposed leader does not roll back": (WriteBatcher, "_roll_back", _does_nothing),
+    "a deposed leader does not roll back": (PendingCommits, "discard", _does_nothing),
     "a new leader executes before it has applied its log": (
         WriteBatcher, "can_execute", property(lambda _: True),
     ),

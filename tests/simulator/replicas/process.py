@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from copy import copy
 from functools import partial
-from itertools import count, repeat
+from itertools import count, pairwise, repeat
 from pathlib import Path
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
@@ -35,6 +35,7 @@ from raftsql.replica.repair.rules import Fault as RepairFault
 from raftsql.replica.repair.rules import Fetch, Reopen, Repair, Report, Wait
 from raftsql.replica.replica import Replica
 from raftsql.replica.requests import Read
+from raftsql.replica.write_queue.lock import Turn
 from raftsql.sql.commands import Failed, encode
 from raftsql.storage.datadir import RepairRecord
 from raftsql.storage.journal import Journal
@@ -196,6 +197,9 @@ class Process:
             return
         if not (self.replica.leads or self._jobs or self.replica.suspended):
             assert not self.machine.in_transaction, f"rollback: follower {self.id} has open writes"
+        for earlier, later in pairwise(self.replica.commits._commits):
+            if Turn.BATCH in (earlier.turn, later.turn):
+                self.sim.mixed_commits[later.proposal.term, later.last] = later.turn
         self._timer += 1
         wait_us = self.clock.wait_us(self.node.tick_at)
         self.sim.timeline.after(wait_us, self._wake, self.incarnation, self._timer)

@@ -32,6 +32,7 @@ from raftsql.raft.membership import Member, Membership
 from raftsql.raft.messages import Entry, Envelope, InstallSnapshot, NodeId
 from raftsql.raft.ready import ProposalDropped
 from raftsql.replica.health import Health
+from raftsql.replica.write_queue.lock import Turn
 from raftsql.sql.commands import Statement, Work, encode, texts_of
 from raftsql_common.frames import decode_rows
 from tests.simulator.network import Network, NetworkConditions, one_way, two_way
@@ -104,6 +105,8 @@ class Outcome:
     """Number of COMMITs of concurrent transactions, by outcome."""
     interventions: int = 0
     """Number of times that an operator chose whose data to keep."""
+    mixed_commits: Counter[Turn] = field(default_factory=Counter)
+    """Number of batches that ran on top of a transaction, and the reverse, by kind of turn."""
 
 
 class ReplicaSimulation:
@@ -154,6 +157,8 @@ class ReplicaSimulation:
         self.workload_running = True
         self.reads = self.transactions = self.crashes = 0
         self.concurrent_commits: Counter[str] = Counter()
+        self.mixed_commits: dict[tuple[int, int], Turn] = {}
+        """The commits that shared a pipeline with the other kind of writer, by term and index."""
         self.processes: dict[NodeId, Process] = {}
         self._snapshot_count = 0
         self.directory = directory
@@ -535,5 +540,5 @@ def _simulate(seed: int, *, trace: bool, corrupt: bool, mixed: bool) -> Outcome:
         seed, failure, sim.digest, sum(sim.oracle.acknowledged.values()), sim.transactions,
         sim.reads, sum(p.snapshots_installed for p in sim.processes.values()), sim.crashes,
         details, sim.repairs, sim.forced_replays, sim.concurrent_commits,
-        sim.interventions,
+        sim.interventions, Counter(sim.mixed_commits.values()),
     )  # fmt: skip
