@@ -6,8 +6,10 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from raftsql.engine.writes.pipeline import Pipeline
 from raftsql.raft.membership import AddMember
 from raftsql.raft.messages import Append, Envelope, HeartbeatResponse
+from raftsql.replica.health import Health
 from raftsql.replica.requests import Read, Write
 from raftsql.replica.write_queue import commits, lock, scheduler
 from raftsql.replica.write_queue.transactions import Mode, TransactionRequest
@@ -160,6 +162,65 @@ def test_dropped_batch_keeps_earlier_commit(make_harness: HarnessFactory) -> Non
     leader.pump()
     assert dropped.error_code is ErrorCode.OVERLOADED
     assert leader.begin(immediate=True).execute("SELECT y FROM t").done.rows == [["t"]]
+
+
+def test_batch_takes_write_that_has_just_stopped_being_cheap(
+    leader: ReplicaHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The writer thread can evict a statement from the cache at any time."""
+    commit_in_flight(leader)
+    lock, reply = leader.replica.lock, leader.write(INSERT)
+    monkeypatch.setattr(Pipeline, "is_cheap_statement", lambda *_: lock.holder is None)
+    leader.settle()
+    assert reply.done.last_insert_rowid == 2
+
+
+def test_acknowledged_batch_survives_loss_of_leadership(leader: ReplicaHarness) -> None:
+    reply = leader.write(INSERT)
+    leader.pump()
+    client = leader.begin()
+    client.execute("UPDATE t SET y = 2")
+    leader.settle()
+    assert (reply.done.changes, leader.rows("SELECT y FROM t")) == (1, [])
+    leader.lose_leadership()
+    leader.replicate(noop(leader.node.log.last.index + 1, leader.node.term))
+    assert (client.state, leader.rows("SELECT y FROM t")) == ("aborted", [[1]])
+    assert reply.response_count == 1
+
+
+def test_mixed_pipeline_is_applied_once_after_database_failure(leader: ReplicaHarness) -> None:
+    session = leader.session()
+    commit = commit_in_flight(leader, session)
+    sent, leader.io.sent = leader.io.sent, []
+    write = leader.write(INSERT, session=session, sequence=2)
+    leader.pump()
+    later, leader.io.sent = leader.io.sent, sent
+    leader.acknowledge()
+    assert (commit.response_count, leader.rows("SELECT y FROM t")) == (1, [])
+    leader.replica.suspend("the disk is full", Health.REOPENING)
+    assert write.error_code is ErrorCode.OUTCOME_UNKNOWN
+    leader.io.sent += later
+    leader.settle()
+    leader.replica.resume()
+    retry = leader.write(INSERT, session=session, sequence=2)
+    leader.settle()
+    assert (commit.done.changes, retry.done.last_insert_rowid) == (-1, 2)
+    assert leader.rows("SELECT y FROM t") == [["t"], [1]]
+
+
+def test_concurrent_requests_and_batches_do_not_wait_for_each_other(leader: ReplicaHarness) -> None:
+    client = leader.begin(concurrent=True)
+    for key in (100, 101):
+        write = leader.write("INSERT INTO t VALUES (?, 's')", key - 100)
+        leader.pump()
+        assert client.execute(f"INSERT INTO t VALUES ({key}, 't')").done.changes == 1
+        assert write.response_count == 0
+        leader.settle()
+        assert write.done.changes == 1
+    commit = client.commit()
+    leader.settle()
+    assert commit.done.changes == -1
+    assert leader.rows("SELECT x FROM t") == [[0], [1], [100], [101]]
 
 
 def test_read_conflicts_with_batch_in_flight(leader: ReplicaHarness) -> None:
