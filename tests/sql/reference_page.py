@@ -132,6 +132,9 @@ The running time of some functions is the product of their arguments' lengths, a
 - A LIKE or GLOB pattern is limited to 1,000 bytes.
 - For REGEXP, the text's size in bytes times the pattern's size in instructions is limited to 200 million. A typical
   pattern has 10 to 200 instructions.
+- A REGEXP pattern is limited to 5,000 characters, with counted repetitions written out: `a{0,3}` counts like `a?a?a?`.
+  Each Unicode class, such as `\\pL`, adds 50 characters. For text that is not ASCII, `\\d`, `\\w` and their negations
+  consist of such classes.
 - `json_patch` has no such limit. Patching two objects of 20,000 keys each takes six seconds. A write that runs too far
   past its timeout [restarts the leader](../operations/runbooks/hung-write.md).
 """

@@ -17,12 +17,16 @@ from typing import Any, Final
 
 import re2
 
-MAX_PATTERN_LENGTH: Final = 10_000
-"""Maximum number of characters in a pattern."""
+MAX_PATTERN_LENGTH: Final = 5_000
+"""Maximum `_expanded_length` of a pattern. Compiling holds the GIL, and so delays heartbeats. Its
+time is quadratic in the number of optional items, and linear in the number of Unicode classes.
+Within this limit and `MAX_PATTERN_MEMORY`, the slowest known pattern takes 50 to 70 ms."""
+
+UNICODE_CLASS_LENGTH: Final = 50
+"""Number of characters that a Unicode class adds to the expanded length."""
 
 MAX_PATTERN_MEMORY: Final = 1 << 20
-"""Maximum size of a compiled pattern in bytes. Compiling holds the GIL. Within this limit and
-`MAX_PATTERN_LENGTH`, the slowest known pattern takes about 1 s to compile."""
+"""Maximum size of a compiled pattern in bytes."""
 
 MAX_SEARCH_COST: Final = 200_000_000
 """Maximum cost of a search: the size of the text in bytes times the number of instructions in the
@@ -46,6 +50,13 @@ _ESCAPE: Final = re.compile(r"\\.", re.DOTALL)
 
 _QUOTE_ESCAPE_OR_BRACKETS: Final = re.compile(
     r"\\Q.*?(?:\\E|\Z)|\\.|\[\^?\]?(?:\[:\^?[a-z]+:\]|\\.|[^\]])*+", re.DOTALL
+)
+
+_TOKEN: Final = re.compile(
+    r"(?P<empty>\(\?[-imsU]*\)|\\Q\\E)|"  # A count after these repeats the item before them.
+    rf"\\[pPx]\{{\^?\w*\}}|(?:{_QUOTE_ESCAPE_OR_BRACKETS.pattern})\]?"
+    r"|\{(?P<least>[0-9]{1,9})(?:,(?P<most>[0-9]{0,9}))?\}|.",
+    re.DOTALL,
 )
 
 
@@ -80,13 +91,39 @@ def _with_unicode_classes(match: re.Match[str]) -> str:
     return part
 
 
+def _expanded_length(pattern: str) -> int:
+    """Return about how long a pattern is with its counted repetitions written out.
+
+    For example, `a{0,3}` counts like `a?a?a?`. The result may stop short once it exceeds the limit.
+    """
+    classes = sum(escape in (r"\p", r"\P") for escape in _ESCAPE.findall(pattern))
+    length = len(pattern) + classes * UNICODE_CLASS_LENGTH
+    position = item_start = 0  # These count each escape and each pair of brackets as one.
+    group_starts: list[int] = []
+    for token in _TOKEN.finditer(pattern):
+        if length > MAX_PATTERN_LENGTH:
+            break
+        if token["least"]:
+            copies = max(1, int(token["most"] or token["least"])) - 1
+            added = copies * (position - item_start + 1)
+            position, length = position + added, length + added
+        elif not token["empty"]:
+            if token[0] == "(":
+                group_starts.append(position)
+            if token[0] not in "*+?":
+                item_start = group_starts.pop() if token[0] == ")" and group_starts else position
+            position += len(token[0]) if token[0].startswith(r"\Q") else 1
+    return length
+
+
 @lru_cache(MAX_CACHED_PATTERNS)
 def _compile(pattern: str, *, is_unicode: bool) -> Any:
     if is_unicode and len(pattern) <= MAX_PATTERN_LENGTH:  # The limit also applies to the result.
         pattern = _QUOTE_ESCAPE_OR_BRACKETS.sub(_with_unicode_classes, pattern)
-    if len(pattern) > MAX_PATTERN_LENGTH:
+    if len(pattern) > MAX_PATTERN_LENGTH or _expanded_length(pattern) > MAX_PATTERN_LENGTH:
         raise PatternError(
-            f"pattern is too long: {len(pattern)} characters (maximum {MAX_PATTERN_LENGTH})"
+            f"pattern is too long (maximum {MAX_PATTERN_LENGTH} characters, with repetitions and"
+            " Unicode classes expanded); shorten it, or use + or * instead of a count"
         )
     options = re2.Options()
     options.max_mem = MAX_PATTERN_MEMORY

@@ -143,7 +143,7 @@ def test_invalid_date_yields_null(connection: apsw.Connection, value: object) ->
         ("django_format_dtdelta('%', 1, 2)", "operator"),
         ("django_date_extract('century', '2024-01-01')", "use one of year"),
         ("'a' REGEXP '(a'", "REGEXP: invalid pattern"),
-        ("'a' REGEXP ?", "maximum 10000"),
+        ("'a' REGEXP ?", "maximum 5000"),
         ("var_pop('x')", "need numbers"),
     ],
 )

@@ -29,6 +29,8 @@ DJANGO_FLUSH = r"(?i)\s+references\s+(\"|')?book(\"|')?\s*\("
         ("b$", "a\0b", True),
         ("", "", True),
         (r"^\w{1,500}$", "ascii", True),
+        (r"^\w{1,30} [^\W\d_]+ \d{4}\x{2014}.{0,1000}$", "Zoë Ünal 2024—", True),
+        (r"^(?:[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?\.){1,10}[a-z]{2,63}$", "a.example", True),
         (r"^\Q\w\E[[:digit:]\w]$", r"\wé", True),
         # The documented differences from Python's re.
         (r"\bé", "é", False),
@@ -69,6 +71,25 @@ def test_limits_apply_to_unicode_classes(pattern: str) -> None:
 def test_rejects_pattern(pattern: str) -> None:
     with pytest.raises(PatternError):
         search(pattern, "a")
+
+
+@pytest.mark.parametrize(
+    ("start", "item", "count", "end"),
+    [
+        ("(?i)[", r"\PL", 100, "]"),
+        ("", "a?", 3_000, ""),
+        ("", "a{0,1000}", 3, ""),
+        ("(", "a?", 10, "){1000}"),
+        ("(", "a?", 10, r"[)]\)){1000,}"),
+        ("(", "a?", 10, r")(?i)\Q\E{1000}"),
+        ("(", "a?", 10, ")?(?i){1000}"),
+    ],
+)
+def test_rejects_pattern_that_is_slow_to_compile(
+    start: str, item: str, count: int, end: str
+) -> None:
+    with pytest.raises(PatternError, match="pattern is too long"):
+        search(start + item * count + end, "a")
 
 
 @pytest.mark.parametrize("pattern", ["(a+)+$", "(a|aa)+$", "(.*)*x"])
