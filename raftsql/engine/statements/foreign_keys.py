@@ -7,7 +7,7 @@ each write instead of at COMMIT. `drop_table.py` explains the rules for DROP TAB
 from __future__ import annotations
 
 from contextlib import AbstractContextManager, nullcontext
-from functools import partial
+from typing import Any
 
 import apsw
 
@@ -36,10 +36,18 @@ class ForeignKeys:
         return drop_settings(self._connection, sql, may_cascade=self.drops_may_cascade)
 
     def check_drop(self, table: str) -> None:
-        """Raise StatementFailure if dropping a table would cascade unexpectedly."""
+        """Raise StatementFailure if dropping a table would cascade unexpectedly.
+
+        The check may scan whole tables, so it can be interrupted, unlike an internal query. The
+        caller must disable the authorizer.
+        """
+
+        def query(sql: str) -> list[Any]:
+            return self._connection.execute(sql, can_cache=False).fetchall()
+
         if self.drops_may_cascade or not enforces_foreign_keys(self._connection):
             return
-        if error := cascade_error(partial(self._query, can_cache=False), table):
+        if error := cascade_error(query, table):
             raise StatementFailure(error, ran=False)
 
     def deferred_error(self, *, schema_may_defer: bool) -> Failed | None:

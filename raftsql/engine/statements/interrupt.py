@@ -30,6 +30,8 @@ ABANDONED: Final = Failed(ErrorCode.SQL, apsw.SQLITE_INTERRUPT, "interrupted")
 """The error that a `Check` returns if the client has stopped waiting. Unlike other errors, this
 error is not stored in the Raft log, so a retry executes the write again."""
 
+OUT_OF_MEMORY: Final = Failed(ErrorCode.SQL, apsw.SQLITE_NOMEM, "out of memory")
+
 PROGRESS_STEPS: Final = 1_000
 """Number of SQLite's virtual machine instructions between two calls of the progress handler."""
 
@@ -59,6 +61,7 @@ class Interrupter:
         self.is_shutting_down = False
         """Set by any thread to interrupt the running statement and all later ones."""
         self._interrupts = False
+        self._memory_limit = 0
         self._lock = threading.Lock()
         """A lock that prevents `poll` from interrupting a later statement by mistake."""
 
@@ -105,8 +108,26 @@ class Interrupter:
 
         SQLite has only one limit for the whole process, so other threads share the allowance.
         """
-        is_limited = self.check not in (None, no_limit)
-        apsw.hard_heap_limit(apsw.memory_used() + MAX_MEMORY_BYTES if is_limited else 0)
+        self._memory_limit = 0
+        if self.check not in (None, no_limit):
+            apsw.status(apsw.SQLITE_STATUS_MALLOC_SIZE, True)
+            apsw.memory_high_water(True)
+            self._memory_limit = apsw.memory_used() + MAX_MEMORY_BYTES
+        apsw.hard_heap_limit(self._memory_limit)
+
+    def check_memory(self) -> None:
+        """Fail the request if SQLite may have denied it an allocation.
+
+        Some functions hide a lack of memory: they return NULL, or report an ordinary error. A
+        replay has no limit, and would have a different outcome. SQLite doesn't count the denied
+        allocations, but its peak memory and its largest request show whether there can be any.
+        Call this method after every statement, because compiling resets the peak.
+        """
+        if self._memory_limit and self.error is None:
+            _, largest = apsw.status(apsw.SQLITE_STATUS_MALLOC_SIZE)
+            # The allocator rounds each request up.
+            if apsw.memory_high_water() + largest + 16 >= self._memory_limit:
+                self.error = OUT_OF_MEMORY
 
     def finish(self) -> Failed | None:
         """Call `check` one last time, and return the statement's interruption error, if any.

@@ -309,7 +309,8 @@ class Statements:
 
     def _start_new(self, statement: CompiledStatement) -> None:
         if self._authorizer.dropped is not None and not statement.explains:
-            self.foreign_keys.check_drop(self._authorizer.dropped)
+            with self._authorizer.disabled():
+                self.foreign_keys.check_drop(self._authorizer.dropped)
         self._start(statement)
 
     def _start(self, statement: CompiledStatement) -> None:
@@ -377,6 +378,7 @@ class Statements:
     def finish_statement(self, effects: Effects) -> None:
         """Update the state after the last step of a statement that has succeeded."""
         self._running = None
+        self._interrupter.check_memory()
         self.counters.finish_statement()
         if effects.clears_table:
             self.rows.count += self.counters.changes
@@ -418,6 +420,7 @@ class Statements:
 
     def failure(self, error: Exception, sql: str) -> Failed:
         """Return the result for an error, or raise StateMachineStopped if this node has failed."""
+        self._interrupter.check_memory()
         self._interrupter.limit_memory()  # The request may have used up its allowance.
         running, self._running = self._running, None
         self.counters.finish_statement(ran=_failed_while_running(error))

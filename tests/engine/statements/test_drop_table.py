@@ -12,7 +12,7 @@ import pytest
 from raftsql.engine.errors import DROP_TABLE_HINT
 from raftsql.sql.commands import Done, Failed, Settings
 from tests.engine.transactions.test_transaction import Pair
-from tests.support.engine import Harness, dump
+from tests.support.engine import TIMED_OUT, Harness, dump
 
 DROP = "DROP TABLE parent"
 
@@ -158,3 +158,14 @@ def test_hint_follows_leading_comment_and_semicolon(harness: Harness) -> None:
         "INSERT INTO c VALUES (1)",
     )
     assert harness.sql("-- migrate\n; DROP TABLE p").message.endswith(DROP_TABLE_HINT)
+
+
+def test_timeout_interrupts_search_for_child_rows(harness: Harness) -> None:
+    harness.script(
+        "CREATE TABLE parent(id INTEGER PRIMARY KEY)",
+        "CREATE TABLE child(a, parent REFERENCES parent ON DELETE CASCADE)",
+        "INSERT INTO parent VALUES (1)",
+    )
+    harness.many("INSERT INTO child VALUES (1, ?)", [[None]] * 5_000 + [[1]])
+    assert harness.sql(DROP, checks=5) == TIMED_OUT
+    assert is_rejected(harness.sql(DROP))

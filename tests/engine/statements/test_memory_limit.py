@@ -1,0 +1,55 @@
+"""Some functions hide a failed allocation, which a replay without a memory limit doesn't have."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import apsw
+import pytest
+
+from raftsql.engine.statements import interrupt
+from raftsql.sql.commands import Done, Settings
+from tests.engine.transactions.test_transaction import Pair
+from tests.support.engine import execute
+
+LIMITS = range(100_000, 1_500_000, 100_000)
+"""Memory limits from too low to high enough, so that each large allocation fails at some limit."""
+
+INSERTS = {
+    "returns NULL": "INSERT INTO lengths SELECT length(geopoly_json(shape)) FROM big",
+    "reports SQLITE_ERROR": "INSERT INTO lengths SELECT vec_length(vector) FROM big",
+}
+
+
+@pytest.fixture
+def pair(tmp_path: Path) -> Iterator[Pair]:
+    with closing(Pair(tmp_path)) as pair:
+        # The header of a little-endian polygon with 0x3000 vertices.
+        shape = b"\x01\x00\x30\x00" + b"\x11" * 8 * 0x3000
+        log = pair.leader.log
+        pair.both(log.script("CREATE TABLE lengths(n)", "CREATE TABLE big(shape, vector)"))
+        pair.both(log.sql("INSERT INTO big VALUES (?, ?)", [shape, bytes(300_000)]))
+        yield pair
+
+
+@pytest.mark.parametrize("is_script", [False, True])
+@pytest.mark.parametrize("sql", INSERTS.values(), ids=INSERTS)
+def test_hidden_lack_of_memory_fails_write(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch, sql: str, is_script: bool
+) -> None:
+    machine, log, codes = pair.leader.machine, pair.leader.log, set()
+    for limit in (*LIMITS, interrupt.MAX_MEMORY_BYTES):
+        monkeypatch.setattr(interrupt, "MAX_MEMORY_BYTES", limit)
+        if is_script:  # Compiling the second statement resets SQLite's peak memory.
+            result = pair.leader.script(sql, f"INSERT INTO lengths VALUES ({limit})")
+            pair.follower.apply(log.entries[-1:])
+        else:
+            transaction = machine.begin_transaction(Settings.FOREIGN_KEYS)
+            result = execute(transaction, sql)
+            if not transaction.aborted:
+                pair.both(log.commit(transaction))
+        codes.add(apsw.SQLITE_OK if isinstance(result, Done) else result.code)
+    assert codes == {apsw.SQLITE_NOMEM, apsw.SQLITE_OK}
+    pair.check()
