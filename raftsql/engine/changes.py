@@ -21,6 +21,7 @@ import msgspec
 
 from raftsql.engine.sqlite import system_tables
 from raftsql.engine.sqlite.connection import PinnedEnvironment
+from raftsql.engine.statements.changed_rows import new_values
 from raftsql.engine.statements.runner import Statements
 from raftsql.sql.access import READS, Access, Permissions, fold_name
 from raftsql.sql.commands import ErrorCode, Failed, encode
@@ -365,7 +366,7 @@ class Recorder:
             self._mark_lost(update.table_name, HAS_VIRTUAL_COLUMN)
             return
         try:
-            old, new = update.old, update.new
+            old, new = update.old, new_values(update)
         except UnicodeDecodeError:
             self._mark_lost(update.table_name, INVALID_TEXT)
             return

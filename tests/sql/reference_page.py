@@ -137,6 +137,9 @@ The running time of some functions is the product of their arguments' lengths, a
   consist of such classes.
 - `json_patch` has no such limit. Patching two objects of 20,000 keys each takes six seconds. A write that runs too far
   past its timeout [restarts the leader](../operations/runbooks/hung-write.md).
+
+sqlite-vec crashes if it runs out of memory while it parses a vector in text form. A request that has used nearly all of
+its [memory limit](limits.md) can therefore crash the leader. Convert text with `vec_f32()`, which is not affected.
 """
 
 

@@ -52,6 +52,19 @@ def max_rowid(table: str) -> int:
     return MAX_SEQUENCE_ROWID if table == "sqlite_sequence" else MAX_ROWID
 
 
+def new_values(change: apsw.PreUpdate) -> tuple[apsw.SQLiteValue, ...] | None:
+    """Return `change.new`, without the limit on SQLite's memory.
+
+    SQLite expands a trailing zeroblob() in the record that it is about to store, and crashes if
+    that fails. The size of a row bounds the extra memory.
+    """
+    limit = apsw.hard_heap_limit(0)
+    try:
+        return change.new
+    finally:
+        apsw.hard_heap_limit(limit)
+
+
 class ChangedRows:
     """The rows that the current request has changed on one connection."""
 
@@ -100,7 +113,7 @@ class ChangedRows:
             return
         try:
             # In a table without rowids, only the old values identify the row.
-            values = change.new if rowid else (change.old, change.new)
+            values = new_values(change) if rowid else (change.old, new_values(change))
         except (apsw.RangeError, UnicodeDecodeError):
             values = None
         row = encode((table, change.rowid, rowid, values))

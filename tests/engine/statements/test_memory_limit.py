@@ -1,4 +1,4 @@
-"""Some functions hide a failed allocation, which a replay without a memory limit doesn't have."""
+"""A write that reaches the leader's memory limit fails, even where SQLite mishandles that."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from pathlib import Path
 import apsw
 import pytest
 
-from raftsql.engine.statements import interrupt
-from raftsql.sql.commands import Done, Settings
+from raftsql.engine.statements import changed_rows, interrupt
+from raftsql.sql.commands import CommandKind, Done, Settings
 from tests.engine.transactions.test_transaction import Pair
-from tests.support.engine import execute
+from tests.support.engine import Harness, execute
 
 LIMITS = range(100_000, 1_500_000, 100_000)
 """Memory limits from too low to high enough, so that each large allocation fails at some limit."""
@@ -53,3 +53,17 @@ def test_hidden_lack_of_memory_fails_write(
         codes.add(apsw.SQLITE_OK if isinstance(result, Done) else result.code)
     assert codes == {apsw.SQLITE_NOMEM, apsw.SQLITE_OK}
     pair.check()
+
+
+@pytest.mark.parametrize("is_watched", [False, True])
+def test_hook_does_not_crash_on_row_that_exceeds_limit(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, is_watched: bool
+) -> None:
+    harness.sql("CREATE TABLE t(a)")
+    if is_watched:
+        harness.apply(harness.log.append(CommandKind.WATCH, None))
+        monkeypatch.setattr(changed_rows, "MAX_DIGESTED_ROWS", 0)  # Only the recorder reads rows.
+    monkeypatch.setattr(interrupt, "MAX_MEMORY_BYTES", 1 << 20)
+    assert harness.sql("INSERT INTO t VALUES (zeroblob(2000000))").code == apsw.SQLITE_NOMEM
+    assert harness.sql("INSERT INTO t VALUES (1)").changes == 1
+    assert harness.rows("SELECT a FROM t") == [(1,)]
