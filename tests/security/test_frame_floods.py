@@ -147,9 +147,10 @@ def array(length: int, item: bytes) -> bytes:
 
 
 def test_body_with_millions_of_values(target: Target) -> None:
+    """The request is a single statement, which the node decodes even if the user can't write."""
     body = b"\x92\xa1x\x91" + array(8_000_000, b"\x90")
     with unharmed_leader(target, growth_mb=150) as leader, target.log_in(leader) as client:
-        client.send(frames.Run(1, frames.Work.MANY, body))
+        client.send(frames.Run(1, frames.Work.EXECUTE, body))
         assert client.response(1).error_code == frames.ErrorCode.BAD_REQUEST
 
 
