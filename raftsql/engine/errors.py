@@ -141,6 +141,10 @@ class Interrupted(Exception):
     """The work on the writer connection was rolled back because the node is shutting down."""
 
 
+class OverBudget(Exception):
+    """A statement was abandoned because it is not cheap. It has to run again without a budget."""
+
+
 class DatabaseLocked(Exception):
     """Another process has locked the database, and this thread must not block. Retry the work in
     the writer thread."""

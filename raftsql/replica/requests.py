@@ -139,6 +139,8 @@ class Write(Struct, eq=False):
     observer: RequestObserver | None = None
     statement: Statement | Batch | None = None
     """The decoded `body`, or None if the engine has to decode the body."""
+    exceeded_budget: bool = False
+    """Whether the write has turned out not to be cheap, so that it needs the writer thread."""
 
 
 class TransactionReadView(Protocol):

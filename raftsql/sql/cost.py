@@ -1,28 +1,48 @@
-"""Defines which queries are provably cheap, so that they may run in the event loop.
+"""Defines which statements are cheap, so that they may run in the event loop.
 
-The event loop sends Raft's heartbeats, and SQLite can be interrupted only between two steps of its
-virtual machine. A step budget therefore isn't enough. Preparing the query, and every single step,
-must be cheap too:
+The event loop sends Raft's heartbeats, and SQLite can be interrupted only between the steps of its
+virtual machine. A read or a write is therefore cheap only if it meets three conditions:
 
-- Preparing is cheap if the text is short and nothing in it expands. Views, common table
-  expressions, subqueries and generated columns are substituted into each other, so a few hundred
-  characters can expand to billions of terms. A cheap query is one SELECT of ordinary tables. The
-  query must not refer to its column aliases, because SQLite copies the expression for each
-  reference.
-- A step is cheap if values are small, every function takes linear time, and few pages are read. A
-  cheap query uses no virtual table, and calls only `CHEAP_FUNCTIONS`.
+1. Compiling it is cheap. Views, common table expressions, subqueries and generated columns are
+   substituted into each other, so a few hundred characters can expand to billions of terms.
+2. Each step is cheap. The statement uses no virtual table, calls only `CHEAP_FUNCTIONS`, and
+   handles no value above `MAX_CHEAP_VALUE_BYTES`.
+3. It finishes within a budget of `MAX_CHEAP_STEPS`, and within a time limit.
 
-This module checks the text. `raftsql.engine.queries.inline_reader` enforces the rest while the
-query runs.
+Only running a statement can show that it meets all three. The event loop therefore tries the
+statement, and abandons it at the first violation. The statement then runs again elsewhere.
+
+The read connection (`engine/queries/inline_reader.py`) compiles new queries itself, so it checks
+their text first. The writer (`engine/statements/budget.py`) has compiled each statement in its
+thread before, so it checks the bytecode.
 """
 
 from __future__ import annotations
 
-from collections.abc import Set
+from collections.abc import Sequence, Set
 from itertools import dropwhile, pairwise, takewhile
-from typing import Final
+from typing import Any, Final
 
 from raftsql_common.tokens import OPERATOR, WORD, Token, ascii_upper, tokenize, words
+
+MAX_CHEAP_STEPS: Final = 20_000
+"""Maximum number of SQLite virtual machine steps per statement. They usually take about 1 ms."""
+
+MAX_CHEAP_VALUE_BYTES: Final = 32 << 10
+"""Maximum size of a parameter, a column, an intermediate value or a written row."""
+
+MAX_CHEAP_STATEMENTS: Final = 256
+"""Maximum number of cheap statements that run in the event loop as one job of the writer."""
+
+MAX_CHEAP_BYTES: Final = 64 << 10
+"""Maximum total size in bytes of the SQL and parameters of such a job."""
+
+MAX_CHEAP_SECONDS: Final = 0.1
+"""Maximum duration of such a job. Abandoning a write is expensive, so this limit is too high to be
+reached when the operating system briefly pauses the process."""
+
+MAX_CHEAP_INSTRUCTIONS: Final = 1_000
+"""Maximum length of a statement's bytecode."""
 
 MAX_CHEAP_CHARACTERS: Final = 8_192
 
@@ -50,19 +70,76 @@ tables."""
 CHEAP_FUNCTIONS: Final = words(
     """
     -> ->> abs avg ceil ceiling changes char coalesce concat concat_ws count current_date
-    current_time current_timestamp date datetime floor group_concat hex if ifnull iif julianday
-    last_insert_rowid length likelihood likely lower max min mod nullif octet_length pow power quote
-    random round sign sqlite_version sqrt strftime string_agg substr substring sum time total
-    total_changes trunc typeof unicode unixepoch unlikely upper
+    current_time current_timestamp date datetime floor group_concat hex if ifnull iif json_valid
+    julianday last_insert_rowid length likelihood likely lower max min mod nullif octet_length pow
+    power quote random round sign sqlite_version sqrt strftime string_agg substr substring sum time
+    total total_changes trunc typeof unicode unixepoch unlikely upper
     """
 )
 """Functions whose running time is linear in the size of their arguments."""
+
+_CALLS: Final = frozenset({"Function", "PureFunc", "AggStep", "AggStep1"})
+
+_SLOW_OPCODES: Final = frozenset({"Clear", "Count", "Program", "SorterSort", "VOpen", "VUpdate"})
+"""Instructions that process or sort a whole table, call a virtual table, or run a trigger or a
+foreign key action. SQLite doesn't check the budget while it returns from nested triggers."""
+
+_VARIABLE_OPCODES: Final = frozenset(
+    {"Column", "Concat", "Delete", "InitCoroutine", "Next", "Prev", *_CALLS}
+)
+"""Instructions that loop, touch an existing row, or compute a longer value."""
+
+_MAX_PLAIN_INSTRUCTIONS: Final = 200
+"""Maximum length of a program that runs without a budget. Each instruction can copy a parameter."""
+
+_DELETES_PER_ROW: Final = 2
+"""A DELETE has one Delete instruction for the row, and one for the index entry that found it."""
 
 _COMPLEX: Final = words("select values with window over filter using natural")
 """Keywords of subqueries, of window functions, and of joins whose tables SQLite doesn't report to
 the authorizer."""
 
 _CLAUSES: Final = words("from where group having order limit")
+
+
+def has_cheap_steps(program: Sequence[Any]) -> bool:
+    """Return whether a statement does little work between two checks of its budget.
+
+    `program` holds the rows of the statement's EXPLAIN. SQLite checks the budget in every iteration
+    of a loop, so the work in between is at most one pass through the program. The limit on values
+    doesn't stop SQLite from skipping or freeing a huge one, so a pass may touch only a few rows.
+    """
+    if len(program) > MAX_CHEAP_INSTRUCTIONS:
+        return False
+    stored, read, deletes = set(), set(), 0
+    for _, opcode, cursor, _, _, operand, *_ in program:
+        if opcode in _SLOW_OPCODES:
+            return False
+        if opcode in _CALLS and ascii_upper(operand.partition("(")[0]) not in CHEAP_FUNCTIONS:
+            return False
+        if len(operand or "") > MAX_CHEAP_CHARACTERS // 2:  # The limit could cut an error message.
+            return False
+        if opcode in ("OpenRead", "OpenWrite", "ReopenIdx"):
+            stored.add(cursor)
+        elif opcode == "Column":
+            read.add(cursor)
+        elif opcode == "Delete":  # SQLite also uses Delete for an update or a replacement.
+            deletes += 1
+    return len(stored & read) <= MAX_CHEAP_TABLES and deletes <= _DELETES_PER_ROW
+
+
+def needs_budget(program: Sequence[Any]) -> bool:
+    """Return whether a statement with cheap steps could exceed the budget. A plain INSERT can't."""
+    is_long = len(program) > _MAX_PLAIN_INSTRUCTIONS
+    return is_long or any(opcode in _VARIABLE_OPCODES for _, opcode, *_ in program)
+
+
+def has_small_constants(sql: str) -> bool:
+    """Return whether every constant in a statement or a definition is within the limit on values.
+
+    SQLite silently replaces a larger blob constant with NULL, so the budget would change results.
+    """
+    return len(sql) <= MAX_CHEAP_VALUE_BYTES
 
 
 def has_cheap_text(sql: str, computed_tables: Set[str]) -> bool:

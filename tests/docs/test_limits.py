@@ -83,11 +83,9 @@ CONSTANTS = {
     "Size of a schema that allows cheap": (
         "raftsql.engine.queries.inline_reader.MAX_SCHEMA_CHARACTERS"
     ),
-    "Size of the values in a cheap read": "raftsql.engine.queries.inline_reader.MAX_VALUE_BYTES",
-    "Cost of a cheap read": (
-        "raftsql.engine.queries.inline_reader.MAX_STEPS "
-        "raftsql.engine.queries.inline_reader.MAX_PAGES"
-    ),
+    "Size of the values in a cheap": "raftsql.sql.cost.MAX_CHEAP_VALUE_BYTES",
+    "Cost of a cheap statement": "raftsql.sql.cost.MAX_CHEAP_STEPS",
+    "Pages of a cheap read": "raftsql.engine.queries.inline_reader.MAX_PAGES",
     "Concurrent reads in workers": f"{SETTINGS}.max_read_workers",
     "Memory per worker": f"{SETTINGS}.max_read_memory_bytes",
     "Partly fetched results and read-only transactions": (

@@ -8,7 +8,6 @@ compared with plain SQLite's data at the same log index, and with the other node
 from __future__ import annotations
 
 import zlib
-from collections import Counter
 from contextlib import closing
 from pathlib import Path
 from typing import Final, assert_never
@@ -79,9 +78,8 @@ class Comparison:
     """One client of a replica set. `run` and `finish` raise an exception if a check fails."""
 
     def __init__(self, directory: Path) -> None:
-        self.counts: Counter[str] = Counter()
-        """The number of requests that have succeeded, failed and been rejected."""
         self._replicas = ReplicaSet(directory)
+        self.counts = self._replicas.counts
         self._settings = Settings.FOREIGN_KEYS
         self._environment = Environment()
         self._images = [image_of(self._replicas.leader.path)]

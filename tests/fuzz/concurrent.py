@@ -11,7 +11,7 @@ also execute on top of commits that are not applied yet. A round checks that:
   evict the transaction from the writer connection, so a missed replay dependency would change one
   of the transaction's results.
 - Transactions that only insert rows with generated rowids never conflict.
-- Only cheap statements are replayed in the event loop.
+- A replay in the event loop has a budget, and exceeding a budget changes no result.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from typing import Any, Final
 from unittest.mock import patch
 
 from raftsql.engine.apply import StateMachine
+from raftsql.engine.statements import budget
 from raftsql.engine.statements.headers import COMMAND, HEADER_BYTES, kind_of
 from raftsql.engine.statements.interrupt import Check
 from raftsql.engine.transactions.concurrent import ConcurrentTransaction
@@ -50,6 +51,7 @@ from raftsql.sql.commands import (
     decode_write,
     encode,
 )
+from raftsql.sql.cost import MAX_CHEAP_STEPS
 from tests.fuzz.comparison import assert_equal
 from tests.fuzz.concurrent_workload import (
     COMMIT,
@@ -125,19 +127,26 @@ class Simulation:
     ) -> Any:
         """Submit a database job.
 
-        If the job runs in the event loop, assert that it replays only cheap statements.
+        Some jobs get so few steps that they exceed their budget. If the job runs in the event loop,
+        assert that every replay has a budget.
         """
         io, replay = self.leader.io, ConcurrentTransaction._replay
+        steps = self._rng.randrange(40) if self._rng.random() < 0.05 else MAX_CHEAP_STEPS
+
+        def run() -> Any:
+            with patch.multiple(budget, MAX_CHEAP_STEPS=steps, PENALTY_RUNS=1):
+                return job()
+
         if not short or io.has_jobs:
-            return FakeIO.on_database(io, job, done, short=False)
+            return FakeIO.on_database(io, run, done, short=False)
 
         def checked(transaction: ConcurrentTransaction, step: Any, check: Check) -> bool:
-            sql = step.statement.sql
-            assert transaction._are_cheap([sql]), f"replayed in the event loop: {sql}"
+            interrupter = io.machine.pipeline.writer.interrupter
+            assert interrupter.is_overdue, f"replayed in the event loop: {step.sql}"
             return replay(transaction, step, check)
 
         with patch.object(ConcurrentTransaction, "_replay", checked):
-            return job()
+            return run()
 
     def _save(self, save: Save) -> bool:
         self.leader.stored += save.entries

@@ -6,19 +6,27 @@ as the replica loop does, but the caller decides when entries are committed and 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from itertools import count
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
+from unittest.mock import patch
 
 from raftsql.engine.apply import StateMachine
+from raftsql.engine.errors import OverBudget
 from raftsql.engine.queries.reader import Page
+from raftsql.engine.sqlite.authorizer import AuthorizerMode
+from raftsql.engine.statements import budget
 from raftsql.engine.statements.interrupt import Check
+from raftsql.engine.statements.runner import COMMAND_ERRORS
 from raftsql.engine.transactions.ordinary import OpenTransaction
 from raftsql.engine.writes.pipeline import Executed
 from raftsql.raft.messages import Entry, EntryKind
 from raftsql.replica.requests import Read
 from raftsql.session.admission import AdmittedRequest
+from raftsql.sql.classify import leading_word
 from raftsql.sql.commands import (
     Batch,
     CommandKind,
@@ -29,9 +37,12 @@ from raftsql.sql.commands import (
     Statement,
     decode_result,
 )
+from raftsql.sql.cost import MAX_CHEAP_STEPS
 from raftsql_common.frames import decode_rows
 from tests.support.engine import TIMED_OUT, Log, request
 from tests.support.readers import Outcome, Readers
+
+T = TypeVar("T")
 
 NODES: Final = 3
 
@@ -72,6 +83,8 @@ class ReplicaSet:
         self.nodes = [Node(directory / f"node{number}.db") for number in range(NODES)]
         self.log = Log()
         self.transaction: OpenTransaction | None = None
+        self.counts: Counter[str] = Counter()
+        """The number of requests with each kind of outcome, for the summary of a round."""
         self._leader = 0
         self._results: dict[int, Done | Failed] = {}
         """The result that the client has received for each write, by log index."""
@@ -97,9 +110,14 @@ class ReplicaSet:
         self._previous = None
         write = request(work=admitted.work, settings=settings)
         write.body = admitted.body
-        command = self.leader.machine.pipeline.execute(
-            write, clock_ms=self.log.clock_ms, seed=seed, check=self._timeout(checks)
-        )
+        pipeline = self.leader.machine.pipeline
+        self._examine(admitted.statements[0], settings, seed)
+
+        def execute() -> Executed | None:
+            check = self._timeout(checks)
+            return pipeline.execute(write, clock_ms=self.log.clock_ms, seed=seed, check=check)
+
+        command = self._try_budget(execute, seed) if pipeline.is_cheap_request(write) else execute()
         assert command is not None
         return self._append(command)
 
@@ -125,11 +143,19 @@ class ReplicaSet:
         transaction, pipeline = self.transaction, self.leader.machine.pipeline
         assert transaction is not None
         is_simple = isinstance(statement, Statement) and settings == transaction.settings
-        if not (is_simple and pipeline.is_cheap_statement(statement.sql, settings)):
+
+        def execute() -> Done | Failed:
+            return transaction.change_settings(settings) or transaction.execute(
+                statement, clock_ms=self.log.clock_ms, seed=seed, check=self._timeout(checks)
+            )
+
+        if is_simple:
+            self._examine(statement, settings, seed)
+        if is_simple and pipeline.is_cheap_statement(statement.sql, settings):
+            result = self._try_budget(execute, seed) if pipeline.can_redo else execute()
+        else:
             self.replicate()
-        result = transaction.change_settings(settings) or transaction.execute(
-            statement, clock_ms=self.log.clock_ms, seed=seed, check=self._timeout(checks)
-        )
+            result = execute()
         if isinstance(result, Failed) and result.ended:
             self.roll_back()
         return result
@@ -150,6 +176,34 @@ class ReplicaSet:
         if self.transaction is not None:
             self.transaction.roll_back()
             self.transaction = None
+
+    def _examine(self, statement: Statement | Batch, settings: Settings, seed: int) -> None:
+        """Make most statements known to the leader, as if they had run before."""
+        writer, sql = self.leader.machine.pipeline.writer, statement.sql
+        if seed % 4 == 0 or isinstance(statement, Batch) or writer.settings != settings:
+            return
+        if leading_word(sql) not in ("SELECT", "INSERT", "REPLACE", "UPDATE", "DELETE", "WITH"):
+            return
+        authorizer, compiler = writer.authorizer, writer.statements.compiler
+        with patch.object(authorizer, "mode", AuthorizerMode.CLIENT), suppress(*COMMAND_ERRORS):
+            compiled = compiler.describe(sql)
+            compiler.remember(sql, compiled)
+            compiler.examine(sql, statement.parameters, compiled)
+
+    def _try_budget(self, job: Callable[[], T], seed: int) -> T:
+        """Run a job under a budget, which is often tiny. If necessary, run it again without one."""
+        pipeline = self.leader.machine.pipeline
+        steps = (seed + len(self.log.entries)) % 60
+        steps = steps if steps < 45 else MAX_CHEAP_STEPS
+        with patch.multiple(budget, MAX_CHEAP_STEPS=steps, PENALTY_RUNS=0):
+            result = pipeline.within_budget(job, lambda: 0)
+        if not isinstance(result, OverBudget):
+            self.counts["within budget"] += 1
+            return result
+        self.counts["over budget"] += 1
+        self.replicate()
+        pipeline.redo()
+        return job()
 
     def _append(self, command: Executed) -> Done | Failed:
         assert command.chunks is None, "the fuzzer's writes fit in one entry"

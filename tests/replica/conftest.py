@@ -48,10 +48,11 @@ def leader(make_harness: HarnessFactory) -> ReplicaHarness:
 @pytest.fixture
 def cheap_statements(monkeypatch: pytest.MonkeyPatch) -> None:
     """Treat all statements except DDL and WITH as cheap enough for the event loop, even on first
-    use.
+    use, and run them without a budget.
     """
     monkeypatch.setattr(
         Pipeline,
         "is_cheap_statement",
         lambda self, sql, settings: not sql.startswith(("WITH", "CREATE", "SAVEPOINT")),
     )
+    monkeypatch.setattr(Pipeline, "within_budget", lambda self, job, now_ms: job())

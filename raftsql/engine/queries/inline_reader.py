@@ -28,15 +28,14 @@ from raftsql.engine.sqlite.schema import OBJECTS_SQL, Schema
 from raftsql.sql.access import CATALOG_TABLES, Permissions, fold_name
 from raftsql.sql.admission import MAX_LENGTH
 from raftsql.sql.commands import Failed, Parameters
-from raftsql.sql.cost import CHEAP_FUNCTIONS, MAX_CHEAP_CHARACTERS, has_cheap_text
+from raftsql.sql.cost import (
+    CHEAP_FUNCTIONS,
+    MAX_CHEAP_CHARACTERS,
+    MAX_CHEAP_STEPS,
+    MAX_CHEAP_VALUE_BYTES,
+    has_cheap_text,
+)
 from raftsql_common.tokens import ascii_upper
-
-MAX_VALUE_BYTES: Final = 32 << 10
-"""Maximum size of a parameter, a column or an intermediate value."""
-
-MAX_STEPS: Final = 20_000
-"""Maximum number of SQLite virtual machine steps per query. This many steps usually take less than
-1 ms."""
 
 MAX_PAGES: Final = 256
 """Maximum number of pages that a query may read from files. A step limit is not enough, because a
@@ -54,7 +53,7 @@ CHECK_STEPS: Final = 100
 """Number of steps between two calls of the progress handler."""
 
 _TOO_LARGE: Final = apsw.SQLITE_TOOBIG, apsw.SQLITE_NOMEM
-"""The errors for a value above `MAX_VALUE_BYTES`. SQLite reports NOMEM for a column's default."""
+"""The errors for a value that is too large. SQLite reports NOMEM for a column's default."""
 
 
 class _Budget:
@@ -65,7 +64,7 @@ class _Budget:
         self._steps = self._pages = self._deadline = inf
 
     def start(self) -> None:
-        self._steps, self._pages = MAX_STEPS, MAX_PAGES
+        self._steps, self._pages = MAX_CHEAP_STEPS, MAX_PAGES
         self._deadline = self._clock() + MAX_SECONDS
 
     def lift(self) -> None:
@@ -171,7 +170,7 @@ class InlineReader(Reader):
         rows = self.control(OBJECTS_SQL, can_cache=False)
         self._has_large_schema = sum(len(sql) for *_, sql in rows) > MAX_SCHEMA_CHARACTERS
         self._schema = Schema(() if self._has_large_schema else rows)
-        self.connection.limit(apsw.SQLITE_LIMIT_LENGTH, MAX_VALUE_BYTES)
+        self.connection.limit(apsw.SQLITE_LIMIT_LENGTH, MAX_CHEAP_VALUE_BYTES)
         self._computed_tables = set(map(ascii_upper, self._schema.computed))
         self._checked_texts.clear()
 

@@ -22,7 +22,6 @@ from raftsql.engine.errors import SQL_ERRORS, StatementFailure, rejected
 from raftsql.engine.sqlite.authorizer import Authorizer
 from raftsql.engine.sqlite.connection import InternalQuery, hide_local_details
 from raftsql.engine.sqlite.schema import added_column_query, defines_indexable_expression
-from raftsql.engine.statements.cost import is_cheap
 from raftsql.engine.statements.cursor_ids import check_cursor_ids
 from raftsql.sql.access import NO_USERS, WRITES, Access, Use
 from raftsql.sql.classify import (
@@ -32,6 +31,7 @@ from raftsql.sql.classify import (
     without_leading_blank,
 )
 from raftsql.sql.commands import Column, Effects, ErrorCode, Failed, Parameters
+from raftsql.sql.cost import has_cheap_steps, has_small_constants, needs_budget
 from raftsql_common.tokens import tokenize
 
 MAX_CACHED_STATEMENTS: Final = 4_096
@@ -99,8 +99,17 @@ class CompiledStatement:
     """The IDs of the users who have already passed the permission check for this statement."""
     is_examined: bool = False
     """Whether `Compiler.examine` has run. Until then, `is_cheap` is not known."""
-    is_cheap: bool = False
-    """Whether the statement may run in the event loop. See `raftsql.engine.statements.cost`."""
+    has_cheap_steps: bool = False
+    """Whether the statement is cheap as long as it stays within its budget."""
+    needs_budget: bool = True
+    """Whether the statement's cost depends on the data."""
+    penalty_runs: int = 0
+    """The number of runs until the statement, which has exceeded its budget, is tried again."""
+
+    @property
+    def is_cheap(self) -> bool:
+        """Whether the event loop may try to run the statement. See `raftsql.sql.cost`."""
+        return self.has_cheap_steps and not self.penalty_runs
 
 
 class Compiler:
@@ -317,17 +326,18 @@ class Compiler:
         return Tables(used, frozenset(table for access, table in uses if access == WRITES), inserts)
 
     def examine(self, sql: str, parameters: Parameters, statement: CompiledStatement) -> None:
-        """Inspect a statement's bytecode to set `is_cheap`.
+        """Inspect a statement's bytecode to set `has_cheap_steps`.
 
         Getting the bytecode requires compiling the statement again, which pays off only for a
         statement that is used more than once.
         """
         statement.is_examined = True
-        if statement.effects.has_nested_counters:  # Loading the counters can be slow.
+        effects = statement.effects
+        if effects.has_nested_counters:  # Loading the counters can be slow.
             return
-        if statement.effects.is_large:
+        if effects.is_large or effects.clears_table or statement.reads_local_state:
             return
-        if not statement.effects.changes_rows and leading_word(sql) != "SELECT":
+        if not effects.changes_rows and leading_word(sql) != "SELECT":
             return
         try:
             program = self._query(
@@ -335,7 +345,10 @@ class Compiler:
             )
         except SQL_ERRORS:  # This is only an optimization, so it must never fail the statement.
             return
-        statement.is_cheap = is_cheap(program)
+        statement.needs_budget = needs_budget(program)
+        allows_budget = has_small_constants(sql) and self._authorizer.schema.has_small_constants
+        if allows_budget or not statement.needs_budget:
+            statement.has_cheap_steps = has_cheap_steps(program)
 
 
 def may_clear_table(sql: str) -> bool:

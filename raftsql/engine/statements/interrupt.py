@@ -53,6 +53,8 @@ class Interrupter:
         self.check: Check | None = None
         """The callback that enforces the running statement's limits. Any thread may call the
         callback."""
+        self.is_overdue: Callable[[], bool] | None = None
+        """The time limit of a job whose statements must be cheap (`budget.py`), or else None."""
         self.is_paused = False
         """Whether one of raftsql's internal statements is running, which must not be interrupted.
         `poll` still calls `check`, so that the watchdog notices if such a statement hangs."""

@@ -40,6 +40,7 @@ from raftsql.engine.errors import (
 from raftsql.engine.sqlite.authorizer import Authorizer, AuthorizerMode
 from raftsql.engine.sqlite.connection import PinnedEnvironment
 from raftsql.engine.sqlite.schema import Schema
+from raftsql.engine.statements.budget import Budget
 from raftsql.engine.statements.changed_rows import ROWID_TOO_HIGH, ChangedRows
 from raftsql.engine.statements.compiler import CompiledStatement, Compiler, may_clear_table
 from raftsql.engine.statements.counters import ClientCounters
@@ -51,7 +52,6 @@ from raftsql.engine.statements.schema_state import SchemaState
 from raftsql.sql.commands import (
     ZERO_COUNTERS,
     Batch,
-    Column,
     Counters,
     Done,
     Effects,
@@ -103,7 +103,10 @@ class _Result:
         self.rows: list[list[Value]] = []
         self._size = 0
 
-    def fetch(self, cursor: apsw.Cursor, columns: list[Column], *, is_query: bool) -> None:
+    def fetch(self, cursor: apsw.Cursor, statement: CompiledStatement) -> None:
+        columns, is_query = statement.columns, statement.effects.is_query
+        if columns is None:
+            return
         too_large = READ_RESULT_TOO_LARGE if is_query else WRITE_RESULT_TOO_LARGE
         max_size = MAX_ROWS_BYTES - size_of_columns(columns)
         try:
@@ -145,6 +148,7 @@ class Statements:
         authorizer.is_interrupted = interrupter
         self._pinned = pinned
         self.cursor = connection.cursor()
+        self.budget = Budget(connection, interrupter)
         self.rows = ChangedRows(connection)
         self.compiler = Compiler(connection, authorizer, self.execute_internal)
         self.counters = ClientCounters(connection, authorizer)
@@ -286,18 +290,22 @@ class Statements:
         self.like.prepare(sql, self.schema)
         cached = self.compiler.lookup(sql)
         if cached is None:
+            self.budget.require_no_limit()
             # The hook affects the bytecode, so it must be the same as in a replay.
             clears_table = may_clear_table(sql) and self.compiler.describe(sql).effects.clears_table
             self.rows.observe(not clears_table)
             with self.foreign_keys.settings_for(sql):
                 cursor, statement = self.compiler.compile(sql, parameters, self._start_new)
+            result.fetch(cursor, statement)
         else:
+            if self.state.needs_flush and cached.needs_budget:
+                self.budget.require_no_limit()  # A virtual table could ignore the limits' errors.
+            statement, budget = cached, self.budget.limit(cached)
             if not cached.is_examined:
                 self.compiler.examine(sql, parameters, cached)
             self._start(cached)
-            cursor, statement = self.cursor.execute(sql, parameters), cached
-        if statement.columns is not None:
-            result.fetch(cursor, statement.columns, is_query=statement.effects.is_query)
+            with budget:
+                result.fetch(self.cursor.execute(sql, parameters), cached)
         effects = self._finish()
         if effects.changes_schema:
             self.state.check_schema()
@@ -417,6 +425,12 @@ class Statements:
         return None
 
     # Errors.
+
+    def abandon(self) -> None:
+        """Forget a statement that has raised OverBudget. The caller must roll back."""
+        self._running = None
+        self.counters.finish_statement(ran=False)
+        self._interrupter.finish()
 
     def failure(self, error: Exception, sql: str) -> Failed:
         """Return the result for an error, or raise StateMachineStopped if this node has failed."""

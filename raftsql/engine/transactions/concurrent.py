@@ -30,9 +30,10 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from raftsql.engine.errors import OverBudget
 from raftsql.engine.statements.compiler import Tables
 from raftsql.engine.statements.interrupt import ABANDONED, Check
-from raftsql.engine.transactions.interface import ReplayCost
+from raftsql.engine.transactions.interface import ReplayCost, cost_of
 from raftsql.engine.transactions.ordinary import ABORTED, OpenTransaction, conflict
 from raftsql.engine.transactions.read_set import ReadSet, size_of
 from raftsql.engine.writes.pipeline import Executed, Pipeline, WriteRequest
@@ -62,9 +63,6 @@ including its reads from the read view."""
 
 _OBJECT_BYTES: Final = 32
 """Estimated memory overhead of one decoded row or parameter."""
-
-MAX_CHEAP_READS: Final = 64
-"""Maximum number of cheap queries that are repeated without looking for changed tables first."""
 
 SCHEMA_CHANGED: Final = Failed(
     ErrorCode.SERIALIZATION,
@@ -209,7 +207,12 @@ class ConcurrentTransaction:
 
         self._clock_ms = max(self._clock_ms, writer.clock_ms, clock_ms)
         previous_rowid = self._last_rowid
-        result = self._run(statement, self._clock_ms, seed, previous_rowid, check)
+        try:
+            result = self._run(statement, self._clock_ms, seed, previous_rowid, check)
+        except OverBudget:
+            if reservation is not None:
+                self._pipeline.reservations.cancel(self._reservations.pop())
+            raise
         if self._open_attempt.aborted:
             return result
         self._last_rowid = self._open_attempt.counters.last_insert_rowid
@@ -224,6 +227,7 @@ class ConcurrentTransaction:
             self._partial.add(step)
         state = writer.statements.state
         if state.needs_reload or state.wrote_virtual:
+            writer.interrupter.is_overdue = None  # The statement can no longer be abandoned.
             return self.keep_lock(check) or result
         return result
 
@@ -345,22 +349,15 @@ class ConcurrentTransaction:
         replayed = [step.statement for step in (self._history if steps is None else steps)]
         if any(isinstance(each, Batch) for each in replayed):
             return ReplayCost.UNLIMITED
-        if not self._are_cheap([each.sql for each in replayed]):
-            return ReplayCost.UNLIMITED
-        repeats_reads = steps is None and self._stale_reads is not None
-        return ReplayCost.LIMITED if replayed or repeats_reads else ReplayCost.CHEAP
+        texts = [each.sql for each in replayed]
+        if steps is None and (stale := self._stale_reads):
+            texts += [read.sql for read in stale.read_set]
+        return cost_of(self._pipeline, texts, self._settings)
 
     @property
     def _stale_reads(self) -> ViewReads | None:
         """The reads from the read view, if a complete attempt has to repeat them."""
         return None if self._reads is None or self._reads.are_current else self._reads
-
-    def _are_cheap(self, statements: list[str]) -> bool:
-        return all(self._pipeline.is_cheap_statement(sql, self._settings) for sql in statements)
-
-    def _has_cheap_reads(self, reads: ViewReads) -> bool:
-        read_set = reads.read_set
-        return len(read_set) <= MAX_CHEAP_READS and self._are_cheap([r.sql for r in read_set])
 
     # Replaying.
 
@@ -413,10 +410,8 @@ class ConcurrentTransaction:
     def _repeat_reads(self, reads: ViewReads, check: Check) -> Failed | None:
         """Repeat the earlier reads, and return the conflict if a result may have changed."""
         attempt = self._open_attempt
-        # Repeating a few cheap queries is faster than finding out which tables have changed.
-        entries = None if self._has_cheap_reads(reads) else reads.newer_entries
         changed = attempt.find_changed_read(
-            reads.read_set, entries, clock_ms=self._clock_ms, seed=0, check=check
+            reads.read_set, reads.newer_entries, clock_ms=self._clock_ms, seed=0, check=check
         )
         if changed is None and attempt.aborted:  # A query has run out of memory.
             changed = next(iter(reads.read_set))

@@ -7,8 +7,9 @@ from enum import Enum, auto
 from typing import Final, Protocol
 
 from raftsql.engine.statements.interrupt import Check
-from raftsql.engine.writes.pipeline import Executed, WriteRequest
+from raftsql.engine.writes.pipeline import Executed, Pipeline, WriteRequest
 from raftsql.sql.commands import Batch, Done, Failed, Settings, Statement
+from raftsql.sql.cost import MAX_CHEAP_STATEMENTS
 
 _SAVEPOINT: Final = Statement("SAVEPOINT raftsql_request")
 
@@ -21,12 +22,20 @@ class ReplayCost(Enum):
     """The estimated cost of replaying earlier statements before a request can run."""
 
     CHEAP = auto()
-    """There is nothing to replay, so the request may run in the event loop."""
+    """The statements are cheap, so the event loop may try them within its budget."""
     LIMITED = auto()
-    """The statements are cheap, but need the writer thread. However fast they were, other clients
-    may have enlarged their rows since."""
+    """The statements are cheap, but the work before them needs the writer thread."""
     UNLIMITED = auto()
     """The replays may take any amount of time."""
+
+
+def cost_of(pipeline: Pipeline, texts: Sequence[str], settings: Settings) -> ReplayCost:
+    """Return the cost of running the statements in `texts` again."""
+    if len(texts) > MAX_CHEAP_STATEMENTS or not all(
+        pipeline.is_cheap_statement(sql, settings) for sql in texts
+    ):
+        return ReplayCost.UNLIMITED
+    return ReplayCost.CHEAP
 
 
 class Transaction(Protocol):

@@ -17,7 +17,6 @@ import apsw
 from msgspec import Raw
 from msgspec.structs import replace
 
-from raftsql.engine.statements.cost import MAX_CHEAP_BYTES, MAX_CHEAP_STATEMENTS
 from raftsql.engine.statements.interrupt import ABANDONED, Check, no_limit
 from raftsql.engine.statements.runner import COMMAND_ERRORS
 from raftsql.engine.transactions.interface import ReplayCost
@@ -45,6 +44,7 @@ from raftsql.sql.commands import (
     WriteBody,
     encode,
 )
+from raftsql.sql.cost import MAX_CHEAP_BYTES, MAX_CHEAP_STATEMENTS
 
 ABORTED: Final = Failed(
     ErrorCode.SQL,
@@ -277,14 +277,26 @@ class OpenTransaction:
         with writer.guard:
             self._pipeline.open()
             writer.pinned.set(max(self._clock_ms, writer.clock_ms, clock_ms), seed)
-            cache = writer.statements.compiler.cache
-            written = None if entries is None else tables_written(entries, cache, self.settings)
             writer.interrupter.start(check)
-            changed = find_changed_read(writer.statements, read_set, written)
+            changed = self._find_changed_read(read_set, entries)
             writer.interrupter.finish()
             if writer.must_roll_back:
                 self._pipeline.unwind()
             return changed
+
+    def _find_changed_read(
+        self, read_set: ReadSet, entries: Sequence[Entry] | None
+    ) -> RecordedRead | None:
+        statements = self._writer.statements
+        if entries is None:
+            return find_changed_read(statements, read_set, None)
+        # Repeating cheap queries is usually faster than finding out which tables have changed.
+        if self._writer.interrupter.is_overdue is not None:
+            changed = find_changed_read(statements, read_set, None)
+            if changed is None or self._writer.must_roll_back:
+                return changed
+        written = tables_written(entries, statements.compiler.cache, self.settings)
+        return find_changed_read(statements, read_set, written)
 
     def commit(
         self, request: WriteRequest, *, clock_ms: int, check: Check = no_limit

@@ -228,19 +228,24 @@ def find_changed_read(
                 or size > MAX_COMPARED_BYTES
             ):
                 return read
-            cursor = statements.query(read.sql, read.parameters, cached)
-            try:
-                if read.failed is not None:
-                    deque(islice(cursor, MAX_PAGE_ROWS), maxlen=0)  # It failed in its first page.
+            with statements.budget.limit(cached):
+                if not _has_same_result(statements, read, cached):
                     return read
-                if not read.matches(cached.columns, cursor):
-                    return read
-            finally:
-                cursor.close(force=True)
         except COMMAND_ERRORS as error:
             if not _is_same_failure(read, statements.failure(error, read.sql)):
                 return read
     return None
+
+
+def _has_same_result(statements: Statements, read: RecordedRead, cached: CompiledStatement) -> bool:
+    cursor = statements.query(read.sql, read.parameters, cached)
+    try:
+        if read.failed is None:
+            return read.matches(cached.columns, cursor)
+        deque(islice(cursor, MAX_PAGE_ROWS), maxlen=0)  # It failed in its first page.
+        return False
+    finally:
+        cursor.close(force=True)
 
 
 def _is_same_failure(read: RecordedRead, current: Failed) -> bool:

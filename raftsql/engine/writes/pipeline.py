@@ -15,15 +15,14 @@ after which SQLite has rolled back the whole transaction.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Final, Protocol
+from collections.abc import Callable, Sequence
+from typing import Final, Protocol, TypeVar
 
 import msgspec
 from msgspec import Struct
 
-from raftsql.engine.errors import MALFORMED, Diverged
+from raftsql.engine.errors import MALFORMED, Diverged, OverBudget
 from raftsql.engine.statements.compiler import CompiledStatement
-from raftsql.engine.statements.cost import MAX_CHEAP_BYTES, MAX_CHEAP_SECONDS, MAX_CHEAP_STATEMENTS
 from raftsql.engine.statements.headers import COMMAND, HEADER_BYTES, header_of
 from raftsql.engine.statements.interrupt import ABANDONED, Check, no_limit
 from raftsql.engine.statements.runner import COMMAND_ERRORS
@@ -35,6 +34,7 @@ from raftsql.engine.writes.writer import Writer
 from raftsql.raft.messages import Entry
 from raftsql.sql.commands import (
     PRAGMA_SETTINGS,
+    USER_SHIFT,
     Batch,
     CommandKind,
     Counters,
@@ -51,6 +51,13 @@ from raftsql.sql.commands import (
     encode_command,
     texts_in,
 )
+from raftsql.sql.cost import MAX_CHEAP_BYTES, MAX_CHEAP_SECONDS, MAX_CHEAP_STATEMENTS
+
+T = TypeVar("T")
+
+MAX_REDONE_SECONDS: Final = 1.0
+"""Maximum duration of the uncommitted work that a statement may roll back by exceeding its budget.
+On top of more work, a statement that could exceed its budget runs in the writer thread."""
 
 MAX_RESULT_BYTES: Final = 16 << 20
 """Maximum total size of the results of uncommitted writes. Above this size, new writes wait."""
@@ -76,7 +83,7 @@ class Executed(Struct, eq=False):
     result: bytes
     cheap_statements: int | None
     """The number of statements in the command, or None if any statement is not cheap enough for the
-    event loop (see `cost.py`)."""
+    event loop (see `raftsql.sql.cost`)."""
     chunks: RequestLog | None = None
     """The statements of a large write, or None. The caller must propose the chunks before the
     command's payload."""
@@ -119,6 +126,8 @@ class Pipeline:
         The log doesn't contain large results."""
         self._spent_seconds = 0.0
         """The time that was spent on the uncommitted work. A replay would take about as long."""
+        self._needs_redo = False
+        """Whether a job has exceeded its budget since the last call to `redo`."""
 
     @property
     def next_index(self) -> int:
@@ -144,6 +153,32 @@ class Pipeline:
         self._spent_seconds = self._spent_seconds + seconds if has_work else 0.0
 
     # Executing.
+
+    def within_budget(self, job: Callable[[], T], now_ms: Callable[[], int]) -> T | OverBudget:
+        """Run a job, and abandon it as soon as one of its statements turns out not to be cheap.
+
+        Interrupting a write rolls back the whole SQLite transaction. An abandoned job therefore
+        unwinds the pipeline, and the caller must run the job again without a budget.
+        """
+        deadline_ms = now_ms() + MAX_CHEAP_SECONDS * 1000
+        self.writer.interrupter.is_overdue = lambda: now_ms() > deadline_ms
+        try:
+            return job()
+        except OverBudget:
+            with self.writer.guard:
+                self.writer.statements.abandon()
+            self.unwind()
+            self._needs_redo = True
+            return OverBudget()
+        finally:
+            self.writer.interrupter.is_overdue = None
+
+    def redo(self) -> None:
+        """Replay the transaction that an abandoned job has unwound, without a time limit."""
+        needs_redo, self._needs_redo = self._needs_redo, False
+        if needs_redo and self.transaction is not None:
+            with self.writer.guard:
+                self.open()
 
     def execute(
         self, write: WriteRequest, *, clock_ms: int, seed: int, check: Check
@@ -409,6 +444,25 @@ class Pipeline:
         if transaction is not None and not transaction.is_cheap:
             return False
         return count <= MAX_CHEAP_STATEMENTS and size <= MAX_CHEAP_BYTES
+
+    @property
+    def can_redo(self) -> bool:
+        """Whether the uncommitted work may be put at risk in `within_budget`.
+
+        Rolling back a changed schema or virtual table reloads the schema, which can be slow.
+        """
+        statements = self.writer.statements
+        state = statements.state
+        if state.needs_reload or state.wrote_virtual or statements.like.is_replaced:
+            return False
+        return self._spent_seconds <= MAX_REDONE_SECONDS
+
+    def fits_budget(self, sql: str, settings: int) -> bool:
+        """Return whether a cheap statement is certain to stay within its budget."""
+        compiled = self.writer.statements.compiler.cache.get(sql)
+        if compiled is None or settings >> USER_SHIFT not in compiled.allowed_users:
+            return False  # The statement would be compiled again.
+        return compiled.is_cheap and not compiled.needs_budget and self.reservations.is_empty
 
     def is_cheap_request(self, write: WriteRequest) -> bool:
         """Return whether a request is one cheap statement."""

@@ -153,6 +153,11 @@ class RowidReservations:
         if not table.reservations:
             del self._tables[reservation.insert.table]
 
+    def cancel(self, reservation: Reservation) -> None:
+        """End the latest reservation, and make its rowids available again."""
+        self._tables[reservation.insert.table].highest_rowid = reservation.first - 1
+        self.release(reservation)
+
     def is_free(self, reservation: Reservation) -> bool:
         """Return whether all rowids in `reservation` are still unused in the table."""
         insert = reservation.insert

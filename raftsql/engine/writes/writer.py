@@ -15,7 +15,13 @@ import apsw
 from msgspec.structs import replace
 
 from raftsql.engine.changes import JOIN, Recorder, begin_history, watched
-from raftsql.engine.errors import DatabaseLocked, Interrupted, StateMachineStopped, fatal_error_for
+from raftsql.engine.errors import (
+    DatabaseLocked,
+    Interrupted,
+    OverBudget,
+    StateMachineStopped,
+    fatal_error_for,
+)
 from raftsql.engine.sqlite import system_tables
 from raftsql.engine.sqlite.authorizer import AuthorizerMode
 from raftsql.engine.sqlite.connection import open_writer
@@ -67,7 +73,7 @@ class Guard:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, _: object
     ) -> None:
-        if error is None or isinstance(error, DatabaseLocked):
+        if error is None or isinstance(error, DatabaseLocked | OverBudget):
             return
         self._writer.close()
         cause = error.__cause__ if isinstance(error, StateMachineStopped) else error

@@ -25,7 +25,7 @@ from typing import Final
 from msgspec import Struct
 
 from raftsql.engine.apply import MAX_BATCH_ENTRIES
-from raftsql.engine.statements.cost import MAX_CHEAP_BYTES, MAX_CHEAP_STATEMENTS
+from raftsql.engine.errors import OverBudget
 from raftsql.engine.writes import chunks
 from raftsql.engine.writes.pipeline import Executed
 from raftsql.raft.ready import DropReason, ProposalDropped
@@ -42,6 +42,7 @@ from raftsql.replica.write_queue.io import WriterIO
 from raftsql.replica.write_queue.lock import Turn, WriteLock
 from raftsql.replica.write_queue.proposer import Proposer
 from raftsql.sql.commands import REQUIRED_CLUSTER_VERSION, CommandKind, ErrorCode, encode_command
+from raftsql.sql.cost import MAX_CHEAP_BYTES, MAX_CHEAP_STATEMENTS
 
 MAX_BATCH_MS: Final = 50
 """Time budget for executing one batch, in milliseconds.
@@ -131,9 +132,10 @@ class WriteBatcher:
         if not writes:
             self._executed(batch, [])
             return
-        execute = partial(self._execute, writes, self._proposer.next_clock())
+        is_cheap = self._is_cheap(writes)
+        execute = partial(self._execute, writes, self._proposer.next_clock(), is_cheap=is_cheap)
         done = partial(self._executed, batch)
-        commands = self._io.on_database(execute, done, short=self._is_cheap(writes))
+        commands = self._io.on_database(execute, done, short=is_cheap)
         if commands is not None:
             done(commands)
 
@@ -155,20 +157,31 @@ class WriteBatcher:
             write.reply.rejected(*_rejection(proposal))
 
     def _is_cheap(self, writes: list[Write]) -> bool:
-        if len(writes) > MAX_CHEAP_STATEMENTS:
+        if len(writes) > MAX_CHEAP_STATEMENTS or any(write.exceeded_budget for write in writes):
             return False
         if sum(len(write.body) for write in writes) > MAX_CHEAP_BYTES:
             return False
         return all(map(self._io.machine.pipeline.is_cheap_request, writes))
 
-    def _execute(self, writes: list[Write], clock_ms: int) -> list[Executed | None]:
+    def _execute(
+        self, writes: list[Write], clock_ms: int, *, is_cheap: bool
+    ) -> list[Executed | None]:
         """Execute `writes` in order until the batch is full, and return the resulting commands.
 
-        The list contains None for a write that was cancelled or timed out before it started. This
-        method may run in the writer thread.
+        The list contains None for a write that was cancelled or timed out before it started. A
+        cheap batch ends before a write that exceeds its budget. This method may run in the writer
+        thread.
         """
-        io, pipeline = self._io, self._io.machine.pipeline
         commands: list[Executed | None] = []
+        fill = partial(self._fill, commands, writes, clock_ms)
+        if not is_cheap:
+            fill()
+        elif isinstance(self._io.machine.pipeline.within_budget(fill, self._io.now_ms), OverBudget):
+            writes[len(commands)].exceeded_budget = True
+        return commands
+
+    def _fill(self, commands: list[Executed | None], writes: list[Write], clock_ms: int) -> None:
+        io, pipeline = self._io, self._io.machine.pipeline
         end_ms = io.now_ms() + MAX_BATCH_MS
         for write in writes:
             now_ms = io.now_ms()
@@ -179,7 +192,6 @@ class WriteBatcher:
                 continue
             check = StatementCheck(write, io.now_ms, io.watch_disk())
             commands.append(pipeline.execute(write, clock_ms=clock_ms, seed=io.seed(), check=check))
-        return commands
 
     def _executed(self, batch: _Batch, commands: list[Executed | None]) -> None:
         if batch is not self._batch:

@@ -27,15 +27,15 @@ from typing import TypeGuard, TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
+from raftsql.engine.errors import OverBudget
 from raftsql.engine.queries.reader import Page
-from raftsql.engine.statements.cost import MAX_CHEAP_BYTES
 from raftsql.engine.statements.interrupt import ABANDONED, DiskCheck
 from raftsql.engine.transactions.concurrent import (
     ConcurrencyStats,
     ConcurrentTransaction,
     ViewReads,
 )
-from raftsql.engine.transactions.interface import ReplayCost, Transaction, execute_script
+from raftsql.engine.transactions.interface import ReplayCost, Transaction, cost_of, execute_script
 from raftsql.engine.transactions.ordinary import OpenTransaction, conflict
 from raftsql.engine.writes.pipeline import Executed
 from raftsql.raft.log import Log
@@ -70,6 +70,7 @@ from raftsql.sql.commands import (
     Statement,
     encode,
 )
+from raftsql.sql.cost import MAX_CHEAP_BYTES
 from raftsql.sql.timeouts import DEFAULT_TIMEOUTS
 
 T = TypeVar("T")
@@ -236,6 +237,9 @@ class ClientTransaction:
         """The number of the client's requests that have succeeded."""
         self._required_successes = 0
         self._has_failed_commit = False
+        self._exceeded_budget = False
+        """Whether a job has exceeded its budget. The remaining statements then run in the writer
+        thread, so that the transaction's work is repeated at most once."""
         self.began_ms = self._touched_ms = self._node.now
         self._ended_by = ErrorCode.TRANSACTION_ABORTED, "the transaction has already ended"
 
@@ -372,24 +376,41 @@ class ClientTransaction:
         return self._open is not None and not self._open.keeps_lock
 
     def _submit(
-        self, state: State, job: Callable[[], T], done: Callable[[T], None], *, is_cheap: bool
+        self,
+        state: State,
+        job: Callable[[], T],
+        done: Callable[[T], None],
+        cost: ReplayCost,
+        retry: Callable[[], None],
     ) -> None:
-        """Enter `state`, run a job on the writer connection, and pass its result to `done`."""
+        """Enter `state`, run a job on the writer connection, and pass its result to `done`.
 
-        def finish(result: T) -> None:
+        Unless `cost` is unlimited, the job has a budget. If it exceeds that, call `retry` instead.
+        """
+
+        def run() -> T | OverBudget:
+            if cost is ReplayCost.UNLIMITED:
+                return job()
+            return self._io.machine.pipeline.within_budget(job, self._io.now_ms)
+
+        def finish(result: T | OverBudget) -> None:
             if self.state is state:  # Otherwise the transaction was aborted in the meantime.
                 self.state = State.IDLE
                 self.touch()
-                done(result)
+                if isinstance(result, OverBudget):
+                    self._exceeded_budget = True
+                    retry()
+                else:
+                    done(result)
 
-        def finish_later(result: T) -> None:
+        def finish_later(result: T | OverBudget) -> None:
             finish(result)
             self._advance()
 
         self.state = state
         until_ms = self._inline_until_ms
-        is_short = is_cheap and (until_ms is None or self._io.now_ms() <= until_ms)
-        if (result := self._io.on_database(job, finish_later, short=is_short)) is not None:
+        is_short = cost is ReplayCost.CHEAP and (until_ms is None or self._io.now_ms() <= until_ms)
+        if (result := self._io.on_database(run, finish_later, short=is_short)) is not None:
             try:
                 finish(result)
             except Exception as error:  # The caller may be a client's stream.
@@ -458,12 +479,14 @@ class ClientTransaction:
         if self.mode is Mode.CONCURRENT:
             self._resume()
         elif view is None or view.position.index >= self._commits.last_change:
-            self._submit(State.OPENING, self._begin, self._opened, is_cheap=True)
+            self._submit(State.OPENING, self._begin, self._opened, ReplayCost.CHEAP, self._enter)
         else:
             entries = _since(self._node.log, view.position.index)
             request, clock_ms = self._requests[0], self._proposer.next_clock()
             job = partial(self._begin_after_reads, view, entries, request, clock_ms)
-            self._submit(State.OPENING, job, self._opened, is_cheap=False)
+            texts = [read.sql for read in view.read_set]
+            cost = self._total_cost(cost_of(self._io.machine.pipeline, texts, self.settings))
+            self._submit(State.OPENING, job, self._opened, cost, self._enter)
 
     def _resume(self) -> None:
         """Continue a concurrent transaction, which has just acquired the write lock."""
@@ -482,8 +505,9 @@ class ClientTransaction:
         self.state = State.IDLE
 
     def _begin(self) -> OpenTransaction:
-        self._open = opened = self._io.machine.begin_transaction(self.settings, self.counters)
-        return opened
+        if not isinstance(self._open, OpenTransaction):  # A retry has already begun.
+            self._open = self._io.machine.begin_transaction(self.settings, self.counters)
+        return self._open
 
     def _begin_after_reads(
         self,
@@ -525,7 +549,7 @@ class ClientTransaction:
             request.observer.reached(RequestStage.RUNS)
         job = partial(self._execute, self._open, request, self._proposer.next_clock(), cost)
         done = partial(self._validate_if_failed, self._open)
-        self._submit(State.EXECUTING, job, done, is_cheap=cost is ReplayCost.CHEAP)
+        self._submit(State.EXECUTING, job, done, cost, partial(self._start, request))
 
     def _drain(self) -> None:
         self.state = State.DRAINING
@@ -539,7 +563,7 @@ class ClientTransaction:
 
     def _cost(self, open_: Transaction, request: TransactionRequest) -> ReplayCost:
         if not request.statements:
-            return open_.replay_cost(None)
+            return self._total_cost(open_.replay_cost(None))
         statement, pipeline = request.statements[0], self._io.machine.pipeline
         if (
             len(request.statements) == 1
@@ -547,10 +571,19 @@ class ClientTransaction:
             and request.settings is None
             and request.size <= MAX_CHEAP_BYTES
             and pipeline.is_cheap_statement(statement.sql, self.settings)
-            and (pipeline.is_open or pipeline.is_cheap)  # Otherwise a long replay comes first.
         ):
-            return open_.replay_cost(statement)
+            is_ready = open_.keeps_lock and pipeline.is_open and not self._exceeded_budget
+            if is_ready and pipeline.fits_budget(statement.sql, self.settings):
+                return ReplayCost.CHEAP  # The length of the transaction doesn't matter.
+            return self._total_cost(open_.replay_cost(statement))
         return ReplayCost.UNLIMITED
+
+    def _total_cost(self, cost: ReplayCost) -> ReplayCost:
+        """Return the cost of a job, given the cost of its own statements."""
+        pipeline = self._io.machine.pipeline
+        is_ready = pipeline.is_open or pipeline.is_cheap  # Otherwise a long replay comes first.
+        can_try = is_ready and pipeline.can_redo and not self._exceeded_budget
+        return cost if can_try else ReplayCost.UNLIMITED
 
     def _check_for(self, request: TransactionRequest | Write) -> StatementCheck:
         # An optimistic transaction needs a new check for each request, because its earlier writes
@@ -566,6 +599,8 @@ class ClientTransaction:
         clock_ms: int,
         cost: ReplayCost,
     ) -> Done | Failed:
+        if self._exceeded_budget:
+            self._io.machine.pipeline.redo()  # The statement's timeout doesn't include this.
         check, seed, started_ms = self._check_for(request), self._io.seed, self._io.now_ms()
         statements = request.statements
         settings = self.settings if request.settings is None else request.settings
@@ -577,10 +612,9 @@ class ClientTransaction:
         elif statements:
             result = execute_script(open_, statements, clock_ms, seed, check)
         if not (open_.keeps_lock or open_.aborted):
-            # A cheap request can be slow only because of load. It may run in the event loop,
-            # where `keep_lock` must not replay the whole history.
+            # A request with a budget can be slow only because of load.
             elapsed_ms = self._io.now_ms() - started_ms
-            is_slow = cost is not ReplayCost.CHEAP and elapsed_ms > MAX_REPLAYABLE_MS
+            is_slow = cost is ReplayCost.UNLIMITED and elapsed_ms > MAX_REPLAYABLE_MS
             if is_slow or not statements:
                 return open_.keep_lock(self._check_for(request)) or result
         return result
@@ -594,12 +628,13 @@ class ClientTransaction:
         if isinstance(result, Done) or open_.keeps_lock or open_.aborted:
             self._executed(result)
             return
-        request, is_cheap = self._requests[0], open_.replay_cost(None) is ReplayCost.CHEAP
+        request, cost = self._requests[0], self._total_cost(open_.replay_cost(None))
 
         def validate() -> Failed:
             return open_.validate(self._check_for(request)) or result
 
-        self._submit(State.EXECUTING, validate, self._executed, is_cheap=is_cheap)
+        retry = partial(self._validate_if_failed, open_, result)
+        self._submit(State.EXECUTING, validate, self._executed, cost, retry)
 
     def _executed(self, result: Done | Failed) -> None:
         if _is_conflict(result):
@@ -633,12 +668,16 @@ class ClientTransaction:
         # Even a transaction without writes needs a command: it may have read a commit that is still
         # in flight, and only a majority can confirm that this node was the leader.
         cost = self._open.replay_cost(None)
+        if self._is_optimistic:
+            cost = self._total_cost(cost)
         if cost is ReplayCost.UNLIMITED and self._commits:
             self._drain()
             return
         job = partial(self._prepare, self._open, write, self._proposer.next_clock())
-        is_cheap = cost is ReplayCost.CHEAP and self._io.machine.pipeline.is_cheap
-        self._submit(State.COMMITTING, job, partial(self._prepared, write), is_cheap=is_cheap)
+        if cost is ReplayCost.CHEAP and not self._io.machine.pipeline.is_cheap:
+            cost = ReplayCost.LIMITED
+        retry = partial(self._start_commit, write)
+        self._submit(State.COMMITTING, job, partial(self._prepared, write), cost, retry)
 
     def _prepare(self, open_: Transaction, write: Write, clock_ms: int) -> Executed | Failed:
         return open_.commit(write, clock_ms=clock_ms, check=self._check_for(write))

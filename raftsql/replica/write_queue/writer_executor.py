@@ -1,9 +1,11 @@
 """Runs the jobs of the writer connection, and measures them to protect the event loop.
 
-A cheap statement (`engine/statements/cost.py`) changes at most one existing row, but the bytecode
-doesn't tell how large that row is. Updating a row of 60 MB takes a quarter of a second. The
-durations of jobs therefore have two effects:
+The budget of a cheap statement (`sql/cost.py`) is checked only between steps, and one step that
+deletes or skips a huge value can take a long time. The durations of jobs therefore have three
+effects:
 
+- After short jobs have used `TURN_SECONDS`, further ones run in the writer thread until the event
+  loop has handled its other work.
 - After a short job has turned out to be slow, all jobs run in the writer thread for a while.
 - If the uncommitted work was slow in total, it is committed, undone or replayed in that thread.
 """
@@ -15,10 +17,13 @@ from functools import partial
 from time import monotonic
 from typing import Final, TypeVar
 
-from raftsql.engine.statements.cost import MAX_CHEAP_SECONDS
 from raftsql.replica.executor import SerialExecutor
+from raftsql.sql.cost import MAX_CHEAP_SECONDS
 
 T = TypeVar("T")
+
+TURN_SECONDS: Final = 0.05
+"""Maximum total duration of the jobs that start in one iteration of the event loop."""
 
 COOL_DOWN_SECONDS: Final = 10.0
 """Time for which all jobs run in the writer thread after a short job was slow."""
@@ -35,12 +40,22 @@ class WriterExecutor(SerialExecutor):
         super().__init__("database", failed, after_result)
         self._record_duration = record_duration
         self._slow_until = 0.0
+        self._seconds_left = TURN_SECONDS
 
     def submit(
         self, job: Callable[[], T], done: Callable[[T], None] = lambda _: None, *, short: bool
     ) -> T | None:
-        is_inline = short and monotonic() >= self._slow_until
-        return super().submit(partial(self._measure, job, short=short), done, short=is_inline)
+        began = monotonic()
+        is_inline = short and began >= self._slow_until and self._seconds_left > 0
+        result = super().submit(partial(self._measure, job, short=short), done, short=is_inline)
+        if is_inline:
+            self._seconds_left -= monotonic() - began
+            if self._seconds_left <= 0:
+                self._loop.call_soon(self._start_turn)
+        return result
+
+    def _start_turn(self) -> None:
+        self._seconds_left = TURN_SECONDS
 
     def _measure(self, job: Callable[[], T], *, short: bool) -> T:
         began = monotonic()

@@ -6,6 +6,7 @@ import pytest
 
 from raftsql.engine.sqlite.authorizer import Authorizer
 from raftsql.sql.commands import Done, Settings
+from raftsql.sql.cost import MAX_CHEAP_INSTRUCTIONS
 from tests.support.engine import Harness
 
 SCHEMA = (
@@ -23,6 +24,10 @@ SCHEMA = (
     "CREATE TRIGGER audit AFTER INSERT ON audited BEGIN DELETE FROM t; END",
     "CREATE TABLE checked(a CHECK (instr(a, a)))",
     "CREATE VIRTUAL TABLE words USING fts5(a)",
+    "CREATE TABLE documents(a CHECK (json_valid(a) OR a IS NULL))",
+    "CREATE TABLE keyed(a UNIQUE, b UNIQUE, c UNIQUE)",
+    f"CREATE TABLE long_check(a CONSTRAINT {'x' * 5_000} CHECK (a))",
+    "CREATE VIEW searching AS SELECT instr(name, name) FROM t",
 )
 CHEAP = [
     "INSERT INTO t(n) VALUES (1)",
@@ -35,34 +40,42 @@ CHEAP = [
     "DELETE FROM t WHERE name = 'a'",
     "SELECT n FROM t WHERE id = 1",
     "UPDATE t SET n = 1 WHERE id = 1 RETURNING n",
-]
-UNBOUNDED = [
-    "UPDATE t SET n = 1",
-    "UPDATE t SET n = 1 WHERE id > 5",
-    "DELETE FROM t",
-    # Each of the existing rows can be huge.
+    # The budget stops these statements if they visit too many rows.
     "UPDATE t SET n = 1 WHERE id IN (1, 2, 3)",
-    "DELETE FROM t WHERE id IN (1, 2, 3)",
-    "REPLACE INTO child(id) VALUES (1), (2)",
-    "INSERT INTO t(name) VALUES ('a'), ('b') ON CONFLICT(name) DO UPDATE SET n = 1",
-    "DELETE FROM parent WHERE id = 1",
+    "UPDATE t SET name = name || name",
     "DELETE FROM indexed_parent WHERE id = 1",
     "INSERT INTO scanned_parent DEFAULT VALUES",
-    "INSERT INTO t(n) SELECT a.column1 FROM (VALUES (1), (2)) AS a, (VALUES (1), (2))",
-    "INSERT INTO t(n) SELECT n FROM t",
+    "INSERT INTO t(n) SELECT max(n) FROM t",
+    "INSERT INTO documents VALUES ('{}')",
+    "SELECT count(*) FROM (SELECT name FROM t WHERE n = 1 ORDER BY at LIMIT 5)",
+]
+SLOW_STEPS = [
+    "DELETE FROM t",
+    "DELETE FROM parent WHERE id = 1",
     "INSERT INTO t(n) SELECT count(*) FROM t",
     "INSERT INTO t(n) VALUES (zeroblob(1))",
+    "INSERT INTO t(n) VALUES (printf('%.*c', 5, 'x'))",
+    "UPDATE t SET n = 1 WHERE name LIKE '%a%'",
+    "UPDATE t SET n = 1 WHERE name GLOB '*a*'",
+    "SELECT json_group_array(n) FROM t",
+    "SELECT name FROM t ORDER BY n COLLATE NOCASE",
+    "SELECT * FROM searching",
+    "SELECT value FROM json_each('[]')",
+    "SELECT sqlite_version()",
     "INSERT INTO audited VALUES (1)",
     "INSERT INTO checked VALUES ('a')",
+    "INSERT INTO long_check VALUES (1)",
     "INSERT INTO words VALUES ('a')",
-    "UPDATE t SET name = name || name WHERE id = 1",
-    "WITH RECURSIVE x(i) AS (SELECT 1 UNION SELECT i FROM x) INSERT INTO t(n) SELECT i FROM x",
     "CREATE TABLE IF NOT EXISTS t(a)",
+    pytest.param("SELECT 1" + ", 1" * MAX_CHEAP_INSTRUCTIONS, id="long program"),
+    # Each of these rows can be huge.
+    pytest.param("SELECT 1" + ", (SELECT n FROM t WHERE id = 1)" * 9, id="many rows"),
+    "REPLACE INTO keyed VALUES (1, 1, 1)",
 ]
 
 
-@pytest.mark.parametrize("sql", CHEAP + UNBOUNDED)
-def test_statement_is_cheap_only_if_its_work_is_bounded(harness: Harness, sql: str) -> None:
+@pytest.mark.parametrize("sql", [*CHEAP, *SLOW_STEPS])
+def test_statement_is_cheap_only_if_its_steps_are_cheap(harness: Harness, sql: str) -> None:
     harness.script(*SCHEMA)
     is_cheap = harness.machine.pipeline.is_cheap_statement
     assert not is_cheap(sql, Settings.FOREIGN_KEYS), "compiling it may be slow"

@@ -342,7 +342,7 @@ def test_slow_statement_keeps_write_lock(
 def test_expensive_statement_is_never_replayed_in_event_loop(
     node: ReplicaHarness, monkeypatch: pytest.MonkeyPatch, is_stalled: bool
 ) -> None:
-    scan, unrelated = "UPDATE t SET y = y + 1", "UPDATE other SET z = 1 WHERE rowid = 1"
+    scan, unrelated = "UPDATE t SET y = instr(y, y)", "UPDATE other SET z = 1 WHERE rowid = 1"
     related = "SELECT y FROM t WHERE x = 1"
     started(node, *[scan, unrelated, related] * 2).rollback()
     client = started(node, scan)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -11,6 +12,7 @@ import apsw
 import pytest
 
 from raftsql.engine.statements import runner
+from raftsql.engine.writes.pipeline import MAX_REDONE_SECONDS, Pipeline
 from raftsql.replica.interface.proposals import FutureReply
 from raftsql.replica.requests import Write
 from raftsql.replica.write_queue.transactions import ClientTransaction, Mode, TransactionRequest
@@ -40,6 +42,7 @@ class Node(SingleNode):
             transaction.execute(TransactionRequest([Statement(UPDATE)], 100, reply))
             self.replica_loop.wake()
             await reply.future
+            await asyncio.sleep(0)
         return transaction
 
     async def commit(self, transaction: ClientTransaction) -> None:
@@ -53,6 +56,10 @@ class Node(SingleNode):
 async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
     node = Node(tmp_path)
     monkeypatch.setattr("raftsql.replica.write_queue.writer_executor.monotonic", lambda: node.clock)
+    within_budget = Pipeline.within_budget  # A pause of this process must not end the budget.
+    monkeypatch.setattr(
+        Pipeline, "within_budget", lambda self, job, _: within_budget(self, job, lambda: 0)
+    )
     async with node:
         create_function = node.replica_loop.machine.connection.create_scalar_function
         await node.replica_loop.database.run(lambda: create_function("abs", node.abs, 1))
@@ -70,25 +77,39 @@ async def test_writes_leave_event_loop_after_slow_one(node: Node) -> None:
     assert node.inline_updates == 1
 
 
-async def test_concurrent_transaction_is_not_replayed_in_event_loop(node: Node) -> None:
-    """Earlier durations prove nothing, because another client may have enlarged the rows."""
-    transaction = await node.update_in(Mode.CONCURRENT, 6)
-    await node.sql(INSERT)
-    node.update_seconds, node.inline_updates = 0.26, 0
+async def test_event_loop_runs_between_pipelined_statements(node: Node) -> None:
+    transaction = await node.update_in(Mode.IMMEDIATE, 1)
+    node.update_seconds, node.inline_updates = 0.03, 0
+    replies = [FutureReply() for _ in range(20)]
+    for reply in replies:
+        transaction.execute(TransactionRequest([Statement(UPDATE)], 100, reply))
+    assert node.inline_updates == 2
     await node.commit(transaction)
-    assert node.clock > 0
-    assert node.inline_updates == 0
+    assert all(reply.future.done() for reply in replies)
 
 
 async def test_slow_transaction_is_not_restored_in_event_loop(node: Node) -> None:
-    node.update_seconds = 0.02
+    node.update_seconds = 0.005
     transaction = await node.update_in(Mode.IMMEDIATE, 100)
     await node.replica_loop.database.run(node.replica_loop.machine.pipeline.unwind)
     await node.commit(transaction)
-    assert node.clock == pytest.approx(200 * 0.02)
+    assert node.clock == pytest.approx(200 * 0.005)
     assert node.inline_updates == 100
     await node.sql(UPDATE)
     assert node.inline_updates == 101
+
+
+async def test_long_transaction_is_not_risked_in_event_loop(node: Node) -> None:
+    """A statement that exceeded its budget would make the transaction repeat all of its work."""
+    node.update_seconds = MAX_REDONE_SECONDS / 32
+    for _ in range(2):
+        await node.sql(INSERT)
+    transaction = await node.update_in(Mode.IMMEDIATE, 50)
+    assert node.inline_updates == 33
+    reply = FutureReply()
+    transaction.execute(TransactionRequest([Statement(INSERT)], 100, reply))
+    assert reply.future.done(), "a plain INSERT can't exceed its budget"
+    await node.commit(transaction)
 
 
 def test_column_names_count_toward_size_of_result(

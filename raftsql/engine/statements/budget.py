@@ -1,0 +1,76 @@
+"""Abandons a statement on the writer connection as soon as it turns out not to be cheap.
+
+`raftsql.sql.cost` defines the limits. They apply only while `Pipeline.within_budget` runs a job.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Final
+
+import apsw
+
+from raftsql.engine.errors import OverBudget
+from raftsql.engine.statements.compiler import CompiledStatement
+from raftsql.engine.statements.interrupt import PROGRESS_STEPS, Interrupter
+from raftsql.sql.admission import MAX_LENGTH
+from raftsql.sql.cost import MAX_CHEAP_STEPS, MAX_CHEAP_VALUE_BYTES
+
+CHECK_STEPS: Final = 4
+"""Number of steps between two checks. Any row may be huge, so the check runs after each row."""
+
+PENALTY_RUNS: Final = 16
+"""Number of runs for which a statement stops being cheap after it has exceeded the budget."""
+
+_EXCEEDED: Final = apsw.InterruptError, apsw.TooBigError, apsw.NoMemError, MemoryError
+"""The errors that the limits cause. SQLite reports a large default value as a lack of memory."""
+
+
+_NO_LIMITS: Final = nullcontext()
+
+
+class Budget:
+    """Applies the limits to the statements of one connection."""
+
+    def __init__(self, connection: apsw.Connection, interrupter: Interrupter) -> None:
+        self._connection = connection
+        self._interrupter = interrupter
+
+    def require_no_limit(self) -> None:
+        """Raise OverBudget if there is a budget. Call this before work that may not be cheap."""
+        if self._interrupter.is_overdue is not None:
+            raise OverBudget
+
+    def limit(self, statement: CompiledStatement) -> AbstractContextManager[None]:
+        """Return a context in which to run `statement`. The context may raise OverBudget."""
+        if statement.penalty_runs:
+            statement.penalty_runs -= 1
+        if not statement.has_cheap_steps:
+            self.require_no_limit()
+        is_overdue = self._interrupter.is_overdue
+        if is_overdue is None or not statement.needs_budget:
+            return _NO_LIMITS
+        return self._limits(statement, is_overdue)
+
+    @contextmanager
+    def _limits(
+        self, statement: CompiledStatement, is_overdue: Callable[[], bool]
+    ) -> Iterator[None]:
+        steps = MAX_CHEAP_STEPS
+
+        def spend() -> bool:
+            nonlocal steps
+            steps -= CHECK_STEPS
+            return steps < 0 or is_overdue()
+
+        self._connection.limit(apsw.SQLITE_LIMIT_LENGTH, MAX_CHEAP_VALUE_BYTES)
+        self._connection.set_progress_handler(spend, CHECK_STEPS)
+        try:
+            yield
+        except _EXCEEDED as error:
+            statement.penalty_runs = PENALTY_RUNS
+            raise OverBudget from error
+        finally:
+            self._connection.limit(apsw.SQLITE_LIMIT_LENGTH, MAX_LENGTH)
+            self._connection.set_progress_handler(self._interrupter, PROGRESS_STEPS)
