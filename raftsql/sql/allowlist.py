@@ -49,13 +49,19 @@ RANDOM_FUNCTIONS: Final = frozenset({"RAND", "RANDOM", "RANDOMBLOB", "UUIDV4"})
 
 INEXACT_FUNCTIONS: Final = words(
     """
-    vec_add vec_distance_cosine vec_distance_hamming vec_distance_l1 vec_distance_l2 vec_normalize
-    vec_quantize_int8 vec_sub vector_distance_cos vector_distance_l2
+    vec_add vec_distance_cosine vec_distance_l1 vec_distance_l2 vec_normalize vec_sub
+    vector_distance_cos vector_distance_l2
     """
 )
 """Vector distances and arithmetic, whose results can differ between processors. Only queries may
 call these functions. The query may be part of a write transaction. See
 `raftsql.engine.functions.vectors`."""
+
+TYPED_VECTOR_FUNCTIONS: Final = words(
+    "vec_bit vec_distance_hamming vec_int8 vec_quantize_binary vec_quantize_int8 vec_to_json"
+)
+"""Vector functions that need subtypes, which mark a value as a bit vector, an int8 vector or JSON.
+Only read workers can run these functions. See `raftsql.engine.functions.vectors`."""
 
 DETERMINISTIC_FUNCTIONS: Final = (
     words(
@@ -74,8 +80,8 @@ DETERMINISTIC_FUNCTIONS: Final = (
     ntile nullif octet_length percent_rank percentile percentile_cont percentile_disc pi
     pow power printf quote radians rank replace round row_number rtreedepth rtreenode
     rtrim sign sin sinh snippet sqrt string_agg substr substring subtype sum tan tanh total
-    total_changes trim trunc typeof unhex unicode unistr unistr_quote unlikely upper vec_bit
-    vec_int8 vec_length vec_quantize_binary vec_slice vec_to_json vec_type vec_version zeroblob
+    total_changes trim trunc typeof unhex unicode unistr unistr_quote unlikely upper vec_length
+    vec_slice vec_type vec_version zeroblob
     """
     )
     | ADDED_AGGREGATES
@@ -87,8 +93,7 @@ log entry contains the client's counters."""
 SUBTYPE_FUNCTIONS: Final = words(
     """
     json_array json_array_insert json_insert json_object json_quote json_replace json_set
-    jsonb_array jsonb_array_insert jsonb_insert jsonb_object jsonb_replace jsonb_set subtype vec_bit
-    vec_int8 vec_length vec_quantize_binary vec_slice vec_to_json vec_type
+    jsonb_array jsonb_array_insert jsonb_insert jsonb_object jsonb_replace jsonb_set subtype
     """
 )
 """Scalar functions that read the subtypes of their arguments, and are therefore not allowed in
@@ -136,10 +141,21 @@ _DEBUGGING: Final = Explanation(
     "it accesses the internals of the node's process", "remove the call"
 )
 
-INEXACT: Final = Explanation(
+_INEXACT: Final = Explanation(
     "its result can differ between processors, so only a query may call it",
     "run a separate SELECT, and pass its result to the write as a parameter",
 )
+
+TYPED_VECTOR: Final = Explanation(
+    "only a query outside a write transaction may call it",
+    "run a separate SELECT before the write, and pass its result as a parameter",
+)
+
+QUERY_FUNCTIONS: Final = {
+    **dict.fromkeys(INEXACT_FUNCTIONS, _INEXACT),
+    **dict.fromkeys(TYPED_VECTOR_FUNCTIONS, TYPED_VECTOR),
+}
+"""The vector functions that no write or definition may name."""
 
 _FTS3: Final = Explanation(
     "FTS3 and FTS4 are not supported, because they can't be replicated safely",
@@ -384,8 +400,8 @@ def function_rejection(name: str, *, in_write: bool) -> Explanation | None:
     """Return why a statement may not call a function, or None if it may. `name` is uppercase."""
     if name in FORBIDDEN_FUNCTIONS or not in_write:
         return FORBIDDEN_FUNCTIONS.get(name)
-    if name in INEXACT_FUNCTIONS:
-        return INEXACT
+    if name in QUERY_FUNCTIONS:
+        return QUERY_FUNCTIONS[name]
     return None if name in ALLOWED_FUNCTIONS else LOCAL_FUNCTIONS.get(name, UNKNOWN_FUNCTION)
 
 

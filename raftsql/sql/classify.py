@@ -20,10 +20,9 @@ from raftsql.sql.allowlist import (
     COUNTER_FUNCTIONS,
     GET_PRAGMAS,
     IGNORED_PRAGMAS,
-    INEXACT,
-    INEXACT_FUNCTIONS,
     INTERNAL_PREFIX,
     LOCAL_PRAGMAS,
+    QUERY_FUNCTIONS,
     READ_ONLY_PRAGMAS,
     REJECTED_PRAGMAS,
     SCHEMA_PRAGMAS,
@@ -286,8 +285,8 @@ def find_forbidden_call(tokens: list[Token]) -> tuple[int, Explanation] | None:
     added_checks = _check_tokens(tokens) if word(tokens, 0) == "ALTER" else set()
     for index, token in enumerate(tokens):
         name = token.key if token.kind in (WORD, QUOTED) else ""
-        if name in INEXACT_FUNCTIONS:
-            return index, INEXACT
+        if name in QUERY_FUNCTIONS:
+            return index, QUERY_FUNCTIONS[name]
         # SQLite checks the existing rows with an internal query, which prefers built-in functions.
         if name in _REPLACED_FUNCTIONS and index in added_checks and tokens[index + 1].key == "(":
             return index, _IN_ADDED_CHECK

@@ -137,9 +137,6 @@ The running time of some functions is the product of their arguments' lengths, a
   consist of such classes.
 - `json_patch` has no such limit. Patching two objects of 20,000 keys each takes six seconds. A write that runs too far
   past its timeout [restarts the leader](../operations/runbooks/hung-write.md).
-
-sqlite-vec crashes if it runs out of memory while it parses a vector in text form. A request that has used nearly all of
-its [memory limit](limits.md) can therefore crash the leader. Convert text with `vec_f32()`, which is not affected.
 """
 
 
@@ -158,6 +155,7 @@ def page() -> str:
         _table("Function", _reasons(allowlist.LOCAL_FUNCTIONS, "{}()")),
         "These [vector functions](../guides/vectors.md) are allowed only in queries, including those in a write"
         f" transaction, because their results can differ between processors: {_names(allowlist.INEXACT_FUNCTIONS)}.\n",
+        f"These vector functions are allowed only in queries outside a write transaction: {_names(allowlist.TYPED_VECTOR_FUNCTIONS)}.\n",
         f"These functions are pinned, and [strict mode](#strict-mode) rejects them in writes: {_names(allowlist.PINNED_FUNCTIONS)}.\n",
         ADDED,
         "The added functions are "

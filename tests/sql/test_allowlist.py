@@ -149,6 +149,7 @@ def test_each_function_is_in_exactly_one_list() -> None:
         allowlist.DETERMINISTIC_FUNCTIONS,
         allowlist.PINNED_FUNCTIONS,
         allowlist.INEXACT_FUNCTIONS,
+        allowlist.TYPED_VECTOR_FUNCTIONS,
         allowlist.LOCAL_FUNCTIONS,
         allowlist.FORBIDDEN_FUNCTIONS,
     )
@@ -161,6 +162,7 @@ def test_every_listed_function_exists() -> None:
         allowlist.DETERMINISTIC_FUNCTIONS
         | allowlist.PINNED_FUNCTIONS
         | allowlist.INEXACT_FUNCTIONS
+        | allowlist.TYPED_VECTOR_FUNCTIONS
         | allowlist.REJECTED_FUNCTIONS
     )
     assert listed <= names("pragma_function_list") | READER_FUNCTIONS

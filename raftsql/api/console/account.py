@@ -12,13 +12,13 @@ from raftsql.api.common.messages import JsonResponse
 from raftsql.api.console.logins import MAX_LOGIN_SECONDS, Login
 from raftsql.api.console.service import ConsoleRequest
 from raftsql.auth.authenticator import AuthError, Caller
-from raftsql.sql.allowlist import ALLOWED_FUNCTIONS, CLOCK_WORDS, INEXACT_FUNCTIONS
+from raftsql.sql.allowlist import ALLOWED_FUNCTIONS, CLOCK_WORDS, QUERY_FUNCTIONS
 from raftsql_common.tokens import KEYWORDS
 
 FUNCTIONS: Final = sorted(
     {
         name.lower()
-        for name in (ALLOWED_FUNCTIONS | INEXACT_FUNCTIONS) - CLOCK_WORDS
+        for name in (ALLOWED_FUNCTIONS | QUERY_FUNCTIONS.keys()) - CLOCK_WORDS
         if name.isidentifier()
     }
     | {"json_each", "json_tree"}

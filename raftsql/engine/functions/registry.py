@@ -34,6 +34,8 @@ from raftsql.sql.allowlist import (
     ADDED_FUNCTIONS,
     FORBIDDEN_FUNCTIONS,
     PLAIN_AGGREGATES,
+    TYPED_VECTOR,
+    TYPED_VECTOR_FUNCTIONS,
     UNSTABLE_FUNCTIONS,
     Explanation,
 )
@@ -106,10 +108,14 @@ class FunctionHost:
     function therefore calls the connection's progress handler before doing any work.
     """
 
-    def __init__(self, progress: Callable[[], bool] = lambda: False) -> None:
+    def __init__(
+        self, progress: Callable[[], bool] = lambda: False, *, in_worker: bool = False
+    ) -> None:
+        self._in_worker = in_worker
         self._progress = progress
         self._seed = int.from_bytes(apsw.randomness(8), "little")
         self._random: SeededRandom | None = None
+        self.sqlite_vec = vectors.SqliteVec()
         self._functions = Functions(self)
 
     def draw(self) -> SeededRandom:
@@ -119,8 +125,14 @@ class FunctionHost:
         return self._random
 
     def install(self, connection: apsw.Connection) -> None:
-        """Register the functions on `connection`. Defaults, triggers and views may call them."""
-        vectors.load_extension(connection)
+        """Register the functions on `connection`. Defaults, triggers and views may call them.
+
+        Only a read worker's connection gets sqlite-vec's own functions. See `vectors`.
+        """
+        if self._in_worker:
+            vectors.load_extension(connection)
+        else:
+            self._forward_vector_functions(connection)
         disable_functions(connection, FORBIDDEN_FUNCTIONS)
         for name, count in ADDED_FUNCTIONS.items():
             flags = apsw.SQLITE_INNOCUOUS
@@ -135,16 +147,31 @@ class FunctionHost:
                 add = connection.create_aggregate_function
             add(name.lower(), self._wrap(name.lower()), 1, flags=apsw.SQLITE_INNOCUOUS)
 
+    def _forward_vector_functions(self, connection: apsw.Connection) -> None:
+        def call(name: str, *arguments: apsw.SQLiteValue) -> Any:
+            self._check_progress()
+            return self.sqlite_vec.call(name, *arguments)
+
+        flags = apsw.SQLITE_INNOCUOUS | apsw.SQLITE_DETERMINISTIC
+        for name, count in vectors.FORWARDED_FUNCTIONS.items():
+            connection.create_scalar_function(name, partial(call, name), count, flags=flags)
+        for name in TYPED_VECTOR_FUNCTIONS:
+            stub = partial(reject_call, name, TYPED_VECTOR)
+            connection.create_scalar_function(name.lower(), stub, flags=flags)
+
     def _wrap(self, name: str) -> Callable[..., Any]:
         function: Callable[..., Any] = getattr(self._functions, name)
         is_date = name.startswith("django_")
 
         def call(*arguments: apsw.SQLiteValue) -> Any:
-            if self._progress():
-                raise with_code(apsw.InterruptError("interrupted"), apsw.SQLITE_INTERRUPT)
+            self._check_progress()
             return function(*arguments) if is_date or None not in arguments else None
 
         return call
+
+    def _check_progress(self) -> None:
+        if self._progress():
+            raise with_code(apsw.InterruptError("interrupted"), apsw.SQLITE_INTERRUPT)
 
 
 def disable_functions(connection: apsw.Connection, reasons: Mapping[str, Explanation]) -> None:
@@ -179,7 +206,6 @@ class Functions:
 
     def __init__(self, host: FunctionHost) -> None:
         self._host = host
-        self._distances = vectors.Distances()
 
     # Vectors
 
@@ -192,10 +218,10 @@ class Functions:
         return vectors.to_text(vector)
 
     def vector_distance_cos(self, left: Value, right: Value) -> float | None:
-        return self._distances.compute("vec_distance_cosine", left, right)
+        return self._host.sqlite_vec.distance("vec_distance_cosine", left, right)
 
     def vector_distance_l2(self, left: Value, right: Value) -> float | None:
-        return self._distances.compute("vec_distance_l2", left, right)
+        return self._host.sqlite_vec.distance("vec_distance_l2", left, right)
 
     def libsql_vector_idx(self, *arguments: Value) -> None:
         """Emulate libSQL's vector index function by validating the vector.

@@ -15,6 +15,11 @@ distance. Three rules guarantee this for all of `allowlist.INEXACT_FUNCTIONS`:
 3. Such a query is never logged, even if it fails (`engine/transactions/ordinary.py`).
 
 sqlite-vec's own conversion accepts NaN and malformed text, so `to_blob` replaces it.
+
+sqlite-vec crashes if an allocation fails while it parses text, and a write limits the memory of the
+node's whole process. Only read workers therefore load sqlite-vec into their connections. All other
+connections call it through `SqliteVec`. Python functions can't pass subtypes, so these connections
+don't have `allowlist.TYPED_VECTOR_FUNCTIONS`.
 """
 
 from __future__ import annotations
@@ -24,10 +29,11 @@ import struct
 from functools import cache, cached_property, lru_cache
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import apsw
 
+from raftsql.engine import heap_limit
 from raftsql.engine.errors import with_code
 
 MAX_DIMENSIONS: Final = 65_536
@@ -35,6 +41,15 @@ MAX_DIMENSIONS: Final = 65_536
 
 MAX_TEXT_LENGTH: Final = 32 * MAX_DIMENSIONS
 """Maximum number of characters in a vector's text form."""
+
+FORWARDED_FUNCTIONS: Final = {
+    **dict.fromkeys(("vec_debug", "vec_version"), 0),
+    **dict.fromkeys(("vec_length", "vec_normalize", "vec_type"), 1),
+    **dict.fromkeys(("vec_distance_cosine", "vec_distance_l1", "vec_distance_l2"), 2),
+    **dict.fromkeys(("vec_add", "vec_sub"), 2),
+    "vec_slice": 3,
+}
+"""The functions of sqlite-vec that work without subtypes, and their argument counts."""
 
 _FLOAT32: Final = struct.Struct("<f")
 
@@ -112,10 +127,10 @@ def _format(value: float) -> str:
     return short if _FLOAT32.pack(float(short)) == _FLOAT32.pack(value) else f"{value:.9g}"
 
 
-class Distances:
-    """Implements libSQL's distance functions by calling the equivalent sqlite-vec functions.
+class SqliteVec:
+    """Calls sqlite-vec's functions on a private connection, without the memory limit.
 
-    SQLite can't give a function a second name, so the calls go through a private connection.
+    The maximum size of a value bounds the memory that a call needs.
     """
 
     @cached_property
@@ -124,15 +139,20 @@ class Distances:
         load_extension(connection)
         return connection.cursor()
 
-    def compute(
+    def call(self, function: str, *arguments: apsw.SQLiteValue) -> Any:
+        """Return the result of one of sqlite-vec's functions."""
+        sql = f"SELECT {function}({', '.join('?' * len(arguments))})"
+        return heap_limit.without_limit(lambda: self._cursor.execute(sql, arguments).get)
+
+    def distance(
         self, function: str, left: apsw.SQLiteValue, right: apsw.SQLiteValue
     ) -> float | None:
-        """Return the distance between two vectors, or None if the distance is undefined.
+        """Return a distance as libSQL does, or None if the distance is undefined.
 
         For example, the cosine distance to a zero vector is undefined.
         """
         vectors = [_parse(value) if isinstance(value, str) else value for value in (left, right)]
-        distance: float | None = self._cursor.execute(f"SELECT {function}(?, ?)", vectors).get
+        distance: float | None = self.call(function, *vectors)
         if distance is None or math.isinf(distance):
             for vector in vectors:  # Validating every row would take longer than the search.
                 to_blob(vector)

@@ -210,7 +210,9 @@ class QueryWorker:
             mode = request.case_sensitive_like
             self._reader = None
             if mode not in self._readers:
-                self._readers[mode] = Reader(self._path, vfs=self._vfs, case_sensitive_like=mode)
+                self._readers[mode] = Reader(
+                    self._path, vfs=self._vfs, case_sensitive_like=mode, in_worker=True
+                )
             self._reader = self._readers[mode]
         assert self._reader is not None, "the first request is a query"
         return self._reader

@@ -193,7 +193,15 @@ def cursor_of(page: Page | Failed | None) -> ServerCursor | None:
 class Reader:
     """A read-only connection that runs each query with its client's counters and permissions."""
 
-    def __init__(self, path: Path, *, vfs: str = "", case_sensitive_like: bool = False) -> None:
+    def __init__(
+        self,
+        path: Path,
+        *,
+        vfs: str = "",
+        case_sensitive_like: bool = False,
+        in_worker: bool = False,
+    ) -> None:
+        self._in_worker = in_worker
         self._internal = True
         """Whether raftsql is running an internal statement instead of a client's query."""
         self._expired: Expired | None = None
@@ -239,7 +247,7 @@ class Reader:
         for name, function in counters.items():
             connection.create_scalar_function(name, function, 0, flags=apsw.SQLITE_INNOCUOUS)
         connection.create_scalar_function("raftsql_position", self._position, 0)
-        FunctionHost(self._is_expired).install(connection)
+        FunctionHost(self._is_expired, in_worker=self._in_worker).install(connection)
         connection.authorizer = self._authorize
         connection.exec_trace = self._before_first_step
         connection.set_progress_handler(self._is_expired, PROGRESS_STEPS)

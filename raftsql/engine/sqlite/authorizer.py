@@ -35,9 +35,9 @@ from raftsql.sql.allowlist import (
     COUNTER_FUNCTIONS,
     FORBIDDEN_FUNCTIONS,
     GET_PRAGMAS,
-    INEXACT_FUNCTIONS,
     LOCAL_PRAGMAS,
     PAGE_NUMBERS,
+    QUERY_FUNCTIONS,
     REJECTED_FUNCTIONS,
     REPLICATED_PRAGMAS,
     SCHEMA_PRAGMAS,
@@ -267,7 +267,9 @@ class Authorizer:
             if (action, name) in _RESTRUCTURING_READS:
                 return None
             if action == apsw.SQLITE_FUNCTION:  # ALTER TABLE calls SQLite's internal functions.
-                is_rejected = ascii_upper(second or "") in REJECTED_FUNCTIONS | INEXACT_FUNCTIONS
+                is_rejected = (
+                    ascii_upper(second or "") in REJECTED_FUNCTIONS | QUERY_FUNCTIONS.keys()
+                )
                 return _function_rejection(second) if is_rejected else None
         elif self.compiling and action in _TABLE_USES and name in self.schema.segments:
             return f"a write cannot use {name}: its internal layout differs between nodes"

@@ -22,6 +22,7 @@ from zlib import crc32
 
 import apsw
 
+from raftsql.engine import heap_limit
 from raftsql.engine.errors import StatementFailure
 from raftsql.engine.sqlite.schema import Schema
 from raftsql.sql.commands import ErrorCode, Failed, encode
@@ -58,11 +59,7 @@ def new_values(change: apsw.PreUpdate) -> tuple[apsw.SQLiteValue, ...] | None:
     SQLite expands a trailing zeroblob() in the record that it is about to store, and crashes if
     that fails. The size of a row bounds the extra memory.
     """
-    limit = apsw.hard_heap_limit(0)
-    try:
-        return change.new
-    finally:
-        apsw.hard_heap_limit(limit)
+    return heap_limit.without_limit(lambda: change.new)
 
 
 class ChangedRows:

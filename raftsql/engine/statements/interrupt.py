@@ -15,6 +15,7 @@ from typing import Final
 
 import apsw
 
+from raftsql.engine import heap_limit
 from raftsql.engine.errors import Interrupted
 from raftsql.sql.commands import ErrorCode, Failed
 
@@ -115,7 +116,7 @@ class Interrupter:
             apsw.status(apsw.SQLITE_STATUS_MALLOC_SIZE, True)
             apsw.memory_high_water(True)
             self._memory_limit = apsw.memory_used() + MAX_MEMORY_BYTES
-        apsw.hard_heap_limit(self._memory_limit)
+        heap_limit.set_limit(self._memory_limit)
 
     def check_memory(self) -> None:
         """Fail the request if SQLite may have denied it an allocation.

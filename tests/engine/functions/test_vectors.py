@@ -9,7 +9,9 @@ import struct
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import closing
 from importlib import metadata
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -19,10 +21,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftsql.engine.functions import vectors
-from raftsql.engine.functions.registry import add_functions
+from raftsql.engine.functions.registry import FunctionHost, add_functions
+from raftsql.engine.queries.inline_reader import InlineReader
+from raftsql.engine.queries.reader import NO_COUNTERS
 from raftsql.engine.sqlite import fingerprint
 from raftsql.sql.admission import statement_info
-from raftsql.sql.allowlist import INEXACT_FUNCTIONS
+from raftsql.sql.allowlist import QUERY_FUNCTIONS
 from raftsql.sql.classify import Mode
 from raftsql.sql.commands import Done, ErrorCode, Failed
 from tests.engine.sqlite.test_authorizer import HIDING_PLACES
@@ -52,6 +56,14 @@ def connection() -> Iterator[apsw.Connection]:
 
 
 @pytest.fixture
+def worker() -> Iterator[apsw.Connection]:
+    """A connection with the functions of a read worker."""
+    with closing(apsw.Connection(":memory:")) as opened:
+        FunctionHost(in_worker=True).install(opened)
+        yield opened
+
+
+@pytest.fixture
 def pair(tmp_path: Path) -> Iterator[Pair]:
     """A leader, and a follower on which `vec_distance_l2` returns a different result."""
     pair = Pair(tmp_path)
@@ -72,12 +84,46 @@ def pair(tmp_path: Path) -> Iterator[Pair]:
         ("vector_distance_cos('[0, 0]', '[1, 0]')", None),
         ("vector_distance_l2('[0, 0]', '[3, 4]')", 5.0),
         ("vec_distance_l1(vec_f32('[0, 0]'), '[3, 4]')", 7.0),
-        ("vec_distance_hamming(vec_bit(x'0f'), vec_quantize_binary('[1,1,1,1,1,1,0,0]'))", 2.0),
         ("libsql_vector_idx('[1]', 'metric=cosine')", None),
     ],
 )
 def test_function_result(connection: apsw.Connection, expression: str, expected: Any) -> None:
     assert connection.execute(f"SELECT {expression}").get == expected
+
+
+@pytest.mark.parametrize(("name", "count"), vectors.FORWARDED_FUNCTIONS.items())
+def test_forwarded_function_agrees_with_worker(
+    connection: apsw.Connection, worker: apsw.Connection, name: str, count: int
+) -> None:
+    def outcome(connection: apsw.Connection, sql: str) -> Any:
+        try:
+            return connection.execute(sql).get
+        except apsw.SQLError as error:
+            return str(error)
+
+    values = ("'[1, 2]'", "json('[3, 4]')", "vec_f32('[5, 6]')", "'[x'", "x'00'", "NULL", "0", "1")
+    for arguments in product(values, repeat=count):
+        sql = f"SELECT {name}({', '.join(arguments)})"
+        assert outcome(connection, sql) == outcome(worker, sql), sql
+
+
+def test_worker_has_same_function_names(
+    connection: apsw.Connection, worker: apsw.Connection
+) -> None:
+    sql = "SELECT name FROM pragma_function_list"
+    assert set(connection.execute(sql)) == set(worker.execute(sql))
+
+
+def test_only_worker_runs_typed_vector_functions(pair: Pair, worker: apsw.Connection) -> None:
+    sql = "SELECT vec_distance_hamming(vec_bit(x'0f'), vec_quantize_binary('[1,1,1,1,1,1,0,0]'))"
+    assert worker.execute(sql).get == 2
+    with closing(InlineReader(pair.leader.path, lambda: 0.0)) as inline:
+        inline.begin()
+        assert inline.try_read(sql, (), NO_COUNTERS, None, 1) is None
+    transaction = pair.leader.machine.begin_transaction(ON)
+    pair.run(transaction, "INSERT INTO u VALUES (1)")
+    assert "outside a write transaction" in pair.run(transaction, sql).message
+    pair.commit(transaction)
 
 
 @given(st.lists(st.floats(width=32, allow_nan=False, allow_infinity=False), min_size=1))
@@ -141,15 +187,20 @@ def test_check_constraint_enforces_dimension(harness: Harness) -> None:
 )
 def test_engine_rejects_distance_outside_query(harness: Harness, script: tuple[str, ...]) -> None:
     harness.sql("CREATE TABLE t(a, b)")
-    for call in (DISTANCE, "\"Vector_Distance_Cos\"('[1]', '[1]')", "vec_normalize('[1]')"):
+    for call in (
+        DISTANCE,
+        "\"Vector_Distance_Cos\"('[1]', '[1]')",
+        "vec_normalize('[1]')",
+        "vec_bit(x'00')",
+    ):
         assert is_rejected(harness.script(*(sql.format(call) for sql in script))), call
     assert isinstance(
         harness.script(*(sql.format("length(vec_f32('[1]'))") for sql in script)), Done
     )
 
 
-@pytest.mark.parametrize("name", sorted(INEXACT_FUNCTIONS))
-def test_validator_allows_inexact_function_only_in_query(name: str) -> None:
+@pytest.mark.parametrize("name", sorted(QUERY_FUNCTIONS))
+def test_validator_allows_vector_function_only_in_query(name: str) -> None:
     def message(sql: str) -> str | None:
         return statement_info(sql, Mode.STRICT).message
 
@@ -184,12 +235,12 @@ def test_hybrid_query_flushes_full_text_on_every_replica(pair: Pair) -> None:
     pair.commit(transaction)
 
 
-def test_virtual_tables_and_extension_loading_are_unavailable(connection: apsw.Connection) -> None:
+def test_virtual_tables_and_extension_loading_are_unavailable(worker: apsw.Connection) -> None:
     for sql in ("CREATE VIRTUAL TABLE v USING vec0(e float[2])", "SELECT * FROM vec_each('[1]')"):
         assert statement_info(sql, Mode.STRICT).message
         with pytest.raises(apsw.SQLError):
-            connection.execute(sql)
-    assert not connection.config(apsw.SQLITE_DBCONFIG_ENABLE_LOAD_EXTENSION, -1)
+            worker.execute(sql)
+    assert not worker.config(apsw.SQLITE_DBCONFIG_ENABLE_LOAD_EXTENSION, -1)
 
 
 def test_fingerprint_covers_sqlite_vec(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -203,7 +254,8 @@ def test_numpy_is_not_imported() -> None:
     program = (
         "import sys, apsw, raftsql_driver.sql.conversion as c;"
         "import raftsql.engine.functions.registry as f;"
-        "f.add_functions(apsw.Connection('')); c.parameters('', [bytearray(4)]);"
+        "f.FunctionHost(in_worker=True).install(apsw.Connection(''));"
+        "c.parameters('', [bytearray(4)]);"
         "assert 'numpy' not in sys.modules"
     )
     subprocess.run([sys.executable, "-c", program], check=True)

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import patch
 
 import apsw
 import pytest
@@ -17,10 +20,8 @@ from tests.support.engine import Harness, execute
 LIMITS = range(100_000, 1_500_000, 100_000)
 """Memory limits from too low to high enough, so that each large allocation fails at some limit."""
 
-INSERTS = {
-    "returns NULL": "INSERT INTO lengths SELECT length(geopoly_json(shape)) FROM big",
-    "reports SQLITE_ERROR": "INSERT INTO lengths SELECT vec_length(vector) FROM big",
-}
+INSERT = "INSERT INTO lengths SELECT length(geopoly_json(shape)) FROM big"
+"""A write whose function returns NULL if it runs out of memory."""
 
 
 @pytest.fixture
@@ -29,25 +30,24 @@ def pair(tmp_path: Path) -> Iterator[Pair]:
         # The header of a little-endian polygon with 0x3000 vertices.
         shape = b"\x01\x00\x30\x00" + b"\x11" * 8 * 0x3000
         log = pair.leader.log
-        pair.both(log.script("CREATE TABLE lengths(n)", "CREATE TABLE big(shape, vector)"))
-        pair.both(log.sql("INSERT INTO big VALUES (?, ?)", [shape, bytes(300_000)]))
+        pair.both(log.script("CREATE TABLE lengths(n)", "CREATE TABLE big(shape)"))
+        pair.both(log.sql("INSERT INTO big VALUES (?)", [shape]))
         yield pair
 
 
 @pytest.mark.parametrize("is_script", [False, True])
-@pytest.mark.parametrize("sql", INSERTS.values(), ids=INSERTS)
 def test_hidden_lack_of_memory_fails_write(
-    pair: Pair, monkeypatch: pytest.MonkeyPatch, sql: str, is_script: bool
+    pair: Pair, monkeypatch: pytest.MonkeyPatch, is_script: bool
 ) -> None:
     machine, log, codes = pair.leader.machine, pair.leader.log, set()
     for limit in (*LIMITS, interrupt.MAX_MEMORY_BYTES):
         monkeypatch.setattr(interrupt, "MAX_MEMORY_BYTES", limit)
         if is_script:  # Compiling the second statement resets SQLite's peak memory.
-            result = pair.leader.script(sql, f"INSERT INTO lengths VALUES ({limit})")
+            result = pair.leader.script(INSERT, f"INSERT INTO lengths VALUES ({limit})")
             pair.follower.apply(log.entries[-1:])
         else:
             transaction = machine.begin_transaction(Settings.FOREIGN_KEYS)
-            result = execute(transaction, sql)
+            result = execute(transaction, INSERT)
             if not transaction.aborted:
                 pair.both(log.commit(transaction))
         codes.add(apsw.SQLITE_OK if isinstance(result, Done) else result.code)
@@ -67,3 +67,30 @@ def test_hook_does_not_crash_on_row_that_exceeds_limit(
     assert harness.sql("INSERT INTO t VALUES (zeroblob(2000000))").code == apsw.SQLITE_NOMEM
     assert harness.sql("INSERT INTO t VALUES (1)").changes == 1
     assert harness.rows("SELECT a FROM t") == [(1,)]
+
+
+def parse_vectors_at_each_limit(directory: str) -> None:
+    with closing(Pair(Path(directory))) as pair:
+        log, vector = pair.leader.log, f"[{'1,' * 100_000}1]"
+        pair.both(log.sql("CREATE TABLE d(e)"))
+        pair.both(log.sql("INSERT INTO d VALUES (?)", [vector]))
+        for sql in (
+            "INSERT INTO u SELECT vec_length(e) FROM d",
+            "SELECT vec_distance_l2(e, e) FROM d",
+        ):
+            codes = set()
+            for limit in (*LIMITS, 1 << 30):
+                with patch.object(interrupt, "MAX_MEMORY_BYTES", limit):
+                    transaction = pair.leader.machine.begin_transaction(Settings.FOREIGN_KEYS)
+                    result = execute(transaction, sql)
+                    if not transaction.aborted:
+                        pair.both(log.commit(transaction))
+                codes.add(apsw.SQLITE_OK if isinstance(result, Done) else result.code)
+            assert codes == {apsw.SQLITE_NOMEM, apsw.SQLITE_OK}
+        pair.check()
+
+
+@pytest.mark.e2e
+def test_sqlite_vec_does_not_crash_on_text_that_exceeds_limit(tmp_path: Path) -> None:
+    program = f"import {__name__} as test; test.parse_vectors_at_each_limit({str(tmp_path)!r})"
+    subprocess.run([sys.executable, "-c", program], check=True, cwd=Path(__file__).parents[3])

@@ -20,7 +20,7 @@ TABLE = "CREATE TABLE t(doc, owner, lazy AS (json_quote(doc)), kept AS (json_quo
         "CREATE INDEX i ON t(x'ff' || \"JSON_ARRAY\"(doc))",
         "CREATE INDEX i ON t(lazy)",
         "CREATE INDEX i ON t(owner) WHERE lazy > ''",
-        "CREATE TABLE u(doc, a AS (vec_length(doc)), b AS (a + 1) UNIQUE)",
+        "CREATE TABLE u(doc, a AS (subtype(doc)), b AS (a + 1) UNIQUE)",
     ],
 )
 def test_rejects_index_that_reads_subtype(harness: Harness, sql: str) -> None:

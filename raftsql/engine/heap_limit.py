@@ -1,0 +1,33 @@
+"""SQLite's limit on its memory, which applies to all threads of the process.
+
+Some C code crashes if an allocation fails, and has to run without the limit. A lock keeps other
+threads from setting or restoring the limit in the meantime.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from typing import Final, TypeVar
+
+import apsw
+
+T = TypeVar("T")
+
+_lock: Final = threading.Lock()
+
+
+def set_limit(max_bytes: int) -> None:
+    """Limit SQLite's memory. A value of 0 removes the limit."""
+    with _lock:
+        apsw.hard_heap_limit(max_bytes)
+
+
+def without_limit(call: Callable[[], T]) -> T:
+    """Run `call` without the limit. The call must be short, and need a bounded amount of memory."""
+    with _lock:
+        limit = apsw.hard_heap_limit(0)
+        try:
+            return call()
+        finally:
+            apsw.hard_heap_limit(limit)
