@@ -144,18 +144,20 @@ class Heartbeat(_message.Message):
     def __init__(self, leader_commit: _Optional[int] = ..., read_sequence: _Optional[int] = ...) -> None: ...
 
 class HeartbeatResponse(_message.Message):
-    __slots__ = ("read_sequence", "applied_index", "is_behind", "low_on_disk", "is_stuck")
+    __slots__ = ("read_sequence", "applied_index", "is_behind", "low_on_disk", "is_stuck", "has_readers")
     READ_SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
     IS_BEHIND_FIELD_NUMBER: _ClassVar[int]
     LOW_ON_DISK_FIELD_NUMBER: _ClassVar[int]
     IS_STUCK_FIELD_NUMBER: _ClassVar[int]
+    HAS_READERS_FIELD_NUMBER: _ClassVar[int]
     read_sequence: int
     applied_index: int
     is_behind: bool
     low_on_disk: bool
     is_stuck: bool
-    def __init__(self, read_sequence: _Optional[int] = ..., applied_index: _Optional[int] = ..., is_behind: bool = ..., low_on_disk: bool = ..., is_stuck: bool = ...) -> None: ...
+    has_readers: bool
+    def __init__(self, read_sequence: _Optional[int] = ..., applied_index: _Optional[int] = ..., is_behind: bool = ..., low_on_disk: bool = ..., is_stuck: bool = ..., has_readers: bool = ...) -> None: ...
 
 class RequestVote(_message.Message):
     __slots__ = ("last_log_index", "last_log_term", "pre_vote", "leadership_transfer")

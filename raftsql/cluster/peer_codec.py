@@ -76,6 +76,7 @@ def _kind_of(message: PeerMessage) -> dict[str, Any]:
                 is_behind=message.is_behind,
                 low_on_disk=message.low_on_disk,
                 is_stuck=message.is_stuck,
+                has_readers=message.has_readers,
             )
             return {"heartbeat_response": response}
         case raft.VoteRequest():
@@ -128,6 +129,7 @@ def decode_message(message: wire.RaftMessage) -> PeerMessage:
                 body.is_behind,
                 body.low_on_disk,
                 body.is_stuck,
+                body.has_readers,
             )
         case "request_vote":
             last = Position(body.last_log_index, body.last_log_term)

@@ -46,6 +46,13 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
 
     The delay does not affect reads, because a follower requests the commit index for its reads.
     """
+    spare_interval_ms: int = 25
+    """Minimum interval between appends to a follower that the latest commit didn't need.
+
+    If a follower in the quorum stalls, writes pause for up to this long.
+    """
+    reader_memory_ms: int = 5_000
+    """Time after a client's read for which a node expects further reads."""
     max_backlog_entries: int = 1_000
     """Maximum number of committed but unapplied entries before a node is considered lagging.
 

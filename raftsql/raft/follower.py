@@ -284,6 +284,7 @@ class Follower(NonLeader):
                 node.is_behind,
                 node.low_on_disk,
                 node.is_stuck,
+                node.has_readers,
             )
             node.send_with_state(source, reply)
 

@@ -12,6 +12,11 @@ The leader writes to its own disk in parallel with replication, and counts that 
 follower's acknowledgment (thesis 10.2.1). Appends are sent by `flush`, once per `Ready`, so
 proposals that arrive together share one message.
 
+A commit needs only the fastest quorum. A peer that the latest commit didn't need is a *spare*, and
+receives at most one append per `spare_interval_ms`, unless clients read from it. That saves most of
+its messages and disk syncs. If a faster peer stalls, the spare's next acknowledgment completes the
+quorum, and the two exchange roles. No failure detection is involved.
+
 Heartbeats keep followers from starting elections, and the responses confirm that this node still
 leads. If no quorum responds for an election timeout, the leader steps down so that clients can find
 a new leader (CheckQuorum, thesis 6.2).
@@ -79,7 +84,8 @@ class Leader:
     __slots__ = (
         "node", "progress", "sequences", "reads", "first_index", "heartbeat_at", "check_at",
         "notice_at", "quorum_seen_at", "transfer", "lease_ms", "lease_revoked", "priority_at",
-        "uncommitted", "uncommitted_bytes", "leaving", "broadcast_at", "_opened", "_cached_append",
+        "uncommitted", "uncommitted_bytes", "leaving", "broadcast_at", "spare_at", "_opened",
+        "_cached_append",
     )  # fmt: skip
 
     def __init__(self, node: Node) -> None:
@@ -124,6 +130,8 @@ class Leader:
         """Nodes whose removal is not committed yet, mapped to the index of the removal entry."""
         self.broadcast_at: int | None = None
         """The time at which the leader asks all peers to confirm a still pending read round."""
+        self.spare_at: int | None = None
+        """The time at which spares may be sent their next batch."""
         self._opened = False
         """Whether the heartbeats for the newest read round still have to be sent."""
         self._cached_append: tuple[int, Append, int] | None = None
@@ -263,6 +271,8 @@ class Leader:
             return
         before = node.committed_membership
         node.commit(index)
+        for progress in self.progress.values():
+            progress.is_spare = progress.match < index
         while self.uncommitted and self.uncommitted[0][0] <= index:
             self.uncommitted_bytes -= self.uncommitted.popleft()[1]
         if self.notice_at is None:
@@ -311,6 +321,10 @@ class Leader:
         if transfer is not None and node.now >= transfer.deadline:
             self.transfer = None
             self.priority_at = node.now + 4 * node.config.election_timeout_ms
+        if self.spare_at is not None and node.now >= self.spare_at:
+            self.spare_at, node.has_ready = None, True
+            for progress in self.progress.values():
+                progress.has_batch = False
         if self.broadcast_at is not None and node.now >= self.broadcast_at:
             self.heartbeat_at, self.broadcast_at = node.now, None
         if node.now >= self.heartbeat_at:
@@ -328,6 +342,8 @@ class Leader:
         due = min(self.heartbeat_at, self.check_at)
         if self.notice_at is not None:
             due = min(due, self.notice_at)
+        if self.spare_at is not None:
+            due = min(due, self.spare_at)
         if self.node.now < self.node.batch_until:
             due = min(due, self.node.batch_until)
         return due if self.broadcast_at is None else min(due, self.broadcast_at)
@@ -403,12 +419,18 @@ class Leader:
             for v in node.membership.voters
             if v != node.id
             and node.membership.members[v].priority > member_self.priority
-            and self.progress[v].match == node.log.last.index
+            and self._keeps_up(self.progress[v])
             and not self.progress[v].is_behind
             and node.now - self.progress[v].heard_at < 3 * node.config.heartbeat_interval_ms
         ]
         if better and self.committed_in_term:
             self.transfer_leadership(max(better)[1])
+
+    def _keeps_up(self, progress: Progress) -> bool:
+        """Return whether a peer has stored the whole log, apart from any deferred entries."""
+        if progress.is_deferred:
+            return progress.match == progress.next_index - 1
+        return progress.match == self.node.log.last.index
 
     # Leadership transfer.
 
@@ -431,6 +453,7 @@ class Leader:
             raise ProposalDropped(DropReason.STUCK, node.id)
         deadline = node.now + node.config.election_timeout_ms
         self.transfer = Transfer(target, deadline)
+        self.progress[target].has_batch, node.has_ready = False, True
         self._continue_transfer(target)
 
     def _continue_transfer(self, peer: NodeId) -> None:
@@ -552,11 +575,23 @@ class Leader:
         if self.node.now >= self.node.batch_until:
             last, self._cached_append = self.node.log.last.index, None
             for peer, progress in self.progress.items():
-                if progress.next_index <= last or not isinstance(progress.state, StateReplicate):
+                if not isinstance(progress.state, StateReplicate):
                     self._replicate(peer, progress)
+                elif progress.next_index <= last and not progress.is_deferred:
+                    self._replicate(peer, progress)
+                    # A spare that flow control is holding back continues as soon as it can.
+                    if progress.is_spare and progress.next_index > last:
+                        self._end_batch(progress)
         if self._opened:
             self._opened = False
             self._contact_quorum()
+
+    def _end_batch(self, progress: Progress) -> None:
+        """Defer a spare's further entries until the current interval ends."""
+        progress.has_batch = True
+        if self.spare_at is None:
+            self.spare_at = self.node.now + self.node.config.spare_interval_ms
+            self.node.tick_at = min(self.node.tick_at, self.spare_at)
 
     def _replicate(self, peer: NodeId, progress: Progress) -> None:
         log, config = self.node.log, self.node.config
@@ -613,6 +648,7 @@ class Leader:
                 if progress is not None:
                     progress.applied, progress.is_behind = message.applied, message.is_behind
                     progress.low_on_disk, progress.is_stuck = message.low_on_disk, message.is_stuck
+                    progress.has_readers = message.has_readers
                     self._record_response(progress, message.read_sequence)
                     self._on_heartbeat_response(source, progress)
                     if self.transfer is not None:
@@ -700,6 +736,8 @@ class Leader:
 
     def _on_read_index_request(self, source: NodeId, message: ReadIndexRequest) -> None:
         node = self.node
+        if source in self.progress:  # Don't wait for the next heartbeat response to report this.
+            self.progress[source].has_readers = node.has_ready = True
         if message.lease and self.lease_valid():
             node.send(source, ReadIndexResponse(node.term, message.round, node.log.committed))
         elif len(self.reads.waiting) >= node.config.max_waiting_reads:

@@ -126,6 +126,8 @@ class HeartbeatResponse(Struct, frozen=True, gc=False):
     low_on_disk: bool = False
     is_stuck: bool = False
     """Whether the follower can't apply entries until it is repaired."""
+    has_readers: bool = False
+    """Whether clients read from the follower, so that it needs new entries without delay."""
 
 
 class VoteRequest(Struct, frozen=True):

@@ -111,6 +111,7 @@ class Node:
         """The time by which the caller must call `tick`."""
         self.batch_until = now
         """The time until which a leader batches new entries instead of saving and sending them."""
+        self._readers_until = now
         self.has_ready = True
         """Whether `ready()` may return work."""
         self.role_is_new = True
@@ -316,6 +317,15 @@ class Node:
         if now > self.now:
             self.now = now
         return self.role.read(request, lease=lease)
+
+    def expect_readers(self) -> None:
+        """Record that clients read from this node, so that it needs new entries without delay."""
+        self._readers_until = self.now + self.config.reader_memory_ms
+
+    @property
+    def has_readers(self) -> bool:
+        """Whether `expect_readers` was called in the last `Config.reader_memory_ms`."""
+        return self.now < self._readers_until
 
     def saved(self, number: int) -> list[Envelope]:
         """Record that the saves up to `number` are durable.

@@ -86,7 +86,17 @@ class Progress(Struct):
     is_behind: bool = False
     is_stuck: bool = False
     low_on_disk: bool = False
+    has_readers: bool = False
+    is_spare: bool = False
+    """Whether the latest commit happened without this peer's acknowledgment."""
+    has_batch: bool = False
+    """Whether the peer, as a spare, was sent the whole log in the current `spare_interval_ms`."""
     catch_up: CatchUp | None = None
+
+    @property
+    def is_deferred(self) -> bool:
+        """Whether new entries wait for this peer's next batch."""
+        return self.has_batch and self.is_spare and not self.has_readers
 
     def may_send(self, config: Config) -> bool:
         match self.state:

@@ -78,6 +78,7 @@ class LocalReads:
         timeout_ms = replica_loop.timeout_policy.defaults.statement_ms
         self._shared.publish(self._current_at() if is_usable else None, timeout_ms)
         self._check_for_stuck_reader(is_paused)
+        replica.node.expect_readers()  # The node can't tell whether other processes are reading.
         replica.reads.refresh_commit_index()
         replica_loop.wake_if_due()
 

@@ -39,13 +39,16 @@ from raftsql.sql.commands import CommandKind, ErrorCode
 
 REMOVED = "this node was removed from the cluster"
 
-FOLLOWER_APPLY_MS = 10
+FOLLOWER_APPLY_MS = 100
 """Minimum interval in milliseconds between two batches that a follower applies.
 
 The interval is ignored if a local request is waiting for the entries.
 """
 
-FOLLOWER_APPLY_ENTRIES = 64
+READER_APPLY_MS = 10
+"""The interval that replaces `FOLLOWER_APPLY_MS` while clients read from the follower."""
+
+FOLLOWER_APPLY_ENTRIES = 256
 """Number of committed entries at which a follower applies them without further delay."""
 
 LONG_REPLAY_MS = 200
@@ -174,6 +177,7 @@ class Replica:
             reason = "the node is shutting down" if self.stopped else self.suspended or REMOVED
             read.reply.rejected(ErrorCode.SHUTTING_DOWN, reason)
         else:
+            self.node.expect_readers()
             self.reads.take(read)
 
     def change(self, change: Change, done: Callable[[RequestError | None], None]) -> None:
@@ -273,7 +277,7 @@ class Replica:
             return False
         if self.reads or self.reads.follows_apply or self.writes:
             return False  # A local read or write may be waiting for these entries.
-        due = self._applied_at + FOLLOWER_APPLY_MS
+        due = self._applied_at + (READER_APPLY_MS if node.has_readers else FOLLOWER_APPLY_MS)
         if node.now < due:
             node.tick_at = min(node.tick_at, due)
         return node.now < due

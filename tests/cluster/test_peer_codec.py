@@ -22,7 +22,17 @@ VALUES = {
     ),
     **dict.fromkeys(("hint", "last"), POSITIONS),
     **dict.fromkeys(
-        ("pre", "forced", "granted", "lease", "is_behind", "low_on_disk", "is_stuck"), st.booleans()
+        (
+            "pre",
+            "forced",
+            "granted",
+            "lease",
+            "is_behind",
+            "low_on_disk",
+            "is_stuck",
+            "has_readers",
+        ),
+        st.booleans(),
     ),
 }
 BODIES = st.lists(

@@ -134,6 +134,7 @@ def test_commit_frees_room_for_proposals() -> None:
 
 def test_commit_notice_goes_only_to_uninformed_peers() -> None:
     cluster = leading(1, 2, 3)
+    role(cluster, 1).progress[3].has_readers = True  # Its entries are not deferred.
     cluster.propose(1, "a")
     cluster.stabilize()
     cluster.propose(1, "b")

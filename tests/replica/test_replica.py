@@ -17,7 +17,7 @@ from raftsql.raft.messages import (
 )
 from raftsql.replica import replica
 from raftsql.replica.health import Health
-from raftsql.replica.replica import FOLLOWER_APPLY_MS
+from raftsql.replica.replica import FOLLOWER_APPLY_MS, READER_APPLY_MS
 from raftsql.replica.requests import RequestError
 from raftsql.sql.commands import Consistency, Done, ErrorCode
 from tests.replica.conftest import HarnessFactory
@@ -289,6 +289,25 @@ def test_follower_batches_applies(make_harness: HarnessFactory) -> None:
     assert applied == [1], "only the first entry is applied without delay"
     follower.advance(FOLLOWER_APPLY_MS)
     assert applied == [1, 3]
+
+
+def test_follower_applies_sooner_while_it_has_readers(make_harness: HarnessFactory) -> None:
+    follower = make_harness(3)
+
+    def applies_soon(index: int) -> bool:
+        """Commit two entries, and return whether both are applied after the shorter interval."""
+        idle(follower)
+        for i in (index - 1, index):
+            prev = follower.node.log.last
+            follower.receive(Append(5, prev, [noop(i, 5)], commit=i, read_sequence=9), 3)
+        follower.advance(READER_APPLY_MS)
+        return follower.node.log.applied == index
+
+    assert not applies_soon(3)
+    follower.read("SELECT 1", Consistency.STALE)
+    assert applies_soon(5)
+    follower.advance(follower.node.config.reader_memory_ms)
+    assert not applies_soon(7)
 
 
 def test_read_ends_deferred_apply_on_follower(make_harness: HarnessFactory) -> None:

@@ -256,6 +256,7 @@ class Process:
         assert self.node is not None
         self._reads += 1
         self._read_waiters[self._reads] = waiter
+        self.node.expect_readers()
         index = self.node.read(self._reads, self.clock.now(), lease=lease)
         if index is not None:
             self._granted.append(ReadGranted(self._reads, index))

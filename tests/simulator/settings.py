@@ -157,4 +157,6 @@ def _random_limits(rng: Random) -> dict[str, int]:
         "snapshot_timeout_ms": 2000,
         "disk_timeout_ms": pick([500, 3000]),
         "max_promote_rounds": pick([1, 10]),
+        "spare_interval_ms": pick([0, 25, 25, 100]),
+        "reader_memory_ms": pick([0, 100, 5000]),
     }

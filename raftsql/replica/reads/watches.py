@@ -187,6 +187,7 @@ class Watches:
             assert found is not None, "the position must have been validated"
             poll.history, poll.index = found
         self.waiting.append(poll)
+        self._replica.node.expect_readers()
         self._serve_soon()
 
     def applied(self) -> None:
@@ -199,6 +200,8 @@ class Watches:
         for command in (self._command, self._next_command):
             if command is not None:
                 command.polls = [poll for poll in command.polls if not poll.cancelled]
+        if self.waiting:
+            self._replica.node.expect_readers()
         waiting, self.waiting = self.waiting, []
         for poll in waiting:
             if poll.cancelled:

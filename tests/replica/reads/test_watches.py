@@ -51,6 +51,19 @@ async def test_new_watch_is_retried_while_no_leader_is_known(tmp_path: Path) -> 
         assert raised.value.error_code is ErrorCode.NOT_LEADER
 
 
+async def test_waiting_watch_counts_as_reader(tmp_path: Path) -> None:
+    async with running(tmp_path / "data") as node:
+        await node.write("CREATE TABLE t(x)")
+        feed, raft = node.replica_loop.watches, node.replica_loop.node
+        reply, wanted = AwaitedChanges(), ChangeFilter(("t",), ())
+        feed.take(watches.Poll(reply, None, wanted, 0, 1 << 60))
+        feed.take(watches.Poll(AwaitedChanges(), await reply.future, wanted, 0, 1 << 60))
+        assert raft.has_readers
+        raft.now += raft.config.reader_memory_ms
+        feed.expire(raft.now)
+        assert raft.has_readers
+
+
 async def test_extending_watch_does_not_wait_for_write_lock(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

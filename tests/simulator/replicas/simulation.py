@@ -148,6 +148,7 @@ class ReplicaSimulation:
             "max_append_entries": pick([1, 8, 1000]),
             "max_apply_entries": pick([1, 3, 1000]),
             "max_tail_entries": pick([0, 5, 1000]),
+            "reader_memory_ms": (0, 100, 5000)[seed % 3],
         }
         self.oracle = Oracle()
         self._results: dict[int, bytes] = {}
