@@ -170,7 +170,6 @@ class PeerLink:
         """An event that is set if the peer's address has changed since the current connection was
         opened."""
         self._loss_is_reported = False
-        self._exit_is_reported = False
         self._last_rejection = ""
         """The reason why the last stream could not be opened. The same reason is not reported
         twice in a row."""
@@ -253,7 +252,6 @@ class PeerLink:
 
     def reconnect(self) -> None:
         """Skip the current backoff and reconnect immediately."""
-        self._exit_is_reported = False
         self._retry_now.set()
 
     async def close(self) -> None:
@@ -295,7 +293,8 @@ class PeerLink:
         self._has_moved.clear()
         result = await probe(dialer.peer_address(address))
         if result is Probe.REFUSED:
-            self._report_exit()
+            # Report every refusal. A late message from the peer cancels an earlier report.
+            self._events.process_ended(self._node)
         if result is not Probe.OPEN:
             if dialer.has_peer_port:  # The node may look healthy, because clients can reach it.
                 self._report_rejection(
@@ -316,15 +315,10 @@ class PeerLink:
             await self._send_until_closed(stream)
             return self._loop.time() - since
 
-    def _report_exit(self) -> None:
-        if not self._exit_is_reported:
-            self._exit_is_reported = True
-            self._events.process_ended(self._node)
-
     async def _send_until_closed(self, stream: RaftStream) -> None:
         """Send messages until the stream breaks, the peer closes it or the peer's address
         changes."""
-        self._is_open, self._exit_is_reported, self._last_rejection = True, False, ""
+        self._is_open, self._last_rejection = True, ""
         writing = self._loop.create_task(self._write(stream))
         reading = self._loop.create_task(stream.read())
         moving = self._loop.create_task(self._has_moved.wait())

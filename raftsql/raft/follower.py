@@ -73,6 +73,17 @@ class NonLeader:
     def flush(self) -> None:
         """Queue the outgoing messages that were deferred since the last call to `Node.ready`."""
 
+    def _campaign_in_turn(self, earliest: int) -> None:
+        """Campaign at `earliest`, plus a delay that differs for each voter that is still alive."""
+        node = self.node
+        others = [v for v in node.membership.voters if v != node.down_leader]
+        if node.id not in others:
+            return
+        others.sort(key=lambda v: (-node.membership.members[v].priority, v))
+        turn = others.index(node.id) * node.config.down_stagger_ms
+        self.deadline = min(self.deadline, earliest + turn)
+        node.tick_at = min(node.tick_at, self.deadline)
+
 
 class Follower(NonLeader):
     """A follower replicates the leader's entries and requests read indexes from the leader."""
@@ -149,14 +160,7 @@ class Follower(NonLeader):
         to avoid a split vote.
         """
         node = self.node
-        others = [v for v in node.membership.voters if v != node.leader]
-        if node.id not in others:
-            return
-        others.sort(key=lambda v: (-node.membership.members[v].priority, v))
-        lease_over = max(node.now, node.heard_at + node.config.lease_ms)
-        turn = others.index(node.id) * node.config.down_stagger_ms
-        self.deadline = min(self.deadline, lease_over + turn)
-        node.tick_at = min(node.tick_at, self.deadline)
+        self._campaign_in_turn(max(node.now, node.heard_at + node.config.lease_ms))
 
     def voted(self) -> None:
         self.postpone()
@@ -372,10 +376,20 @@ class Candidate(NonLeader):
                 self.node.become_follower(self.node.term)
             case True:
                 self.node.become_leader()
+            case _ if self._is_split:
+                self._campaign_in_turn(self.node.now + self.node.config.down_stagger_ms)
             case False:
                 self.node.become_follower(self.node.term)
             case None:
                 pass
+
+    @property
+    def _is_split(self) -> bool:
+        """Whether this election is lost, given that the exited leader won't vote."""
+        down = self.node.down_leader
+        if self.pre or down not in self.votes:
+            return False
+        return vote_result((self.votes | {down: False}).values()) is False
 
     def tick(self) -> None:
         """Start another election after a split vote or a timeout."""

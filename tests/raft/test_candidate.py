@@ -108,3 +108,20 @@ def test_pre_candidate_can_vote_for_another_node() -> None:
     cluster.stabilize()
     assert cluster.leader == 2
     assert cluster[1].vote == 2
+
+
+@pytest.mark.parametrize("nodes", [3, 5])
+def test_retries_quickly_after_split_vote_if_leader_exited(nodes: int) -> None:
+    """The vote is split because the messages are delayed until every survivor has campaigned."""
+    cluster = Cluster(*range(1, nodes + 1), election_timeout_ms=60_000)
+    cluster.advance(60_100, stabilize=True)
+    assert cluster.leader == 1
+    survivors = range(2, nodes + 1)
+    cluster.crash(1)
+    for node in survivors:
+        cluster.do(node, lambda raft: raft.report_process_exit(1, cluster.now))
+    cluster.advance(500)
+    cluster.stabilize()
+    assert [cluster[node].vote for node in survivors] == list(survivors)
+    cluster.advance(40, stabilize=True)
+    assert cluster.leader == 2
