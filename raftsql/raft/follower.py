@@ -73,10 +73,10 @@ class NonLeader:
     def flush(self) -> None:
         """Queue the outgoing messages that were deferred since the last call to `Node.ready`."""
 
-    def _campaign_in_turn(self, earliest: int) -> None:
-        """Campaign at `earliest`, plus a delay that differs for each voter that is still alive."""
+    def _campaign_in_turn(self, earliest: int, *skipped: NodeId) -> None:
+        """Campaign at `earliest`, plus a delay that differs for each voter that isn't skipped."""
         node = self.node
-        others = [v for v in node.membership.voters if v != node.down_leader]
+        others = [v for v in node.membership.voters if v not in skipped]
         if node.id not in others:
             return
         others.sort(key=lambda v: (-node.membership.members[v].priority, v))
@@ -160,7 +160,15 @@ class Follower(NonLeader):
         to avoid a split vote.
         """
         node = self.node
-        self._campaign_in_turn(max(node.now, node.heard_at + node.config.lease_ms))
+        self._campaign_in_turn(max(node.now, node.heard_at + node.config.lease_ms), node.leader)
+
+    def replace_candidate(self, candidate: NodeId) -> None:
+        """Campaign in place of a candidate whose log is behind, if the leader is silent here too.
+
+        A spare's log is usually behind. Waiting for this node's own timeout would delay failover.
+        """
+        if self.node.leader != NO_NODE:
+            self._campaign_in_turn(self.node.now, self.node.leader, candidate)
 
     def voted(self) -> None:
         self.postpone()
@@ -377,7 +385,8 @@ class Candidate(NonLeader):
             case True:
                 self.node.become_leader()
             case _ if self._is_split:
-                self._campaign_in_turn(self.node.now + self.node.config.down_stagger_ms)
+                earliest = self.node.now + self.node.config.down_stagger_ms
+                self._campaign_in_turn(earliest, self.node.down_leader)
             case False:
                 self.node.become_follower(self.node.term)
             case None:

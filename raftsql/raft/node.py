@@ -595,6 +595,8 @@ class Node:
         if self.is_stuck and not self.log.up_to_date(request.last):
             self.is_needed = True
         granted = self._would_vote(source, request)
+        if request.term > self.term and not granted and isinstance(self.role, Follower):
+            self.role.replace_candidate(source)  # Only a pre-vote leaves the term unchanged.
         if granted and not request.pre:
             if self.vote != source:
                 self.set_state(self.term, source)

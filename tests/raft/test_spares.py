@@ -6,10 +6,11 @@ from collections import Counter
 
 import pytest
 
+from raftsql.raft.follower import Follower
 from raftsql.raft.membership import UpdateMember
-from raftsql.raft.messages import Append, NodeId
+from raftsql.raft.messages import Append, NodeId, VoteRequest
 from tests.raft.harness import Cluster
-from tests.raft.helpers import leading
+from tests.raft.helpers import leading, responses
 
 
 def write(cluster: Cluster, count: int) -> Counter[NodeId]:
@@ -97,8 +98,9 @@ def test_transfer_to_spare_does_not_wait_for_next_batch() -> None:
 
 def test_spare_with_higher_priority_becomes_leader_under_constant_writes() -> None:
     cluster = leading(1, 2, 3)
+    cluster.advance(1510, stabilize=True)  # A new leader ignores priorities at first.
     cluster.do(1, lambda raft: raft.change(UpdateMember(3, "n3:1", priority=1)))
-    for _ in range(2000):
+    for _ in range(150):
         if cluster.leader != 1:
             break
         cluster.propose(1, "x")
@@ -122,3 +124,27 @@ def test_election_after_leader_exits_is_fast_if_spares_campaign_first(nodes: int
         cluster.do(node, lambda raft: raft.report_process_exit(1, cluster.now))
     cluster.advance(300 + 40 * len(spares), stabilize=True)
     assert cluster.leader == spares.stop
+
+
+@pytest.mark.parametrize("nodes", [3, 5])
+def test_election_after_leader_freezes_does_not_wait_for_second_timeout(nodes: int) -> None:
+    """The spare times out first, but only a follower with a longer log can win."""
+    cluster = leading(*range(1, nodes + 1))
+    write(cluster, 5)
+    assert not is_up_to_date(cluster, nodes)
+    for node in range(2, nodes + 1):
+        role = cluster[node].role
+        assert isinstance(role, Follower)
+        role.deadline = cluster.now + (800 if node == nodes else 1400)
+        cluster[node].tick_at = role.deadline
+    cluster.crash(1)
+    cluster.advance(801, stabilize=True)
+    assert cluster.leader == 2
+
+
+def test_outdated_candidate_causes_no_campaign_while_leader_is_alive() -> None:
+    cluster = leading(1, 2, 3)
+    write(cluster, 5)
+    assert responses(cluster, 3, 2, VoteRequest(3, cluster[3].log.last, True, False)) == []
+    cluster.advance(1)
+    assert cluster[2].leader == 1
