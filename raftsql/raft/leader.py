@@ -427,9 +427,9 @@ class Leader:
             self.transfer_leadership(max(better)[1])
 
     def _keeps_up(self, progress: Progress) -> bool:
-        """Return whether a peer has stored the whole log, apart from any deferred entries."""
-        if progress.is_deferred:
-            return progress.match == progress.next_index - 1
+        """Return whether a peer has stored the whole log or, if it is a spare, its last batch."""
+        if progress.is_spare and isinstance(progress.state, StateReplicate):
+            return not progress.state.inflight
         return progress.match == self.node.log.last.index
 
     # Leadership transfer.
