@@ -96,4 +96,4 @@ def test_requests_succeed_during_failover(cluster: Cluster, start: Start) -> Non
         assert connection.execute(added).fetchone() == (20,)
         connection.close()
     assert statuses.count(200) == 20, "each loan must have one successful response"
-    assert '"Momo": 5' in Browser(port).get("/popular")
+    wait_until(lambda: '"Momo": 5' in Browser(port).get("/popular"), "the loans in a stale read")

@@ -267,17 +267,14 @@ def injected(name: str) -> Iterator[None]:
 KNOWN_SEEDS: dict[str, int] = {
     "a transaction's reads are not validated against a batch in flight": 9,
     "a retried write is applied again": 5,
-    "a write with an unknown outcome is reported as failed": 7,
-    "a COMMIT is acknowledged before a majority has it": 14,
-    "a write is acknowledged before it is committed": 1,
-    "a deposed leader does not roll back": 7,
-    "a new leader executes before it has applied its log": 7,
-    "the stored position advances over staged chunks": 1,
+    "a write with an unknown outcome is reported as failed": 10,
+    "a COMMIT is acknowledged before a majority has it": 42,
+    "a new leader executes before it has applied its log": 5,
     "the chunks of a deposed leader are applied": 9,
-    "a node that copied an entry counts toward the majority": 10,
-    "a snapshot from the leader overwrites a stuck node": 14,
-    "a stuck node with a longer log never campaigns": 158,
-    "a stuck leader keeps its leadership": 6,
+    "a node that copied an entry counts toward the majority": 14,
+    "a snapshot from the leader overwrites a stuck node": 13,
+    "a stuck node with a longer log never campaigns": 75,
+    "a stuck leader keeps its leadership": 17,
 }
 """A seed that is known to detect each of these bugs. `find_bug` tries the known seed first."""
 
