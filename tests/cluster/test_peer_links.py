@@ -111,13 +111,11 @@ async def test_reconnects_after_peer_restart(
     await two.until(lambda: two.received == [m.Heartbeat(2, 0, 1)])
 
 
-async def test_reports_process_exit_once_per_outage() -> None:
+async def test_reports_process_exit_after_every_refusal() -> None:
+    """Raft forgets a report if a message from the peer arrives after it."""
     one, _ = pair()
     links = one.links()
-    await one.until_event("process ended", 2)
-    # Two more attempts are refused within this time.
-    with pytest.raises(TimeoutError):
-        await asyncio.wait_for(one.until(lambda: len(one.events) > 1), 0.15)
+    await one.until(lambda: one.events.count(("process ended", 2)) >= 2)
     await links.close()
 
 
