@@ -265,16 +265,18 @@ def injected(name: str) -> Iterator[None]:
 
 
 KNOWN_SEEDS: dict[str, int] = {
-    "a transaction's reads are not validated against a batch in flight": 9,
+    "only a transaction's last read is validated": 5,
     "a retried write is applied again": 5,
     "a write with an unknown outcome is reported as failed": 10,
     "a COMMIT is acknowledged before a majority has it": 42,
-    "a new leader executes before it has applied its log": 5,
-    "the chunks of a deposed leader are applied": 9,
-    "a node that copied an entry counts toward the majority": 14,
-    "a snapshot from the leader overwrites a stuck node": 13,
-    "a stuck node with a longer log never campaigns": 75,
-    "a stuck leader keeps its leadership": 17,
+    "a new leader executes before it has applied its log": 7,
+    "a write is acknowledged before it is committed": 5,
+    "a transaction's reads are not validated against a batch in flight": 5,
+    "the chunks of a deposed leader are applied": 6,
+    "a node that copied an entry counts toward the majority": 12,
+    "a snapshot from the leader overwrites a stuck node": 3,
+    "a stuck node with a longer log never campaigns": 8,
+    "a stuck leader keeps its leadership": 8,
 }
 """A seed that is known to detect each of these bugs. `find_bug` tries the known seed first."""
 
