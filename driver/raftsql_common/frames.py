@@ -15,11 +15,11 @@ response of its own, but the canceled request still gets one. Canceling a statem
 aborts the transaction. A node sends `Leader` whenever the leader or the membership changes, and
 sends `Fatal` before it closes the connection.
 
-**Exactly-once writes.** `OpenSession` registers a client session in the Raft log. Repeating it with
-the same nonce returns the same session. Each write carries the session's next `sequence` number,
-starting at 1. The `acknowledged` field is a sequence number. The client promises never to resend a
-write with that number or a lower number, which lets the cluster discard the results of those
-writes.
+**Exactly-once writes.** `OpenWriteSession` registers a write session in the Raft log. Repeating it
+with the same nonce returns the same session. Each write carries the session's next `sequence`
+number, starting at 1. The `acknowledged` field is a sequence number. The client promises never to
+resend a write with that number or a lower number, which lets the cluster discard the results of
+those writes.
 
 - If there is no response, or the response is `OUTCOME_UNKNOWN`, resend the write to any node with
   the same session and sequence number until a `Result` arrives. Any other `ErrorResponse` only
@@ -27,8 +27,8 @@ writes.
 - If the first attempt fails with `SESSION_UNKNOWN`, open a new session and resend the write. If an
   earlier attempt may have reached the cluster, the outcome of the write is unknown.
 - A client that abandons a write still acknowledges its sequence number.
-- Open the session before starting a write transaction, because `OpenSession` waits for the write
-  lock.
+- Open the session before starting a write transaction, because `OpenWriteSession` waits for the
+  write lock.
 
 **Transactions.** A `Run` with `begin` set opens a transaction. The client chooses the transaction
 number, which must be unique across all streams of the session, so that a retried COMMIT can't refer
@@ -322,7 +322,7 @@ class Interrupt(Cancel, frozen=True, tag=4):
     """A `Cancel` after which the driver keeps waiting for the canceled request's response."""
 
 
-class OpenSession(_Strict, frozen=True, tag=5):
+class OpenWriteSession(_Strict, frozen=True, tag=5):
     """A request to open a session for exactly-once writes.
 
     A retry with the same nonce returns the same session.
@@ -368,7 +368,7 @@ class Validate(_Strict, frozen=True, tag=8):
     strict: bool = False
 
 
-class CloseSession(_Strict, frozen=True, tag=9):
+class CloseWriteSession(_Strict, frozen=True, tag=9):
     """A notice that the client will not use its session again. There is no response."""
 
     session: Number
@@ -406,11 +406,11 @@ ClientFrame = (
     | Fetch
     | Release
     | Cancel
-    | OpenSession
+    | OpenWriteSession
     | Commit
     | Rollback
     | Validate
-    | CloseSession
+    | CloseWriteSession
     | Watch
 )
 
@@ -526,13 +526,13 @@ class Failed(msgspec.Struct, array_like=True, frozen=True, tag=1):
             msgspec.structs.force_setattr(self, "message", shortened)
 
 
-class SessionOpened(msgspec.Struct, array_like=True, frozen=True, tag=2):
-    """The result of `OpenSession`, with the session ID."""
+class WriteSessionOpened(msgspec.Struct, array_like=True, frozen=True, tag=2):
+    """The result of `OpenWriteSession`, with the session ID."""
 
     session: int
 
 
-CommandResult = Done | Failed | SessionOpened
+CommandResult = Done | Failed | WriteSessionOpened
 
 
 # Server frames.

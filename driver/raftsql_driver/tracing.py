@@ -17,7 +17,15 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
-from raftsql_common.frames import Commit, ErrorCode, ErrorResponse, OpenSession, Rollback, Run, Work
+from raftsql_common.frames import (
+    Commit,
+    ErrorCode,
+    ErrorResponse,
+    OpenWriteSession,
+    Rollback,
+    Run,
+    Work,
+)
 from raftsql_driver.conninfo import ConnInfo
 from raftsql_driver.errors import InterfaceError, OutcomeUnknown
 from raftsql_driver.sql.statements import statement_traits
@@ -94,8 +102,8 @@ class _Call:
         self._began_ns = time.time_ns()
         self._span: Span | None = None
         self._opens_session = False
-        """Whether the call has sent `OpenSession`. The call gets a span even if opening the session
-        fails."""
+        """Whether the call has sent `OpenWriteSession`. The call gets a span even if opening the
+        session fails."""
         self._header = ""
         self._frame: Any = None
         self._has_sent_commit = False
@@ -125,7 +133,7 @@ class _Call:
             if self._span is None:
                 self._on_request(step, frame)
         else:
-            self._opens_session |= type(frame) is OpenSession
+            self._opens_session |= type(frame) is OpenWriteSession
 
     def _on_commit(self, step: Request | Send | Wait) -> None:
         self._has_sent_commit = True

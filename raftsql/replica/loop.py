@@ -45,7 +45,7 @@ from raftsql.replica.files.disk_space import DiskSpace
 from raftsql.replica.files.install import DatabaseInstaller, FetchedSnapshot
 from raftsql.replica.files.stores import Stores, open_node
 from raftsql.replica.journal_writer import JournalWriter
-from raftsql.replica.maintenance import Periodic, SessionExpiry
+from raftsql.replica.maintenance import Periodic, WriteSessionExpiry
 from raftsql.replica.metrics import NodeMetrics
 from raftsql.replica.reads.read_executor import ReadExecutor
 from raftsql.replica.reads.watches import Watches
@@ -149,7 +149,7 @@ class ReplicaLoop:
             self.repair, replica, stores, database, self.installer, transport, wake=self.wake
         )
         self._watchdog = Watchdog(round(SWEEP_SECONDS * 1000))
-        self._session_expiry = SessionExpiry(replica)
+        self._session_expiry = WriteSessionExpiry(replica)
         self.sweep = Periodic(SWEEP_SECONDS, self._sweep)
         self.maintenance = Periodic(MAINTENANCE_SECONDS, self._maintain)
 

@@ -34,7 +34,7 @@ class Periodic:
         self._function()
 
 
-class SessionExpiry:
+class WriteSessionExpiry:
     """Periodically proposes a command that expires idle client sessions.
 
     The command contains the time elapsed on the leader's monotonic clock, so all replicas expire

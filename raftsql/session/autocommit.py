@@ -39,7 +39,7 @@ from raftsql.sql.commands import (
     Done,
     ErrorCode,
     Failed,
-    OpenSession,
+    OpenWriteSession,
     Settings,
     Statement,
     Work,
@@ -149,7 +149,7 @@ class Autocommit:
         self._requests.track(run.id, query, WRITE)
         self._database.write(query)
 
-    def open_session(self, frame: frames.OpenSession) -> None:
+    def open_session(self, frame: frames.OpenWriteSession) -> None:
         requests = self._requests
         if not self._database.group.leads and self._forward(frame):
             return
@@ -160,13 +160,15 @@ class Autocommit:
             requests.respond(frame.id, Failed(ErrorCode.PERMISSION_DENIED, 0, denial))
             return
         write = Write(
-            CommandKind.OPEN_SESSION, encode(OpenSession(nonce, min(frame.keep_ms, MAX_KEEP_MS))),
-            Responder(requests, frame.id), deadline_ms=requests.deadline_ms(frame.timeout_ms),
-        )  # fmt: skip
+            CommandKind.OPEN_SESSION,
+            encode(OpenWriteSession(nonce, min(frame.keep_ms, MAX_KEEP_MS))),
+            Responder(requests, frame.id),
+            deadline_ms=requests.deadline_ms(frame.timeout_ms),
+        )
         requests.track(frame.id, write, Kind.SESSION)
         self._database.write(write)
 
-    def close_session(self, frame: frames.CloseSession) -> None:
+    def close_session(self, frame: frames.CloseWriteSession) -> None:
         """Close the session of a client that is exiting.
 
         On a follower, this method does nothing, and the session expires later.

@@ -220,7 +220,7 @@ class ClientStream:
         match frame:
             case frames.Run(transaction=transaction) if transaction in self.transactions:
                 return False
-            case frames.Run() | frames.OpenSession() | frames.Watch():
+            case frames.Run() | frames.OpenWriteSession() | frames.Watch():
                 self.reject(frame.id, ErrorCode.SHUTTING_DOWN, "the node is shutting down")
                 return True
             case _:
@@ -252,10 +252,10 @@ class ClientStream:
                 self.cursors.release(frame.cursor)
             case frames.Cancel():
                 self.requests.cancel(frame.id, self._cancel_forwarded)
-            case frames.OpenSession():
+            case frames.OpenWriteSession():
                 self._admit(frame)
                 self._autocommit.open_session(frame)
-            case frames.CloseSession():
+            case frames.CloseWriteSession():
                 self._autocommit.close_session(frame)
             case frames.Validate():
                 self.responses.put(validation_frame(frame.id, checked or self._check(frame)))

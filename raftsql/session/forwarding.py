@@ -45,7 +45,12 @@ _TIMEOUT_CHECKS = 5
 instead of elapsed time prevents a false timeout after this process was paused."""
 
 Numbered = (
-    frames.Run | frames.Commit | frames.Rollback | frames.OpenSession | frames.Fetch | frames.Watch
+    frames.Run
+    | frames.Commit
+    | frames.Rollback
+    | frames.OpenWriteSession
+    | frames.Fetch
+    | frames.Watch
 )
 
 Forwardable = Numbered | frames.Cancel

@@ -17,7 +17,7 @@ import grpc
 from raftsql.auth.authenticator import CallRejected
 from raftsql.session.loopback import LoopbackCluster
 from raftsql_driver.failover.retries import ClusterState
-from raftsql_driver.failover.session import Routes, Session
+from raftsql_driver.failover.session import Routes, WriteSession
 
 MAX_KEY_BYTES: Final = 255
 
@@ -46,11 +46,11 @@ class _KeyedState(ClusterState):
         super().__init__(routes, clock)
         self._nonce = self.session.nonce = nonce
 
-    def renew(self, session: Session) -> None:
+    def renew(self, session: WriteSession) -> None:
         """Replace a session that the cluster closed before the write was applied.
 
         The new session uses the same idempotency key.
         """
         if self.session is session:
-            self.session = Session()
+            self.session = WriteSession()
             self.session.nonce = self._nonce

@@ -17,7 +17,7 @@ from raftsql.sql.admission import InvalidValue
 from raftsql.sql.commands import ErrorCode, Settings, of_user
 from raftsql_common import frames
 
-_UserFrame = frames.Run | frames.Commit | frames.OpenSession | frames.Watch
+_UserFrame = frames.Run | frames.Commit | frames.OpenWriteSession | frames.Watch
 """The request types that carry a user number when a node forwards them."""
 
 

@@ -28,12 +28,12 @@ from raftsql_common.frames import ErrorCode as ErrorCode
 from raftsql_common.frames import Failed as Failed
 from raftsql_common.frames import Many as Many
 from raftsql_common.frames import Parameters as Parameters
-from raftsql_common.frames import SessionOpened as SessionOpened
 from raftsql_common.frames import Settings as Settings
 from raftsql_common.frames import Statement as Statement
 from raftsql_common.frames import Timeouts as Timeouts
 from raftsql_common.frames import Value as Value
 from raftsql_common.frames import Work as Work
+from raftsql_common.frames import WriteSessionOpened as WriteSessionOpened
 
 VERSION: Final = 1
 """The format version, which is the first byte of every command. An unknown version stops a node."""
@@ -47,7 +47,7 @@ class CommandKind(IntEnum):
     VACUUM = 2
     """Runs VACUUM, the only statement that is logged before it is executed. It has no body."""
     OPEN_SESSION = 3
-    """Opens a session and returns its ID. The body is an `OpenSession`."""
+    """Opens a session and returns its ID. The body is an `OpenWriteSession`."""
     EXPIRE_SESSIONS = 4
     """Closes all expired sessions. The body is the time since the previous such command, in
     milliseconds on the leader's monotonic clock."""
@@ -236,7 +236,7 @@ class Batch(msgspec.Struct, frozen=True):
         return self.many.sql
 
 
-class OpenSession(msgspec.Struct, array_like=True, frozen=True):
+class OpenWriteSession(msgspec.Struct, array_like=True, frozen=True):
     """A request to open a session. Repeating it with the same `nonce` returns the same session."""
 
     nonce: bytes
@@ -267,7 +267,7 @@ decode_logged_request = msgspec.msgpack.Decoder(LoggedRequest).decode
 
 decode_chunked_write = msgspec.msgpack.Decoder(ChunkedWrite).decode
 
-decode_open_session = msgspec.msgpack.Decoder(OpenSession).decode
+decode_open_session = msgspec.msgpack.Decoder(OpenWriteSession).decode
 
 decode_restore = msgspec.msgpack.Decoder(Restore).decode
 

@@ -359,8 +359,8 @@ class Connection:
             return await self.run(frame)
         if isinstance(frame, f.Commit):
             return self.commit(frame)
-        if isinstance(frame, f.OpenSession):
-            opened = f.SessionOpened(self.db.open_session(frame.nonce))
+        if isinstance(frame, f.OpenWriteSession):
+            opened = f.WriteSessionOpened(self.db.open_session(frame.nonce))
             return f.Result(frame.id, msgspec.Raw(f.encode(opened)), self.db.index)
         if isinstance(frame, f.Fetch):
             open_cursor = self.cursors.pop(frame.cursor, None)

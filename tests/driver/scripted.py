@@ -114,7 +114,7 @@ def rejection(rejection: f.ErrorCode, code: int = 0, message: str = "no") -> f.R
 
 
 def opened(number: int = 7) -> f.Result:
-    return result(f.SessionOpened(number))
+    return result(f.WriteSessionOpened(number))
 
 
 def page(*rows: list[Any], cursor: int = 0) -> f.Page:

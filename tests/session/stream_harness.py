@@ -18,7 +18,7 @@ from raftsql.session.admission import Admission
 from raftsql.session.client_stream import ClientStream, StreamContext
 from raftsql.session.metrics import RequestMetrics
 from raftsql.sql.admission import StatementCache
-from raftsql.sql.commands import Done, Failed, SessionOpened, decode_result
+from raftsql.sql.commands import Done, Failed, WriteSessionOpened, decode_result
 from raftsql.sql.timeouts import TimeoutPolicy
 from raftsql_common import frames
 from raftsql_common.frames import Run, Statement, Work, encode
@@ -144,7 +144,9 @@ class StreamHarness:
         return decode_response(self.request(self.run(sql, *parameters, **fields)))
 
 
-def decode_response(frame: Any) -> Done | Failed | SessionOpened | list[Any] | frames.ErrorResponse:
+def decode_response(
+    frame: Any,
+) -> Done | Failed | WriteSessionOpened | list[Any] | frames.ErrorResponse:
     """Decode a response frame into a result, a list of rows or an error."""
     if isinstance(frame, frames.Result):
         return decode_result(frame.payload)

@@ -23,7 +23,7 @@ from raftsql.session import client_stream, cursors, responses
 from raftsql.session.forwarding import ForwardingNode
 from raftsql.session.identity import StreamIdentity
 from raftsql.sql.access import Access, Role, User
-from raftsql.sql.commands import Consistency, Done, ErrorCode, Failed, SessionOpened
+from raftsql.sql.commands import Consistency, Done, ErrorCode, Failed, WriteSessionOpened
 from raftsql.sql.timeouts import DEFAULT_TIMEOUTS, MAX_TIMEOUT_MS
 from raftsql_common import frames
 from raftsql_common.frames import (
@@ -33,7 +33,7 @@ from raftsql_common.frames import (
     ErrorResponse,
     Fetch,
     Many,
-    OpenSession,
+    OpenWriteSession,
     Release,
     Rollback,
     Run,
@@ -164,8 +164,8 @@ def test_script_does_not_end_enclosing_transaction(harness: StreamHarness) -> No
 
 
 def test_statement_is_not_executed_after_its_max_term(harness: StreamHarness) -> None:
-    opened = decode_response(harness.request(OpenSession(1, b"nonce", 60_000)))
-    assert isinstance(opened, SessionOpened)
+    opened = decode_response(harness.request(OpenWriteSession(1, b"nonce", 60_000)))
+    assert isinstance(opened, WriteSessionOpened)
     term = harness.stage.node.term
 
     def insert(**fields: Any) -> Any:
@@ -184,8 +184,8 @@ def test_statement_is_not_executed_after_its_max_term(harness: StreamHarness) ->
 
 
 def test_retried_commit_gets_outcome_from_log(harness: StreamHarness) -> None:
-    opened = decode_response(harness.request(OpenSession(1, b"nonce", 60_000)))
-    assert isinstance(opened, SessionOpened)
+    opened = decode_response(harness.request(OpenWriteSession(1, b"nonce", 60_000)))
+    assert isinstance(opened, WriteSessionOpened)
     begin: dict[str, Any] = {"transaction": 4, "begin": Begin.IMMEDIATE}
     harness.execute("INSERT INTO t (y) VALUES (1)", **begin)
     commit = Commit(50, 4, opened.session, 1)
@@ -218,8 +218,8 @@ def test_pipelined_commit_requires_every_statement(harness: StreamHarness, begin
 def test_pipeline_that_arrives_after_its_outcome_query_is_not_applied(
     harness: StreamHarness, begin: Begin
 ) -> None:
-    opened = decode_response(harness.request(OpenSession(1, b"nonce", 60_000)))
-    assert isinstance(opened, SessionOpened)
+    opened = decode_response(harness.request(OpenWriteSession(1, b"nonce", 60_000)))
+    assert isinstance(opened, WriteSessionOpened)
     commit = Commit(50, 4, opened.session, 1, statements=1)
     never = decode_response(harness.request(commit))
     assert isinstance(never, Failed)
@@ -653,11 +653,11 @@ def test_cannot_hijack_session_that_is_being_opened(tmp_path: Path) -> None:
     def forged() -> Run:
         return eve.run("INSERT INTO t (y) VALUES ('eve')", session=guess, sequence=1)
 
-    opening, write = OpenSession(ann.next_id(), b"ann", 60_000), forged()
+    opening, write = OpenWriteSession(ann.next_id(), b"ann", 60_000), forged()
     ann.stream.receive(decode_client_frames(encode([opening])))
     (rejected,) = eve.send(write)
     (opened,) = map(decode_response, ann.received())
-    assert opened == SessionOpened(guess)
+    assert opened == WriteSessionOpened(guess)
     written = ann.execute("INSERT INTO t (y) VALUES ('ann')", session=guess, sequence=1)
     assert written == Done(1, 1)
     assert ann.execute("SELECT y FROM t") == [["ann"]]
@@ -777,7 +777,7 @@ def test_limits_session_retention(tmp_path: Path) -> None:
     harness = logged_in(ANN, stage)
     for requested, kept in ((60_000, 60_000), (frames.MAX_KEEP_MS, sessions.MAX_KEEP_MS)):
         opened = decode_response(
-            harness.request(OpenSession(harness.next_id(), b"ann%d" % requested, requested))
+            harness.request(OpenWriteSession(harness.next_id(), b"ann%d" % requested, requested))
         )
         assert stage.io.machine.sessions.clients[opened.session].keep_ms == kept
     stage.io.close()

@@ -136,7 +136,9 @@ class Log:
         return self.write(Many(sql, list(rows)), **header)
 
     def open_session(self, nonce: bytes, keep_ms: int = 60_000, **header: Any) -> Entry:
-        return self.append(CommandKind.OPEN_SESSION, commands.OpenSession(nonce, keep_ms), **header)
+        return self.append(
+            CommandKind.OPEN_SESSION, commands.OpenWriteSession(nonce, keep_ms), **header
+        )
 
     def plain(self, kind: EntryKind, payload: bytes = b"") -> Entry:
         entry = Entry(1, len(self.entries) + 1, kind, payload)

@@ -46,11 +46,11 @@ from raftsql.sql.commands import (
     Done,
     ErrorCode,
     Failed,
-    OpenSession,
+    OpenWriteSession,
     Parameters,
-    SessionOpened,
     Settings,
     Statement,
+    WriteSessionOpened,
     decode_result,
     encode,
 )
@@ -63,7 +63,7 @@ from tests.support.readers import Readers
 class RecordingReply:
     """A `Reply` that records every response."""
 
-    results: list[Done | Failed | SessionOpened] = field(default_factory=list)
+    results: list[Done | Failed | WriteSessionOpened] = field(default_factory=list)
     indexes: list[int] = field(default_factory=list)
     pages: list[list[list[Any]]] = field(default_factory=list)
     cursors: list[ServerCursor | None] = field(default_factory=list)
@@ -373,11 +373,11 @@ class ReplicaHarness:
     def session(self) -> int:
         """Open a session, and return its ID."""
         reply = RecordingReply()
-        body = encode(OpenSession(b"nonce%d" % self.node.log.last.index, 60_000))
+        body = encode(OpenWriteSession(b"nonce%d" % self.node.log.last.index, 60_000))
         self.replica.write(Write(CommandKind.OPEN_SESSION, body, reply))
         self.settle()
         (result,) = reply.results
-        assert isinstance(result, SessionOpened)
+        assert isinstance(result, WriteSessionOpened)
         return result.session
 
     def begin(self, *, immediate: bool = False, concurrent: bool = False) -> Client:

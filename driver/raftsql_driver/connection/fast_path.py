@@ -15,13 +15,13 @@ from raftsql_driver.connection.cursor_base import AnyCursor
 from raftsql_driver.connection.executor import ExecuteArguments, Executor
 from raftsql_driver.failover import retries
 from raftsql_driver.failover.retries import StatementResult
-from raftsql_driver.failover.session import Session
+from raftsql_driver.failover.session import WriteSession
 from raftsql_driver.sql import conversion, statements
 from raftsql_driver.sql.statements import StatementTraits
 from raftsql_driver.steps import Request, Steps
 from raftsql_driver.transactions.remote import RemoteTransaction
 
-Attempt: TypeAlias = tuple[StatementTraits, Request, Session | RemoteTransaction | None]
+Attempt: TypeAlias = tuple[StatementTraits, Request, WriteSession | RemoteTransaction | None]
 """A statement's first attempt, as a tuple of (traits, request, context).
 
 The context is the transaction if one is open, the session for an autocommit write, or None for an
@@ -79,7 +79,7 @@ def prepare(executor: Executor, cursor: AnyCursor, *arguments: *ExecuteArguments
 def abandon(attempt: Attempt) -> None:
     """Record that the caller has stopped waiting for the response."""
     _, request, owner = attempt
-    if type(owner) is Session:
+    if type(owner) is WriteSession:
         owner.settle(request.frame.sequence)
     elif type(owner) is RemoteTransaction:
         owner.interrupted()
@@ -93,7 +93,7 @@ def finish(executor: Executor, cursor: AnyCursor, attempt: Attempt, outcome: Any
     done: Any = decode_result(outcome.payload) if type(outcome) is Result else None
     if page is None and type(done) is not Done:
         return False
-    if type(owner) is Session:
+    if type(owner) is WriteSession:
         owner.last_response_at = state.cluster.state.clock()
         owner.settle(request.frame.sequence)
     result = StatementResult(done, page, outcome.index, request.node, request.serial)
@@ -112,6 +112,6 @@ def _retry(executor: Executor, attempt: Attempt, outcome: Any) -> Steps[Statemen
     cluster, run, first = executor.state.cluster.state, request.frame, (request, outcome)
     if type(owner) is RemoteTransaction:
         return owner.unpack_result(request, outcome)
-    if type(owner) is Session:
+    if type(owner) is WriteSession:
         return (yield from retries.write(cluster, run, request.deadline, owner, first))
     return (yield from retries.read(cluster, run, request.deadline, first))

@@ -29,13 +29,13 @@ from raftsql_common.frames import (
     ErrorCode,
     ErrorResponse,
     Failed,
-    OpenSession,
+    OpenWriteSession,
     Page,
     Result,
     Run,
-    SessionOpened,
     Validate,
     ValidationResult,
+    WriteSessionOpened,
     decode_result,
 )
 from raftsql_driver.errors import (
@@ -48,7 +48,7 @@ from raftsql_driver.errors import (
     from_failed,
     suspected_of_crash,
 )
-from raftsql_driver.failover.session import KEEP_MS, Routes, Session
+from raftsql_driver.failover.session import KEEP_MS, Routes, WriteSession
 from raftsql_driver.steps import Lost, Pause, Request, Steps, Wait
 
 PAUSE_S: Final = 0.005
@@ -104,12 +104,12 @@ class ClusterState:
 
     routes: Routes
     clock: Callable[[], float]
-    session: Session = field(default_factory=Session)
+    session: WriteSession = field(default_factory=WriteSession)
 
-    def renew(self, session: Session) -> None:
+    def renew(self, session: WriteSession) -> None:
         """Discard a session that may have expired. The next write opens a new session."""
         if self.session is session:
-            self.session = Session()
+            self.session = WriteSession()
 
 
 class StatementResult(Struct, eq=False):
@@ -252,7 +252,7 @@ def write(
     state: ClusterState,
     run: Run,
     deadline: float,
-    session: Session | None = None,
+    session: WriteSession | None = None,
     first: FirstAttempt | None = None,
 ) -> Steps[StatementResult]:
     """Run a statement that may write, outside a transaction. The write is applied at most once.
@@ -302,14 +302,14 @@ _NOT_STORED: Final = frozenset(
 """Errors that a session doesn't store as the result of a write."""
 
 
-def write_error(retries: Retries, session: Session, result: Any, index: int) -> Error | None:
+def write_error(retries: Retries, session: WriteSession, result: Any, index: int) -> Error | None:
     """Return the exception for a failed write, or None to retry the write in a new session.
 
     `index` is the log index of the response, or 0 if the response didn't come from the log. A
     failure that the session has stored is the write's final result, and is returned unchanged. Any
     other failure becomes `OutcomeUnknown` if an earlier attempt may have been applied.
     """
-    assert type(result) is Failed, "only OpenSession returns SessionOpened"
+    assert type(result) is Failed, "only OpenWriteSession returns WriteSessionOpened"
     if result.error_code == ErrorCode.SESSION_UNKNOWN:
         retries.state.renew(session)
         if not retries.in_doubt:
@@ -324,12 +324,12 @@ def unpack_result(request: Request | Wait, outcome: Any) -> StatementResult:
         return StatementResult(None, outcome, outcome.index, request.node, request.serial)
     result = decode_result(outcome.payload)
     if type(result) is not Done:
-        assert type(result) is Failed, "only OpenSession returns SessionOpened"
+        assert type(result) is Failed, "only OpenWriteSession returns WriteSessionOpened"
         raise from_failed(result, outcome.index)
     return StatementResult(result, None, outcome.index, request.node, request.serial)
 
 
-def ensure_session(state: ClusterState, deadline: float) -> Steps[Session]:
+def ensure_session(state: ClusterState, deadline: float) -> Steps[WriteSession]:
     """Return a session that is ready for a write, opening a new one if necessary."""
     while True:  # Other writes that waited for the new session may already have filled it.
         session = state.session
@@ -341,22 +341,22 @@ def ensure_session(state: ClusterState, deadline: float) -> Steps[Session]:
         yield from open_session(state, session, deadline)
 
 
-def open_session(state: ClusterState, session: Session, deadline: float) -> Steps[None]:
+def open_session(state: ClusterState, session: WriteSession, deadline: float) -> Steps[None]:
     """Register a session. Concurrent callers send the same nonce, and get the same session ID."""
     retries = Retries(state, deadline, idempotent=True)
     while not session.number:
         now = state.clock()
         timeout_ms = budget_ms(deadline - now)
         keep_ms = min(MAX_KEEP_MS, max(KEEP_MS, 2 * timeout_ms))
-        frame = OpenSession(next_id(), session.nonce, keep_ms, timeout_ms)
+        frame = OpenWriteSession(next_id(), session.nonce, keep_ms, timeout_ms)
         request = Request(state.routes.write_node(now), frame, deadline)
         outcome = yield request
         if type(outcome) is not Result:
             yield retries.next_pause(request, outcome)
             continue
         result = decode_result(outcome.payload)
-        if type(result) is not SessionOpened:
-            assert type(result) is Failed, "OpenSession returns SessionOpened or Failed"
+        if type(result) is not WriteSessionOpened:
+            assert type(result) is Failed, "OpenWriteSession returns WriteSessionOpened or Failed"
             raise from_failed(result)
         session.number, session.last_response_at = result.session, state.clock()
 

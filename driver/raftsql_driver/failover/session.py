@@ -27,11 +27,11 @@ COMMITs of open transactions."""
 
 
 @dataclass(slots=True, eq=False)
-class Session:
-    """A client session that is registered with the cluster. This class is thread-safe."""
+class WriteSession:
+    """The sequence numbers that let the cluster detect a retried write. Thread-safe."""
 
     nonce: bytes = field(default_factory=partial(secrets.token_bytes, 16))
-    """Identifies the session during registration, which makes `OpenSession` idempotent."""
+    """Identifies the session during registration, which makes `OpenWriteSession` idempotent."""
     number: int = 0
     """The session ID that the cluster assigned, or 0 before registration."""
     last_response_at: float = 0.0

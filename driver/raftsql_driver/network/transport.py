@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from weakref import WeakSet
 
 from raftsql_common import platform
-from raftsql_common.frames import Cancel, CloseSession, Rollback
+from raftsql_common.frames import Cancel, CloseWriteSession, Rollback
 from raftsql_driver.errors import AuthenticationFailed, Error, InterfaceError, Unavailable
 from raftsql_driver.network import dial
 from raftsql_driver.network.cluster import (
@@ -684,4 +684,4 @@ def _end_sessions() -> None:
         stream = cluster.streams.get(routes.leader)
         if session.number and stream is not None:
             cluster.state.renew(session)  # Later atexit handlers may still write.
-            stream.submit(CloseSession(session.number), None)
+            stream.submit(CloseWriteSession(session.number), None)

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftsql_common import platform
 from raftsql_common.frames import Cancel, MessageReader, Run
 from raftsql_driver.errors import AuthenticationFailed, Unavailable
-from raftsql_driver.failover.session import Session
+from raftsql_driver.failover.session import WriteSession
 from raftsql_driver.network import dial
 from raftsql_driver.network.cluster import (
     BaseCluster,
@@ -471,7 +471,7 @@ class AsyncCluster(BaseCluster):
 
 _clusters: dict[asyncio.AbstractEventLoop, dict[Any, AsyncCluster]] = {}
 
-_sessions: dict[Any, tuple[str, Session]] = {}
+_sessions: dict[Any, tuple[str, WriteSession]] = {}
 """The cluster ID and the session of each closed event loop, by `ConnInfo.key`. The next event loop
 reuses the session. Without this reuse, an application that runs one loop per job could reach the
 cluster's limit on sessions."""

@@ -52,7 +52,7 @@ from raftsql_driver.failover.retries import (
     unpack_result,
     write_error,
 )
-from raftsql_driver.failover.session import Session
+from raftsql_driver.failover.session import WriteSession
 from raftsql_driver.sql.conversion import pack
 from raftsql_driver.steps import Lost, Request, Send, Steps, Wait
 
@@ -382,7 +382,7 @@ class RemoteTransaction:
             # The session has expired. Resend the COMMIT without a session, so it can't be retried.
 
     def _send_commit(
-        self, retries: Retries, session: Session, sequence: int, pipeline: _Pipeline | None
+        self, retries: Retries, session: WriteSession, sequence: int, pipeline: _Pipeline | None
     ) -> Steps[Result]:
         """Send COMMIT on the transaction's stream, after the statements of `pipeline`.
 

@@ -31,7 +31,7 @@ from raftsql.engine.sqlite.schema import (
     Schema,
     stored_columns,
 )
-from raftsql.engine.writes.sessions import Sessions
+from raftsql.engine.writes.sessions import WriteSessions
 from raftsql.raft.messages import Position
 from raftsql.sql.access import fold_name
 from raftsql_common.exact_rows import exact_rows
@@ -142,7 +142,7 @@ def _cluster_checksums(connection: apsw.Connection) -> dict[str, TableChecksum]:
     contents: dict[str, list[Any]] = {
         "position": [(position.index, position.term, clock_ms)],
         "facts": facts,
-        "sessions": list(Sessions(connection).contents()),
+        "sessions": list(WriteSessions(connection).contents()),
         "history": connection.execute("SELECT * FROM sqlite_raftsql_history").fetchall(),
     }
     return {

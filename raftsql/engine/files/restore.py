@@ -40,7 +40,7 @@ from raftsql.engine.statements.changed_rows import max_rowid
 from raftsql.engine.statements.headers import header_of
 from raftsql.engine.statements.schema_rules import MAX_SHOWN_CHARACTERS, violations
 from raftsql.engine.transactions.ordinary import DONE
-from raftsql.engine.writes.sessions import Sessions
+from raftsql.engine.writes.sessions import WriteSessions
 from raftsql.raft.messages import Entry, Position
 from raftsql.sql.admission import statement_info
 from raftsql.sql.allowlist import UNKNOWN_FUNCTION, function_rejection
@@ -373,7 +373,7 @@ def recorded_result(live: Path, entry: Entry) -> bytes | None:
     if not header.session:
         return None
     with closing(open_connection(live, ConnectionKind.SERVICE)) as source:
-        return Sessions(source).lookup(header.session, header.sequence, header.acknowledged)
+        return WriteSessions(source).lookup(header.session, header.sequence, header.acknowledged)
 
 
 def prepare(path: Path, live: Path, entry: Entry, *, vfs: str = "") -> bytes:
@@ -412,7 +412,7 @@ def begin(path: Path, position: Position, membership: bytes) -> None:
         system_tables.create(connection)
         connection.execute("BEGIN IMMEDIATE")
         system_tables.set_fact(connection, system_tables.MEMBERSHIP, membership)
-        Sessions(connection).save(position.index, position.term, clock_ms=0)
+        WriteSessions(connection).save(position.index, position.term, clock_ms=0)
         connection.execute("COMMIT")
     finally:
         connection.close(True)
@@ -482,7 +482,7 @@ def _copy_cluster_state(source: apsw.Connection, target: apsw.Connection, entry:
         _copy_rows(name, source, target)
     for name in tables_with_prefix(target, SAMPLES):
         target.execute(f"DELETE FROM {quoted(name)}")
-    sessions = Sessions(target)
+    sessions = WriteSessions(target)
     clock_ms = max(clock_ms, header.clock_ms)
     begin_history(target, entry.index, clock_ms, header.seed)
     if header.session:

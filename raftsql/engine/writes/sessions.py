@@ -1,4 +1,4 @@
-"""Client sessions, which make writes idempotent (Raft thesis, section 6.3).
+"""Write sessions, which make writes idempotent (the client sessions of Raft thesis, section 6.3).
 
 Each write carries a session ID and a sequence number. The session stores the result, so a retry
 gets the original result instead of being applied again. Each write also carries `acknowledged`, the
@@ -24,7 +24,7 @@ import msgspec
 
 from raftsql.engine.sqlite import system_tables
 from raftsql.sql.access import share_left
-from raftsql.sql.commands import ErrorCode, Failed, OpenSession, SessionOpened, encode
+from raftsql.sql.commands import ErrorCode, Failed, OpenWriteSession, WriteSessionOpened, encode
 
 MAX_SESSIONS: Final = 10_000
 """Maximum number of open sessions. The limit also bounds storage, because each session can prevent
@@ -137,7 +137,7 @@ class Usage(msgspec.Struct, eq=False):
     one stored result, because a write cannot acknowledge itself."""
 
 
-class Session(msgspec.Struct, eq=False):
+class WriteSession(msgspec.Struct, eq=False):
     """The state of one client session."""
 
     number: int
@@ -160,14 +160,14 @@ class Session(msgspec.Struct, eq=False):
     item is (highest sequence number, row key)."""
 
 
-class Sessions:
+class WriteSessions:
     """All sessions of a database, in memory. `save` writes the current batch to the database."""
 
     def __init__(self, connection: apsw.Connection) -> None:
         self._connection = connection
         self._cursor = connection.cursor()
-        self.clients: dict[int, Session] = {}
-        self._by_nonce: dict[bytes, Session] = {}
+        self.clients: dict[int, WriteSession] = {}
+        self._by_nonce: dict[bytes, WriteSession] = {}
         self._usage_by_user: dict[int, Usage] = {}
         """The resource usage of each user, keyed by user ID."""
         self.kept_bytes = 0
@@ -213,21 +213,21 @@ class Sessions:
             if client.results:
                 client.usage.unused.discard(client.number)
 
-    def _add(self, number: int, nonce: bytes, keep_ms: int, active_ms: int) -> Session:
+    def _add(self, number: int, nonce: bytes, keep_ms: int, active_ms: int) -> WriteSession:
         owner = owner_of(nonce)
         usage = self._usage_by_user.setdefault(owner, Usage())
         usage.sessions += 1
         usage.unused.add(number)
-        client = Session(number, nonce, keep_ms, active_ms, usage, owner)
+        client = WriteSession(number, nonce, keep_ms, active_ms, usage, owner)
         self.clients[number] = self._by_nonce[nonce] = client
         return client
 
-    def _count(self, client: Session, extra: int) -> None:
+    def _count(self, client: WriteSession, extra: int) -> None:
         client.kept_bytes += extra
         client.usage.kept_bytes += extra
         self.kept_bytes += extra
 
-    def _recount(self, client: Session) -> None:
+    def _recount(self, client: WriteSession) -> None:
         self._count(client, _memory_of(client.results.values()) - client.kept_bytes)
 
     def _remember(self, record: Record) -> None:
@@ -267,7 +267,7 @@ class Sessions:
         """Return whether an open session has this nonce. Any thread may call this."""
         return nonce in self._by_nonce
 
-    def _exceeds_limits(self, client: Session, acknowledged: int) -> bool:
+    def _exceeds_limits(self, client: WriteSession, acknowledged: int) -> bool:
         if len(client.results) >= MAX_UNACKNOWLEDGED and (
             sum(sequence > acknowledged for sequence in client.results) >= MAX_UNACKNOWLEDGED
         ):
@@ -278,7 +278,7 @@ class Sessions:
             client, RECORD_BYTES - _acknowledged_bytes(client, acknowledged)
         )
 
-    def _fits_quota(self, client: Session, extra: int) -> bool:
+    def _fits_quota(self, client: WriteSession, extra: int) -> bool:
         """Return whether the user stays within its quota after using `extra` more bytes."""
         own, total = client.usage.kept_bytes + extra, self.kept_bytes + extra
         return share_left(own, total, MAX_RETAINED_BYTES) >= 0
@@ -312,7 +312,7 @@ class Sessions:
         self.unsaved.append(record)
         self.unsaved_bytes += len(result)
 
-    def _can_store(self, client: Session, size: int, released: int) -> bool:
+    def _can_store(self, client: WriteSession, size: int, released: int) -> bool:
         return (
             size <= MAX_STORED_RESULT_BYTES
             and client.kept_bytes + size - released <= MAX_SESSION_BYTES
@@ -352,7 +352,7 @@ class Sessions:
         if self._stored_bytes > self._max_stored_bytes:
             self._rewrite(index, term, clock_ms)
 
-    def _pin(self, key: int, records: list[Record], results_bytes: int) -> list[Session]:
+    def _pin(self, key: int, records: list[Record], results_bytes: int) -> list[WriteSession]:
         """Record which sessions have results in the row `key`, and return those sessions."""
         # The clock is monotonic, so a session's last record has its latest time.
         if len(set(map(_SESSION, records))) == 1:
@@ -374,7 +374,7 @@ class Sessions:
             self._stored_bytes += size
         return clients
 
-    def _drop_acknowledged(self, client: Session) -> None:
+    def _drop_acknowledged(self, client: WriteSession) -> None:
         """Discard a session's acknowledged results, and release the rows that it no longer
         needs."""
         acknowledged, results = client.acknowledged, client.results
@@ -389,7 +389,7 @@ class Sessions:
         client.dropped_upto = acknowledged
         self._release(client, acknowledged)
 
-    def _release(self, client: Session, acknowledged: int) -> None:
+    def _release(self, client: WriteSession, acknowledged: int) -> None:
         pins = client.pins
         # Release rows in order, and stop at the first one that is needed. This avoids a search.
         while pins and pins[0][0] <= acknowledged:
@@ -422,7 +422,7 @@ class Sessions:
         self._cursor.execute(system_tables.INSERT_BATCH, (index, term, clock_ms, encode(kept)))
         self._pin(index, kept, results_bytes)
 
-    def open(self, request: OpenSession, index: int) -> bytes:
+    def open(self, request: OpenWriteSession, index: int) -> bytes:
         """Open a session, or return the existing session with the same nonce."""
         client = self._by_nonce.get(request.nonce)
         if client is None:
@@ -435,7 +435,7 @@ class Sessions:
         client.active_ms = self.age_ms
         row = (client.number, client.nonce, client.keep_ms, client.active_ms)
         self._connection.execute(system_tables.UPSERT_SESSION, row)
-        return encode(SessionOpened(client.number))
+        return encode(WriteSessionOpened(client.number))
 
     def _may_open(self, owner: int) -> bool:
         """Return whether a user stays within its quota after opening another session."""
@@ -494,7 +494,7 @@ def _memory_of(records: Iterable[Record]) -> int:
     return sum(RECORD_BYTES + len(record[5]) for record in records)
 
 
-def _acknowledged_bytes(client: Session, acknowledged: int) -> int:
+def _acknowledged_bytes(client: WriteSession, acknowledged: int) -> int:
     """Return the memory that is freed when a session acknowledges results up to `acknowledged`."""
     results, first = client.results, client.acknowledged + 1
     if acknowledged == first:  # Most clients send one write at a time.

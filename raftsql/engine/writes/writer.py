@@ -28,7 +28,7 @@ from raftsql.engine.sqlite.connection import open_writer
 from raftsql.engine.sqlite.fingerprint import build_id
 from raftsql.engine.statements.interrupt import PROGRESS_STEPS, Interrupter, no_limit
 from raftsql.engine.statements.runner import Statements
-from raftsql.engine.writes.sessions import MAX_UNSAVED_BYTES, Sessions
+from raftsql.engine.writes.sessions import MAX_UNSAVED_BYTES, WriteSessions
 from raftsql.raft.messages import Entry, Position
 from raftsql.sql.access import Change, RemoveUser, apply_change
 from raftsql.sql.commands import (
@@ -102,7 +102,7 @@ class Writer:
         self.membership = system_tables.get_fact(self.connection, system_tables.MEMBERSHIP) or b""
         self.kept_index = system_tables.kept_index(self.connection)
         """The index of the last KEEP_DATA entry that the database includes, or 0."""
-        self.sessions = Sessions(self.connection)
+        self.sessions = WriteSessions(self.connection)
         self._committed = (self.clock_ms, self.membership, self.access, self.watched)
         """The in-memory replicated state as of the last commit."""
 

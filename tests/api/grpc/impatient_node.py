@@ -13,7 +13,7 @@ from unittest.mock import patch
 
 from raftsql.api.grpc import database_service
 from raftsql.cli.main import main
-from raftsql.replica.maintenance import SessionExpiry
+from raftsql.replica.maintenance import WriteSessionExpiry
 from raftsql_driver.failover.retries import budget_ms
 from tests.api.grpc.client import SECONDS
 
@@ -28,6 +28,6 @@ def impatient_budget_ms(seconds: float) -> int:
 if __name__ == "__main__":
     with (
         patch.object(database_service, "budget_ms", impatient_budget_ms),
-        patch.object(SessionExpiry, "check", lambda *_: None),
+        patch.object(WriteSessionExpiry, "check", lambda *_: None),
     ):
         sys.exit(main(sys.argv[1:]))

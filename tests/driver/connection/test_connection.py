@@ -182,7 +182,7 @@ def test_savepoint_counts_as_write(server: FakeServer, connection: Connection) -
     connection.execute("SAVEPOINT a")
     assert connection.execute("SELECT 1").fetchone() == (1,)
     connection.commit()
-    assert [type(frame) for frame in server.frames] == [f.OpenSession, f.Run, f.Run, f.Commit]
+    assert [type(frame) for frame in server.frames] == [f.OpenWriteSession, f.Run, f.Run, f.Commit]
 
 
 def test_failed_first_savepoint_does_not_begin_transaction(server: FakeServer) -> None:

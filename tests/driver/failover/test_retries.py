@@ -43,7 +43,7 @@ def read(script: Script, *responses: Any, level: int = 0, deadline_s: float = 10
 def test_first_write_opens_session_and_uses_first_sequence() -> None:
     script = Script()
     outcome = write(script, opened(7), done())
-    assert [type(frame) for frame in script.frames] == [f.OpenSession, f.Run]
+    assert [type(frame) for frame in script.frames] == [f.OpenWriteSession, f.Run]
     assert (script.frames[1].session, script.frames[1].sequence) == (7, 1)
     assert outcome.done == f.Done(1, 3)
     assert outcome.index == 9
@@ -342,7 +342,7 @@ def test_writes_beyond_session_limit_use_another_session(
         next(steps)
     first, second, third = [steps.send(opened(7)).frame for steps in many]
     assert [(x.session, x.sequence) for x in (first, second)] == [(7, 1), (7, 2)]
-    assert type(third) is f.OpenSession
+    assert type(third) is f.OpenWriteSession
     again = many[2].send(opened(8)).frame
     assert (again.session, again.sequence) == (8, 1)
 
@@ -670,14 +670,14 @@ def test_session_opens_before_first_write_acquires_lock() -> None:
     statement(script, current, opened(7), done())
     statement(script, current, done())
     kinds = [type(frame) for frame in script.frames]
-    assert kinds == [f.Run, f.OpenSession, f.Run, f.Run]
+    assert kinds == [f.Run, f.OpenWriteSession, f.Run, f.Run]
 
 
 def test_session_opens_before_begin_immediate() -> None:
     script = Script()
     current = RemoteTransaction(script.state, Begin.IMMEDIATE)
     statement(script, current, opened(7), page([1]), reads=True)
-    assert [type(frame) for frame in script.frames] == [f.OpenSession, f.Run]
+    assert [type(frame) for frame in script.frames] == [f.OpenWriteSession, f.Run]
 
 
 def test_idle_session_is_replaced_before_transaction() -> None:

@@ -10,16 +10,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftsql_driver.failover.session import AVOID_S, Routes, Session
+from raftsql_driver.failover.session import AVOID_S, Routes, WriteSession
 
 
 def test_sequences_count_up_from_one() -> None:
-    session = Session()
+    session = WriteSession()
     assert [session.next_sequence(), session.next_sequence(), session.next_sequence()] == [1, 2, 3]
 
 
 def test_floor_stops_at_oldest_pending_write() -> None:
-    session = Session()
+    session = WriteSession()
     first, second = session.next_sequence(), session.next_sequence()
     session.settle(second)
     assert session.acknowledged == 0
@@ -28,7 +28,7 @@ def test_floor_stops_at_oldest_pending_write() -> None:
 
 
 def test_signal_handler_can_write_while_write_is_settled() -> None:
-    session = Session()
+    session = WriteSession()
 
     class Interrupted(set[int]):
         def add(self, sequence: int) -> None:
@@ -44,12 +44,12 @@ def test_signal_handler_can_write_while_write_is_settled() -> None:
 
 
 def test_sessions_have_unique_nonces() -> None:
-    assert Session().nonce != Session().nonce
+    assert WriteSession().nonce != WriteSession().nonce
 
 
 @given(st.permutations(range(1, 30)), st.integers(0, 29))
 def test_floor_is_end_of_settled_prefix(order: list[int], number: int) -> None:
-    session = Session()
+    session = WriteSession()
     for _ in order:
         session.next_sequence()
     settled = set(order[:number])

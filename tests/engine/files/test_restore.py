@@ -17,7 +17,7 @@ from raftsql.raft.messages import Entry, EntryKind, Position
 from raftsql.sql.commands import (
     CommandKind,
     Done,
-    OpenSession,
+    OpenWriteSession,
     Restore,
     decode_result,
     encode,
@@ -271,7 +271,7 @@ def test_random_corruption_is_detected_or_harmless(path: Path, tmp_path: Path, s
 def live_database(directory: Path) -> Path:
     """Create a node's database at index 4, with one session and one table to be replaced."""
     machine = StateMachine.open(directory / "running")
-    request = encode(OpenSession(b"nonce", 1000))
+    request = encode(OpenWriteSession(b"nonce", 1000))
     machine.apply(
         [
             Entry(1, 1, EntryKind.MEMBERSHIP, b"members"),

@@ -14,7 +14,7 @@ from raftsql.engine.apply import StateMachine
 from raftsql.engine.writes import sessions
 from raftsql.sql import commands
 from raftsql.sql.access import AddUser, RemoveUser, Role
-from raftsql.sql.commands import CommandKind, Done, ErrorCode, Failed, SessionOpened, Settings
+from raftsql.sql.commands import CommandKind, Done, ErrorCode, Failed, Settings, WriteSessionOpened
 from tests.support.engine import Log, dump, execute
 
 INSERT = "INSERT INTO t(b) VALUES (?)"
@@ -28,7 +28,7 @@ def as_user(number: int) -> Settings:
 def client(harness: Any) -> int:
     harness.sql("CREATE TABLE t(a INTEGER PRIMARY KEY, b UNIQUE)")
     result = harness.apply(harness.log.open_session(b"nonce"))
-    assert result == SessionOpened(2)
+    assert result == WriteSessionOpened(2)
     return int(result.session)
 
 
@@ -82,10 +82,10 @@ def test_rejects_write_in_unknown_session(harness: Any, client: int) -> None:
 
 
 def test_same_nonce_returns_same_session(harness: Any, client: int) -> None:
-    assert harness.apply(harness.log.open_session(b"nonce")) == SessionOpened(client)
+    assert harness.apply(harness.log.open_session(b"nonce")) == WriteSessionOpened(client)
     harness.reopen()
-    assert harness.apply(harness.log.open_session(b"nonce")) == SessionOpened(client)
-    assert harness.apply(harness.log.open_session(b"other")) != SessionOpened(client)
+    assert harness.apply(harness.log.open_session(b"nonce")) == WriteSessionOpened(client)
+    assert harness.apply(harness.log.open_session(b"other")) != WriteSessionOpened(client)
 
 
 def expire(harness: Any, after_ms: int) -> None:
@@ -128,7 +128,7 @@ def test_set_clock_moves_log_clock_backward(harness: Any, client: int) -> None:
 def test_reopening_session_renews_it(harness: Any, client: int) -> None:
     for _ in range(3):
         expire(harness, 50_000)
-        assert harness.apply(harness.log.open_session(b"nonce")) == SessionOpened(client)
+        assert harness.apply(harness.log.open_session(b"nonce")) == WriteSessionOpened(client)
         harness.reopen()
     expire(harness, 50_000)
     assert harness.sql(INSERT, ["x"], session=client, sequence=1) == Done(1, 1)
@@ -188,7 +188,7 @@ def test_expired_sessions_make_room_at_session_limit(
         rejection(harness.apply(harness.log.open_session(b"third"))) is ErrorCode.TOO_MANY_SESSIONS
     )
     expire(harness, 70_000)
-    assert isinstance(harness.apply(harness.log.open_session(b"third")), SessionOpened)
+    assert isinstance(harness.apply(harness.log.open_session(b"third")), WriteSessionOpened)
 
 
 def test_unused_sessions_are_evicted_at_session_limit(
@@ -204,7 +204,7 @@ def test_unused_sessions_are_evicted_at_session_limit(
     idle = [harness.apply(harness.log.open_session(b"idle %d" % n)).session for n in range(2)]
     harness.reopen()
     newest = harness.apply(harness.log.open_session(b"newest"))
-    assert isinstance(newest, SessionOpened)
+    assert isinstance(newest, WriteSessionOpened)
     assert isinstance(harness.sql(INSERT, ["newest"], session=newest.session, sequence=1), Done)
     lost, kept = (harness.sql(INSERT, ["idle"], session=number, sequence=1) for number in idle)
     assert rejection(lost) is ErrorCode.SESSION_UNKNOWN
@@ -229,7 +229,7 @@ def test_user_may_take_only_half_of_free_sessions(
         for number in range(10):
             nonce = sessions.user_nonce(b"%d" % number, user)
             result = harness.apply(harness.log.open_session(nonce))
-            if isinstance(result, SessionOpened):
+            if isinstance(result, WriteSessionOpened):
                 opened += 1
                 harness.sql(INSERT, [f"{user} {number}"], session=result.session, sequence=1)
         return opened
@@ -255,7 +255,7 @@ def test_session_with_only_denied_writes_is_evicted(
     write = harness.log.sql("DELETE FROM t", session=first, sequence=1, settings=as_user(2))
     assert rejection(harness.apply(write)) is ErrorCode.PERMISSION_DENIED
     assert isinstance(
-        harness.apply(harness.log.open_session(sessions.user_nonce(b"2", 2))), SessionOpened
+        harness.apply(harness.log.open_session(sessions.user_nonce(b"2", 2))), WriteSessionOpened
     )
     assert harness.machine.owner(first) is None
 

@@ -24,7 +24,7 @@ from raftsql.sql.commands import (
     CommandKind,
     Done,
     Failed,
-    OpenSession,
+    OpenWriteSession,
     Restore,
     encode,
     encode_command,
@@ -169,7 +169,7 @@ async def test_retried_restore_is_applied_once(tmp_path: Path, restore_file: Pat
     async with SingleNode(tmp_path / "data") as solo:
         await filled(solo)
         _, opened = await solo.propose(
-            CommandKind.OPEN_SESSION, encode(OpenSession(b"nonce", 60_000))
+            CommandKind.OPEN_SESSION, encode(OpenWriteSession(b"nonce", 60_000))
         )
         restore = solo.upload(restore_file)
         first, result = await solo.restore(restore, session=opened.session, sequence=1)

@@ -28,11 +28,11 @@ from raftsql.sql.commands import (
     ErrorCode,
     Failed,
     Many,
-    OpenSession,
-    SessionOpened,
+    OpenWriteSession,
     Settings,
     Statement,
     Work,
+    WriteSessionOpened,
     decode_result,
     encode,
 )
@@ -79,7 +79,7 @@ INSERT_LINE = "INSERT INTO lines (parent, number) VALUES (?, ?)"
 class Response:
     """A response, which contains a result, rows or an error code."""
 
-    result: Done | Failed | SessionOpened | None = None
+    result: Done | Failed | WriteSessionOpened | None = None
     rows: list[list[Any]] | None = None
     index: int = 0
     age_ms: int = -1
@@ -207,14 +207,14 @@ class Client:
         return self.sim.rng.choice(list(self.sim.processes.values()))
 
     def _open_session(self) -> Script:
-        body = encode(OpenSession(b"client%d" % self.number, 1 << 40))
+        body = encode(OpenWriteSession(b"client%d" % self.number, 1 << 40))
         while True:
 
             def send(request: Request) -> None:
                 _replica(request).write(Write(CommandKind.OPEN_SESSION, body, request))
 
             response = yield self._choose_node(), send
-            if isinstance(response.result, SessionOpened):
+            if isinstance(response.result, WriteSessionOpened):
                 self.session = response.result.session
                 return
             yield 30 * MS

@@ -21,7 +21,7 @@ from raftsql.engine.transactions.read_set import ReadSet
 from raftsql.engine.writes.pipeline import Executed, Pipeline
 from raftsql.engine.writes.replay import replay, replay_requests
 from raftsql.engine.writes.reservations import RowidReservations
-from raftsql.engine.writes.sessions import Sessions
+from raftsql.engine.writes.sessions import WriteSessions
 from raftsql.raft.leader import Leader
 from raftsql.raft.messages import Entry
 from raftsql.raft.node import Node
@@ -75,7 +75,7 @@ def _ignores_reservations(self: RowidReservations, statement: Any) -> Any:
 
 
 def _finds_no_session_result(
-    self: Sessions, session: int, sequence: int, acknowledged: int = 0
+    self: WriteSessions, session: int, sequence: int, acknowledged: int = 0
 ) -> None:
     return None
 
@@ -227,7 +227,7 @@ BUGS: dict[str, Patch] = {
         ConcurrentTransaction, "commit", _commits_without_comparing,
     ),
     "a write takes a reserved rowid": (RowidReservations, "avoid", _ignores_reservations),
-    "a retried write is applied again": (Sessions, "lookup", _finds_no_session_result),
+    "a retried write is applied again": (WriteSessions, "lookup", _finds_no_session_result),
     "autocommit writes bypass an open transaction": (
         WriteLock, "_next_holder", _ignores_holder,
     ),
