@@ -10,7 +10,7 @@ an error that clients retry.
 and parsing HTTP/2 on grpcio's threads. A user may `spend` one second per second on such work, and
 further work is delayed. Slow parsing runs in a thread, and each user has at most one job there.
 
-**Other resources.** The same `share_left` rule applies to read workers, to client sessions and
+**Other resources.** The same `share_left` rule applies to read workers, to write sessions and
 their stored results, and to the console's logins. Each is counted where it is kept, because workers
 are processes, sessions are replicated, and a login outlives its connections.
 

@@ -35,7 +35,7 @@ class Periodic:
 
 
 class WriteSessionExpiry:
-    """Periodically proposes a command that expires idle client sessions.
+    """Periodically proposes a command that expires idle write sessions.
 
     The command contains the time elapsed on the leader's monotonic clock, so all replicas expire
     the same sessions regardless of their wall clocks.

@@ -1,4 +1,4 @@
-"""The connection on which the event loop runs provably cheap queries.
+"""The connection on which the event loop runs cheap queries.
 
 `raftsql.sql.cost` explains what makes a query cheap, and checks its text. This connection enforces
 the remaining rules, which are an allowlist of functions and tables, a small limit on the size of
@@ -107,7 +107,7 @@ class _BudgetFile(apsw.VFSFile):
 
 
 class InlineReader(Reader):
-    """A reader that abandons any query that is not provably cheap."""
+    """A reader that abandons a query as soon as it turns out not to be cheap."""
 
     def __init__(self, path: Path, clock: Callable[[], float], *, vfs: str = "") -> None:
         """Open the connection. `clock` returns monotonic time in seconds."""

@@ -26,7 +26,6 @@ PENALTY_RUNS: Final = 16
 _EXCEEDED: Final = apsw.InterruptError, apsw.TooBigError, apsw.NoMemError, MemoryError
 """The errors that the limits cause. SQLite reports a large default value as a lack of memory."""
 
-
 _NO_LIMITS: Final = nullcontext()
 
 

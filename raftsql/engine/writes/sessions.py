@@ -138,7 +138,7 @@ class Usage(msgspec.Struct, eq=False):
 
 
 class WriteSession(msgspec.Struct, eq=False):
-    """The state of one client session."""
+    """The state of one write session."""
 
     number: int
     nonce: bytes

@@ -1,4 +1,4 @@
-"""Runs reads: provably cheap ones in the event loop, and all others in worker processes.
+"""Runs reads: cheap ones in the event loop, and all others in worker processes.
 
 A lookup by key takes a few microseconds, much less than a round trip to another process. So an
 autocommit read is first tried on the `InlineReader`. If the read turns out to be expensive, it is
