@@ -8,7 +8,7 @@ import warnings
 import pytest
 
 import raftsql
-from raftsql.sql.allowlist import ALLOWED_FUNCTIONS, INEXACT_FUNCTIONS, LOCAL_FUNCTIONS
+from raftsql.sql.allowlist import ALLOWED_FUNCTIONS, LOCAL_FUNCTIONS, QUERY_FUNCTIONS
 from raftsql_driver.connection import callback_methods
 from raftsql_driver.connection.blocking import Connection
 from raftsql_driver.constants import BUILT_IN_FUNCTIONS
@@ -21,7 +21,7 @@ def forget_warnings() -> None:
 
 
 def test_driver_lists_the_functions_of_the_nodes() -> None:
-    assert ALLOWED_FUNCTIONS | INEXACT_FUNCTIONS | set(LOCAL_FUNCTIONS) == BUILT_IN_FUNCTIONS
+    assert ALLOWED_FUNCTIONS | set(QUERY_FUNCTIONS) | set(LOCAL_FUNCTIONS) == BUILT_IN_FUNCTIONS
 
 
 @pytest.mark.parametrize(
