@@ -80,7 +80,7 @@ def abandon(attempt: Attempt) -> None:
     """Record that the caller has stopped waiting for the response."""
     _, request, owner = attempt
     if type(owner) is WriteSession:
-        owner.settle(request.frame.sequence)
+        owner.acknowledge(request.frame.sequence)
     elif type(owner) is RemoteTransaction:
         owner.interrupted()
 
@@ -95,7 +95,7 @@ def finish(executor: Executor, cursor: AnyCursor, attempt: Attempt, outcome: Any
         return False
     if type(owner) is WriteSession:
         owner.last_response_at = state.cluster.state.clock()
-        owner.settle(request.frame.sequence)
+        owner.acknowledge(request.frame.sequence)
     result = StatementResult(done, page, outcome.index, request.node, request.serial)
     state.record(traits, result)
     cursor._set_result(traits, result, state.last_rowid)

@@ -268,7 +268,7 @@ def write(
         try:
             request, outcome = yield from _send_until_result(retries, run, first)
         finally:
-            session.settle(run.sequence)
+            session.acknowledge(run.sequence)
         session.last_response_at = state.clock()
         if type(outcome) is Page:
             return unpack_result(request, outcome)

@@ -1,7 +1,7 @@
 """Tracks the sequence numbers of exactly-once writes, and chooses the node for each request.
 
-A write is *settled* once its response has arrived or its caller has stopped waiting. Each request
-carries the highest sequence number up to which all writes are settled. The cluster then discards
+A write is *finished* once its response has arrived or its caller has stopped waiting. Each request
+carries the highest sequence number up to which all writes have finished. The cluster then discards
 the stored results of those writes.
 
 Writes and linearizable reads go to the leader, if it is known. Session and stale reads go to the
@@ -39,10 +39,10 @@ class WriteSession:
     acknowledged: int = 0
     """The sequence number up to which all writes have finished and will not be resent."""
     _last: int = 0
-    _settled: set[int] = field(default_factory=set)
+    _finished: set[int] = field(default_factory=set)
     _lock: Any = field(default_factory=threading.RLock)
     """A reentrant lock, because a signal handler may start a write while its thread is in
-    `settle`."""
+    `acknowledge`."""
 
     def is_ready(self, now: float) -> bool:
         """Return whether the session can take another write.
@@ -62,17 +62,17 @@ class WriteSession:
             self._last += 1
             return self._last
 
-    def settle(self, sequence: int) -> None:
+    def acknowledge(self, sequence: int) -> None:
         """Record that the write with this sequence number will never be sent again."""
         with self._lock:
-            assert self.acknowledged < sequence <= self._last, "already settled, or not allocated"
+            assert self.acknowledged < sequence <= self._last, "finished already, or not allocated"
             if sequence != self.acknowledged + 1:
-                self._settled.add(sequence)
+                self._finished.add(sequence)
                 return
             self.acknowledged = sequence
-            while self.acknowledged + 1 in self._settled:
+            while self.acknowledged + 1 in self._finished:
                 self.acknowledged += 1
-                self._settled.remove(self.acknowledged)
+                self._finished.remove(self.acknowledged)
 
 
 AVOID_S: Final = 1.0

@@ -370,7 +370,7 @@ class RemoteTransaction:
                 result = yield from self._send_commit(retries, session, sequence, pipeline)
             finally:
                 if sequence:
-                    session.settle(sequence)
+                    session.acknowledge(sequence)
             session.last_response_at = self.state.clock()
             payload = decode_result(result.payload)
             if type(payload) is Done:

@@ -18,8 +18,8 @@ import apsw
 from raftsql.engine.errors import with_code
 from raftsql.engine.queries.reader import (
     ConnectionCounters,
-    Limits,
     Page,
+    PageLimits,
     ReadCancelled,
     Reader,
 )
@@ -56,7 +56,7 @@ _TOO_LARGE: Final = apsw.SQLITE_TOOBIG, apsw.SQLITE_NOMEM
 """The errors for a value that is too large. SQLite reports NOMEM for a column's default."""
 
 
-class _Budget:
+class _QueryBudget:
     """The work that the running query may still do."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
@@ -85,7 +85,7 @@ class _Budget:
 class _BudgetVFS(apsw.VFS):
     """A VFS whose reads fail once the budget is exceeded, even in the middle of a step."""
 
-    def __init__(self, base: str, budget: _Budget) -> None:
+    def __init__(self, base: str, budget: _QueryBudget) -> None:
         self.name = f"raftsql-inline-{id(self):x}"
         self._base = base
         self._budget = budget
@@ -98,7 +98,7 @@ class _BudgetVFS(apsw.VFS):
 
 
 class _BudgetFile(apsw.VFSFile):
-    budget: _Budget
+    budget: _QueryBudget
 
     def xRead(self, amount: int, offset: int) -> bytes:
         if self.budget.spend_page():
@@ -111,7 +111,7 @@ class InlineReader(Reader):
 
     def __init__(self, path: Path, clock: Callable[[], float], *, vfs: str = "") -> None:
         """Open the connection. `clock` returns monotonic time in seconds."""
-        self._budget = _Budget(clock)
+        self._budget = _QueryBudget(clock)
         self._vfs = _BudgetVFS(vfs, self._budget)
         super().__init__(path, vfs=self._vfs.name)
         self._checked_texts: dict[str, bool] = {}
@@ -142,7 +142,7 @@ class InlineReader(Reader):
         self._is_expensive = False
         self._budget.start()
         try:
-            result = self.first(sql, parameters, counters, Limits(max_rows), permissions)
+            result = self.first(sql, parameters, counters, PageLimits(max_rows), permissions)
         except ReadCancelled:
             return None
         finally:

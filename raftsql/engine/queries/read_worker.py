@@ -27,9 +27,9 @@ from raftsql.engine.queries.reader import (
     ConnectionCounters,
     Expired,
     FatalReadError,
-    Limits,
     LocalCursor,
     Page,
+    PageLimits,
     ReadBusy,
     ReadCancelled,
     Reader,
@@ -218,7 +218,7 @@ class QueryWorker:
         return self._reader
 
     def _execute(self, reader: Reader, request: Query | Fetch) -> Rows | Failed:
-        limits = Limits(request.max_rows, MAX_PAGE_BYTES, self._interrupted)
+        limits = PageLimits(request.max_rows, MAX_PAGE_BYTES, self._interrupted)
         if isinstance(request, Query):
             if request.in_transaction and self._position is None:
                 reader.control("BEGIN")

@@ -80,7 +80,7 @@ _NO_ROWS: Final = _encode(())
 
 
 class ReadCancelled(Exception):
-    """The query was interrupted because `Limits.expired` returned true."""
+    """The query was interrupted because `PageLimits.expired` returned true."""
 
 
 class ReadBusy(Exception):
@@ -120,7 +120,7 @@ class _NotOneQuery(ValueError):
     """The SQL is not exactly one query. The message is returned to the client."""
 
 
-class Limits(msgspec.Struct, frozen=True):
+class PageLimits(msgspec.Struct, frozen=True):
     """The size limits for one page of a result, and the callback that cancels the query."""
 
     max_rows: int = MAX_PAGE_ROWS
@@ -163,7 +163,7 @@ class LocalCursor(ServerCursor):
         self._rows: Iterator[Row] = chain(prefetched, cursor)
         """The prefetched rows, followed by the rest of the cursor."""
 
-    def fill(self, limits: Limits) -> Page:
+    def fill(self, limits: PageLimits) -> Page:
         """Encode rows until the page is full. A page may exceed the size limit by one row."""
         max_rows, max_bytes = limits.max_rows, limits.max_bytes
         buffer = bytearray(_ARRAY.size)
@@ -305,7 +305,7 @@ class Reader:
         sql: str,
         parameters: Parameters,
         counters: ConnectionCounters,
-        limits: Limits,
+        limits: PageLimits,
         permissions: Permissions | None = None,
     ) -> Page | Failed:
         """Run a query and return its first page. If `permissions` is None, all tables are readable.
@@ -345,7 +345,7 @@ class Reader:
                 self.control(first_use, can_cache=False)
 
     def _first_restricted(
-        self, permissions: Permissions, sql: str, parameters: Parameters, limits: Limits
+        self, permissions: Permissions, sql: str, parameters: Parameters, limits: PageLimits
     ) -> Page | Failed:
         """Run a query with table-level permission checks, and return its first page.
 
@@ -372,7 +372,7 @@ class Reader:
         return page
 
     def _execute(
-        self, sql: str, parameters: Parameters, limits: Limits, *, schema_is_fixed: bool = False
+        self, sql: str, parameters: Parameters, limits: PageLimits, *, schema_is_fixed: bool = False
     ) -> Page | Failed | None:
         """Run a query.
 
@@ -441,7 +441,7 @@ class Reader:
         columns = self._columns_by_text[self._text] = _columns(described)
         return columns
 
-    def next(self, cursor: LocalCursor, limits: Limits) -> Page | Failed:
+    def next(self, cursor: LocalCursor, limits: PageLimits) -> Page | Failed:
         """Return the next page of a query."""
         self._expired = limits.expired
         try:
@@ -518,7 +518,7 @@ def _columns(described: Described) -> list[Column]:
     return [Column(name, declared) for name, declared in described]
 
 
-def _first_page(sql: str, columns: list[Column], cursor: apsw.Cursor, limits: Limits) -> Page:
+def _first_page(sql: str, columns: list[Column], cursor: apsw.Cursor, limits: PageLimits) -> Page:
     """Return the first page. Most results have one row or none, and need no cursor."""
     row = next(cursor, None)
     if row is None:

@@ -29,7 +29,7 @@ _EXCEEDED: Final = apsw.InterruptError, apsw.TooBigError, apsw.NoMemError, Memor
 _NO_LIMITS: Final = nullcontext()
 
 
-class Budget:
+class StatementBudget:
     """Applies the limits to the statements of one connection."""
 
     def __init__(self, connection: apsw.Connection, interrupter: Interrupter) -> None:

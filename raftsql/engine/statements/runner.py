@@ -40,7 +40,7 @@ from raftsql.engine.errors import (
 from raftsql.engine.sqlite.authorizer import Authorizer, AuthorizerMode
 from raftsql.engine.sqlite.connection import PinnedEnvironment
 from raftsql.engine.sqlite.schema import Schema
-from raftsql.engine.statements.budget import Budget
+from raftsql.engine.statements.budget import StatementBudget
 from raftsql.engine.statements.changed_rows import ROWID_TOO_HIGH, ChangedRows
 from raftsql.engine.statements.compiler import CompiledStatement, Compiler, may_clear_table
 from raftsql.engine.statements.counters import ClientCounters
@@ -148,7 +148,7 @@ class Statements:
         authorizer.is_interrupted = interrupter
         self._pinned = pinned
         self.cursor = connection.cursor()
-        self.budget = Budget(connection, interrupter)
+        self.budget = StatementBudget(connection, interrupter)
         self.rows = ChangedRows(connection)
         self.compiler = Compiler(connection, authorizer, self.execute_internal)
         self.counters = ClientCounters(connection, authorizer)

@@ -21,13 +21,13 @@ def test_sequences_count_up_from_one() -> None:
 def test_floor_stops_at_oldest_pending_write() -> None:
     session = WriteSession()
     first, second = session.next_sequence(), session.next_sequence()
-    session.settle(second)
+    session.acknowledge(second)
     assert session.acknowledged == 0
-    session.settle(first)
+    session.acknowledge(first)
     assert session.acknowledged == 2
 
 
-def test_signal_handler_can_write_while_write_is_settled() -> None:
+def test_signal_handler_can_write_while_write_is_finished() -> None:
     session = WriteSession()
 
     class Interrupted(set[int]):
@@ -36,10 +36,10 @@ def test_signal_handler_can_write_while_write_is_settled() -> None:
             taken.append(session.next_sequence())
 
     taken: list[int] = []
-    session._settled = Interrupted()
+    session._finished = Interrupted()
     first, second = session.next_sequence(), session.next_sequence()
-    session.settle(second)
-    session.settle(first)
+    session.acknowledge(second)
+    session.acknowledge(first)
     assert (taken, session.acknowledged) == ([3], 2)
 
 
@@ -48,15 +48,15 @@ def test_sessions_have_unique_nonces() -> None:
 
 
 @given(st.permutations(range(1, 30)), st.integers(0, 29))
-def test_floor_is_end_of_settled_prefix(order: list[int], number: int) -> None:
+def test_floor_is_end_of_finished_prefix(order: list[int], number: int) -> None:
     session = WriteSession()
     for _ in order:
         session.next_sequence()
-    settled = set(order[:number])
+    finished = set(order[:number])
     for sequence in order[:number]:
-        session.settle(sequence)
-    assert set(range(1, session.acknowledged + 1)) <= settled
-    assert session.acknowledged + 1 not in settled
+        session.acknowledge(sequence)
+    assert set(range(1, session.acknowledged + 1)) <= finished
+    assert session.acknowledged + 1 not in finished
 
 
 def routes() -> Routes:

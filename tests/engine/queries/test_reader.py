@@ -10,9 +10,9 @@ import pytest
 
 from raftsql.engine.queries.reader import (
     FatalReadError,
-    Limits,
     LocalCursor,
     Page,
+    PageLimits,
     ReadBusy,
     ReadCancelled,
     query_failure,
@@ -37,17 +37,17 @@ def open_cursor(count: int, blob: int = 10) -> LocalCursor:
 @pytest.mark.parametrize(
     ("count", "limits", "lengths"),
     [
-        (0, Limits(), [0]),
-        (1, Limits(), [1]),
-        (7, Limits(max_rows=3), [3, 3, 1]),
-        (6, Limits(max_rows=3), [3, 3]),
-        (3, Limits(max_rows=1), [1, 1, 1]),
-        (5, Limits(max_bytes=1), [1, 1, 1, 1, 1]),
-        (5, Limits(max_bytes=40), [3, 2]),
+        (0, PageLimits(), [0]),
+        (1, PageLimits(), [1]),
+        (7, PageLimits(max_rows=3), [3, 3, 1]),
+        (6, PageLimits(max_rows=3), [3, 3]),
+        (3, PageLimits(max_rows=1), [1, 1, 1]),
+        (5, PageLimits(max_bytes=1), [1, 1, 1, 1, 1]),
+        (5, PageLimits(max_bytes=40), [3, 2]),
     ],
 )
 def test_pages_respect_limits_and_contain_every_row_once(
-    count: int, limits: Limits, lengths: list[int]
+    count: int, limits: PageLimits, lengths: list[int]
 ) -> None:
     query: LocalCursor | None = open_cursor(count)
     pages = []
