@@ -23,8 +23,10 @@ CHECK_STEPS: Final = 4
 PENALTY_RUNS: Final = 16
 """Number of runs for which a statement stops being cheap after it has exceeded the budget."""
 
-_EXCEEDED: Final = apsw.InterruptError, apsw.TooBigError, apsw.NoMemError, MemoryError
-"""The errors that the limits cause. SQLite reports a large default value as a lack of memory."""
+_UNRELATED_ERRORS: Final = apsw.ConstraintError, apsw.IOError
+"""The only errors of SQLite that the limits can't cause. Any other error may hide a violation, and
+a replay would then succeed. For example, SQLite may compile a statement again, and continue after a
+name has exceeded the limit on values. It then reports a later error, such as "no such table"."""
 
 _NO_LIMITS: Final = nullcontext()
 
@@ -67,7 +69,9 @@ class StatementBudget:
         self._connection.set_progress_handler(spend, CHECK_STEPS)
         try:
             yield
-        except _EXCEEDED as error:
+        except _UNRELATED_ERRORS:
+            raise
+        except (apsw.Error, MemoryError) as error:
             statement.penalty_runs = PENALTY_RUNS
             raise OverBudget from error
         finally:

@@ -428,7 +428,7 @@ class Statements:
 
     def abandon(self) -> None:
         """Forget a statement that has raised OverBudget. The caller must roll back."""
-        self._running = None
+        self._running = self._authorizer.rejection = None
         self.counters.finish_statement(ran=False)
         self._interrupter.finish()
 

@@ -201,6 +201,22 @@ def test_large_default_is_part_of_digest(node: ReplicaHarness) -> None:
     assert len(digests) == 1
 
 
+def test_limit_that_causes_another_error_fails_no_statement(node: ReplicaHarness) -> None:
+    """Followers would diverge, because a transaction logs its failed statements.
+
+    The text is too long for APSW's cache, so every run compiles it. SQLite then exceeds the limit
+    with the name `alias.column`, and reports "no such table: d".
+    """
+    column, alias = (letter * (MAX_CHEAP_VALUE_BYTES // 2) for letter in "ab")
+    node.wrote(f"CREATE TABLE w ({column})")
+    node.wrote(f"CREATE VIEW v AS SELECT 1 FROM t, (w {alias} JOIN log)")
+    sql = f"WITH d AS (SELECT 1) /* {alias} */ INSERT INTO log SELECT 1 FROM v, d"
+    client = node.begin()
+    for _ in range(3):
+        assert client.execute(sql).done
+    assert client.commit().done
+
+
 @pytest.mark.parametrize("earlier", ["INSERT INTO words VALUES ('a')", "CREATE TABLE other (a)"])
 def test_statement_after_complex_work_has_no_budget(
     node: ReplicaHarness, calls: Calls, earlier: str
