@@ -459,6 +459,23 @@ class Nemesis:
             self.sim.record("change", leader.id, change)
         except (ProposalDropped, InvalidMembershipChange) as error:
             self.sim.record("change rejected", error)
+            return
+        voters = leader.node.membership.voters
+        if (
+            self.running
+            and len(voters) == 1
+            and leader.id not in voters
+            and self.rng.random() < 0.5
+        ):
+            self._restart_last_voter(leader, voters[0])
+
+    def _restart_last_voter(self, leader: Process, voter: NodeId) -> None:
+        """Restart the only remaining voter while the departing leader still holds its lease."""
+        self._cut([(voter, leader.id)], high_ms=1000)
+        for process in self.sim.alive():
+            if process.id == voter:
+                delay = self._random_delay(5, 50)
+                self.sim.timeline.after(delay, self._crash, process, self._random_delay(1, 3))
 
     def _random_change(self, leader: Process) -> Change | None:
         assert leader.node is not None
