@@ -41,7 +41,7 @@ The first two nodes have tiny chunk sizes. While either of them is the leader, m
 replicated in chunks.
 """
 FORKS: Final = [
-    ForkServer(f"from raftsql.engine import chunks; chunks.CHUNK_BYTES = {size}")
+    ForkServer(f"import {chunks.__name__} as chunks; chunks.CHUNK_BYTES = {size}")
     for size in CHUNK_SIZES
 ]
 """One fork server per node.

@@ -35,7 +35,9 @@ STATEMENTS: Final = 90
 ATTEMPTS: Final = 250
 ROOT: Final = of_user(Settings.FOREIGN_KEYS, 1)
 ANN: Final = of_user(Settings.FOREIGN_KEYS, 2)
-_LOCAL: Final = re.compile(r"rand|uuid|current_|date|julian|strftime|fts5_locale", re.IGNORECASE)
+_LOCAL: Final = re.compile(
+    r"rand|uuid|current_|date|time|julian|unixepoch|fts5_locale", re.IGNORECASE
+)
 """Functions whose results on a reader depend on the system clock or on random numbers."""
 QUERIES: Final = (
     "SELECT {expression}, {expression} FROM {source}",
