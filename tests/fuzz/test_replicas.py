@@ -32,6 +32,19 @@ def test_statement_with_surplus_parameter_changes_nothing(step: Step) -> None:
     run_steps([CREATE, Begin(), step, Commit()])
 
 
+@pytest.mark.parametrize("update", ["UPDATE", "UPDATE OR FAIL", "UPDATE /* fail */"])
+def test_failed_update_of_virtual_table_keeps_rows_only_with_or_fail(update: str) -> None:
+    run_steps(
+        [
+            Execute("CREATE TABLE t(a, b, c UNIQUE ON CONFLICT FAIL)"),
+            Execute("CREATE VIRTUAL TABLE r USING rtree(a, b, c)"),
+            Execute("INSERT INTO t(a, b) VALUES (1, 0), (2, 0)"),
+            Execute("INSERT INTO r VALUES (1, 1, 2), (2, 1, 2)"),
+            Execute(f"{update} r SET a = t.b FROM t WHERE t.a = r.a"),
+        ]
+    )
+
+
 def ignore_settings(patch: pytest.MonkeyPatch) -> None:
     """Inject a bug that is the same on all nodes, so that only plain SQLite can reveal it."""
     use_settings = Writer.use_settings

@@ -88,6 +88,7 @@ class CompiledStatement:
     """Whether the statement is a query whose result can differ between nodes."""
     calls_counters: bool = False
     """Whether the statement calls a counter function directly, or through a view or a trigger."""
+    fires_triggers: bool = False
     target: str | None = None
     """The table that the statement inserts into."""
     uses: frozenset[Use] = frozenset()
@@ -313,6 +314,7 @@ class Compiler:
             is_cacheable=not cursor.is_explain and word != "PRAGMA",
             reads_local_state=authorizer.write_rejection is not None,
             calls_counters=authorizer.uses_counters,
+            fires_triggers=authorizer.fires_triggers,
             target=authorizer.target,
             uses=frozenset(authorizer.uses),
             tables=tables,

@@ -166,6 +166,8 @@ class Statements:
         self._uses_counters = False
         self._first_counters = ZERO_COUNTERS
         self._first_seed = 0
+        self._targets_virtual_table = False
+        """Whether the client's last statement writes directly to a virtual table."""
         self._is_denied = False
         """Whether raftsql, and not SQLite, has failed the request after a write began to run. A
         replay would not reproduce that failure."""
@@ -332,6 +334,7 @@ class Statements:
                 raise StatementFailure(failed, ran=True)
         self._authorizer.run(is_query=effects.is_query)
         self._effects.append(effects)
+        self._targets_virtual_table = effects.writes_virtual and not statement.fires_triggers
         self.has_effect |= not effects.is_query
         self._uses_counters |= effects.uses_counters
         self.start_statement(effects)
@@ -477,6 +480,10 @@ class Statements:
         """
         if not self._has_conflict_resolution(error):
             return False
+        if self._targets_virtual_table:
+            # Within a transaction, SQLite also leaves the changes of an aborted UPDATE FROM. It
+            # counts only those that it keeps deliberately.
+            return self.counters.changes > 0
         return self.schema.uses_fail or _FAIL.search(sql) is not None
 
     def was_undone(self, error: Exception) -> bool:
