@@ -11,7 +11,7 @@ seed as the leader, so the results of random() and CURRENT_TIMESTAMP are compare
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
@@ -159,6 +159,9 @@ class Reference:
     def write(self, request: Request) -> Outcome:
         """Run a request outside a transaction. As in raftsql, every request is atomic."""
         if isinstance(request, Execute):
+            if Settings.DEFER_FOREIGN_KEYS in self._settings:
+                self._connect_virtual_tables(request)
+                self.connection.pragma("defer_foreign_keys", True)
             return self.run(request)
         self.connection.execute("BEGIN")
         outcome = self.run(request)
@@ -167,6 +170,18 @@ class Reference:
         if self.connection.in_transaction:
             self.connection.execute("ROLLBACK")
         return outcome
+
+    def _connect_virtual_tables(self, request: Execute) -> None:
+        """Compile a statement without running it.
+
+        The first use of a virtual table runs internal queries. Outside a transaction, they turn
+        defer_foreign_keys off, as every commit does.
+        """
+        cursor = self.connection.cursor()
+        cursor.exec_trace = lambda *_: False
+        with suppress(apsw.Error, TypeError, UnicodeError):
+            cursor.execute(request.sql, request.parameters)
+        cursor.close(True)
 
     def run(self, request: Request) -> Outcome:
         """Run the statements of a request, up to the first error."""

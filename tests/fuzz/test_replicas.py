@@ -45,6 +45,18 @@ def test_failed_update_of_virtual_table_keeps_rows_only_with_or_fail(update: str
     )
 
 
+def test_reference_defers_foreign_keys_after_connecting_virtual_table() -> None:
+    run_steps(
+        [
+            Execute("CREATE TABLE child(a REFERENCES parent(a))"),
+            Execute("CREATE TABLE parent(a)"),
+            Execute("CREATE VIRTUAL TABLE f USING fts5(a)"),
+            Toggle("DEFER_FOREIGN_KEYS"),
+            Execute("INSERT INTO parent VALUES ((SELECT count(a) FROM f))"),
+        ]
+    )
+
+
 def ignore_settings(patch: pytest.MonkeyPatch) -> None:
     """Inject a bug that is the same on all nodes, so that only plain SQLite can reveal it."""
     use_settings = Writer.use_settings
