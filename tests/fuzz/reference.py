@@ -110,12 +110,12 @@ class Reference:
         environment.install(connection)
         self._is_local = self._writes_shadow_table = False
         self.has_undefined_counters = False
-        """Whether changes() and last_insert_rowid() may legitimately differ from raftsql's.
-        Full-text tables overwrite both when they flush their buffers, which may be at any time."""
+        """Whether the counter functions may legitimately differ from raftsql's. Full-text tables
+        change them when they flush their buffers, which may be at any time."""
         self.is_undefined = False
         """Whether a statement has read an undefined counter. The data is then meaningless."""
         connection.authorizer = self._authorize
-        for counter in (connection.changes, connection.last_insert_rowid):
+        for counter in (connection.changes, connection.total_changes, connection.last_insert_rowid):
             read = partial(self._read_counter, counter)
             connection.create_scalar_function(
                 counter.__name__, read, 0, flags=apsw.SQLITE_INNOCUOUS

@@ -100,6 +100,7 @@ cannot read the hidden column, or call `bm25`, `highlight`, `snippet` or `fts5_g
 a view or trigger. Queries and the views that they read have no such restriction.
 
 If the database has virtual tables, a write cannot call `total_changes()`. Use a separate SELECT.
+Its result includes the internal changes of those tables, and may differ from that of SQLite.
 """
 
 PRAGMAS = """\
