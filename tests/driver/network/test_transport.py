@@ -150,8 +150,8 @@ def test_expects_new_request_from_each_woken_thread(server: FakeServer) -> None:
 def test_threads_woken_together_batch_next_requests(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # No limit may end the batch early, however late a thread is scheduled.
-    for limit in ("MAX_IDLE_YIELDS", "WAIT_SLICE_S", "IDLE_S"):
+    # No limit may end the batch early or add a probe, however late a thread is scheduled.
+    for limit in ("MAX_IDLE_YIELDS", "WAIT_SLICE_S", "IDLE_S", "SILENCE_S"):
         monkeypatch.setattr(transport, limit, math.inf)
     connection = connect(server.url, autocommit=True)
     connection.execute("SELECT 1")
