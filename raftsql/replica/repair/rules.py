@@ -249,6 +249,8 @@ class Repair:
         if choice is None or choice.index <= applied:
             return self._follow_majority(peers, applied + 1, now_ms)
         if choice.node != self._node.id:
+            if any(p.node == choice.node and p.committed < choice.index for p in statuses):
+                self._node.is_needed = True  # Only a leader can tell that node about the choice.
             return self.wait_for(f"node {choice.node} has not applied entry {choice.index} yet")
         if choice.index == self._record.keep_until:
             return self.wait_for("the entry fails even without a comparison. Run `raftsql repair`")
