@@ -80,7 +80,7 @@ class Node:
     """Whether a stuck node may campaign, until it next hears from a leader.
 
     A candidate can't get the vote of a stuck node whose log is more up to date. The stuck node must
-    then lead for long enough to replicate that log.
+    then lead for long enough to replicate that log. A repair can also need a leader.
     """
     low_on_disk = False
     """Whether this node's disk is almost full."""
