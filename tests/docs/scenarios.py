@@ -18,7 +18,7 @@ from pyrage.x25519 import Identity
 
 import raftsql
 from tests.docs.markdown import ROOT
-from tests.docs.session import PEER_PORT_OFFSET, Session
+from tests.docs.session import Session
 from tests.support.admin_cluster import modify_offline
 from tests.support.archive import write_key_file
 from tests.support.nodes import launch, wait_until_archived
@@ -322,7 +322,7 @@ class SecureMachines:
     def __init__(self, session: Session) -> None:
         self.session = session
         session.substitutions["/etc/ca.crt"] = str(session.directory / "ca.crt")
-        for number, port in enumerate(consecutive_free_ports(3, offset=PEER_PORT_OFFSET), start=1):
+        for number, port in enumerate(consecutive_free_ports(3), start=1):
             session.substitutions[f"10.0.0.{number}:4001"] = f"127.0.0.1:{port}"
         session.hooks |= {
             "raftsql cert create-node": lambda _, line: f"{line} 127.0.0.1 && cp certs/*/* .",

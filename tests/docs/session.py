@@ -29,8 +29,6 @@ from tests.support.terminal import Terminal
 from tests.support.waiting import WAIT_TIMEOUT_SECONDS, wait_until
 
 COMMAND_SECONDS = 60.0
-PEER_PORT_OFFSET = 1_000
-"""The distance between a node's client port and its peer port when TLS is enabled."""
 PROGRAMS = (
     "raftsql", "make", "python", "pytest", "pip", "curl", "kill", "systemctl", "git",
     "cat", "echo", "mv", "openssl", "sed", "sqlite3",

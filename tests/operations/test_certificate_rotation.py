@@ -17,7 +17,7 @@ from tests.operations.load import Load
 from tests.operations.page import Operator, block
 from tests.support.certificates import Authority
 from tests.support.nodes import STABLE_LEADER, Node
-from tests.support.secure_cluster import OFFSET, free_port_pair
+from tests.support.ports import PEER_PORT_OFFSET, free_port
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(180)]
@@ -30,7 +30,7 @@ class Machine(Node):
     """A node with its own certificate directory, on which the documented commands can be run."""
 
     def __init__(self, directory: Path, authority: Authority) -> None:
-        address = f"127.0.0.1:{free_port_pair()}"
+        address = f"127.0.0.1:{free_port()}"
         url = f"raftsql://{address}/?sslrootcert={authority.certificate}"
         super().__init__(directory, address=address, url=url)
         self.etc = directory.with_name(directory.name + "-etc")
@@ -154,7 +154,7 @@ def test_rotates_ca_under_load(
 def test_peer_port_accepts_only_currently_trusted_cas(
     machines: list[Machine], authority: Authority, tmp_path: Path
 ) -> None:
-    machine, port = machines[0], int(machines[0].address.rpartition(":")[2]) + OFFSET
+    machine, port = machines[0], int(machines[0].address.rpartition(":")[2]) + PEER_PORT_OFFSET
 
     def is_accepted(issuer: Authority) -> bool:
         certificate, key = issuer.sign("caller")

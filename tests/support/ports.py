@@ -1,4 +1,8 @@
-"""Allocates free ports for servers that tests start, and releases them."""
+"""Allocates free ports for servers that tests start, and releases them.
+
+A node also listens on its peer port, which is 1,000 above its client port. Only ports in the even
+thousands are allocated, so each port comes with a peer port that nothing else is given.
+"""
 
 from __future__ import annotations
 
@@ -10,34 +14,36 @@ import socket
 
 LOWEST, HIGHEST = 10_000, 31_999
 """The range of ports to allocate, which is below the ephemeral ports of outgoing connections."""
+PEER_PORT_OFFSET = 1_000
+"""The default of the `peer_port_offset` setting."""
 
 
 def free_port() -> int:
     """Return a free port that this process has not returned recently."""
-    return next(port for port in _candidates if is_free(port))
+    return next(port for port in _candidates if _is_free_pair(port))
 
 
 def free_ports(count: int) -> list[int]:
     return [free_port() for _ in range(count)]
 
 
-def consecutive_free_ports(count: int, *, offset: int = 0) -> list[int]:
-    """Return up to ten consecutive free ports with four digits, like those in the documentation.
-
-    If `offset` is given, `port + offset` is also free for each port.
-    """
+def consecutive_free_ports(count: int) -> list[int]:
+    """Return up to ten consecutive free ports with four digits, as in the documentation."""
     starts = [start for start in range(4100, 9000, 10) if _is_client_port(start)][_worker::_workers]
     random.SystemRandom().shuffle(starts)
     for start in starts:
         ports = list(range(start, start + count))
-        if all(is_free(port) and is_free(port + offset) for port in ports):
+        if all(map(_is_free_pair, ports)):
             return ports
     raise AssertionError("no free ports")
 
 
 def _is_client_port(port: int) -> bool:
-    """The odd thousands are left for the peer ports, which are 1,000 above the client ports."""
-    return port // 1000 % 2 == 0
+    return port // PEER_PORT_OFFSET % 2 == 0
+
+
+def _is_free_pair(port: int) -> bool:
+    return is_free(port) and is_free(port + PEER_PORT_OFFSET)
 
 
 def is_free(port: int) -> bool:

@@ -13,15 +13,10 @@ from raftsql_proto import users_pb2
 from raftsql_shell.admin import AdminClient
 from tests.support.certificates import Authority
 from tests.support.nodes import Cluster, call_admin
-from tests.support.ports import free_port, is_free
+from tests.support.ports import free_ports
 
 PASSWORDS = {"root": "root's own word", "ann": "ann's own word", "eva": "eva's own word"}
 OFFSET = 1_000
-
-
-def free_port_pair() -> int:
-    """Return a free client port for which the corresponding peer port is also free."""
-    return next(port for port in iter(free_port, 0) if is_free(port + OFFSET))
 
 
 class Secured:
@@ -34,7 +29,7 @@ class Secured:
         self.clients = Authority(directory, "for-clients")
         self.peers = Authority(directory, "for-peers")
         self.strangers = Authority(directory, "of-strangers")
-        ports = [free_port_pair() for _ in range(count)]
+        ports = free_ports(count)
         joins = ",".join(f"127.0.0.1:{port}" for port in ports)
         self._cluster = Cluster(directory)
         self.nodes = self._cluster.nodes
