@@ -200,9 +200,14 @@ class ScriptStatement(NamedTuple):
 
 
 def split(script: str) -> Iterator[ScriptStatement]:
-    """Split a script into statements, omitting the semicolons and comments between them."""
+    """Split a script into statements, each from its first token up to its semicolon.
+
+    A comment before the semicolon is kept, because SQLite stores it in the schema.
+    """
     for tokens in statements(iter_tokens(script)):
-        start, end = tokens[0].start, tokens[-1].end
+        start, end = tokens[0].start, len(script)
+        if (following := _PATTERN.match(script, tokens[-1].end)) and following.lastindex:
+            end = following.start(following.lastindex)
         yield ScriptStatement(script[start:end], start, end)
 
 

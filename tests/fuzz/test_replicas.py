@@ -13,7 +13,17 @@ from raftsql.engine.writes.writer import Writer
 from raftsql.sql.commands import Settings
 from tests.fuzz import replicas
 from tests.fuzz.replicas import Reproduction, run_round, run_steps, shrink
-from tests.fuzz.steps import Begin, Commit, Elect, Execute, ExecuteMany, Replicate, Step, Toggle
+from tests.fuzz.steps import (
+    Begin,
+    Commit,
+    Elect,
+    Execute,
+    ExecuteMany,
+    Replicate,
+    Script,
+    Step,
+    Toggle,
+)
 
 CREATE = Execute("CREATE TABLE t(a PRIMARY KEY, b REFERENCES t)")
 COMMENTED = "INSERT INTO t(a) VALUES (?); -- comment"
@@ -43,6 +53,11 @@ def test_failed_update_of_virtual_table_keeps_rows_only_with_or_fail(update: str
             Execute(f"{update} r SET a = t.b FROM t WHERE t.a = r.a"),
         ]
     )
+
+
+@pytest.mark.parametrize("comment", ["/* documented */", "-- SQLite fails to add this column\n"])
+def test_script_keeps_comment_before_semicolon(comment: str) -> None:
+    run_steps([CREATE, Script([f"ALTER TABLE t ADD COLUMN c {comment};"])])
 
 
 def test_reference_defers_foreign_keys_after_connecting_virtual_table() -> None:

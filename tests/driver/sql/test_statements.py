@@ -300,5 +300,5 @@ def test_trigger_statement_ends_after_end_keyword() -> None:
         "SELECT CASE 1 WHEN 1 THEN 2 END; /* ; */ END"
     )
     assert split(f"{trigger} /* x */; SELECT 2; CREATE ; x") == [
-        f"{trigger};", "SELECT 2;", "CREATE;", "x",
+        f"{trigger} /* x */;", "SELECT 2;", "CREATE ;", "x",
     ]  # fmt: skip
