@@ -43,7 +43,7 @@ def start() -> Iterator[Start]:
     yield start_example
     for process in started:
         if process.poll() is None:
-            process.send_signal(signal.SIGINT)
+            os.killpg(process.pid, signal.SIGINT)  # Like Ctrl-C, which also reaches gunicorn.
             process.communicate(timeout=30)
         assert process.stdout is not None
         process.stdout.close()
