@@ -37,6 +37,7 @@ def table_checksums(nodes: AdminCluster) -> dict[str, object]:
     return {name: checksum for name, checksum in tables.items() if not name.startswith("sqlite_")}
 
 
+@pytest.mark.nightly
 def test_recovers_deleted_rows_from_branch_under_load(tmp_path: Path) -> None:
     with archiving_cluster(tmp_path, 3) as nodes:
         connection = nodes.connect()

@@ -21,6 +21,7 @@ from raftsql_shell.backup import send
 from raftsql_shell.output import CommandError
 from tests.operations.fault_switches import SwitchedCluster
 from tests.support.admin_cluster import AdminCluster
+from tests.support.marks import nightly
 from tests.support.nodes import shell_command
 from tests.support.proxies import StallingProxy
 
@@ -181,6 +182,7 @@ def test_restore_fails_without_majority(tmp_path: Path) -> None:
         assert replicas_equal(nodes)
 
 
+@pytest.mark.nightly
 def test_restore_fails_if_leader_cannot_commit(tmp_path: Path) -> None:
     path = create_database(tmp_path / "f.db", 10, "new")
     with AdminCluster(tmp_path / "nodes", 3) as nodes:
@@ -212,7 +214,7 @@ def test_restore_fails_if_leader_cannot_commit(tmp_path: Path) -> None:
             writing.join()
 
 
-@pytest.mark.parametrize("seed", [1, 2, 3])
+@pytest.mark.parametrize("seed", [3, *nightly(1, 2)])
 def test_nodes_killed_during_restore_converge(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     files = {name: create_database(tmp_path / f"{name}.db", 1500, name) for name in ("one", "two")}

@@ -14,6 +14,7 @@ from raftsql.storage.datadir import DataDir, Identity
 from raftsql.storage.files import Files
 from raftsql_common import frames
 from tests.cli import patient_node
+from tests.support.marks import nightly
 from tests.support.nodes import Cluster, Node, raftsql, send_request
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
@@ -270,6 +271,15 @@ def test_status_works_without_quorum(cluster: Cluster) -> None:
     assert (code, output.partition(":")[0]) == (0, "unavailable")
     with pytest.raises(client.Error):
         client.connect(nodes[0].url, autocommit=True, timeout=1).execute("CREATE TABLE t (x)")
+
+
+@pytest.mark.nightly  # The node searches for a leader for ten seconds.
+def test_removal_fails_without_leader(cluster: Cluster) -> None:
+    nodes = cluster.start_nodes(3)
+    for node in nodes[1:]:
+        node.kill()
+    nodes[0].wait_for(lambda s: s["role"] != "leader", "the leader to step down")
+    nodes[0].wait_for(lambda s: s["leader"] is None, "the node to notice that there is no leader")
     code, output = run_admin("remove", "2", "--yes", url=nodes[0].url)
     assert code == 1
     assert "no leader is known" in output
@@ -294,7 +304,7 @@ def test_rejects_removal_that_would_lose_quorum(
     write(first.url, "CREATE TABLE t (x)")
 
 
-@pytest.mark.parametrize("paused", [False, True])
+@pytest.mark.parametrize("paused", [*nightly(False), True])
 def test_removes_failed_leader_through_follower(cluster: Cluster, paused: bool) -> None:
     """`raftsql remove` can remove a failed leader through a follower.
 

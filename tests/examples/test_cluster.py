@@ -9,6 +9,7 @@ from urllib.request import urlopen
 
 import pytest
 
+from tests.support.marks import nightly
 from tests.support.ports import free_port
 
 pytest.importorskip("sqlalchemy")
@@ -39,7 +40,7 @@ def is_serving(page: str) -> bool:
         return False
 
 
-@pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.parametrize("signum", [*nightly(signal.SIGINT), signal.SIGTERM])
 def test_signal_stops_example_and_its_nodes(start: Start, signum: signal.Signals) -> None:
     process = start("settings", "--changes", "100000")
     node = first_line(process, r"127\.0\.0\.1:\d+")

@@ -18,6 +18,7 @@ import pytest
 
 import raftsql
 from tests.support.admin_cluster import AdminCluster
+from tests.support.marks import nightly
 
 pytestmark = pytest.mark.e2e
 
@@ -163,7 +164,7 @@ def test_statement_that_would_fill_the_disk_fails(small_disk: Path) -> None:
         assert_writable(connection, 0)
 
 
-@pytest.mark.parametrize("leads", [False, True], ids=["follower", "leader"])
+@pytest.mark.parametrize("leads", [*nightly(False), True], ids=["follower", "leader"])
 def test_node_exits_at_file_size_limit_and_rejoins(tmp_path: Path, leads: bool) -> None:
     with AdminCluster(tmp_path / "nodes", 3) as nodes, nodes.connect() as connection:
         if leads != (nodes.leader() == 3):

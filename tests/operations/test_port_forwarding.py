@@ -197,6 +197,7 @@ def test_leader_failure_during_relayed_upload_restores_nothing(
             finished.set()
 
 
+@pytest.mark.nightly
 def test_backup_and_restore_with_tls_and_users(
     run: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

@@ -215,6 +215,7 @@ def test_leader_serves_until_operator_keeps_its_data(tmp_path: Path) -> None:
         assert nodes.stored(first, "SELECT count(*) FROM sines") == 1
 
 
+@pytest.mark.nightly
 def test_operator_keeps_follower_when_all_nodes_differ(tmp_path: Path) -> None:
     with FaultyCluster(tmp_path) as nodes:
         leader, first, second = nodes.roles()
@@ -264,6 +265,7 @@ def test_operator_continues_from_follower_after_leader_is_lost(tmp_path: Path) -
         nodes.assert_healthy()
 
 
+@pytest.mark.nightly
 def test_stuck_nodes_survive_restarts_and_compaction(tmp_path: Path) -> None:
     """A node that receives the entry's effects in a snapshot doesn't give the leader a majority."""
     with FaultyCluster(tmp_path, 3, "--log-tail-entries", "1") as nodes:
@@ -350,6 +352,7 @@ def test_stuck_node_follows_changes_to_users_and_remembers_them(tmp_path: Path) 
         assert run("root", stuck, "repair", "--keep", str(leader), "--yes").returncode == 0
 
 
+@pytest.mark.nightly
 def test_verify_repairs_leader_that_differs_from_majority(tmp_path: Path) -> None:
     with FaultyCluster(tmp_path) as nodes:
         leader, *_ = nodes.edit_and_lead("UPDATE accounts SET balance = 101 WHERE id = 7")

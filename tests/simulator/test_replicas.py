@@ -22,7 +22,7 @@ SEEDS = (*range(1, 31), 41, 59)
 CORRUPTION_SEEDS = (4, 5, 7, 8, 12, 15, 23, 26, 38, 30199)
 
 
-@pytest.mark.parametrize("seed", SEEDS[:4])
+@pytest.mark.parametrize("seed", sample(SEEDS[:12], 4))
 def test_guarantees_hold_under_random_faults(seed: int) -> None:
     outcome = simulate(seed)
     assert outcome.failure is None, (
@@ -49,6 +49,7 @@ def test_guarantees_hold_with_corruption_and_other_builds(seed: int) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_guarantees_hold_and_clients_make_progress_for_many_seeds() -> None:
     outcomes = [simulate(seed) for seed in SEEDS]
     assert {outcome.seed: outcome.failure for outcome in outcomes if outcome.failure} == {}

@@ -15,12 +15,13 @@ import pytest
 from tests.simulator import settings
 from tests.simulator.injected_bugs import BUGS, find_bug
 from tests.simulator.run import simulate
-from tests.support.marks import sample
+from tests.support.marks import nightly, sample
 
 pytestmark = pytest.mark.timeout(600)  # Simulations are slow on a busy machine.
 
 ROOT = Path(__file__).parents[2]
 SEEDS_PER_TEST = 25
+FIRST_SEEDS = range(1, 301, SEEDS_PER_TEST)
 QUICK_BUGS = [
     "acknowledges_before_sync",
     "change_before_first_commit",
@@ -35,7 +36,7 @@ QUICK_BUGS = [
 """Injected bugs that the first few seeds detect. `make mutants` checks all bugs."""
 
 
-@pytest.mark.parametrize("start", sample(range(1, 301, SEEDS_PER_TEST)))
+@pytest.mark.parametrize("start", [*sample(FIRST_SEEDS[:4]), *nightly(*FIRST_SEEDS[4:])])
 def test_invariants_hold_under_random_faults(start: int) -> None:
     outcomes = [simulate(seed) for seed in range(start, start + SEEDS_PER_TEST)]
     assert [f"seed {o.seed}: {o.failure}" for o in outcomes if o.failure] == []

@@ -11,9 +11,14 @@ import pytest
 def sample(cases: Iterable[Any], size: int = 1) -> list[Any]:
     """Mark all but the first `size` cases as slow, so that `make test` runs only a sample."""
     all_cases = list(cases)
-    return [*all_cases[:size], *map(_mark_slow, all_cases[size:])]
+    return [*all_cases[:size], *(_mark(case, pytest.mark.slow) for case in all_cases[size:])]
 
 
-def _mark_slow(case: Any) -> Any:
+def nightly(*cases: Any) -> list[Any]:
+    """Mark the cases as nightly. Use this for expensive variants of a case that always runs."""
+    return [_mark(case, pytest.mark.nightly) for case in cases]
+
+
+def _mark(case: Any, mark: pytest.MarkDecorator) -> Any:
     values = case if isinstance(case, tuple) else (case,)
-    return pytest.param(*values, marks=pytest.mark.slow)
+    return pytest.param(*values, marks=mark)

@@ -26,7 +26,7 @@ from raftsql.sql.commands import (
 from tests.engine.files.test_checksum import ROWS, SCHEMA, compute_checksum
 from tests.engine.power_loss import PowerFile, PowerVFS
 from tests.support.engine import logged_write
-from tests.support.marks import sample
+from tests.support.marks import nightly, sample
 from tests.support.snapshots import take_backup, take_snapshot
 
 COUNT = (
@@ -239,7 +239,7 @@ def test_slow_inspection_times_out(path: Path) -> None:
     )
 
 
-@pytest.mark.parametrize("seed", sample(range(12)))
+@pytest.mark.parametrize("seed", [*sample(range(4)), *nightly(*range(4, 12))])
 def test_random_corruption_is_detected_or_harmless(path: Path, tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     connection = apsw.Connection(str(path))
