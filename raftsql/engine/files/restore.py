@@ -78,9 +78,10 @@ any size takes four steps."""
 HARMLESS_INTEGRITY_ERRORS: Final = (
     "malformed inverted index",
     "unable to validate the inverted index",
+    "fts5: ",
 )
-"""Prefixes of integrity errors that do not indicate corruption. FTS5 reports these errors after a
-`delete` command with the wrong values, which any writer may run."""
+"""Prefixes of integrity errors that concern a full-text index, and not the file. Any writer can
+cause them, for example with a `delete` command that has the wrong values."""
 
 _SQLITE_TABLES: Final = {
     "sqlite_sequence": "CREATE TABLE sqlite_sequence(name,seq)",

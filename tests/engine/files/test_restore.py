@@ -485,6 +485,9 @@ FAILING_COLUMN = "UPDATE fine SET b = 'text'; ALTER TABLE fine ADD name TEXT AS 
         "CREATE VIEW v AS SELECT median(b) FROM fine",
         "CREATE VIRTUAL TABLE f USING fts5(a, content=''); INSERT INTO f VALUES ('a'), ('b');"
         " INSERT INTO f(f, rowid, a) VALUES ('delete', 1, 'other')",
+        "CREATE VIRTUAL TABLE f USING fts5(a, detail=none); INSERT INTO f VALUES ('x');"
+        " UPDATE f SET a = 'x'; INSERT INTO f(f, rank) VALUES ('secure-delete', 1);"
+        " UPDATE f SET a = 'y'",
         "CREATE VIRTUAL TABLE f USING fts5(a); INSERT INTO f VALUES ('a'), ('b');"
         " CREATE VIEW v(rowid, a) AS WITH n(i) AS (SELECT 1 UNION ALL SELECT i FROM n)"
         " SELECT i, i FROM n; CREATE VIRTUAL TABLE g USING fts5(a, content=v)",
