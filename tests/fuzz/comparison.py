@@ -16,6 +16,7 @@ import apsw
 
 from raftsql.engine.changes import RETENTION_MS
 from raftsql.engine.files import checksum
+from raftsql.engine.files.restore import HARMLESS_INTEGRITY_ERRORS
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.raft.messages import EntryKind
 from raftsql.session.admission import Admission, AdmittedRequest
@@ -50,7 +51,7 @@ EXPLANATIONS: Final = (
 )
 """Parts of the messages with which raftsql rejects valid SQL, besides NONDETERMINISTIC errors."""
 
-HARMLESS: Final = ("malformed inverted", "unable to validate", "CHECK constraint", "NULL value in")
+HARMLESS: Final = (*HARMLESS_INTEGRITY_ERRORS, "CHECK constraint", "NULL value in")
 """Prefixes of the integrity check errors to ignore, because ordinary SQL causes them in plain
 SQLite too."""
 

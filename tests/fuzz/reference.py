@@ -128,6 +128,8 @@ class Reference:
     def _authorize(self, action: int, first: str | None, second: str | None, *_: object) -> int:
         if not _LOCAL_NAMES.isdisjoint((first, second)):
             self._is_local = True
+        if action == apsw.SQLITE_DROP_TABLE:  # SQLite counts the rows of its implicit DELETE.
+            self.has_undefined_counters = True
         if second == "fts5_locale":  # Its result starts with random bytes.
             self._environment.was_used = True
         if action == apsw.SQLITE_INSERT and str(first).endswith(_SHADOW_SUFFIXES):

@@ -60,6 +60,14 @@ def test_script_keeps_comment_before_semicolon(comment: str) -> None:
     run_steps([CREATE, Script([f"ALTER TABLE t ADD COLUMN c {comment};"])])
 
 
+def test_reference_ignores_changes_of_implicit_delete() -> None:
+    insert = Execute("INSERT INTO t(a) VALUES (1)")
+    child = Execute("CREATE TABLE child(a REFERENCES t)")
+    run_steps(
+        [CREATE, child, insert, Begin(), Execute("DROP TABLE t"), Execute("SELECT changes()")]
+    )
+
+
 def test_reference_defers_foreign_keys_after_connecting_virtual_table() -> None:
     run_steps(
         [

@@ -99,8 +99,11 @@ A write can search with `MATCH`, read `rank`, and run a command such as `INSERT 
 cannot read the hidden column, or call `bm25`, `highlight`, `snippet` or `fts5_get_locale` on an FTS5 table, even through
 a view or trigger. Queries and the views that they read have no such restriction.
 
+Avoid `secure-delete` on a table with `detail=none`. SQLite itself can corrupt such an index, which then needs a `rebuild`.
+
 If the database has virtual tables, a write cannot call `total_changes()`. Use a separate SELECT.
 Its result includes the internal changes of those tables, and may differ from that of SQLite.
+Unlike in SQLite, `changes()` never counts the rows that `DROP TABLE` deletes to enforce foreign keys.
 """
 
 PRAGMAS = """\
