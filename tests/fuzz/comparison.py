@@ -341,7 +341,7 @@ def _is_circular(request: Request, failed: Failed) -> bool:
     SQLite adds the column, and then can't read it.
     """
     name = failed.message.removeprefix("no such column: ").upper()
-    sql = " ".join(request.statements) if isinstance(request, Script) else request.sql
+    sql = "\n".join(request.statements) if isinstance(request, Script) else request.sql
     return f"ADD COLUMN {name} AS" in " ".join(token.key for token in tokenize(sql))
 
 
