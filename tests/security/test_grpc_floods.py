@@ -355,17 +355,24 @@ def connection_flood(
         selector.close()
 
 
-@pytest.mark.parametrize("kind", ["idle", "handshakes"])
+FIRST_BYTES: dict[str, Callable[[], bytes]] = {
+    "idle": lambda: b"",
+    "handshakes": http2.client_hello,
+    # The invalid record makes the node close the connection, so the next handshake starts at once.
+    "failed handshakes": lambda: http2.client_hello() + b"\x17\x03\x03\0\x20" + bytes(32),
+}
+
+
+@pytest.mark.parametrize("kind", FIRST_BYTES)
 def test_connection_flood(target: Target, leader: Node, kind: str) -> None:
     """A restarted follower can reconnect to a leader that is flooded with connections, on its
     client port or on its peer port."""
     follower = next(node for node in target.cluster.nodes if node is not leader)
     host, client_port = host_and_port(leader.address)
     ports = [client_port, client_port + OFFSET] if target.cluster.has_tls else [client_port]
-    first_bytes = b"" if kind == "idle" else http2.client_hello()
     for port in ports:
         follower.stop()
-        with connection_flood(target, f"{host}:{port}", first_bytes):
+        with connection_flood(target, f"{host}:{port}", FIRST_BYTES[kind]()):
             follower.start().wait_until_ready()
             check_serves_clients(target, follower)
             target.cluster.change("eva", port=host_and_port(follower.address)[1], grant=READ_PRICES)
