@@ -121,7 +121,7 @@ def parse_arguments() -> argparse.Namespace:
         default=[name for name in names if name != OPT_IN],
         help=f"Steps to run, by name or prefix (default: all except {OPT_IN}): {', '.join(names)}",
     )
-    add("--seconds", type=float, help="Measured time of each turn in seconds (default: 0.6)")
+    add("--seconds", type=float, help="Measured time of each turn in seconds (default: 3)")
     add("--turns", type=int, help="Number of turns for each system (default: 3)")
     add("--smoke", action="store_true", help="Check that the suite works, using tiny data sets")
     add("--no-peers", action="store_true", help="Measure only raftsql")
@@ -136,7 +136,7 @@ def parse_arguments() -> argparse.Namespace:
         "build/smoke.json with --smoke)")  # fmt: skip
     smoke = parser.parse_args().smoke
     parser.set_defaults(
-        seconds=0.1 if smoke else 0.6,
+        seconds=0.1 if smoke else 3.0,
         turns=1 if smoke else 3,
         output=ROOT / "build/smoke.json" if smoke else PUBLISHED,
     )

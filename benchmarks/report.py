@@ -67,15 +67,15 @@ class Target(NamedTuple):
 
 TARGETS = [
     Target("insert-tasks", RQLITE, 3),
-    Target("insert-processes", RQLITE, 1.3),
-    Target("insert-1", RQLITE, 1, networks=[DELAYED]),
+    Target("insert-processes", RQLITE, 1.5),
+    Target("insert-1", RQLITE, 1.3),
+    *(Target(scenario, POSTGRESQL, 0.4, CONCURRENT) for scenario in ("order", "slow-client")),
     *(Target(f"read-{clients}", RQLITE, 1.5) for clients in ("1", "tasks", "processes")),
     *(Target(f"ycsb-{letter}", peer, 1) for letter in "ab" for peer in (RQLITE, ETCD)),
     Target("read-1", RAFTSQL, 8, LOCAL, [LOOPBACK]),
     Target("read-1", POSTGRESQL, 1, LOCAL, [LOOPBACK]),
     Target("django", SQLITE, 1 / 1.5, LOCAL),
 ]
-LARGE_TARGET_MB_PER_SECOND, LARGE_TARGET_FRACTION_OF_CP = 100, 0.5
 
 # Each dimension maps its labels to their scenarios.
 SCALING: dict[str, dict[str, list[plan.Scenario]]] = {
@@ -153,44 +153,37 @@ def summary(results: Results) -> str:
         best = max(cells, key=lambda cell: 0 if cell.error else cell.median, default=None)
         return _median(best) or "n/a"
 
+    measured = {cell.system for scenario in SUMMARY for cell in _cells(results, scenario)}
+    systems = [system for system in plan.REPLICATED if system in measured]
     rows = [
-        [f"{TITLES[scenario]} ({ours.unit})", *(result(scenario, s) for s in plan.REPLICATED)]
+        [f"{TITLES[scenario]} ({ours.unit})", *(result(scenario, system) for system in systems)]
         for scenario in SUMMARY
         if (ours := results.find(scenario, DELAYED, RAFTSQL))
     ]
     if not rows or (setup := _setup(results, SUMMARY)) is None:
         return NOT_MEASURED
-    comparison = table(["Workload", *plan.REPLICATED], rows)
+    comparison = table(["Workload", *systems], rows)
     return f"{comparison}\n\n{setup[1]} The network had a simulated round trip of 1 ms."
 
 
 def targets(results: Results) -> str:
+    """Return the table of the targets whose baseline was installed."""
     rows = []
-
-    def add(label: str, network: str, goal: str, measured: str, is_met: bool) -> None:
-        rows.append([label, network, goal, measured, "met" if is_met else "**missed**"])
-
     for target in TARGETS:
         # rqlite is represented by whichever of its clients was faster.
         baselines = [RQLITE, RQLITE_RAW] if target.baseline == RQLITE else [target.baseline]
         label = f"{TITLES[target.scenario]}: {target.system} vs. {target.baseline}"
         goal = f"{target.minimum:.2f}x"
         for network in target.networks:
-            if not any(cell.network == network for cell in _cells(results, target.scenario)):
+            if not results.find(target.scenario, network, target.baseline):
                 continue
             ours = results.median(target.scenario, network, target.system)
             theirs = max(results.median(target.scenario, network, each) or 0 for each in baselines)
             if ours is None or not theirs:
                 rows.append([label, network, goal, "", "**no result**"])
             else:
-                add(label, network, goal, f"{ours / theirs:.2f}x", ours / theirs >= target.minimum)
-    if cp := results.median("large-cp", LOOPBACK, RAFTSQL):
-        minimum = min(LARGE_TARGET_MB_PER_SECOND, cp * LARGE_TARGET_FRACTION_OF_CP)
-        for name, title in LARGE_OPERATIONS.items():
-            rate = results.median(f"large-{name}", LOOPBACK, RAFTSQL)
-            measured = f"{number(rate)} MB/s" if rate else "failed"
-            label = f"{title}, {plan.LARGE_MB // 1000} GB"
-            add(label, LOOPBACK, f"{number(minimum)} MB/s", measured, (rate or 0) >= minimum)
+                outcome = "met" if ours / theirs >= target.minimum else "**missed**"
+                rows.append([label, network, goal, f"{ours / theirs:.2f}x", outcome])
     return table(["Comparison", "Network", "Target", "Measured", "Result"], rows, labels=2)
 
 

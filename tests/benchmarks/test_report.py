@@ -42,7 +42,7 @@ def test_summary_shows_one_network_with_failures_and_faster_rqlite_client() -> N
         delayed(RQLITE_RAW, 300),
         delayed(ETCD, error="timeout"),
     ]
-    assert "| 200 | 300 | failed | n/a |" in report.summary(Results(RUNS, cells))
+    assert "| 200 | 300 | failed |\n" in report.summary(Results(RUNS, cells))
 
 
 @pytest.mark.parametrize(("rate", "outcome"), [(100, "1.50x | met"), (300, "0.50x | **missed**")])
