@@ -273,7 +273,7 @@ def deleted_customers(session: Session) -> None:
     """
     machines = running_machines(session)
     (port,) = consecutive_free_ports(1)
-    session.substitutions["127.0.0.1:5001"] = f"127.0.0.1:{port}"
+    session.substitutions["127.0.0.1:4011"] = f"127.0.0.1:{port}"
     machines.wait_until_archived()  # The archive needs a base copy from before the mistake.
     url = session.environment["RAFTSQL_URL"]
     with closing(raftsql.connect(url, autocommit=True)) as connection:
