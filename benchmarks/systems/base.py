@@ -23,22 +23,14 @@ HOST = "127.0.0.1"
 TIMEOUT_SECONDS = 60.0
 """Default timeout for a request, and for a cluster to become ready."""
 
-PEER_PORT_OFFSET = 1_000
-"""A raftsql node also listens on its port plus this offset."""
-
-_ports = (
-    port
-    for port in count(20_000 + os.getpid() % 60 * 100)
-    if port // PEER_PORT_OFFSET % 2 == 0  # The odd thousands are left for the peer ports.
-)
+_ports = count(20_000 + os.getpid() % 100 * 100)
 
 
 def free_port() -> int:
     """Return an unused port below the range that the kernel assigns to outgoing connections."""
     while True:
-        with socket.socket() as client, socket.socket() as peer, suppress(OSError):
-            client.bind((HOST, port := next(_ports)))
-            peer.bind((HOST, port + PEER_PORT_OFFSET))
+        with socket.socket() as probe, suppress(OSError):
+            probe.bind((HOST, port := next(_ports)))
             return port
 
 

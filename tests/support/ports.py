@@ -1,6 +1,6 @@
 """Allocates free ports for servers that tests start, and releases them.
 
-A node also listens on its peer port, which is 1,000 above its client port. Only ports in the even
+With TLS, a node also listens on its peer port, 1,000 above its client port. Only ports in the even
 thousands are allocated, so each port comes with a peer port that nothing else is given.
 """
 
