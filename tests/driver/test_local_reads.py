@@ -252,6 +252,14 @@ def test_columns_follow_schema_change(local):
     ]
 
 
+def test_sees_change_to_view_without_tables(local):
+    for value in 1, 2:
+        local.execute("DROP VIEW IF EXISTS constants")
+        local.execute(f"CREATE VIEW constants AS SELECT x FROM (SELECT {value} AS x)")
+        for _ in range(3):
+            assert read_locally(local, "SELECT x FROM constants") == [(value,)]
+
+
 @pytest.mark.parametrize("zone", ["EST5", "UTC-8"])
 def test_localtime_is_utc_in_any_time_zone(local, monkeypatch, zone):
     sql = "SELECT time('12:00', 'localtime')"

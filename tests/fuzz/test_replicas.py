@@ -60,6 +60,18 @@ def test_script_keeps_comment_before_semicolon(comment: str) -> None:
     run_steps([CREATE, Script([f"ALTER TABLE t ADD COLUMN c {comment};"])])
 
 
+@pytest.mark.parametrize("in_transaction", [False, True])
+@pytest.mark.parametrize("query", ["SELECT * FROM v", "SELECT hex(x), 1 FROM v UNION SELECT 1, 2"])
+def test_query_sees_change_to_view_without_tables(query: str, in_transaction: bool) -> None:
+    """SQLite doesn't check the schema's version for such a query."""
+    steps: list[Step] = [Begin()] if in_transaction else []
+    for value in 1, 2:
+        create = Execute(f"CREATE VIEW v AS SELECT x FROM (SELECT {value} AS x)")
+        for change in create, Execute("DROP VIEW v"):
+            steps += change, Replicate(), Execute(query), Execute(query)
+    run_steps(steps)
+
+
 def test_reference_ignores_changes_of_implicit_delete() -> None:
     insert = Execute("INSERT INTO t(a) VALUES (1)")
     child = Execute("CREATE TABLE child(a REFERENCES t)")

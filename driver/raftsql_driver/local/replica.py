@@ -385,6 +385,7 @@ class Reader:
         self._callbacks = NO_CALLBACKS
         self._columns: dict[str, list[Column]] = {}
         """The result columns of recent queries, by SQL, for the current schema."""
+        self._schema_version: int | None = None
         self._query: LocalQuery | None = None
         self._stop_at = inf
         sqlite_config.load_checksum_vfs()
@@ -427,6 +428,8 @@ class Reader:
         try:
             if not self._has_reached(index, query):
                 return _BEHIND
+            if not self._columns:
+                self._expire_stale_statements()
             self._query, self._stop_at = query, began + (INLINE_SECONDS if inline else timeout)
             result = self._fetch(query)
         except apsw.InterruptError:
@@ -441,6 +444,16 @@ class Reader:
         if isinstance(result, Declined):
             return result
         return LocalRows(*result, index, status.address, time.monotonic() - began)
+
+    def _expire_stale_statements(self) -> None:
+        """Make SQLite compile all statements again if the schema has changed.
+
+        SQLite doesn't notice by itself if a view selects only from subqueries of constants.
+        """
+        version = self._connection.pragma("schema_version")
+        if version != self._schema_version:
+            self._connection.authorizer = self._authorize  # This expires the prepared statements.
+            self._schema_version = version
 
     def _has_reached(self, index: int, query: LocalQuery) -> bool:
         """Return whether a snapshot at log index `index` includes the query's bookmark."""

@@ -8,7 +8,8 @@ Queries have no side effects, so the caller can run an abandoned query again in 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from math import inf
 from pathlib import Path
 from typing import Final
@@ -164,13 +165,24 @@ class InlineReader(Reader):
                 self._checked_texts[sql] = is_cheap
         return is_cheap
 
-    def _load_schema(self) -> None:
-        # Lift the limit on the size of values, because CREATE statements may exceed it.
+    @contextmanager
+    def _large_values(self) -> Iterator[None]:
+        """Lift the limit on the size of values, because CREATE statements may exceed it."""
         self.connection.limit(apsw.SQLITE_LIMIT_LENGTH, MAX_LENGTH)
-        rows = self.control(OBJECTS_SQL, can_cache=False)
+        try:
+            yield
+        finally:
+            self.connection.limit(apsw.SQLITE_LIMIT_LENGTH, MAX_CHEAP_VALUE_BYTES)
+
+    def _reload_sqlite_schema(self) -> None:
+        with self._large_values():
+            super()._reload_sqlite_schema()
+
+    def _load_schema(self) -> None:
+        with self._large_values():
+            rows = self.control(OBJECTS_SQL, can_cache=False)
         self._has_large_schema = sum(len(sql) for *_, sql in rows) > MAX_SCHEMA_CHARACTERS
         self._schema = Schema(() if self._has_large_schema else rows)
-        self.connection.limit(apsw.SQLITE_LIMIT_LENGTH, MAX_CHEAP_VALUE_BYTES)
         self._computed_tables = set(map(ascii_upper, self._schema.computed))
         self._checked_texts.clear()
 

@@ -221,7 +221,7 @@ class QueryWorker:
         limits = PageLimits(request.max_rows, MAX_PAGE_BYTES, self._interrupted)
         if isinstance(request, Query):
             if request.in_transaction and self._position is None:
-                reader.control("BEGIN")
+                reader.open_view()
                 self._position = reader.position()
             sql, parameters, counters = request.sql, request.parameters, request.counters
             page = reader.first(sql, parameters, counters, limits, request.permissions)

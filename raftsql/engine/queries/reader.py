@@ -62,8 +62,7 @@ _ARRAY_MARKER: Final = 0xDD
 """The msgpack marker for an array with a 32-bit length, which can be filled in afterwards."""
 
 _SCHEMA_SQL: Final = "SELECT 1 FROM sqlite_schema LIMIT 0"
-"""A query that makes SQLite check whether the schema is stale, and reload the schema if so. SQLite
-doesn't perform this check for an EXPLAIN, or for a PRAGMA that returns no rows."""
+"""A query that makes SQLite check whether the schema is stale, and reload the schema if so."""
 
 NOT_WATCHED: Final = (
     "raftsql_position() is not available because no client is watching for changes; start a watch,"
@@ -210,6 +209,8 @@ class Reader:
         self._permissions: Permissions | None = None
         """The permissions to enforce, while a restricted user's query is compiled."""
         self._schema = Schema()
+        self._view_version: list[Row] = []
+        """SQLite's schema version in the latest read view."""
         self._schema_version: list[Row] = []
         """SQLite's schema version at the time when `_schema` was loaded."""
         self._denial: str | None = None
@@ -295,6 +296,24 @@ class Reader:
         finally:
             self._internal = False
 
+    def open_view(self) -> None:
+        """Open a read view if there is none, and make all statements use its schema.
+
+        SQLite doesn't check for a stale schema before every statement. For example, it omits the
+        check for an EXPLAIN, and for a view that selects only from subqueries of constants.
+        """
+        if self.connection.in_transaction:
+            return
+        self.control("BEGIN")
+        version = self.control("PRAGMA schema_version")
+        if version != self._view_version:
+            self._reload_sqlite_schema()
+            self.connection.authorizer = self._authorize  # This expires the prepared statements.
+            self._view_version = version
+
+    def _reload_sqlite_schema(self) -> None:
+        self.control(_SCHEMA_SQL)
+
     def end_transaction(self) -> None:
         """Release the read view, if there is one."""
         if self.connection.in_transaction:
@@ -310,18 +329,15 @@ class Reader:
     ) -> Page | Failed:
         """Run a query and return its first page. If `permissions` is None, all tables are readable.
 
-        This method may begin a transaction, so call `end_transaction` when the result has been
-        read.
+        This method opens a read view, so call `end_transaction` when the result has been read.
         """
         self._counters, self._expired = counters, limits.expired
         try:
             if permissions is not None:
                 return self._first_restricted(permissions, sql, parameters, limits)
+            self.open_view()
             page = self._execute(sql, parameters, limits)
             if page is None:
-                if not self.connection.in_transaction:
-                    self.control("BEGIN")
-                    self.control(_SCHEMA_SQL)
                 # The schema cannot change within a read view, so this run has valid columns.
                 page = self._execute(sql, parameters, limits, schema_is_fixed=True)
                 assert page is not None, "the columns are known when the schema is fixed"
@@ -331,12 +347,10 @@ class Reader:
 
     def _pin_schema(self) -> None:
         """Open a read view if there is none, and update `_schema` to match it."""
-        if not self.connection.in_transaction:
-            self.control("BEGIN")
-        version = self.control("PRAGMA schema_version")
-        if version != self._schema_version:
+        self.open_view()
+        if self._view_version != self._schema_version:
             self._load_schema()
-            self._schema_version = version
+            self._schema_version = self._view_version
 
     def _load_schema(self) -> None:
         self._schema = Schema(self.control(OBJECTS_SQL, can_cache=False))
@@ -376,7 +390,7 @@ class Reader:
     ) -> Page | Failed | None:
         """Run a query.
 
-        If the result columns or an error may be stale, return None to make the caller run it again.
+        If the result columns may be stale, return None to make the caller run it again.
         """
         self._text = ""
         self._compiled = self._described = False
@@ -384,10 +398,8 @@ class Reader:
         page: Page | None = None
         shows_schema = sql not in self._columns_by_text and _may_show_schema(sql)
         try:
-            if shows_schema:
-                self.control(_SCHEMA_SQL)
-                if "_check" in sql.lower():
-                    self._refresh_full_text()
+            if shows_schema and "_check" in sql.lower():
+                self._refresh_full_text()
             can_cache = self._permissions is None and not shows_schema
             cursor = self.connection.execute(sql, parameters, can_cache=can_cache)
             if not self._text:
@@ -401,9 +413,6 @@ class Reader:
             page = _first_page(sql, columns, cursor, limits)
             return page
         except (apsw.Error, TypeError, ValueError, OverflowError, KeyError) as error:
-            # SQLite checks for a stale schema after only some of the errors in compiling a query.
-            if isinstance(error, apsw.SQLError) and not (self._text or schema_is_fixed):
-                return None
             return query_failure(error, sql)
         finally:
             fails = page is None and self._compiled
