@@ -106,22 +106,26 @@ def test_reader_thread_hands_over_to_next_waiter(server: FakeServer) -> None:
 
 
 def test_thread_does_not_consume_response_of_thread_blocked_on_socket(
-    server: FakeServer,
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Polling doesn't consume a response while another thread is blocked on the socket.
 
     If polling consumed the response, the kernel would never wake the blocked thread.
     """
+    for limit in ("IDLE_S", "SILENCE_S"):  # A probe would add a response.
+        monkeypatch.setattr(transport, limit, math.inf)
     connection = connect(server.url, autocommit=True)
     (stream,) = connection._cluster.streams.values()
     readers = []
     dispatch = stream.dispatch
     stream.dispatch = lambda message: readers.append(threading.get_ident()) or dispatch(message)  # type: ignore
-    server.faults.slow_s = 0.2
+    may_respond = threading.Event()
+    server._loop.call_soon_threadsafe(may_respond.wait, 10)
     query_thread = threading.Thread(target=connection.execute, args=("SELECT 1",))
     query_thread.start()
     while not stream.has_reader:
         assert query_thread.is_alive()
+    may_respond.set()
     while not readers:
         stream.poll()
     query_thread.join(10)
