@@ -46,7 +46,7 @@ def test_raises_sqlite3_exceptions(connect: Connect) -> None:
     connection.executescript("CREATE TABLE t(a UNIQUE); INSERT INTO t VALUES (1)")
     with pytest.raises(sqlite3.IntegrityError):
         connection.execute("INSERT INTO t VALUES (1)")
-    for parameters in ({}, 1, [object()]):
+    for parameters in ({}, 1, {"a": object()}):
         with pytest.raises(sqlite3.ProgrammingError):
             connection.execute("SELECT :a", parameters)
 
