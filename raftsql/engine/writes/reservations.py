@@ -19,6 +19,8 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Final, NamedTuple
 
+import apsw
+
 from raftsql.engine.sqlite.schema import HAS_ROWID_SQL
 from raftsql.engine.statements.changed_rows import MAX_ROWID
 from raftsql.engine.statements.compiler import CompiledStatement
@@ -288,7 +290,10 @@ class RowidReservations:
         """Return the target table's highest rowid, or its AUTOINCREMENT counter if that is
         higher."""
         sql = f"SELECT max({insert.rowid}) FROM {quoted(insert.table)}"
-        ((highest,),) = self._writer.statements.execute_internal(sql)
+        try:
+            ((highest,),) = self._writer.statements.execute_internal(sql)
+        except apsw.CorruptError:  # No checksum has failed, so only the INSERT should fail.
+            return MAX_ROWID  # No rowid can be reserved.
         return max(self._counters(insert) + ([] if highest is None else [highest]), default=0)
 
     def _counters(self, insert: Insert) -> list[int]:
