@@ -110,12 +110,10 @@ class Admission:
             )
         statements: list[Statement] | list[Batch]
         body = run.body
-        # If a comment follows the semicolon, APSW takes the SQL for several statements. It would
-        # then report surplus parameters only after the statement has changed rows.
         if run.work == Work.EXECUTE:
             statement = check_statement(run.body)
             info, work = self.cache.get(statement.sql), Work.EXECUTE
-            if info.trimmed and statement.parameters:
+            if info.trimmed:
                 statement = Statement(info.trimmed, statement.parameters)
                 body = encode(statement)
             statements, values = [statement], len(statement.parameters or ())
@@ -127,7 +125,7 @@ class Admission:
                     "executemany() supports only INSERT, UPDATE, DELETE and REPLACE; use "
                     "execute() for other statements"
                 )
-            if info.trimmed and any(many.rows):
+            if info.trimmed:
                 many = Many(info.trimmed, many.rows)
                 body = encode(many)
             statements = [Batch(many, body)] if many.rows else []
@@ -168,7 +166,7 @@ class Admission:
                     continue
                 if info.kind in SCHEMA_KINDS:
                     kind = StatementKind.DDL
-                statements.append(Statement(part.text, source.parameters))
+                statements.append(Statement(info.trimmed or part.text, source.parameters))
                 if len(statements) > MAX_STATEMENTS:
                     raise InvalidValue(
                         f"too many statements in script (maximum {MAX_STATEMENTS}); split it into "

@@ -20,6 +20,7 @@ from raftsql.sql.classify import (
     StatementKind,
     StatementRejected,
     ValidationResult,
+    leading_word,
     rejection_message,
 )
 from raftsql.sql.commands import (
@@ -50,10 +51,13 @@ class StatementInfo(NamedTuple):
     uses_counters: bool = False
     """Whether the statement may call changes(), total_changes() or last_insert_rowid()."""
     trimmed: str = ""
-    """The statement without the comments after its final semicolon, or "" if there are none."""
+    """The SQL to run instead of `text`, or "" if `text` can run as it is. See `_trimmed`."""
 
 
 _COUNTERS: Final = re.compile("changes|last_insert_rowid", re.IGNORECASE)
+
+_SKIPPED_AT_END: Final = "; \t\r\n"
+"""The characters that APSW skips after a statement."""
 
 MAX_CACHED_STATEMENTS: Final = 4_096
 """Maximum number of statements in one generation of the cache."""
@@ -91,12 +95,25 @@ def statement_info(text: str, mode: Mode = Mode.PINNED) -> StatementInfo:
 
 
 def _trimmed(text: str) -> str:
-    if ";" not in text or not ("--" in text or "/*" in text):
+    """Return a statement without the harmful text at its end, or "" if there is no such text.
+
+    APSW takes anything after a semicolon for another statement. It would then report an error, such
+    as a surplus parameter, only after the first statement has run.
+
+    ALTER TABLE copies the end of its text into the table's definition. An open comment would hide
+    the part of the definition that follows, such as its constraints.
+    """
+    alters = leading_word(text) == "ALTER"
+    if not alters and ";" not in text.rstrip(_SKIPPED_AT_END):
         return ""
     tokens, end = tokenize(text), len(text)
     while tokens and tokens[-1].kind is SEMICOLON:
         end = tokens.pop().end
-    return text[:end] if text[end:].strip() else ""
+    if alters and tokens:
+        copied = text[tokens[-1].end : end].rstrip("; \t\n\v\f\r")
+        if not tokenize(f"{copied})"):  # A comment hides the parenthesis that SQLite would append.
+            end = tokens[-1].end
+    return text[:end] if text[end:].strip(_SKIPPED_AT_END) else ""
 
 
 class StatementCache:

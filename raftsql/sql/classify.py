@@ -481,10 +481,9 @@ def may_create_index(sql: str) -> bool:
     return any(token.key == "INDEX" for token in first)
 
 
-def is_blank(sql: str, start: int = 0) -> bool:
-    """Return whether only whitespace, comments and semicolons follow `start`."""
-    blank = _BLANK.match(sql, start)
-    return blank is not None and blank.end() == len(sql)
+def is_blank(sql: str) -> bool:
+    """Return whether `sql` contains only whitespace, comments and semicolons."""
+    return not without_leading_blank(sql)
 
 
 # Lexical checks.

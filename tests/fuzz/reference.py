@@ -23,6 +23,8 @@ import apsw
 from raftsql.engine.functions.registry import FunctionHost, integer_of
 from raftsql.engine.functions.seeded_random import SeededRandom
 from raftsql.engine.sqlite.connection import ClockVFS, ConnectionKind, open_connection
+from raftsql.sql.admission import statement_info
+from raftsql.sql.classify import leading_word
 from raftsql.sql.commands import PRAGMA_SETTINGS, Settings
 from raftsql_common.sqlite_config import DB_CONFIG, LIMITS, PRAGMAS
 from raftsql_common.tokens import split
@@ -220,6 +222,10 @@ class Reference:
         return True
 
     def _execute(self, sql: str, parameters: Sequence[Any] | None, outcome: Outcome) -> None:
+        for part in reversed(list(split(sql))):
+            # Unlike SQLite, raftsql doesn't copy an open comment into a table's definition.
+            if leading_word(part.text) == "ALTER" and (safe := statement_info(part.text).trimmed):
+                sql = sql[: part.start] + safe + sql[part.end :]
         if parameters and ";" in sql[(end := next(split(sql)).end) :]:
             sql = sql[:end]  # If a comment follows, APSW counts the parameters only after running.
         cursor = self.connection.cursor()

@@ -26,7 +26,6 @@ from tests.fuzz.steps import (
 )
 
 CREATE = Execute("CREATE TABLE t(a PRIMARY KEY, b REFERENCES t)")
-COMMENTED = "INSERT INTO t(a) VALUES (?); -- comment"
 
 
 @pytest.mark.slow
@@ -35,11 +34,11 @@ def test_round_passes(tmp_path: Path, seed: int) -> None:
     run_round(tmp_path, seed, lambda _: None)
 
 
-@pytest.mark.parametrize(
-    "step", [Execute(COMMENTED, [1, 2]), ExecuteMany(COMMENTED, [[1], [2], [3], [4, 5]])]
-)
-def test_statement_with_surplus_parameter_changes_nothing(step: Step) -> None:
-    run_steps([CREATE, Begin(), step, Commit()])
+@pytest.mark.parametrize("end", ["; -- comment", ";\f", ";\ufeff", "; \v"])
+def test_statement_with_surplus_parameter_changes_nothing(end: str) -> None:
+    insert = f"INSERT INTO t(a) VALUES (?){end}"
+    steps = Execute(insert, [1, 2]), ExecuteMany(insert, [[1], [2], [3], [4, 5]])
+    run_steps([CREATE, Begin(), *steps, Execute(f"CREATE TABLE u(a){end}", [1]), Commit()])
 
 
 @pytest.mark.parametrize("update", ["UPDATE", "UPDATE OR FAIL", "UPDATE /* fail */"])
@@ -55,8 +54,8 @@ def test_failed_update_of_virtual_table_keeps_rows_only_with_or_fail(update: str
     )
 
 
-@pytest.mark.parametrize("comment", ["/* documented */", "-- SQLite fails to add this column\n"])
-def test_script_keeps_comment_before_semicolon(comment: str) -> None:
+@pytest.mark.parametrize("comment", ["/* documented */", "-- removed\n"])
+def test_script_keeps_closed_comment_before_semicolon(comment: str) -> None:
     run_steps([CREATE, Script([f"ALTER TABLE t ADD COLUMN c {comment};"])])
 
 

@@ -23,7 +23,15 @@ VALUES: Final[tuple[Value, ...]] = (None, -1.5, 2**63 - 1, "x y", "7", "{}", "a\
 """The values of parameters, besides small integers."""
 
 PREFIXES: Final = (";", " ; ;", "-- comment\n", "/* ; */", "\n\t", "/**/;", "\ufeff")
-SUFFIXES: Final = (";", ";;", " -- comment", "; /* comment */", ";\n-- comment\n;")
+SUFFIXES: Final = (
+    ";",
+    ";;",
+    " -- comment",
+    "; /* comment */",
+    ";\n-- comment\n;",
+    ";\f",
+    ";\ufeff",
+)
 SPACES: Final = (" /* comment */ ", "/**/", "\n", " -- ;\n")
 
 _PARAMETER: Final = re.compile(r"(?<=[ (])\?(?=[ ,)]|$)")

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+
+import apsw
 import pytest
 
 from raftsql.session import admission
@@ -46,6 +49,34 @@ def test_write_keeps_encoded_body_from_client(validator: Admission) -> None:
         Work.EXECUTE,
         run.body,
     )
+
+
+@pytest.mark.parametrize(
+    ("sql", "expected"),
+    [
+        ("DELETE FROM t; -- comment", "DELETE FROM t;"),
+        ("DELETE FROM t;\f", "DELETE FROM t;"),
+        ("DELETE FROM t -- comment\n;;\n", "DELETE FROM t -- comment\n;;\n"),
+        ("SELECT '; -- text'", "SELECT '; -- text'"),
+        ("ALTER TABLE t ADD b -- comment", "ALTER TABLE t ADD b"),
+        ("ALTER TABLE t ADD b /* closed */ -- comment\n; /**/", "ALTER TABLE t ADD b"),
+        ("ALTER TABLE t ALTER b SET NOT NULL /* open", "ALTER TABLE t ALTER b SET NOT NULL"),
+        ("ALTER TABLE t ADD b /* closed */;", "ALTER TABLE t ADD b /* closed */;"),
+    ],
+)
+def test_removes_harmful_end_of_statement(validator: Admission, sql: str, expected: str) -> None:
+    assert admitted(validator, single(sql)).body == single(expected).body
+
+
+@pytest.mark.parametrize("end", ["-- comment\n;", "/* comment", "/*;"])
+@pytest.mark.parametrize("change", ["ADD b", "ALTER a SET NOT NULL"])
+def test_comment_after_alter_keeps_constraints(validator: Admission, change: str, end: str) -> None:
+    request = admitted(validator, script(f"ALTER TABLE t {change} {end}"))
+    with closing(apsw.Connection(":memory:")) as connection:
+        connection.execute("CREATE TABLE t(a, CHECK (a > 0) /**/\n)")
+        connection.execute(decode_script(request.body)[0].sql)
+        with pytest.raises(apsw.ConstraintError, match="CHECK"):
+            connection.execute("INSERT INTO t(a) VALUES (0)")
 
 
 def test_rejects_nondeterministic_statement_with_position(validator: Admission) -> None:

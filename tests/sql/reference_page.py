@@ -104,6 +104,9 @@ Avoid `secure-delete` on a table with `detail=none`. SQLite itself can corrupt s
 If the database has virtual tables, a write cannot call `total_changes()`. Use a separate SELECT.
 Its result includes the internal changes of those tables, and may differ from that of SQLite.
 Unlike in SQLite, `changes()` never counts the rows that `DROP TABLE` deletes to enforce foreign keys.
+
+raftsql removes a `--` comment or an unclosed comment from the end of `ALTER TABLE`. SQLite would copy it into the
+table's definition, where it could hide a constraint.
 """
 
 PRAGMAS = """\

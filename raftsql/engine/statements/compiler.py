@@ -199,7 +199,7 @@ class Compiler:
         memory_before = apsw.memory_used()
 
         def trace(cursor: apsw.Cursor, text: str, _: object) -> bool:
-            if not compiled:  # APSW calls again for trailing comments.
+            if not compiled:  # APSW calls again when the caller resets the cursor.
                 is_large = apsw.memory_high_water() - memory_before > MAX_CACHED_PROGRAM_BYTES
                 compiled.append(self._inspect(cursor, sql, text))
                 if is_large:
@@ -262,7 +262,7 @@ class Compiler:
 
         `text` is the first statement in `sql`.
         """
-        if not is_blank(sql, len(text)):
+        if len(text) < len(sql):  # Even a comment could cause an error after `text` has run.
             raise StatementFailure(_SEVERAL_STATEMENTS, ran=False)
         statement = CompiledStatement() if is_blank(text) else self._observe(cursor, text)
         authorizer, is_query = self._authorizer, statement.effects.is_query

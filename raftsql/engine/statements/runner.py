@@ -123,10 +123,7 @@ class _Result:
         except UnicodeDecodeError as error:
             raise StatementFailure(invalid_text(error), ran=not is_query) from error
         finally:
-            # Reset an unfinished statement, which would block others. If a comment follows the
-            # statement's semicolon, APSW raises an error after the reset.
-            with suppress(apsw.IncompleteExecutionError):
-                cursor.execute("")
+            cursor.execute("")  # Reset an unfinished statement, which would block others.
 
     def discard_rows(self) -> None:
         self.rows, self._size = [], 0

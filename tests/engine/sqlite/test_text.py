@@ -23,7 +23,6 @@ def test_engine_keeps_default_codec_error_handler() -> None:
     "sql",
     [
         f"INSERT INTO t VALUES ('valid'), ({INVALID}) RETURNING a",
-        f"INSERT INTO t VALUES ('valid'), ({INVALID}) RETURNING a; -- comment",
         f"INSERT INTO t VALUES ('valid'), (md5({INVALID}))",
         f"INSERT INTO t VALUES ('valid'), (json_extract('1', {INVALID}))",  # In the error message.
     ],

@@ -15,9 +15,21 @@ from raftsql.engine.files import restore
 from raftsql.engine.files.snapshot import Disk
 from raftsql.engine.statements.compiler import MAX_CACHED_CHARACTERS
 from raftsql.engine.statements.schema_state import SchemaState
+from raftsql.engine.transactions.concurrent import ConcurrencyStats, ConcurrentTransaction
 from raftsql.engine.transactions.ordinary import ABORTED
 from raftsql.sql.access import AddUser, Grant, Role
-from raftsql.sql.commands import Batch, CommandKind, Done, Failed, Many, Settings, encode, of_user
+from raftsql.sql.commands import (
+    ZERO_COUNTERS,
+    Batch,
+    CommandKind,
+    Done,
+    Failed,
+    Many,
+    Settings,
+    Statement,
+    encode,
+    of_user,
+)
 from tests.engine.transactions.test_transaction import Pair, commit_error
 from tests.support.engine import Harness, Log, dump, execute, rows
 from tests.support.snapshots import take_snapshot
@@ -348,3 +360,24 @@ def test_leading_semicolons_are_skipped_on_every_use(harness: Harness, prefix: s
 def test_leading_semicolons_do_not_hide_double_quoted_strings(harness: Harness, sql: str) -> None:
     harness.sql("CREATE TABLE t(a)")
     assert "no such column" in harness.sql(f";;{sql}").message
+
+
+@pytest.mark.parametrize("end", ["; -- comment", ";\f"])
+def test_statement_with_text_after_semicolon_never_runs(harness: Harness, end: str) -> None:
+    """Admission removes such text. APSW would count the parameters after running the statement."""
+    transaction = harness.machine.begin_transaction(DEFAULT_SETTINGS)
+    assert isinstance(execute(transaction, Statement(f"CREATE TABLE t(a){end}", [1])), Failed)
+    assert execute(transaction, "SELECT name FROM sqlite_schema WHERE name = 't'").rows == []
+    transaction.roll_back()
+
+
+def test_insert_into_malformed_table_fails_without_stopping_node(harness: Harness) -> None:
+    # The comment, which admission would remove, hides WITHOUT ROWID from SQLite.
+    harness.sql("CREATE TABLE t(a INTEGER PRIMARY KEY, CHECK (a <> '\n) --')) WITHOUT ROWID")
+    assert isinstance(harness.sql("ALTER TABLE t ADD b --"), Done)
+    transaction = ConcurrentTransaction(
+        harness.machine.pipeline, DEFAULT_SETTINGS, ZERO_COUNTERS, None, ConcurrencyStats()
+    )
+    assert not isinstance(execute(transaction, "INSERT INTO t(b) VALUES (1)"), Done)
+    transaction.roll_back()
+    assert isinstance(harness.sql("DROP TABLE t"), Done)
