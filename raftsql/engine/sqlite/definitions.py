@@ -51,6 +51,8 @@ class Definition:
         has_queries = kind in ("view", "trigger")
         self.reads = set(map(fold_name, tables_in(tokens) if has_queries else ()))
         """The tables that a view or trigger may read."""
+        self.inserts = set(map(fold_name, _after(tokens, "INTO") if kind == "trigger" else ()))
+        """The tables that a trigger inserts into."""
         self.joins = self.reads if may_join_by_name(sql) else set()
         """The tables that a view or trigger may read through NATURAL or USING joins."""
         self.contents = set(_contents(sql, tokens) if self.module == "FTS5" else ())

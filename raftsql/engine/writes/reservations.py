@@ -16,8 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
-from itertools import pairwise
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, cast
 
 import apsw
 
@@ -27,7 +26,6 @@ from raftsql.engine.statements.compiler import CompiledStatement
 from raftsql.engine.statements.runner import COMMAND_ERRORS, Statements
 from raftsql.engine.writes.chunks import CHUNK_BYTES, needs_chunks
 from raftsql.engine.writes.writer import Writer
-from raftsql.sql.access import fold_name
 from raftsql.sql.classify import leading_word
 from raftsql.sql.commands import (
     Batch,
@@ -48,10 +46,10 @@ from raftsql.sql.inserts import (
     RowidTable,
     insert_template,
 )
-from raftsql_common.tokens import ascii_upper, iter_tokens, quoted
+from raftsql_common.tokens import ascii_upper, quoted
 
 MAX_REWRITTEN_CHARACTERS: Final = 48 << 10
-"""Maximum length of an INSERT that gets explicit rowids."""
+"""Maximum length of an INSERT that gets explicit rowids, and of its table's column names."""
 
 MAX_REWRITTEN_ROWS: Final = 100_000
 """Maximum number of rows that get explicit rowids in one statement or `executemany`."""
@@ -60,7 +58,23 @@ MAX_REWRITTEN_REQUEST_BYTES: Final = 8 << 20
 """Maximum size of an autocommit write that gets explicit rowids, before and after the rewrite."""
 
 MAX_CACHED_CHARACTERS: Final = 4 << 20
-"""Maximum total length of the INSERTs whose templates are cached."""
+"""Maximum total length of the cached INSERTs and their templates."""
+
+MAX_COUNTERS: Final = 2_000
+"""Maximum number of rows in sqlite_sequence for which rowids are reserved."""
+
+# The event loop may run this query, and clients can store anything in sqlite_sequence. The query
+# therefore reads a limited number of rows, and no large values.
+_COUNTER_SQL: Final = f"""
+    SELECT count(*), max(counter) FROM (
+        SELECT CASE
+            WHEN octet_length(name) IS NOT octet_length(?1) OR name != ?1 COLLATE NOCASE THEN NULL
+            WHEN octet_length(seq) > 100 THEN {MAX_ROWID}
+            ELSE CAST(seq AS INTEGER)
+        END AS counter
+        FROM sqlite_sequence LIMIT {MAX_COUNTERS + 1}
+    )
+"""
 
 
 @dataclass(frozen=True)
@@ -69,7 +83,7 @@ class Insert:
 
     table: str
     rowid: str
-    """A name of the table's rowid, in quotes."""
+    """A name of the table's rowid, in quotes, or empty if there is no template."""
     template: InsertTemplate | None
     """The rewritten statement, or None if the statement cannot be rewritten."""
 
@@ -163,7 +177,7 @@ class RowidReservations:
     def is_free(self, reservation: Reservation) -> bool:
         """Return whether all rowids in `reservation` are still unused in the table."""
         insert = reservation.insert
-        if reservation.is_contested and max(self._counters(insert), default=0) >= reservation.first:
+        if reservation.is_contested and (self._counter(insert) or 0) >= reservation.first:
             return False
         sql = f"SELECT 1 FROM {quoted(insert.table)} WHERE {insert.rowid} BETWEEN ? AND ? LIMIT 1"
         bounds = [reservation.first, reservation.last]
@@ -177,7 +191,7 @@ class RowidReservations:
         insert = self._analyze(statement.sql) if self._tables else None
         if insert is None or insert.table not in self._tables:
             return statement
-        highest_used = self._highest_used(insert)
+        highest_used = 0 if insert.template is None else self._highest_used(insert)
         rewritten = self._rewrite(statement, insert, highest_used)
         if rewritten is None or rewritten.reservation is None:
             self.contest([insert.table])
@@ -287,23 +301,24 @@ class RowidReservations:
         return Rewritten(Statement(template.sql, bound[0]), reservation)
 
     def _highest_used(self, insert: Insert) -> int:
-        """Return the target table's highest rowid, or its AUTOINCREMENT counter if that is
-        higher."""
+        """Return the target table's highest rowid, or its AUTOINCREMENT counter if that is higher.
+
+        If the result is unknown, return MAX_ROWID, above which nothing can be reserved.
+        """
         sql = f"SELECT max({insert.rowid}) FROM {quoted(insert.table)}"
         try:
             ((highest,),) = self._writer.statements.execute_internal(sql)
         except apsw.CorruptError:  # No checksum has failed, so only the INSERT should fail.
-            return MAX_ROWID  # No rowid can be reserved.
-        return max(self._counters(insert) + ([] if highest is None else [highest]), default=0)
+            return MAX_ROWID
+        return max((n for n in (highest, self._counter(insert)) if n is not None), default=0)
 
-    def _counters(self, insert: Insert) -> list[int]:
-        """Return the target table's AUTOINCREMENT counters. Normally there is at most one."""
+    def _counter(self, insert: Insert) -> int | None:
+        """Return the target table's AUTOINCREMENT counter, if it has one."""
         statements = self._writer.statements
         if "sqlite_sequence" not in statements.schema.kinds:
-            return []
-        sql = "SELECT CAST(seq AS INTEGER) FROM sqlite_sequence WHERE name = ? COLLATE NOCASE"
-        rows = statements.execute_internal(sql, [insert.table])
-        return [value for (value,) in rows if value is not None]
+            return None
+        ((rows, counter),) = statements.execute_internal(_COUNTER_SQL, [insert.table])
+        return MAX_ROWID if rows > MAX_COUNTERS else cast(int | None, counter)
 
     def _analyze(self, sql: str) -> Insert | None:
         """Describe an INSERT into a table with rowids. Return None for any other statement."""
@@ -317,8 +332,10 @@ class RowidReservations:
                 compiled = statements.compiler.describe(sql)
             except COMMAND_ERRORS:
                 return None  # Executing the original statement reports the error.
-            self._inserts[sql] = _analyze_insert(statements, sql, compiled)
+            insert = self._inserts[sql] = _analyze_insert(statements, sql, compiled)
             self._cached_characters += len(sql)
+            if insert is not None and insert.template is not None:
+                self._cached_characters += len(insert.template.sql) + len(insert.rowid)
         return self._inserts[sql]
 
 
@@ -334,13 +351,12 @@ def _analyze_insert(statements: Statements, sql: str, compiled: CompiledStatemen
     table = _rowid_table(statements, name)
     is_supported = (
         len(sql) <= MAX_REWRITTEN_CHARACTERS
+        and sum(map(len, table.columns)) <= MAX_REWRITTEN_CHARACTERS
         and not name.startswith("sqlite_")
-        and not any(
-            _inserts_into(trigger.sql, name) for trigger in statements.schema.triggers.values()
-        )
+        and not any(name in trigger.inserts for trigger in statements.schema.triggers.values())
     )
     template = insert_template(sql, table) if is_supported else None
-    return Insert(name, quoted(table.rowid_names[0]) if table.rowid_names else "NULL", template)
+    return Insert(name, "" if template is None else quoted(table.rowid_names[0]), template)
 
 
 def _rowid_table(statements: Statements, name: str) -> RowidTable:
@@ -353,12 +369,4 @@ def _rowid_table(statements: Statements, name: str) -> RowidTable:
     return RowidTable(
         columns=[column for column, hidden, _ in columns if not hidden],
         rowid_names=aliases + [each for each in ROWID_NAMES if each not in taken],
-    )
-
-
-def _inserts_into(trigger_sql: str, table: str) -> bool:
-    """Return whether the SQL of a trigger contains an INSERT into `table`."""
-    return any(
-        first.key == "INTO" and fold_name(second.key) == table
-        for first, second in pairwise(iter_tokens(trigger_sql))
     )

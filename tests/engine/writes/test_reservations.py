@@ -1,0 +1,53 @@
+"""The limits on the work and the memory for reserving rowids."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from raftsql.engine.writes import reservations
+from raftsql.engine.writes.reservations import MAX_COUNTERS, MAX_REWRITTEN_CHARACTERS
+from raftsql.sql.commands import Done, Settings, Statement
+from tests.support.engine import Harness
+
+INSERT = Statement("INSERT INTO t VALUES (NULL)")
+
+
+def first_reserved(path: Path, *setup: str) -> int | None:
+    harness = Harness(path / "database")
+    assert isinstance(harness.script(*setup), Done)
+    harness.machine.start_write(Settings.FOREIGN_KEYS)
+    rewritten = harness.machine.pipeline.reservations.reserve(INSERT)
+    return None if rewritten is None or not rewritten.reservation else rewritten.reservation.first
+
+
+@pytest.mark.parametrize(
+    ("rows", "expected"),
+    [
+        ("VALUES ('T', '7'), ('t', 5), ('u', 9), (NULL, 9), ('t', NULL)", 8),
+        ("VALUES ('t', zeroblob(1000))", None),
+        (f"WITH n(i) AS (SELECT 1 UNION ALL SELECT 1 FROM n LIMIT {MAX_COUNTERS + 1})"
+         " SELECT 't', 1 FROM n", None),
+    ],
+)  # fmt: skip
+def test_reads_only_small_counter_table(tmp_path: Path, rows: str, expected: int | None) -> None:
+    create = "CREATE TABLE t(id INTEGER PRIMARY KEY AUTOINCREMENT)"
+    assert first_reserved(tmp_path, create, f"INSERT INTO sqlite_sequence {rows}") == expected
+
+
+def test_reserves_nothing_in_table_with_huge_column_name(tmp_path: Path) -> None:
+    column = "c" * (MAX_REWRITTEN_CHARACTERS + 1)
+    assert first_reserved(tmp_path, f"CREATE TABLE t({column} INTEGER PRIMARY KEY)") is None
+
+
+def test_cache_limit_includes_templates(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reservations, "MAX_CACHED_CHARACTERS", 1_000)
+    harness = Harness(tmp_path / "database")
+    harness.sql(f"CREATE TABLE t({'c' * 1_000})")
+    harness.machine.start_write(Settings.FOREIGN_KEYS)
+    reserved = harness.machine.pipeline.reservations
+    reserved.reserve(INSERT)
+    assert reserved.rewritten_sql(INSERT.sql) is not None
+    reserved.reserve(Statement("INSERT INTO t VALUES (1)"))
+    assert reserved.rewritten_sql(INSERT.sql) is None
