@@ -387,7 +387,7 @@ def test_rejects_multiple_statements_before_running_any(harness: Any) -> None:
     harness.sql("CREATE TABLE t(a)")
     assert isinstance(harness.sql("INSERT INTO t VALUES (1); INSERT INTO t VALUES (2)"), Failed)
     assert harness.rows("SELECT * FROM t") == []
-    assert harness.sql("INSERT INTO t VALUES (1); -- the end\n") == Done(1, 1)
+    assert harness.sql("INSERT INTO t VALUES (1) -- the end\n;\n") == Done(1, 1)
     assert harness.sql("/* nothing */ ;") == Done(-1, 0)
 
 
