@@ -107,6 +107,10 @@ Unlike in SQLite, `changes()` never counts the rows that `DROP TABLE` deletes to
 
 raftsql removes a `--` comment or an unclosed comment from the end of `ALTER TABLE`. SQLite would copy it into the
 table's definition, where it could hide a constraint.
+
+If more than five columns of a query have the same name, SQLite appends random numbers to the name, as in
+`id:3000165541`. A statement therefore may not give a view or a new table a column whose name ends with a colon and five
+to ten digits. A restored file is not checked. If it has such a view, don't use those column names in writes.
 """
 
 PRAGMAS = """\

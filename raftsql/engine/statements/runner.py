@@ -305,9 +305,9 @@ class Statements:
             self._start(cached)
             with budget:
                 result.fetch(self.cursor.execute(sql, parameters), cached)
-        effects = self._finish()
+        schema_before, effects = self.schema, self._finish()
         if effects.changes_schema:
-            self.state.check_schema()
+            self.state.check_schema(schema_before)
         elif cached is None and not effects.moves_savepoints:
             self.compiler.remember(sql, statement)
         if effects.changes_rows:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
@@ -14,7 +15,7 @@ from raftsql.engine.statements.subtypes import INDEXES_SUBTYPE, find_subtype_ind
 from raftsql.sql.access import CATALOG_TABLES, fold_name
 from raftsql.sql.allowlist import TABLE_FUNCTIONS, table_rejection
 from raftsql.sql.nesting import MAX_DEPTH, TOO_DEEP, find_deep_view
-from raftsql_common.tokens import MAX_TOKENS, ascii_upper
+from raftsql_common.tokens import MAX_TOKENS, ascii_upper, quoted
 
 MAX_SCHEMA_BYTES: Final = 64 << 20
 """Maximum memory for the parsed schema. Every connection on every node holds a copy, and a short
@@ -73,6 +74,13 @@ _STORES_RAISE: Final = (
     " table; use RAISE() only in triggers"
 )
 
+_RANDOM_NAME: Final = re.compile(r":[0-9]{5,10}\Z")
+
+_HAS_RANDOM_NAME: Final = (
+    "{} cannot have a column named {}: SQLite appends a random number to a name that occurs more"
+    " than five times, which differs between nodes; give the columns distinct names with AS"
+)
+
 
 class Violation(NamedTuple):
     """A rule that a schema violates."""
@@ -104,6 +112,39 @@ def violations(
     yield from _stored_raises(schema)
     if index := find_subtype_index(connection, schema):
         yield _violation(INDEXES_SUBTYPE, *index)
+
+
+def random_columns(
+    connection: apsw.Connection, before: Schema, schema: Schema, on_step: Callable[[], None]
+) -> Iterator[Violation]:
+    """Find the tables and views to which a change of the schema has given a random column name.
+
+    SQLite renames the duplicates of a column `a` to `a:1` up to `a:4`, and then uses random
+    numbers. Listing a view's columns compiles the view, so unaffected views are not checked.
+    """
+    changed = set(schema.objects).difference(before.objects)
+    tables = {each.name for each in changed if each.kind == "table"}.difference(before.kinds)
+    # A new index affects the views on its table, because INDEXED BY may have made them invalid.
+    views = _affected_views(schema, {each.table for each in changed})
+    for name in sorted(tables | views):
+        on_step()
+        try:
+            sql = f"PRAGMA table_info({quoted(name)})"
+            columns = connection.execute(sql, can_cache=False).fetchall()
+        except apsw.SQLError:  # The view is invalid, so it has no columns.
+            continue
+        for _, column, *_ in columns:
+            if _RANDOM_NAME.search(str(column)):
+                yield _violation(_HAS_RANDOM_NAME, name, str(column))
+
+
+def _affected_views(schema: Schema, names: set[str]) -> set[str]:
+    """Return the views that are in `names`, or that read one of them directly or indirectly."""
+    affected: set[str] = set()
+    while names:
+        affected |= names
+        names = {name for name, view in schema.views.items() if view.reads & names} - affected
+    return affected & schema.views.keys()
 
 
 def _excessive_size(connection: apsw.Connection, schema: Schema) -> Iterator[Violation]:

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import chain
 from typing import Final
 
 import apsw
@@ -22,7 +23,7 @@ from raftsql.engine.sqlite.authorizer import Authorizer
 from raftsql.engine.sqlite.connection import InternalQuery
 from raftsql.engine.sqlite.schema import OBJECTS_SQL, Schema
 from raftsql.engine.statements.interrupt import Interrupter
-from raftsql.engine.statements.schema_rules import hidden_functions, violations
+from raftsql.engine.statements.schema_rules import hidden_functions, random_columns, violations
 from raftsql.sql.commands import Effects, ErrorCode, Failed
 from raftsql_common.tokens import quoted
 
@@ -107,11 +108,14 @@ class SchemaState:
                 raise _rejection(violation.message)
             self._use(schema)
 
-    def check_schema(self) -> None:
-        """Raise StatementFailure if the last statement has created a schema that is not allowed."""
-        schema = self._authorizer.schema
+    def check_schema(self, before: Schema) -> None:
+        """Raise StatementFailure unless the last statement's change from `before` is allowed."""
+        schema, connection = self._authorizer.schema, self._connection
         with self._authorizer.disabled():
-            found = violations(self._connection, schema, self._stop_if_interrupted)
+            found = chain(  # The first rules make it safe to compile the views.
+                violations(connection, schema, self._stop_if_interrupted),
+                random_columns(connection, before, schema, self._stop_if_interrupted),
+            )
             if violation := next(found, None):
                 raise _rejection(violation.message)
             self._check_contents(schema)

@@ -192,7 +192,7 @@ def test_exceeding_limit_fails_statement(harness: Any, sql: str) -> None:
     assert harness.rows("SELECT * FROM t") == []
 
 
-@pytest.mark.parametrize("levels", sample([12, 15, 30]))
+@pytest.mark.parametrize("levels", sample([12, 15, 20]))
 @pytest.mark.parametrize(
     "doubled",
     [

@@ -1,0 +1,72 @@
+"""The schema can't get the column names that SQLite chooses at random."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from raftsql.sql.commands import Done, Failed
+from tests.support.engine import Harness
+
+FIVE = "SELECT 1 a, 2 a, 3 A, 4 a, 5 a"
+# A random number has fewer than five digits once in 400,000 times, so these have two of them.
+SEVEN = f"{FIVE}, 6 a, 7 a"
+JOINED = "t b, t c, t d, t e, t f, t g, t h"
+
+
+@pytest.fixture
+def harness(tmp_path: Path) -> Harness:
+    harness = Harness(tmp_path / "database")
+    result = harness.script(
+        "CREATE TABLE t(a)",
+        "CREATE TABLE u(x)",
+        "CREATE VIEW inner_view AS SELECT * FROM u",
+        "CREATE VIEW outer_view AS SELECT i.*, 1 a, 2 a, 3 a, 4 a, 5 a, j.* FROM inner_view i, u j",
+    )
+    assert isinstance(result, Done)
+    return harness
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        f"CREATE TABLE copied AS {SEVEN}",
+        f"CREATE TABLE copied AS SELECT g.*, h.* FROM t JOIN ({JOINED})",
+        f"CREATE VIEW v AS SELECT * FROM ({SEVEN})",
+        "CREATE VIEW v(a, a, a, a, a, a, a) AS SELECT 1, 2, 3, 4, 5, 6, 7",
+        "ALTER TABLE u ADD a",
+        "ALTER TABLE u RENAME x TO a",
+    ],
+)
+def test_rejects_statement_that_creates_random_name(harness: Harness, sql: str) -> None:
+    before = harness.rows("SELECT sql FROM sqlite_schema")
+    failed = harness.sql(sql)
+    assert isinstance(failed, Failed)
+    assert "random number" in failed.message
+    assert harness.rows("SELECT sql FROM sqlite_schema") == before
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        f"CREATE TABLE copied AS {FIVE}",
+        f"CREATE VIEW v AS {FIVE}",
+        'CREATE TABLE ratios("1:4", "1:100", "host:8080")',
+        f"INSERT INTO t SELECT a FROM ({SEVEN})",
+        "ALTER TABLE u ADD y",
+    ],
+)
+def test_accepts_other_duplicate_names(harness: Harness, sql: str) -> None:
+    assert isinstance(harness.sql(sql), Done)
+
+
+@pytest.mark.parametrize(
+    ("source", "created"),
+    [("missing", "TABLE missing(x)"), ("u INDEXED BY missing", "INDEX missing ON U(x)")],
+)
+def test_rejects_making_view_with_random_name_valid(
+    harness: Harness, source: str, created: str
+) -> None:
+    assert isinstance(harness.sql(f"CREATE VIEW v AS {SEVEN} FROM {source}"), Done)
+    assert isinstance(harness.sql(f"CREATE {created}"), Failed)
