@@ -111,6 +111,9 @@ table's definition, where it could hide a constraint.
 If more than five columns of a query have the same name, SQLite appends random numbers to the name, as in
 `id:3000165541`. A statement therefore may not give a view or a new table a column whose name ends with a colon and five
 to ten digits. A restored file is not checked. If it has such a view, don't use those column names in writes.
+Subqueries aren't checked either, so a write that guesses such a name can make the nodes diverge (see the security policy).
+
+An index can't be dropped while a view names it with `INDEXED BY`.
 """
 
 PRAGMAS = """\

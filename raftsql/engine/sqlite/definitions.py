@@ -53,6 +53,8 @@ class Definition:
         """The tables that a view or trigger may read."""
         self.inserts = set(map(fold_name, _after(tokens, "INTO") if kind == "trigger" else ()))
         """The tables that a trigger inserts into."""
+        self.indexes = set(_named_indexes(tokens) if kind == "view" and "INDEXED" in keys else ())
+        """The indexes that a view names with INDEXED BY."""
         self.joins = self.reads if may_join_by_name(sql) else set()
         """The tables that a view or trigger may read through NATURAL or USING joins."""
         self.contents = set(_contents(sql, tokens) if self.module == "FTS5" else ())
@@ -107,6 +109,10 @@ def _generated(tokens: list[Token]) -> list[list[Token]]:
 def _after(tokens: list[Token], keyword: str) -> Iterator[str]:
     """Yield the key of each token that follows a keyword."""
     return (t.key for index, t in enumerate(tokens[1:]) if word(tokens, index) == keyword)
+
+
+def _named_indexes(tokens: list[Token]) -> Iterator[str]:
+    return (fold_name(t.key) for n, t in enumerate(tokens[2:]) if word(tokens, n) == "INDEXED")
 
 
 def _module_of(tokens: list[Token]) -> str:

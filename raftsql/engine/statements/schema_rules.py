@@ -74,6 +74,10 @@ _STORES_RAISE: Final = (
     " table; use RAISE() only in triggers"
 )
 
+_INDEX_IN_USE: Final = (
+    "cannot drop index {}: the view {} uses it with INDEXED BY; drop the view first"
+)
+
 _RANDOM_NAME: Final = re.compile(r":[0-9]{5,10}\Z")
 
 _HAS_RANDOM_NAME: Final = (
@@ -114,7 +118,30 @@ def violations(
         yield _violation(INDEXES_SUBTYPE, *index)
 
 
-def random_columns(
+def change_violations(
+    connection: apsw.Connection, before: Schema, schema: Schema, on_step: Callable[[], None]
+) -> Iterator[Violation]:
+    """Yield the violations of a statement that has changed the schema. See `violations`."""
+    yield from violations(connection, schema, on_step)  # These rules make it safe to compile views.
+    yield from _dropped_indexes(before, schema)
+    yield from _random_columns(connection, before, schema, on_step)
+
+
+def _dropped_indexes(before: Schema, schema: Schema) -> Iterator[Violation]:
+    """Find views that DROP INDEX has made invalid.
+
+    Unlike DROP TABLE, it doesn't make SQLite forget the columns of views. Such a view would still
+    accept writes on the nodes that have used it before.
+    """
+    gone = set(before.objects).difference(schema.objects)
+    if [each.kind for each in gone] == ["index"]:
+        index = gone.pop().name
+        for view in schema.views.values():
+            if fold_name(index) in view.indexes:
+                yield _violation(_INDEX_IN_USE, index, view.name)
+
+
+def _random_columns(
     connection: apsw.Connection, before: Schema, schema: Schema, on_step: Callable[[], None]
 ) -> Iterator[Violation]:
     """Find the tables and views to which a change of the schema has given a random column name.

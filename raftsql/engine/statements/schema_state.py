@@ -13,7 +13,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from itertools import chain
 from typing import Final
 
 import apsw
@@ -23,7 +22,7 @@ from raftsql.engine.sqlite.authorizer import Authorizer
 from raftsql.engine.sqlite.connection import InternalQuery
 from raftsql.engine.sqlite.schema import OBJECTS_SQL, Schema
 from raftsql.engine.statements.interrupt import Interrupter
-from raftsql.engine.statements.schema_rules import hidden_functions, random_columns, violations
+from raftsql.engine.statements.schema_rules import change_violations, hidden_functions
 from raftsql.sql.commands import Effects, ErrorCode, Failed
 from raftsql_common.tokens import quoted
 
@@ -110,12 +109,9 @@ class SchemaState:
 
     def check_schema(self, before: Schema) -> None:
         """Raise StatementFailure unless the last statement's change from `before` is allowed."""
-        schema, connection = self._authorizer.schema, self._connection
+        schema = self._authorizer.schema
         with self._authorizer.disabled():
-            found = chain(  # The first rules make it safe to compile the views.
-                violations(connection, schema, self._stop_if_interrupted),
-                random_columns(connection, before, schema, self._stop_if_interrupted),
-            )
+            found = change_violations(self._connection, before, schema, self._stop_if_interrupted)
             if violation := next(found, None):
                 raise _rejection(violation.message)
             self._check_contents(schema)
