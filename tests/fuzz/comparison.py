@@ -342,7 +342,7 @@ def _is_circular(request: Request, failed: Failed) -> bool:
     """
     name = failed.message.removeprefix("no such column: ").upper()
     sql = "\n".join(request.statements) if isinstance(request, Script) else request.sql
-    return f"ADD COLUMN {name} AS" in " ".join(token.key for token in tokenize(sql))
+    return f"ADD {name} AS" in " ".join(t.key for t in tokenize(sql) if t.key != "COLUMN")
 
 
 def _compare(request: Request, actual: Done | Failed, expected: Outcome) -> None:

@@ -71,6 +71,11 @@ def test_query_sees_change_to_view_without_tables(query: str, in_transaction: bo
     run_steps(steps)
 
 
+@pytest.mark.parametrize("add", ["ADD", "ADD COLUMN"])
+def test_accepts_rejection_of_circular_generated_column(add: str) -> None:
+    run_steps([CREATE, Execute(f"ALTER TABLE t {add} d AS (d)")])
+
+
 def test_reference_ignores_changes_of_implicit_delete() -> None:
     insert = Execute("INSERT INTO t(a) VALUES (1)")
     child = Execute("CREATE TABLE child(a REFERENCES t)")
