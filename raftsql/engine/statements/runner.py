@@ -454,7 +454,8 @@ class Statements:
         else:
             failed = result_for_error(error, sql, rejection=rejection)
         is_own = rejection is not None or isinstance(error, StatementFailure)
-        self._is_denied = is_own and self.has_effect
+        # An error before or after a statement's steps may come from a check that replays skip.
+        self._is_denied = self.has_effect and (is_own or running is None)
         if running and running.changes_schema and self.connection.in_transaction:
             # After a failed ALTER TABLE, SQLite still has the altered schema.
             with suppress(apsw.InterruptError):  # The caller rolls back after an interrupt.
