@@ -22,6 +22,12 @@ MAX_DEPTH: Final = 10_000
 """Maximum depth of a statement, a table definition or a chain of views. One statement can combine
 all three, and still needs less than half of an 8 MiB stack."""
 
+MIN_QUERY_DEPTH: Final = 21
+"""The depth that a view or a common table expression counts for at least.
+
+SQLite rejects a chain of 1,000 of them, but doesn't count the views that the connection has used
+before. A statement and its views must stay below that limit, or only some nodes would fail."""
+
 _MAX_ITEM_DEPTH: Final = 2_000
 """The depth at which SQLite's limit for an expression applies. A longer item, such as a CASE with
 many branches, is wide instead of deep."""
@@ -38,6 +44,7 @@ class _Group:
 
     is_named: bool = False
     """Whether the group defines a common table expression or a generated column."""
+    is_query: bool = False
     tokens: int = 0
     inner: int = 0
     """The depth of the deepest unnamed group in the current item."""
@@ -51,7 +58,7 @@ class _Group:
 
     def depth(self) -> int:
         self.end_item()
-        return self.deepest_item + self.named
+        return max(self.deepest_item, MIN_QUERY_DEPTH if self.is_query else 0) + self.named
 
 
 def depth_of(tokens: list[Token]) -> int:
@@ -60,6 +67,7 @@ def depth_of(tokens: list[Token]) -> int:
     for kind, key, _, _ in tokens:
         group = groups[-1]
         group.tokens += 1
+        group.is_query |= key in ("SELECT", "VALUES") and (group.is_named or len(groups) == 1)
         if kind is OPERATOR and key == "(":
             groups.append(_Group(is_named=previous in ("AS", "MATERIALIZED")))
         elif kind is OPERATOR and key == ",":

@@ -47,7 +47,7 @@ from raftsql.sql.classify import (
     single_statement,
     without_explain,
 )
-from raftsql.sql.nesting import MAX_DEPTH, TOO_DEEP, depth_of
+from raftsql.sql.nesting import MAX_DEPTH, MIN_QUERY_DEPTH, TOO_DEEP, depth_of
 from raftsql.sql.references import joined_tables
 from raftsql.sql.tree import FunctionCall, Outline, outline_of
 from raftsql_common.tokens import (
@@ -102,7 +102,7 @@ def validate(text: str, mode: Mode) -> tuple[Classification, Deterministic | Pin
     """
     tokens = single_statement(text)
     classification = classify(tokens)
-    if len(tokens) > MAX_DEPTH and depth_of(tokens) > MAX_DEPTH:
+    if len(tokens) * MIN_QUERY_DEPTH > MAX_DEPTH and depth_of(tokens) > MAX_DEPTH:
         reject(tokens, 0, "this statement", TOO_DEEP)
     if _DATABASE_LIST in text.upper() and _DATABASE_LIST in joined_tables(text):
         reject(tokens, 0, "a NATURAL or USING join with pragma_database_list", _REVEALS_PATH)

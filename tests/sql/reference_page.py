@@ -113,7 +113,12 @@ If more than five columns of a query have the same name, SQLite appends random n
 to ten digits. A restored file is not checked. If it has such a view, don't use those column names in writes.
 Subqueries aren't checked either, so a write that guesses such a name can make the nodes diverge (see the security policy).
 
-An index can't be dropped while a view names it with `INDEXED BY`.
+SQLite computes a view's columns at its first use. These definitions are rejected, also in a restored file, because the
+result could differ between nodes:
+
+- A table or view that names a collation other than `BINARY`, `NOCASE` and `RTRIM`.
+- A view with `COLLATE` in the `ORDER BY` clause of a `UNION`, `INTERSECT` or `EXCEPT`. Move the compound into a subquery.
+- A trigger whose body uses a view that qualifies a column with `new` or `old`, directly or through other views.
 """
 
 PRAGMAS = """\
@@ -139,7 +144,8 @@ A statement can have at most 2,000 columns and 500 terms in a compound SELECT. E
 trigger depth are each limited to 1,000. See [Limits](limits.md) for the full list.
 
 A chain of views, common table expressions or generated columns that use each other is limited to a depth of about
-10,000 tokens, because a much deeper chain would overflow SQLite's stack.
+10,000 tokens, because a much deeper chain would overflow SQLite's stack. Each view and common table expression counts
+as at least 21 tokens, so a statement or a chain of views can have about 470 of them.
 
 The running time of some functions is the product of their arguments' lengths, and a timeout cannot interrupt them:
 

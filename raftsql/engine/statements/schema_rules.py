@@ -74,8 +74,20 @@ _STORES_RAISE: Final = (
     " table; use RAISE() only in triggers"
 )
 
-_INDEX_IN_USE: Final = (
-    "cannot drop index {}: the view {} uses it with INDEXED BY; drop the view first"
+_COLLATIONS: Final = frozenset({"BINARY", "NOCASE", "RTRIM"})
+
+_UNKNOWN_COLLATION: Final = (
+    "{} cannot be stored: no such collation sequence: {}; use BINARY, NOCASE or RTRIM"
+)
+
+_COLLATES_COMPOUND: Final = (
+    "view {} cannot use COLLATE in the ORDER BY clause of a compound SELECT, because its column"
+    " types could differ between nodes; write SELECT * FROM (...) ORDER BY instead"
+)
+
+_NAMES_TRIGGER_ROWS: Final = (
+    "trigger {} cannot use the view {}, in which `new` or `old` could refer to the trigger's row;"
+    " use other table aliases in that view and in the views that it reads"
 )
 
 _RANDOM_NAME: Final = re.compile(r":[0-9]{5,10}\Z")
@@ -114,6 +126,7 @@ def violations(
     yield from _uses_of_internal_tables(schema)
     yield from _invalid_sources(schema)
     yield from _stored_raises(schema)
+    yield from _unstable_views(schema)
     if index := find_subtype_index(connection, schema):
         yield _violation(INDEXES_SUBTYPE, *index)
 
@@ -123,22 +136,25 @@ def change_violations(
 ) -> Iterator[Violation]:
     """Yield the violations of a statement that has changed the schema. See `violations`."""
     yield from violations(connection, schema, on_step)  # These rules make it safe to compile views.
-    yield from _dropped_indexes(before, schema)
     yield from _random_columns(connection, before, schema, on_step)
 
 
-def _dropped_indexes(before: Schema, schema: Schema) -> Iterator[Violation]:
-    """Find views that DROP INDEX has made invalid.
+def _unstable_views(schema: Schema) -> Iterator[Violation]:
+    """Find definitions that make a view's columns depend on the statement that first uses it.
 
-    Unlike DROP TABLE, it doesn't make SQLite forget the columns of views. Such a view would still
-    accept writes on the nodes that have used it before.
+    SQLite computes the columns as part of that statement, and keeps them. It does so even if the
+    statement then fails because of an unknown collation.
     """
-    gone = set(before.objects).difference(schema.objects)
-    if [each.kind for each in gone] == ["index"]:
-        index = gone.pop().name
-        for view in schema.views.values():
-            if fold_name(index) in view.indexes:
-                yield _violation(_INDEX_IN_USE, index, view.name)
+    for each in schema.objects:
+        if each.kind in ("table", "view") and (unknown := each.collations - _COLLATIONS):
+            yield _violation(_UNKNOWN_COLLATION, each.name, fold_name(min(unknown)))
+        if each.collates_compound:
+            yield _violation(_COLLATES_COMPOUND, each.name)
+    ambiguous = {name for name, view in schema.views.items() if view.names_trigger_rows}
+    affected = _affected_views(schema, ambiguous)
+    for trigger in schema.triggers.values():
+        if used := affected & (trigger.reads | trigger.inserts | trigger.updates):
+            yield _violation(_NAMES_TRIGGER_ROWS, trigger.name, min(used))
 
 
 def _random_columns(

@@ -3,7 +3,8 @@
 SQLite caches the schema and its statistics, and virtual tables buffer rows and settings. This
 in-memory state can differ between nodes, because nodes restart and end their transactions at
 different times. To keep the differences from affecting results, virtual tables are flushed after
-every write, and the schema is reloaded after every transaction that changed the schema.
+every write, and the schema is reloaded after every transaction that changed the schema. If there
+are views, it is also reloaded after each statement that changed it.
 
 An error in a flush or a reload must not first occur after a write is logged, because it would stop
 every node. The leader therefore performs both before it accepts a write (`prepare_commit`).
@@ -102,10 +103,22 @@ class SchemaState:
         if effects.moves_savepoints:
             self.after_undo()
         if self.needs_reload:
+            self.forget_views()
             schema = Schema(self._query(OBJECTS_SQL), self._stop_if_interrupted)
             if violation := next(hidden_functions(schema), None):
                 raise _rejection(violation.message)
             self._use(schema)
+
+    def forget_views(self) -> None:
+        """Make SQLite discard what it has computed for views, which a new schema makes stale.
+
+        SQLite keeps a view's columns after DROP INDEX, and their affinities even after DROP TABLE.
+        A later write could then differ between nodes, or crash the process.
+        """
+        if self._authorizer.schema.views:
+            self.needs_flush = True
+            self.flush()
+            self._query("PRAGMA writable_schema = RESET")
 
     def check_schema(self, before: Schema) -> None:
         """Raise StatementFailure unless the last statement's change from `before` is allowed."""

@@ -381,16 +381,3 @@ def test_insert_into_malformed_table_fails_without_stopping_node(harness: Harnes
     assert not isinstance(execute(transaction, "INSERT INTO t(b) VALUES (1)"), Done)
     transaction.roll_back()
     assert isinstance(harness.sql("DROP TABLE t"), Done)
-
-
-def test_rejects_dropping_index_that_view_names(harness: Harness) -> None:
-    """Only the nodes that have cached the view's columns could still write to it."""
-    harness.script(
-        "CREATE TABLE t(a)",
-        "CREATE INDEX named ON t(a)",
-        "CREATE INDEX other ON t(a)",
-        "CREATE VIEW v AS SELECT a FROM t INDEXED BY [NAMED]",
-    )
-    assert isinstance(harness.sql("DROP INDEX named"), Failed)
-    assert isinstance(harness.sql("DROP INDEX other"), Done)
-    assert isinstance(harness.sql("DROP TABLE t"), Done)
