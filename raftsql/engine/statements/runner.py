@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from operator import length_hint
 from typing import Any, Final
 
@@ -36,6 +35,7 @@ from raftsql.engine.errors import (
     is_unexpected,
     rejected,
     result_for_error,
+    stop_if_local,
 )
 from raftsql.engine.sqlite.authorizer import Authorizer, AuthorizerMode
 from raftsql.engine.sqlite.connection import PinnedEnvironment
@@ -458,8 +458,11 @@ class Statements:
         self._is_denied = self.has_effect and (is_own or running is None)
         if running and running.changes_schema and self.connection.in_transaction:
             # After a failed ALTER TABLE, SQLite still has the altered schema.
-            with suppress(apsw.InterruptError):  # The caller rolls back after an interrupt.
+            try:
                 self.state.load()
+            except apsw.Error as load_error:
+                stop_if_local(load_error)
+                self._is_denied = self.had_unexpected_error = True
         return failed if row < 0 else replace(failed, row=row)
 
     def must_undo(self, error: Exception) -> bool:

@@ -11,6 +11,7 @@ import pytest
 
 from raftsql.backup.files import find_file_corruption
 from raftsql.engine.apply import StateMachine
+from raftsql.engine.errors import with_code
 from raftsql.engine.files import restore
 from raftsql.engine.files.snapshot import Disk
 from raftsql.engine.statements.compiler import MAX_CACHED_CHARACTERS
@@ -381,3 +382,18 @@ def test_insert_into_malformed_table_fails_without_stopping_node(harness: Harnes
     assert not isinstance(execute(transaction, "INSERT INTO t(b) VALUES (1)"), Done)
     transaction.roll_back()
     assert isinstance(harness.sql("DROP TABLE t"), Done)
+
+
+def test_failed_reload_after_failed_statement_aborts_transaction(harness: Harness) -> None:
+    """An earlier statement of the transaction may have stored a definition that is malformed."""
+    harness.script("CREATE TABLE t(a)", "INSERT INTO t VALUES (1), (1)")
+    transaction = harness.machine.begin_transaction(DEFAULT_SETTINGS)
+    errors = [with_code(apsw.CorruptError("malformed database schema"), apsw.SQLITE_CORRUPT)]
+
+    def fail_once() -> None:
+        if errors:
+            raise errors.pop()
+
+    harness.machine.statements.state.listeners.append(fail_once)
+    assert execute(transaction, "CREATE UNIQUE INDEX i ON t(a)").ended
+    assert isinstance(harness.sql("INSERT INTO t VALUES (2)"), Done)
