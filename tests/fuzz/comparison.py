@@ -55,7 +55,7 @@ HARMLESS: Final = (*HARMLESS_INTEGRITY_ERRORS, "CHECK constraint", "NULL value i
 """Prefixes of the integrity check errors to ignore, because ordinary SQL causes them in plain
 SQLite too."""
 
-ABORTING_CODES: Final = (apsw.SQLITE_CORRUPT, apsw.SQLITE_LOCKED)
+ABORTING_CODES: Final = (apsw.SQLITE_CORRUPT, apsw.SQLITE_FULL, apsw.SQLITE_LOCKED)
 """The errors after which raftsql rolls a transaction back, although SQLite doesn't."""
 
 _SAVEPOINTS: Final = (Control.SAVEPOINT, Control.RELEASE, Control.ROLLBACK_TO)

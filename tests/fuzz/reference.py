@@ -10,7 +10,7 @@ seed as the leader, so the results of random() and CURRENT_TIMESTAMP are compare
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -205,7 +205,8 @@ class Reference:
                         self._execute(sql, parameters, outcome)
                 case Script(statements):
                     self.connection.exec_trace = self._start_script_statement
-                    self._execute("\n".join(statements), None, outcome)
+                    for text in _split_at_drops("\n".join(statements)):
+                        self._execute(text, None, outcome)
         except (apsw.BindingsError, TypeError) as error:
             return Outcome(apsw.SQLITE_MISUSE, str(error))
         except (apsw.Error, UnicodeDecodeError) as error:
@@ -228,6 +229,9 @@ class Reference:
                 sql = sql[: part.start] + safe + sql[part.end :]
         if parameters and ";" in sql[(end := next(split(sql)).end) :]:
             sql = sql[:end]  # If a comment follows, APSW counts the parameters only after running.
+        # Unlike in SQLite, DROP TABLE fires triggers only if the client has turned foreign keys on.
+        may_fire = leading_word(sql) != "DROP" or Settings.EXPLICIT_FOREIGN_KEYS in self._settings
+        self.connection.config(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, int(may_fire))
         cursor = self.connection.cursor()
         try:
             for row in cursor.execute(sql, parameters):
@@ -237,6 +241,16 @@ class Reference:
             cursor.close(force=True)
         outcome.changes += self.connection.changes()
         outcome.last_insert_rowid = self.connection.last_insert_rowid()
+
+
+def _split_at_drops(script: str) -> Iterator[str]:
+    """Yield each DROP statement of a script, and the text between them, which SQLite splits."""
+    start = 0
+    for part in split(script):
+        if leading_word(part.text) == "DROP":
+            yield from (script[start : part.start], script[part.start : part.end])
+            start = part.end
+    yield script[start:]
 
 
 def _interrupt_after(checks: int) -> Callable[[], bool]:

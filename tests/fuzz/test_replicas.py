@@ -84,6 +84,51 @@ def test_reference_ignores_changes_of_implicit_delete() -> None:
     )
 
 
+@pytest.mark.parametrize("is_explicit", [False, True])
+@pytest.mark.parametrize("in_script", [False, True])
+def test_implicit_delete_fires_triggers_only_with_explicit_foreign_keys(
+    in_script: bool, is_explicit: bool
+) -> None:
+    script = Script(["DELETE FROM log;", "DROP TABLE t;", "INSERT INTO v VALUES (7);"])
+    run_steps(
+        [
+            Execute("CREATE TABLE t(a PRIMARY KEY, b REFERENCES t ON DELETE CASCADE)"),
+            Execute("CREATE TABLE log(a)"),
+            Execute("CREATE VIEW v AS SELECT 1"),
+            Execute(
+                "CREATE TRIGGER i INSTEAD OF INSERT ON v BEGIN INSERT INTO log VALUES (0); END"
+            ),
+            Execute("CREATE TRIGGER d AFTER DELETE ON t BEGIN INSERT INTO log VALUES (old.a); END"),
+            Execute("INSERT INTO t VALUES (1, NULL), (2, 1)"),
+            *[Toggle("EXPLICIT_FOREIGN_KEYS")] * is_explicit,
+            script if in_script else Execute("DROP TABLE t"),
+        ]
+    )
+
+
+def test_accepts_rollback_after_autoincrement_is_exhausted() -> None:
+    run_steps(
+        [
+            Execute("CREATE TABLE t(a INTEGER PRIMARY KEY AUTOINCREMENT, b NOT NULL)"),
+            Execute("INSERT INTO sqlite_sequence VALUES ('t', 9223372036854775807)"),
+            Begin(),
+            Execute("INSERT INTO t(b) VALUES (1), (2)"),
+        ]
+    )
+
+
+def test_changes_after_binding_error_counts_last_row_that_ran() -> None:
+    run_steps(
+        [
+            CREATE,
+            Execute("INSERT INTO t(a) VALUES (1), (2), (3)"),
+            Begin(),
+            ExecuteMany("DELETE FROM t WHERE a <= ?", [[1], [3], [4, 5]]),
+            Execute("SELECT changes()"),
+        ]
+    )
+
+
 def test_reference_defers_foreign_keys_after_connecting_virtual_table() -> None:
     run_steps(
         [

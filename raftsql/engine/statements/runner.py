@@ -363,12 +363,13 @@ class Statements:
         self, sql: str, rows: Iterator[Any], statement: CompiledStatement, result: _Result
     ) -> None:
         """Run a statement for the remaining rows of parameters with `executemany`."""
-        changes = self.connection.changes
+        changes, counters = self.connection.changes, self.counters
 
         def counted() -> Iterator[Any]:
             for row in rows:
                 yield row
-                result.changes += changes()
+                counters.changes = changes()  # Binding the next row may fail.
+                result.changes += counters.changes
 
         self._start(statement)
         self.cursor.executemany(sql, counted())
