@@ -317,10 +317,11 @@ async def test_arbitrary_input_causes_no_internal_error_and_leaks_nothing(
             await asyncio.sleep(0)
     wire.protocol.eof_received()
     wire.abort()
+    # A frame that is being validated in a thread stays charged until its task has been canceled.
+    await until(lambda: service.quotas.used == 0, "the quota to be released")
     assert not [record for record in caplog.records if record.levelname == "ERROR"]
     assert not (service.streams)
     assert not (server_of(service).connections)
-    assert service.quotas.used == 0
 
 
 @pytest.mark.parametrize(
