@@ -97,7 +97,8 @@ a table that writes cannot read, directly or through a view. An `fts5vocab` tabl
 An FTS5 table has a hidden column with the same name as the table. Its value is a cursor ID, which differs between nodes.
 A write can search with `MATCH`, read `rank`, and run a command such as `INSERT INTO docs(docs) VALUES ('optimize')`. It
 cannot read the hidden column, or call `bm25`, `highlight`, `snippet` or `fts5_get_locale` on an FTS5 table, even through
-a view or trigger. Queries and the views that they read have no such restriction.
+a view or trigger. A write must also use `ORDER BY +rank` instead of `ORDER BY rank`, for which FTS5 reads the hidden
+column itself. Queries and the views that they read have no such restrictions.
 
 Avoid `secure-delete` on a table with `detail=none`. SQLite itself can corrupt such an index, which then needs a `rebuild`.
 

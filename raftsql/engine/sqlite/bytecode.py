@@ -26,6 +26,8 @@ class Uses:
     """The virtual tables that the statement opens."""
     columns: set[tuple[str, int]] = field(default_factory=set)
     """The virtual tables and column numbers that the statement reads."""
+    plans: set[tuple[str, int]] = field(default_factory=set)
+    """The virtual tables that the statement searches, each with the number of its plan."""
     functions: set[str] = field(default_factory=set)
     """The uppercase names of the scalar functions that the statement calls."""
 
@@ -38,12 +40,17 @@ def inspect_bytecode(connection: apsw.Connection, sql: str) -> Uses:
     uses = Uses()
     # A trigger reuses cursor numbers, but it opens each cursor before it reads from the cursor.
     tables: dict[int, str] = {}
-    for _, opcode, cursor, column, _, operand, flags, _ in _instructions(connection, sql):
-        if opcode == "VOpen":
-            tables[cursor] = operand
+    integers: dict[int, int] = {}  # The last constant in each register.
+    for _, opcode, p1, p2, p3, operand, flags, _ in _instructions(connection, sql):
+        if opcode == "Integer":
+            integers[p2] = p1
+        elif opcode == "VFilter":
+            uses.plans.add((tables[p1], integers[p3]))
+        elif opcode == "VOpen":
+            tables[p1] = operand
             uses.tables.add(operand)
         elif opcode == "VColumn" and flags != _UNCHANGED:
-            uses.columns.add((tables[cursor], column))
+            uses.columns.add((tables[p1], p2))
         elif opcode in ("Function", "PureFunc"):
             uses.functions.add(operand.partition("(")[0].upper())
     return uses

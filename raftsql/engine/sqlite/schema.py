@@ -104,6 +104,11 @@ class Schema:
         return [each.name for each in self.virtual.values() if each.module == "FTS5"]
 
     @cached_property
+    def has_contentless_delete(self) -> bool:
+        """Whether an FTS5 table may have the `contentless_delete` option, or an abbreviation."""
+        return any("contentl" in each.sql.lower() for each in self.virtual.values())
+
+    @cached_property
     def data_tables(self) -> frozenset[str]:
         """The tables whose rows change in the same way on every node, in their original case.
 
@@ -150,8 +155,12 @@ class Schema:
 
         A virtual table prepares internal statements on first use. Running these queries in advance
         keeps the authorizer from attributing the internal statements to a client.
+
+        An FTS5 table reads the version number of its settings only in its first search. Without
+        that search, `rebuild` would reset the number, and readers could miss a later change.
         """
-        return [f"SELECT 1 FROM {quoted(each.name)} LIMIT 0" for each in self.virtual.values()]
+        scans = [f"SELECT 1 FROM {quoted(each.name)} LIMIT 0" for each in self.virtual.values()]
+        return scans + [f"SELECT 1 FROM {quoted(name)}('\"\"')" for name in self.fts5]
 
     @property
     def full_text_contents(self) -> list[str]:

@@ -7,6 +7,9 @@ functions such as bm25() look up a search by that number.
 The check reads the statement's bytecode, in which SQLite has resolved every name and expanded every
 view and trigger. SQLite passes MATCH to the virtual table without reading the hidden column. Any
 other use of the column compiles to a VColumn instruction.
+
+For ORDER BY rank, FTS5 runs an internal query that passes the hidden column to the rank function.
+A search can name any SQL function as its rank function, so that plan is rejected too.
 """
 
 from __future__ import annotations
@@ -31,6 +34,16 @@ _USES_CURSOR_ID: Final = Failed(
     " snippet(), because they use a cursor ID that differs between nodes; use MATCH and the rank"
     " column, or read the value with a separate SELECT",
 )
+
+_SORTS_BY_RANK: Final = Failed(
+    ErrorCode.NONDETERMINISTIC,
+    0,
+    "a write cannot use ORDER BY rank on an FTS5 table, because FTS5 then sorts with a cursor ID"
+    " that differs between nodes; use ORDER BY +rank",
+)
+
+_ORDER_BY_RANK: Final = 0x20
+"""The flag in FTS5's number for a plan that means that FTS5 sorts the rows by rank."""
 
 
 def check_cursor_ids(connection: apsw.Connection, sql: str, fts5_tables: Collection[str]) -> None:
@@ -58,3 +71,5 @@ def check_cursor_ids(connection: apsw.Connection, sql: str, fts5_tables: Collect
         (hidden,) = probe.columns
         if hidden in uses.columns or (calls_auxiliary and hidden[0] in uses.tables):
             raise StatementFailure(_USES_CURSOR_ID, ran=False)
+        if any(table == hidden[0] and plan & _ORDER_BY_RANK for table, plan in uses.plans):
+            raise StatementFailure(_SORTS_BY_RANK, ran=False)

@@ -64,6 +64,8 @@ class SchemaState:
         """Whether a virtual table may have buffered rows."""
         self.wrote_virtual = False
         """Whether the transaction has written to a virtual table."""
+        self._has_changed_schema = False
+        """Whether a statement that changes the schema has started in the transaction."""
         self.has_savepoints = False
         """Whether a client has used savepoints in the transaction."""
         self.load()
@@ -88,7 +90,7 @@ class SchemaState:
         if effects.writes_virtual:
             self.needs_flush = self.wrote_virtual = True
         if effects.changes_schema:
-            self.needs_reload = self.readers_are_stale = True
+            self.needs_reload = self.readers_are_stale = self._has_changed_schema = True
         if effects.moves_savepoints:
             self.has_savepoints = True
             # Flush now. If ROLLBACK TO removes a virtual table, flushing it at COMMIT would fail.
@@ -177,6 +179,7 @@ class SchemaState:
         were created. Both affect ANALYZE and query plans.
         """
         self.needs_flush = self.wrote_virtual = self.has_savepoints = False
+        self._has_changed_schema = False
         if not self.needs_reload:
             return
         self.needs_reload = self.has_local_estimates = False
@@ -193,6 +196,11 @@ class SchemaState:
         Full-text tables would otherwise buffer rows until the transaction ends. Flushing after each
         write makes their shadow tables the same on every node.
 
+        FTS5 keeps counting rows without terms in memory, and that count decides when it merges the
+        segments of a `contentless_delete` table. Rolling back to the empty savepoint clears the
+        count, as a restart would. After a change of the schema, the rollback would also reload the
+        schema, so `end_transaction` clears the count instead.
+
         A flush can take much longer than the statements before it, for example with FTS5's
         `secure-delete` option. Unlike other internal statements, it may therefore be interrupted.
         """
@@ -200,6 +208,8 @@ class SchemaState:
             self.needs_flush = False
             with self._authorizer.disabled():
                 self._connection.execute("SAVEPOINT raftsql_flush")
+            if self._authorizer.schema.has_contentless_delete and not self._has_changed_schema:
+                self._query("ROLLBACK TO raftsql_flush")
             self._query("RELEASE raftsql_flush")
 
 

@@ -46,7 +46,7 @@ WORDS = (
     "INSERT INTO ft VALUES ('x y', 'z'), ('z', 'x'), ('q x', 'x x')",
 )
 RANK = "INSERT INTO ft(ft, rank) VALUES ('rank', 'bm25(100.0, 0.001)')"
-BEST = "INSERT INTO found SELECT rowid, rank FROM ft WHERE ft MATCH 'x' ORDER BY rank LIMIT 1"
+BEST = "INSERT INTO found SELECT rowid, rank FROM ft WHERE ft MATCH 'x' ORDER BY +rank LIMIT 1"
 
 
 @pytest.fixture

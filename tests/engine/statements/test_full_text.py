@@ -8,6 +8,7 @@ node ends its transactions.
 from __future__ import annotations
 
 import re
+from contextlib import closing
 from itertools import product
 from pathlib import Path
 from random import Random
@@ -426,6 +427,8 @@ CURSOR_ID_USES = (
     "INSERT INTO t SELECT bm25(f.oid) FROM f('x'), oid",
     "INSERT INTO t SELECT oid FROM oid",
     "UPDATE f SET a = f",
+    "INSERT INTO t SELECT a FROM f('x') WHERE rank MATCH 'randomblob()' ORDER BY rank",
+    "INSERT INTO t SELECT best FROM found ORDER BY best DESC LIMIT 1",
     "UPDATE f SET a = f FROM t",
     "; /* */ ;INSERT INTO t SELECT f FROM f",
     "INSERT INTO t SELECT x'ff' UNION ALL SELECT x'fe' || f FROM f",
@@ -483,7 +486,8 @@ def test_view_and_trigger_with_same_name_are_both_checked(
         "INSERT INTO t SELECT f.a FROM f AS f WHERE f MATCH 'x'",
         "INSERT INTO t SELECT term FROM terms",
         "DELETE FROM f WHERE f = 'x'",
-        "INSERT INTO t SELECT rank FROM f('x') ORDER BY rank",
+        "INSERT INTO t SELECT rank FROM f('x') ORDER BY +rank",
+        "INSERT INTO t SELECT rank FROM f('x') ORDER BY rowid DESC",
         "INSERT INTO t SELECT count(*) FROM f JOIN u USING (a)",
         "INSERT INTO t SELECT best FROM found",
         "INSERT INTO t SELECT 'f' FROM f WHERE f MATCH 'f' AND a <> 'f' AND a NOT IN ('f', 'F')",
@@ -588,6 +592,44 @@ def test_segments_do_not_depend_on_batching(tmp_path: Path) -> None:
     apply_log(tmp_path / "follower.db", leader.log, 7, restarts=False)
     query = "SELECT * FROM f_data WHERE id > 10"
     assert rows(tmp_path / "follower.db", query) == rows(leader.path, query)
+
+
+@pytest.mark.parametrize("size", [1, 100])
+def test_rows_without_terms_do_not_affect_later_merges(tmp_path: Path, size: int) -> None:
+    """FTS5 counts such rows in memory, and would add them to the size of the next segment."""
+    leader = Harness(tmp_path / "leader.db")
+    leader.script(
+        "CREATE TABLE t(a)",
+        "CREATE VIRTUAL TABLE f USING fts5(a, content = '', contentless_delete = 1)",
+        "CREATE VIRTUAL TABLE terms USING fts5vocab(f, row)",
+    )
+    leader.many("INSERT INTO f VALUES (?)", [[""]] * 50)
+    restart = len(leader.log.entries)
+    leader.sql("INSERT INTO f(rowid, a) VALUES (101, 'x'), (102, 'y')")
+    leader.sql("DELETE FROM f WHERE rowid = 101")
+    leader.sql("INSERT INTO f(f, rank) VALUES ('merge', 10)")
+    segments = "SELECT * FROM f_data"
+    follower = Harness(tmp_path / "follower.db")
+    for entries in leader.log.entries[:restart], leader.log.entries[restart:]:
+        follower.reopen()
+        while rest := entries[follower.machine.applied.index - entries[0].index + 1 :]:
+            follower.batch(*rest[:size])
+    assert follower.rows("SELECT * FROM terms") == leader.rows("SELECT * FROM terms")
+    assert follower.rows(segments) == leader.rows(segments)
+
+
+def test_reader_sees_setting_after_restarted_writer_rebuilds(harness: Any) -> None:
+    """A reader reloads FTS5's settings only if their version number has changed."""
+    rank = "INSERT INTO f(f, rank) VALUES ('rank', ?)"
+    query = "SELECT rank FROM f('x')"
+    harness.script(VIRTUAL, "INSERT INTO f VALUES ('x')")
+    harness.sql(rank, ["bm25(1)"])
+    with closing(open_connection(harness.path, ConnectionKind.READER)) as reader:
+        before = reader.execute(query).fetchall()
+        harness.reopen()
+        harness.sql("INSERT INTO f(f) VALUES ('rebuild')")
+        harness.sql(rank, ["bm25(9)"])
+        assert reader.execute(query).fetchall() == harness.rows(query) != before
 
 
 @pytest.mark.parametrize("sql", ["ANALYZE", "CREATE TABLE other(a)"])
