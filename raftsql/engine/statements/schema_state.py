@@ -104,8 +104,9 @@ class SchemaState:
         """
         if effects.moves_savepoints:
             self.after_undo()
-        if self.needs_reload:
+        if self._has_changed_schema:
             self.forget_views()
+        if self.needs_reload:
             schema = Schema(self._query(OBJECTS_SQL), self._stop_if_interrupted)
             if violation := next(hidden_functions(schema), None):
                 raise _rejection(violation.message)

@@ -55,6 +55,18 @@ def test_view_forgets_columns_of_dropped_table(
     assert_restarting_follower_agrees(harness)
 
 
+def test_savepoints_keep_the_parsed_schema_unless_it_has_changed(harness: Harness) -> None:
+    """A reload for each savepoint would make this transaction take quadratic time."""
+    harness.script("CREATE VIRTUAL TABLE f USING fts5(a)", "CREATE VIEW v AS SELECT 1")
+    transaction = harness.machine.begin_transaction(Settings.FOREIGN_KEYS)
+    state = harness.machine.statements.state
+    with patch.object(state, "forget_views", wraps=state.forget_views) as forget_views:
+        for sql in ("SAVEPOINT s", "INSERT INTO f VALUES ('a')", "RELEASE s") * 2:
+            assert isinstance(execute(transaction, sql), Done)
+    harness.commit(transaction)
+    forget_views.assert_not_called()
+
+
 def test_view_gets_its_columns_back_after_rollback_to_savepoint(harness: Harness) -> None:
     harness.script(LOG, "CREATE TABLE t(a TEXT)", "CREATE VIEW v AS SELECT * FROM t", ON_UPDATE)
     transaction = harness.machine.begin_transaction(Settings.FOREIGN_KEYS)
