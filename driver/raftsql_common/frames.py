@@ -248,6 +248,8 @@ class Hello(_Strict, frozen=True, tag=0):
     """The user to log in as, if there is no token."""
     nonce: bytes = b""
     """The client's random nonce for the login proof."""
+    database: str = "main"
+    """The database that the client has selected. See `routing`."""
 
 
 class Run(msgspec.Struct, array_like=True, forbid_unknown_fields=True, tag=1):

@@ -56,7 +56,7 @@ class StatusRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class StatusResponse(_message.Message):
-    __slots__ = ("node_id", "address", "cluster", "version", "fingerprint", "pid", "role", "term", "leader", "leader_address", "first_index", "last_index", "stored_index", "commit_index", "applied_index", "applying_seconds", "lease_valid", "transferring_to", "age_ms", "pending_writes", "pending_reads", "transactions_open", "transactions_waiting", "write_lock_holder", "database_bytes", "wal_bytes", "journal_bytes", "sessions", "compactions", "waiting_for", "repair_reason", "failure", "members", "removed", "alive", "ready", "unready_reason", "uptime_seconds", "http", "console", "memory_bytes", "statements", "certificates_valid_until", "archive", "last_verify", "cluster_version", "passwords_to_reencrypt")
+    __slots__ = ("node_id", "address", "cluster", "version", "fingerprint", "pid", "role", "term", "leader", "leader_address", "first_index", "last_index", "stored_index", "commit_index", "applied_index", "applying_seconds", "lease_valid", "transferring_to", "age_ms", "pending_writes", "pending_reads", "transactions_open", "transactions_waiting", "write_lock_holder", "database_bytes", "wal_bytes", "journal_bytes", "sessions", "compactions", "waiting_for", "repair_reason", "failure", "members", "removed", "alive", "ready", "unready_reason", "uptime_seconds", "http", "console", "memory_bytes", "statements", "certificates_valid_until", "archive", "last_verify", "cluster_version", "passwords_to_reencrypt", "database", "databases")
     class CertificatesValidUntilEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -111,6 +111,8 @@ class StatusResponse(_message.Message):
     LAST_VERIFY_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_VERSION_FIELD_NUMBER: _ClassVar[int]
     PASSWORDS_TO_REENCRYPT_FIELD_NUMBER: _ClassVar[int]
+    DATABASE_FIELD_NUMBER: _ClassVar[int]
+    DATABASES_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     address: str
     cluster: str
@@ -158,7 +160,31 @@ class StatusResponse(_message.Message):
     last_verify: VerifySummary
     cluster_version: int
     passwords_to_reencrypt: int
-    def __init__(self, node_id: _Optional[int] = ..., address: _Optional[str] = ..., cluster: _Optional[str] = ..., version: _Optional[str] = ..., fingerprint: _Optional[str] = ..., pid: _Optional[int] = ..., role: _Optional[_Union[NodeRole, str]] = ..., term: _Optional[int] = ..., leader: _Optional[int] = ..., leader_address: _Optional[str] = ..., first_index: _Optional[int] = ..., last_index: _Optional[int] = ..., stored_index: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., applying_seconds: _Optional[float] = ..., lease_valid: bool = ..., transferring_to: _Optional[int] = ..., age_ms: _Optional[int] = ..., pending_writes: _Optional[int] = ..., pending_reads: _Optional[int] = ..., transactions_open: _Optional[int] = ..., transactions_waiting: _Optional[int] = ..., write_lock_holder: _Optional[_Union[WriteLockHolder, _Mapping]] = ..., database_bytes: _Optional[int] = ..., wal_bytes: _Optional[int] = ..., journal_bytes: _Optional[int] = ..., sessions: _Optional[int] = ..., compactions: _Optional[int] = ..., waiting_for: _Optional[str] = ..., repair_reason: _Optional[str] = ..., failure: _Optional[str] = ..., members: _Optional[_Iterable[_Union[MemberStatus, _Mapping]]] = ..., removed: _Optional[_Iterable[int]] = ..., alive: bool = ..., ready: bool = ..., unready_reason: _Optional[str] = ..., uptime_seconds: _Optional[int] = ..., http: _Optional[str] = ..., console: _Optional[str] = ..., memory_bytes: _Optional[int] = ..., statements: _Optional[_Union[StatementCounts, _Mapping]] = ..., certificates_valid_until: _Optional[_Mapping[str, _timestamp_pb2.Timestamp]] = ..., archive: _Optional[_Union[ArchiveStatus, _Mapping]] = ..., last_verify: _Optional[_Union[VerifySummary, _Mapping]] = ..., cluster_version: _Optional[int] = ..., passwords_to_reencrypt: _Optional[int] = ...) -> None: ...
+    database: str
+    databases: _containers.RepeatedCompositeFieldContainer[DatabaseSummary]
+    def __init__(self, node_id: _Optional[int] = ..., address: _Optional[str] = ..., cluster: _Optional[str] = ..., version: _Optional[str] = ..., fingerprint: _Optional[str] = ..., pid: _Optional[int] = ..., role: _Optional[_Union[NodeRole, str]] = ..., term: _Optional[int] = ..., leader: _Optional[int] = ..., leader_address: _Optional[str] = ..., first_index: _Optional[int] = ..., last_index: _Optional[int] = ..., stored_index: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., applying_seconds: _Optional[float] = ..., lease_valid: bool = ..., transferring_to: _Optional[int] = ..., age_ms: _Optional[int] = ..., pending_writes: _Optional[int] = ..., pending_reads: _Optional[int] = ..., transactions_open: _Optional[int] = ..., transactions_waiting: _Optional[int] = ..., write_lock_holder: _Optional[_Union[WriteLockHolder, _Mapping]] = ..., database_bytes: _Optional[int] = ..., wal_bytes: _Optional[int] = ..., journal_bytes: _Optional[int] = ..., sessions: _Optional[int] = ..., compactions: _Optional[int] = ..., waiting_for: _Optional[str] = ..., repair_reason: _Optional[str] = ..., failure: _Optional[str] = ..., members: _Optional[_Iterable[_Union[MemberStatus, _Mapping]]] = ..., removed: _Optional[_Iterable[int]] = ..., alive: bool = ..., ready: bool = ..., unready_reason: _Optional[str] = ..., uptime_seconds: _Optional[int] = ..., http: _Optional[str] = ..., console: _Optional[str] = ..., memory_bytes: _Optional[int] = ..., statements: _Optional[_Union[StatementCounts, _Mapping]] = ..., certificates_valid_until: _Optional[_Mapping[str, _timestamp_pb2.Timestamp]] = ..., archive: _Optional[_Union[ArchiveStatus, _Mapping]] = ..., last_verify: _Optional[_Union[VerifySummary, _Mapping]] = ..., cluster_version: _Optional[int] = ..., passwords_to_reencrypt: _Optional[int] = ..., database: _Optional[str] = ..., databases: _Optional[_Iterable[_Union[DatabaseSummary, _Mapping]]] = ...) -> None: ...
+
+class DatabaseSummary(_message.Message):
+    __slots__ = ("name", "id", "problem", "leader", "voters", "term", "size_bytes", "pid", "memory_bytes")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    ID_FIELD_NUMBER: _ClassVar[int]
+    PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    LEADER_FIELD_NUMBER: _ClassVar[int]
+    VOTERS_FIELD_NUMBER: _ClassVar[int]
+    TERM_FIELD_NUMBER: _ClassVar[int]
+    SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    PID_FIELD_NUMBER: _ClassVar[int]
+    MEMORY_BYTES_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    id: str
+    problem: str
+    leader: int
+    voters: _containers.RepeatedScalarFieldContainer[int]
+    term: int
+    size_bytes: int
+    pid: int
+    memory_bytes: int
+    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., problem: _Optional[str] = ..., leader: _Optional[int] = ..., voters: _Optional[_Iterable[int]] = ..., term: _Optional[int] = ..., size_bytes: _Optional[int] = ..., pid: _Optional[int] = ..., memory_bytes: _Optional[int] = ...) -> None: ...
 
 class MemberStatus(_message.Message):
     __slots__ = ("node_id", "address", "voter", "priority", "leader", "match_index", "replication_state", "last_contact_ms", "version", "fingerprint", "max_cluster_version", "stuck")
