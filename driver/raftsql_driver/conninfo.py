@@ -1,6 +1,6 @@
 """Parses and validates a cluster's URL and connection options, and builds the TLS context.
 
-    raftsql://[user[:password]@]host[:port][,host[:port]...]/[?option=value&...]
+    raftsql://[user[:password]@]host[:port][,host[:port]...]/[database][?option=value&...]
 
 Several hosts may also be given as `?host=h:p&host=h:p`. The TLS options have the same names as in
 libpq. The password never appears in a repr or an error message.
@@ -28,6 +28,7 @@ from typing import (
 )
 from urllib.parse import parse_qsl, quote, unquote
 
+from raftsql_common import routing
 from raftsql_driver.constants import LEGACY_TRANSACTION_CONTROL
 from raftsql_driver.errors import (
     InterfaceError,
@@ -155,6 +156,7 @@ class ConnInfo:
     """A cluster's addresses and the validated connection options."""
 
     nodes: tuple[str, ...] = (f"127.0.0.1:{PORT}",)
+    database: str = routing.MAIN
     user: str = ""
     password: str = field(default="", repr=False)
     consistency: ConsistencyLevel = "linearizable"
@@ -184,9 +186,9 @@ class ConnInfo:
 
     @property
     def key(self) -> tuple[Any, ...]:
-        """A lookup key for the cluster. Connections that have equal keys can share streams."""
+        """A lookup key for the database. Connections that have equal keys can share streams."""
         tls = (self.sslmode, self.sslrootcert, self.sslcert, self.sslkey)
-        return (self.nodes, self.user, self.password, self.application_name, tls)
+        return (self.nodes, self.database, self.user, self.password, self.application_name, tls)
 
     @property
     def tls(self) -> bool:
@@ -197,7 +199,8 @@ class ConnInfo:
 
     def __str__(self) -> str:
         user = f"{quote(self.user, safe='')}@" if self.user else ""
-        return f"{SCHEME}://{user}{','.join(self.nodes)}/"
+        path = "" if self.database == routing.MAIN else self.database
+        return f"{SCHEME}://{user}{','.join(self.nodes)}/{path}"
 
 
 def parse(url: str | None, options: Mapping[str, Any] | None = None) -> ConnInfo:
@@ -233,11 +236,11 @@ def _parse_url(text: str) -> ConnInfo:
         raise ProgrammingError(
             "invalid character in the URL's user name or password; write %2F for / and %3F for ?"
         )
-    check_database_name(path.strip("/"))
+    database = database_name(path.strip("/"))
     login, _, hosts = authority.rpartition("@")
     user, _, password = login.partition(":")
     nodes = list(_nodes(hosts)) if hosts else []
-    address = replace(ConnInfo(), user=unquote(user), password=unquote(password))
+    address = ConnInfo(database=database, user=unquote(user), password=unquote(password))
     for name, value in parse_qsl(query, keep_blank_values=True):
         if name == "host":
             nodes.extend(_nodes(value))
@@ -246,13 +249,19 @@ def _parse_url(text: str) -> ConnInfo:
     return replace(address, nodes=tuple(dict.fromkeys(nodes))) if nodes else address
 
 
-def check_database_name(name: str) -> None:
-    """Reject a URL's database name, unless it is empty or `main`."""
-    if name not in ("", "main"):
-        raise ProgrammingError(
-            f"unknown database name in URL: {name!r}; a cluster has only one database, so use"
-            f" {SCHEME}://host:port/ or {SCHEME}://host:port/main"
-        )
+def database_name(path: str) -> str:
+    """Return the database that a URL's path selects. Raises ProgrammingError if it is invalid."""
+    name = path or routing.MAIN
+    if problem := routing.name_error(name):
+        raise ProgrammingError(problem)
+    return name
+
+
+def default_url(database: str) -> str:
+    """Return RAFTSQL_URL with its database replaced."""
+    location, mark, query = os.environ.get("RAFTSQL_URL", "").strip().partition("?")
+    authority = location.split("://", 1)[-1].partition("/")[0]
+    return f"{SCHEME}://{authority}/{database}{mark}{query}"
 
 
 _FILE: Final = re.compile(r"^[./~]|^file:|^:memory:$|\.(db|db3|sqlite|sqlite3)$", re.IGNORECASE)
@@ -389,8 +398,8 @@ _OPTIONS: Final[dict[str, Callable[[Any], Any]]] = {
 
 _HINTS: Final = {
     "port": "put the port after the host, as in db:4001",
-    "database": "a cluster has only one database, so remove this option",
-    "dbname": "a cluster has only one database, so remove this option",
+    "database": "put the database in the URL, as in raftsql://db:4001/orders",
+    "dbname": "put the database in the URL, as in raftsql://db:4001/orders",
 }
 """Hints to include in the error message if the application passes an option of another database
 driver."""

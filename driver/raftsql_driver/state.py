@@ -94,7 +94,7 @@ class ConnectionState:
             )
         welcome = self.cluster.welcome
         if cluster and welcome is not None and welcome.cluster != cluster:
-            raise ProgrammingError("the bookmark belongs to another cluster")
+            raise ProgrammingError("the bookmark belongs to another cluster or database")
         self.advance_bookmark(int(index))
 
     def advance_bookmark(self, index: int) -> None:

@@ -78,8 +78,8 @@ def test_isolation_level_none_means_autocommit_like_sqlite3() -> None:
     ("option", "expected"),
     [
         ("port", "after the host"),
-        ("dbname", "only one database"),
-        ("database", "only one database"),
+        ("dbname", "put the database in the URL"),
+        ("database", "put the database in the URL"),
     ],
 )
 def test_option_of_another_driver_suggests_equivalent(option: str, expected: str) -> None:
@@ -108,7 +108,7 @@ def test_default_url_comes_from_environment(monkeypatch: pytest.MonkeyPatch) -> 
         ("raftsql://a b:1/", "host:port"),
         ("raftsql://::1:5/", "[ipv6]:port"),
         ("raftsql://a:1,/", "host:port"),
-        ("raftsql://a:1/shop", "only one database"),
+        ("raftsql://a:1/../shop", "invalid database name"),
         ("raftsql://a:1/?timeot=5", "did you mean timeout"),
         ("raftsql://a:1/?zzz=5", "unknown option: 'zzz'"),
         ("raftsql://a:1/?timeout=soon", "timeout='soon': expected a non-negative"),

@@ -32,6 +32,7 @@ from sqlalchemy.pool import QueuePool
 
 import raftsql
 from raftsql_common.frames import Consistency, ErrorCode, ErrorResponse, Run
+from raftsql_driver.conninfo import parse
 from raftsql_driver.sqlalchemy.dialect import RaftsqlDialect
 from tests.driver import fake
 
@@ -161,7 +162,6 @@ def test_url_without_host_uses_environment(engine: Engine, monkeypatch: pytest.M
 
 def test_password_reaches_driver_unchanged() -> None:
     (url,), options = RaftsqlDialect().create_connect_args(make_url("raftsql://u:p%40%2F+@h:1/"))
-    from raftsql_driver.conninfo import parse
 
     assert (parse(url).user, parse(url).password) == ("u", "p@/+")
     assert options == {"check_same_thread": False}
@@ -169,11 +169,20 @@ def test_password_reaches_driver_unchanged() -> None:
     assert (options["user"], options["password"]) == ("u", "p@")
 
 
-def test_rejects_database_name_other_than_main() -> None:
-    create_engine("raftsql://h:1/main").dispose()
-    for url in ("raftsql://h:1/shop", "raftsql:///shop"):
-        with pytest.raises(ArgumentError, match="only one database"):
+def test_rejects_invalid_database_name() -> None:
+    for url in ("raftsql://h:1/shop.db", "raftsql:///shop.db"):
+        with pytest.raises(ArgumentError, match="invalid database name"):
             create_engine(url)
+
+
+@pytest.mark.parametrize(("path", "database"), [("", "blog"), ("shop", "shop"), ("main", "main")])
+def test_url_without_host_selects_database_at_default_url(
+    monkeypatch: pytest.MonkeyPatch, path: str, database: str
+) -> None:
+    monkeypatch.setenv("RAFTSQL_URL", "raftsql://u:p@h:1/blog?sslrootcert=/ca")
+    arguments, _ = RaftsqlDialect().create_connect_args(make_url(f"raftsql:///{path}"))
+    address = parse(arguments[0] if arguments else None)
+    assert address == parse(f"raftsql://u:p@h:1/{database}?sslrootcert=/ca")
 
 
 # Isolation.

@@ -13,9 +13,11 @@ continues as follows:
 
 from __future__ import annotations
 
+import os
 from contextlib import suppress
 from typing import Any, Final
 
+from raftsql_common import routing
 from raftsql_common.frames import Page, Settings
 from raftsql_driver.callbacks import needed_by
 from raftsql_driver.errors import Error, NotSupportedError, QueryCancelled, Unavailable
@@ -52,9 +54,12 @@ class LocalReads:
         from raftsql_driver.local.replica import shared_replica  # This import requires APSW.
 
         self._state = state
-        self._replica = shared_replica(state.address.replica)
         self._cluster_id = state.cluster.cluster_id
         """The ID of the cluster to which the replica must belong."""
+        directory = state.address.replica
+        if state.address.database != routing.MAIN:
+            directory = os.path.join(directory, routing.DIRECTORY, self._cluster_id)
+        self._replica = shared_replica(directory)
         self._latest: LocalQuery | None = None
         self.count = 0
         """The number of reads that have run locally."""

@@ -26,7 +26,7 @@ from typing import Any, Final, Protocol
 
 from msgspec import DecodeError
 
-from raftsql_common import scram
+from raftsql_common import routing, scram
 from raftsql_common.frames import (
     MAX_RESPONSE_BYTES,
     PREAMBLE,
@@ -51,7 +51,13 @@ from raftsql_common.frames import (
     encode_message,
 )
 from raftsql_driver.conninfo import ConnInfo, tls_context
-from raftsql_driver.errors import AuthenticationFailed, InterfaceError, Unavailable, hint
+from raftsql_driver.errors import (
+    AuthenticationFailed,
+    InterfaceError,
+    OperationalError,
+    Unavailable,
+    hint,
+)
 from raftsql_driver.failover.retries import next_id
 from raftsql_driver.network import dial
 from raftsql_driver.steps import Lost
@@ -99,6 +105,9 @@ class Handshake:
 
     The transport sends `take_output()` and passes the bytes it reads to `receive`, until `frames`
     is no longer empty. The stream then continues with the same `reader`.
+
+    For a database other than `main`, the transport first sends `routing.request` without TLS, and
+    passes the bytes it reads to `receive_route`, until `is_routed` is true.
     """
 
     def __init__(self, node: str, address: ConnInfo, token: str) -> None:
@@ -108,13 +117,18 @@ class Handshake:
         self.frames: list[Any] = []
         """The `Welcome` frame, and any frames that arrived after it."""
         self._node = node
+        self._database = database = address.database
+        self.is_routed = database == routing.MAIN
+        """Whether the connection leads to the process of the selected database."""
+        self._route_response = b""
         self._login: Login | None = None
         name = address.application_name or "raftsql-python"
         if address.user and not token:
             self._login = Login(address.user, address.password)
-            self._send(Hello(PROTOCOL, name, user=address.user, nonce=self._login.nonce))
+            nonce = self._login.nonce
+            self._send(Hello(PROTOCOL, name, user=address.user, nonce=nonce, database=database))
         else:
-            self._send(Hello(PROTOCOL, name, token))
+            self._send(Hello(PROTOCOL, name, token, database=database))
 
     @property
     def may_block(self) -> bool:
@@ -128,6 +142,23 @@ class Handshake:
         """Return the bytes to send next, which may be empty."""
         output, self._output = self._output, b""
         return output
+
+    def receive_route(self, data: bytes) -> None:
+        """Process a part of the response to the CONNECT request.
+
+        Raises OperationalError if the database doesn't exist, and Unavailable if another node may
+        be able to serve it.
+        """
+        response = self._route_response = self._route_response + data
+        match routing.Route.parse(response):
+            case routing.Route.CONNECTED:
+                self.is_routed = True
+            case routing.Route.NO_SUCH_DATABASE:
+                raise OperationalError(routing.unknown_database(self._database))
+            case routing.Route.NOT_RUNNING:
+                raise Unavailable(f"{self._node}: database {self._database} is not running there")
+            case None if not any(route.response().startswith(response) for route in routing.Route):
+                raise self._unavailable(_NOT_A_NODE)
 
     def receive(self, data: bytes) -> None:
         """Process bytes from the node. Raises a driver error if the node rejects this client."""
@@ -179,7 +210,7 @@ class Handshake:
         if self.reader.buffered:
             return self._unavailable(_NOT_A_NODE)
         details = f"{loss_reason(error)} before the handshake completed"
-        if self.context is not None:
+        if self.context is not None and self.is_routed:
             details += "; does the node require a client certificate?"
         return self._unavailable(details)
 

@@ -24,7 +24,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 from weakref import WeakSet
 
-from raftsql_common import platform
+from raftsql_common import platform, routing
 from raftsql_common.frames import Cancel, CloseWriteSession, Rollback
 from raftsql_driver.errors import AuthenticationFailed, Error, InterfaceError, Unavailable
 from raftsql_driver.network import dial
@@ -421,8 +421,18 @@ def open_stream(
             on_silence()
         raise TimeoutError
 
+    def read() -> bytes:
+        data = wait_for(partial(opened.recv, RECEIVE_BYTES))
+        if not data:
+            raise handshake.lost(None)
+        return data
+
     with handshake.translating_errors(seconds), ExitStack() as on_error:
         opened = on_error.enter_context(dial.connect(host, int(port), max(0.001, seconds)))
+        if not handshake.is_routed:
+            opened.sendall(routing.request(address.database))
+        while not handshake.is_routed:
+            handshake.receive_route(read())
         if handshake.context is not None:
             opened = handshake.context.wrap_socket(
                 opened, server_hostname=host, do_handshake_on_connect=False
@@ -432,10 +442,7 @@ def open_stream(
             if output := handshake.take_output():
                 opened.settimeout(max(0.001, deadline - time.monotonic()))
                 opened.sendall(output)
-            data = wait_for(partial(opened.recv, RECEIVE_BYTES))
-            if not data:
-                raise handshake.lost(None)
-            handshake.receive(data)
+            handshake.receive(read())
         opened.setblocking(False)
         on_error.pop_all()
     return Stream(node, handshake, opened)

@@ -14,7 +14,7 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from raftsql_common import platform
+from raftsql_common import platform, routing
 from raftsql_common.frames import Cancel, MessageReader, Run
 from raftsql_driver.errors import AuthenticationFailed, Unavailable
 from raftsql_driver.failover.session import WriteSession
@@ -185,21 +185,41 @@ class _Connection(asyncio.Protocol):
         if self.stream is not None:
             self.stream.flush()
 
+    async def route(self, handshake: Handshake, database: str, host: str) -> None:
+        """Select a database, and then start TLS if the handshake requires it."""
+        self._write(routing.request(database))
+        while not handshake.is_routed:
+            handshake.receive_route(await self._read(handshake))
+        if handshake.context is None:
+            return
+        # Bytes that arrived before TLS must never be treated as part of the encrypted stream.
+        if not self._for_handshake.empty() or self._transport.is_closing():
+            raise handshake.lost(None)
+        encrypted = await asyncio.get_running_loop().start_tls(
+            self._transport, self, handshake.context, server_hostname=host
+        )
+        if encrypted is None:
+            raise handshake.lost(None)
+        self._transport = encrypted
+
     async def run_handshake(self, handshake: Handshake) -> None:
         """Run the handshake until `Welcome` and all bytes received after it are processed."""
-        self._write_output(handshake)
+        self._write(handshake.take_output())
         while not handshake.frames or not self._for_handshake.empty():
-            data = await self._for_handshake.get()
-            if not isinstance(data, bytes):
-                raise handshake.lost(data)
+            data = await self._read(handshake)
             if handshake.may_block:
                 await asyncio.to_thread(handshake.receive, data)
             else:
                 handshake.receive(data)
-            self._write_output(handshake)
+            self._write(handshake.take_output())
 
-    def _write_output(self, handshake: Handshake) -> None:
-        output = handshake.take_output()
+    async def _read(self, handshake: Handshake) -> bytes:
+        data = await self._for_handshake.get()
+        if not isinstance(data, bytes):
+            raise handshake.lost(data)
+        return data
+
+    def _write(self, output: bytes) -> None:
         if output and not self._transport.is_closing():
             self._transport.write(output)
 
@@ -229,13 +249,15 @@ class _Connection(asyncio.Protocol):
 async def open_stream(node: str, address: ConnInfo, seconds: float, token: str = "") -> AsyncStream:
     """Connect to a node and log in. Raises Unavailable if the node can't be reached."""
     host, _, port = node.rpartition(":")
+    host = host.strip("[]")
     handshake = Handshake(node, address, token)
+    tls = handshake.context if handshake.is_routed else None
     with handshake.translating_errors(seconds), ExitStack() as on_error:
         async with asyncio.timeout(seconds):
-            connection = await dial.connect_protocol(
-                _Connection, host.strip("[]"), int(port), handshake.context
-            )
+            connection = await dial.connect_protocol(_Connection, host, int(port), tls)
             on_error.callback(connection.close)
+            if not handshake.is_routed:
+                await connection.route(handshake, address.database, host)
             await connection.run_handshake(handshake)
         on_error.pop_all()
     connection.stream = AsyncStream(node, handshake.frames, connection, handshake.reader)

@@ -158,7 +158,7 @@ class RaftsqlDialect(SQLiteDialect):
     def create_connect_args(self, url: URL) -> Any:
         """Return the arguments for `connect`. If the URL has no host, RAFTSQL_URL is used."""
         try:
-            conninfo.check_database_name(url.database or "")
+            conninfo.database_name(url.database or "")
         except errors.ProgrammingError as error:
             raise exc.ArgumentError(str(error)) from None
         # The pool passes a connection between threads, but only one uses it at a time.
@@ -171,7 +171,7 @@ class RaftsqlDialect(SQLiteDialect):
             options["user"] = url.username
         if url.password:
             options["password"] = url.password
-        return [], options
+        return [conninfo.default_url(url.database)] if url.database else [], options
 
     def _get_server_version_info(self, connection: Any) -> tuple[int, ...]:
         # Use a session read, because it never begins a transaction and needs no leader.
