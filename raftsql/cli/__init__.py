@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
-
-if TYPE_CHECKING:
-    from argparse import ArgumentParser
+from argparse import SUPPRESS, ArgumentParser
+from typing import Any, Final, TypeAlias
 
 Flags: TypeAlias = dict[str, dict[str, Any]]
 """Command-line arguments by name, with the keyword arguments for `add_argument`."""
@@ -19,6 +17,18 @@ def switch(name: str, description: str) -> Flags:
 def add_arguments(parser: ArgumentParser, flags: Flags) -> None:
     for name, options in flags.items():
         parser.add_argument(name, **options)
+
+
+def add_subcommands(parser: ArgumentParser, subcommands: dict[str, tuple[str, Flags]]) -> None:
+    """Declare subcommands, each with a description, its arguments and `--url`."""
+    add_arguments(parser, URL)
+    actions = parser.add_subparsers(
+        dest="action", required=True, metavar="COMMAND", prog=parser.prog
+    )
+    # Without SUPPRESS, a subcommand's default would overwrite a --url that comes before it.
+    url = {"--url": URL["--url"] | {"default": SUPPRESS}}
+    for action, (text, flags) in subcommands.items():
+        add_arguments(actions.add_parser(action, help=text, description=text), url | flags)
 
 
 URL: Final[Flags] = {

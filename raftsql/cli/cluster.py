@@ -11,17 +11,17 @@ import argparse
 import getpass
 import json
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, TypeAlias
 
 import raftsql
-from raftsql.cli import JSON, URL, YES, Flags, add_arguments, switch
+from raftsql.cli import JSON, URL, YES, Flags, add_arguments, add_subcommands, switch
 from raftsql.cli.health import summarize
 from raftsql.server.settings import integer
 from raftsql_driver.errors import Error, InterfaceError, ProgrammingError, Unavailable
 from raftsql_shell.admin import AdminClient, Unreachable
 from raftsql_shell.credentials import expand_url, parse_and_prompt
-from raftsql_shell.formats import DisplayOptions, formatted
+from raftsql_shell.formats import DisplayOptions, Row, formatted
 from raftsql_shell.members import (
     MEMBER_COLUMNS,
     Member,
@@ -46,7 +46,11 @@ def run(name: str, parser: argparse.ArgumentParser, arguments: list[str]) -> int
         return report_errors(name, lambda: _watch(options))
     flags, command = COMMANDS[name]
     add_arguments(parser, URL | JSON | flags)
-    options = parser.parse_args(arguments)
+    return run_command(name, command, parser.parse_args(arguments))
+
+
+def run_command(name: str, command: Command, options: argparse.Namespace) -> int:
+    """Run a command, print its output as text or as JSON, and return its exit code."""
 
     def run_and_print() -> int:
         value, text = command(AdminClient(parse_and_prompt(options.url)), options)
@@ -104,6 +108,8 @@ def positive_number(text: str) -> int:
 Output: TypeAlias = tuple[Any, str]
 """The result of a command, as a JSON value and as text."""
 
+Command: TypeAlias = Callable[[AdminClient, argparse.Namespace], Output]
+
 
 def _status(admin: AdminClient, options: argparse.Namespace) -> Output:
     status = admin.call("Status", seconds=STATUS_SECONDS)
@@ -121,10 +127,13 @@ def _status(admin: AdminClient, options: argparse.Namespace) -> Output:
     return status, "\n".join(lines)
 
 
-def _members(members: list[Member]) -> Output:
+def format_table(columns: Sequence[str], rows: Iterable[Row]) -> str:
     display = DisplayOptions(mode="column", null="")
-    table = "".join(formatted(MEMBER_COLUMNS, iter([member_rows(members)]), display))
-    return members, table.rstrip("\n")
+    return "".join(formatted(columns, iter([list(rows)]), display)).rstrip("\n")
+
+
+def _members(members: list[Member]) -> Output:
+    return members, format_table(MEMBER_COLUMNS, member_rows(members))
 
 
 def _transfer(admin: AdminClient, options: argparse.Namespace) -> Output:
@@ -169,7 +178,7 @@ def _remove(admin: AdminClient, options: argparse.Namespace) -> Output:
     if not options.yes:
         if not sys.stdin.isatty():
             raise CommandError(f"removing node {options.node} is permanent; pass --yes to confirm")
-        confirm_removal(admin.leader(), options.node)
+        confirm_removal(admin.main.leader(), options.node)
     remaining, table = _members(admin.call("RemoveMember", node=options.node)["members"])
     warning = tolerance_warning(remaining) if options.yes else ""
     return remaining, f"{table}\n{warning}".rstrip("\n")
@@ -181,7 +190,7 @@ def _number_argument(name: str, description: str, *, optional: bool = False) -> 
     return {name: {"type": positive_number, "help": description, **default}}
 
 
-COMMANDS: Final[dict[str, tuple[Flags, Callable[[AdminClient, argparse.Namespace], Output]]]] = {
+COMMANDS: Final[dict[str, tuple[Flags, Command]]] = {
     "status": ({}, _status),
     "members": ({}, lambda admin, _: _members(admin.leader()["members"])),
     "promote": (_number_argument("node", "ID of the learner to promote"), _promote),
@@ -263,14 +272,7 @@ _USER: Final[dict[str, tuple[str, Flags, Callable[[argparse.Namespace], dict[str
 
 def _run_user(parser: argparse.ArgumentParser, arguments: list[str]) -> int:
     parser.usage = _USER_USAGE
-    add_arguments(parser, URL)
-    actions = parser.add_subparsers(
-        dest="action", required=True, metavar="COMMAND", prog="raftsql user"
-    )
-    # Without SUPPRESS, a subcommand's default would overwrite a --url that comes before it.
-    url = {"--url": URL["--url"] | {"default": argparse.SUPPRESS}}
-    for action, (text, flags, _) in _USER.items():
-        add_arguments(actions.add_parser(action, help=text, description=text), url | flags)
+    add_subcommands(parser, {action: (text, flags) for action, (text, flags, _) in _USER.items()})
     options = parser.parse_args(arguments)
 
     def change() -> int:

@@ -40,6 +40,7 @@ COMMANDS = {
     "verify": "Check that all nodes have identical data",
     "repair": "Show nodes that are stuck, and choose whose data to keep",
     "watch": "Stream committed changes as JSON, one line per transaction",
+    "database": "Create, list, clone and drop databases",
     "user": "Manage users and permissions",
     "cert": "Create and renew TLS certificates",
     "version": "Show the version and the SQL fingerprint",
@@ -227,6 +228,8 @@ def _command(arguments: list[str]) -> int:
             from raftsql.cli.run import run
         case "cert":
             from raftsql.cli.cert import run
+        case "database":
+            from raftsql.cli.database import run
         case "repair":
             from raftsql.cli.repair import run
         case "recover":

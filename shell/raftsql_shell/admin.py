@@ -1,4 +1,4 @@
-"""The client of the Admin and Users services, for the shell and the admin commands.
+"""The client of the Admin, Users and Catalog services, for the shell and the admin commands.
 
 Every call opens its own connection, so no idle connection has to be kept alive or closed. Deriving
 a key from a password takes about 0.1 s, so the client logs in only once and reuses the token. All
@@ -14,7 +14,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from threading import Lock
 from typing import TYPE_CHECKING, Any, Final
@@ -23,11 +23,18 @@ import grpc
 from blake3 import blake3
 from google.protobuf.message_factory import GetMessageClass
 
+from raftsql_common import routing
 from raftsql_driver.network.protocol import Login
-from raftsql_proto import admin_pb2, users_pb2
+from raftsql_proto import admin_pb2, databases_pb2, users_pb2
 from raftsql_proto.admin_pb2_grpc import AdminStub
+from raftsql_proto.databases_pb2_grpc import CatalogStub
 from raftsql_proto.users_pb2_grpc import UsersStub
-from raftsql_shell.channels import explain_unavailable, load_credentials, open_channel
+from raftsql_shell.channels import (
+    explain_unavailable,
+    is_unknown_database,
+    load_credentials,
+    open_channel,
+)
 from raftsql_shell.members import no_such_node
 from raftsql_shell.messages import to_dict
 from raftsql_shell.output import CommandError
@@ -44,6 +51,9 @@ SNAPSHOT_SECONDS: Final = 600.0
 """Timeout for a snapshot, which may have to write a gigabyte of changes to disk."""
 _NO_RESPONSE: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 _LOGIN_REJECTED: Final = (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.RESOURCE_EXHAUSTED)
+_CATALOG_CHANGES: Final = frozenset({"CreateDatabase", "DropDatabase"})
+_MAIN_ONLY: Final = _CATALOG_CHANGES | {"ListDatabases", "SetMemberRole", "RemoveMember"}
+"""The methods that concern all databases, and that only `main` accepts."""
 _MAYBE_RESTORED: Final = (
     "the restore may have been applied, or may still be applied; check the data before retrying"
 )
@@ -67,6 +77,10 @@ class Unreachable(CommandError):
     """No node responded, or no node knows of a leader."""
 
 
+class UnknownDatabase(CommandError):
+    """The URL names a database that doesn't exist."""
+
+
 class AdminClient:
     def __init__(self, address: ConnInfo) -> None:
         self._address = address
@@ -76,6 +90,18 @@ class AdminClient:
         """A lock that is held during a login, so that concurrent calls share one token."""
         self._token = ""
         self._token_expires_at = 0.0
+
+    @property
+    def database(self) -> str:
+        """The name of the URL's database."""
+        return self._address.database
+
+    @cached_property
+    def main(self) -> AdminClient:
+        """The client for the database `main`, with the same nodes and credentials."""
+        if self.database == routing.MAIN:
+            return self
+        return AdminClient(replace(self._address, database=routing.MAIN))
 
     def statuses(self) -> list[NodeStatus]:
         """Return the status of the nodes in the URL and of all other cluster members."""
@@ -105,6 +131,8 @@ class AdminClient:
                 response = get_status(admin_pb2.StatusRequest(), timeout=timeout)
                 status.latency_s = time.perf_counter() - started
             status.state = to_dict(response)
+        except UnknownDatabase as error:
+            status.problem = str(error)
         except grpc.RpcError as error:
             unresponsive = error.code() in _NO_RESPONSE
             status.problem = f"no response from {node}" if unresponsive else _details(error)
@@ -162,8 +190,25 @@ class AdminClient:
 
         `at` is the address of the node to call. If `at` is empty, the known nodes are tried in
         turn. Raises Unreachable if no node responds, and CommandError if a node rejects the call.
+
+        Membership changes and Catalog calls go to `main`, and other calls to the URL's database.
         """
-        return self._call_any(method, [at] if at else self._known, seconds, fields)[1]
+        client = self.main if method in _MAIN_ONLY else self
+        if method in _CATALOG_CHANGES:
+            return client._change_catalog(method, at or client._entry_node(), seconds, fields)
+        return client._call_any(method, [at] if at else client._known, seconds, fields)[1]
+
+    def _change_catalog(
+        self, method: str, node: str, seconds: float, fields: dict[str, Any]
+    ) -> dict[str, Any]:
+        """Call only one node, because a repeated drop could delete a new database of that name."""
+        try:
+            return self._call_any(method, [node], seconds, fields)[1]
+        except Unreachable as error:
+            raise CommandError(
+                f"the change may or may not have been applied ({error}); check"
+                " `raftsql database list` before you repeat it"
+            ) from error
 
     def _call_any(
         self, method: str, nodes: list[str], seconds: float, fields: dict[str, Any]
@@ -228,10 +273,9 @@ class AdminClient:
             raise CommandError(f"{problem}: {_MAYBE_RESTORED}") from error
 
     def _entry_node(self) -> str:
-        """Return the node for a backup or a restore, preferring the leader.
+        """Return the node for a backup, a restore or a catalog change, preferring the leader.
 
-        Any node can serve a backup or a restore, so the leader's advertised address doesn't have to
-        be reachable.
+        Any node can serve them, so the leader's advertised address doesn't have to be reachable.
         """
         status = self.closest_to_leader(self._query_all(self._known))
         if not status.state["leader_address"]:
@@ -248,10 +292,18 @@ class AdminClient:
 
         Leaving the `with` block cancels an unfinished call.
         """
-        stub = UsersStub if _METHODS[name].containing_service.name == "Users" else AdminStub
-        metadata = [("authorization", f"Bearer {token}")] if token else []
-        with open_channel(node, self._credentials, self._address.connect_timeout) as channel:
-            yield partial(getattr(stub(channel), name), metadata=metadata)
+        stub = _STUBS[_METHODS[name].containing_service.name]
+        metadata = [(routing.METADATA_KEY, self.database)]
+        if token:
+            metadata.append(("authorization", f"Bearer {token}"))
+        timeout = self._address.connect_timeout
+        with open_channel(node, self._credentials, timeout, self.database) as channel:
+            try:
+                yield partial(getattr(stub(channel), name), metadata=metadata)
+            except grpc.RpcError as error:
+                if error.code() in _NO_RESPONSE and is_unknown_database(_details(error)):
+                    raise UnknownDatabase(routing.unknown_database(self.database)) from error
+                raise
 
     def _explain(self, error: grpc.RpcError) -> str:
         return explain_unavailable(_details(error), tls=self._address.tls)
@@ -326,9 +378,11 @@ class _Upload:
         yield admin_pb2.RestorePart(digest=digest.digest(), last=True)
 
 
+_STUBS: Final = {"Admin": AdminStub, "Users": UsersStub, "Catalog": CatalogStub}
+
 _METHODS: Final = {
     method.name: method
-    for file in (admin_pb2, users_pb2)
+    for file in (admin_pb2, users_pb2, databases_pb2)
     for service in file.DESCRIPTOR.services_by_name.values()
     for method in service.methods
 }

@@ -13,6 +13,7 @@ from urllib.parse import quote
 
 import grpc
 
+from raftsql_common import routing
 from raftsql_driver.conninfo import ConnInfo, tls_context
 
 KEEPALIVE_SECONDS: Final = 20.0
@@ -56,10 +57,13 @@ def _system_roots() -> bytes:
 
 
 def open_channel(
-    node: str, credentials: grpc.ChannelCredentials | None, connect_timeout: float
+    node: str,
+    credentials: grpc.ChannelCredentials | None,
+    connect_timeout: float,
+    database: str = routing.MAIN,
 ) -> grpc.Channel:
-    """Return a channel to `host:port`. The channel connects when the first call starts."""
-    options = {
+    """Return a channel to a database at `host:port`. It connects when the first call starts."""
+    options: dict[str, int | str] = {
         "grpc.enable_http_proxy": 0,
         # Some calls are not idempotent, and a login nonce is valid only once.
         "grpc.enable_retries": 0,
@@ -74,6 +78,9 @@ def open_channel(
         "grpc.max_receive_message_length": MAX_RESPONSE_BYTES,
     }
     target = f"dns:///{quote(node, safe='[]:')}"
+    if database != routing.MAIN:
+        target = routing.authority(database)
+        options |= routing.grpc_options(node)
     if credentials is None:
         return grpc.insecure_channel(target, list(options.items()))
     return grpc.secure_channel(target, credentials, list(options.items()))
@@ -83,7 +90,18 @@ def _milliseconds(seconds: float) -> int:
     return min(round(seconds * 1000), 2**31 - 1)
 
 
+_PROXY_RESPONSE: Final = "http proxy returned response code"
+
+
+def is_unknown_database(details: str) -> bool:
+    """Return whether the details of an UNAVAILABLE status say that the database doesn't exist."""
+    return f"{_PROXY_RESPONSE} {routing.Route.NO_SUCH_DATABASE}" in details.lower()
+
+
 _EXPLANATIONS: Final = {
+    f"{_PROXY_RESPONSE} {routing.Route.NOT_RUNNING}": (
+        "the database is not running there; run `raftsql status` on the database main"
+    ),
     "connection refused": "connection refused; is a node running there?",
     "errors resolving": "cannot resolve the host name",
     "dns resolution failed": "cannot resolve the host name",

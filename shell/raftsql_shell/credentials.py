@@ -16,7 +16,7 @@ from raftsql_driver.errors import ProgrammingError
 
 
 def expand_url(url: str | None) -> str | None:
-    """Add the credentials and options of RAFTSQL_URL to a HOST:PORT that RAFTSQL_URL lists.
+    """Add the credentials, database and options of RAFTSQL_URL to a HOST:PORT that it lists.
 
     Any other URL is returned unchanged, so the credentials never go to an unlisted address.
     """
@@ -33,7 +33,7 @@ def expand_url(url: str | None) -> str | None:
     options = parse_qsl(default.partition("?")[2], keep_blank_values=True)
     # These two options would send requests to other nodes.
     query = urlencode([option for option in options if option[0] not in ("host", "replica")])
-    return f"{SCHEME}://{login}@{','.join(nodes)}/?{query}"
+    return f"{SCHEME}://{login}@{','.join(nodes)}/{cluster.database}?{query}"
 
 
 def parse_and_prompt(url: str | None) -> ConnInfo:

@@ -147,7 +147,7 @@ def remove(shell: Shell, node: str, yes: str = "") -> None:
     if not yes:
         if not shell.interactive:
             raise CommandError(f"removing node {node_id} is permanent; add --yes to confirm")
-        confirm_removal(shell.client.admin.leader(), node_id)
+        confirm_removal(shell.client.admin.main.leader(), node_id)
     remaining = shell.client.admin.call("RemoveMember", node=node_id)["members"]
     _show_members(shell, remaining)
     if yes and (warning := tolerance_warning(remaining)):

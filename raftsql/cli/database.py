@@ -1,0 +1,89 @@
+"""`raftsql database`, which creates, lists, clones and drops databases.
+
+The catalog is in `main`, so these commands ignore the database in the URL.
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from typing import Final
+
+from raftsql.cli import JSON, YES, Flags, add_subcommands
+from raftsql.cli.cluster import Command, Output, format_table, run_command
+from raftsql_common import routing
+from raftsql_shell.admin import AdminClient
+from raftsql_shell.output import CommandError, confirm
+
+CHANGE_SECONDS: Final = 120.0
+
+CLONE_SECONDS: Final = 86_400.0
+"""Timeout for a clone, which copies a whole database. Keepalive pings detect a failed node."""
+
+
+def run(name: str, parser: argparse.ArgumentParser, arguments: list[str]) -> int:
+    """Parse the arguments, run the subcommand, and return its exit code."""
+    add_subcommands(
+        parser, {action: (text, JSON | flags) for action, (text, flags, _) in _ACTIONS.items()}
+    )
+    options = parser.parse_args(arguments)
+    *_, command = _ACTIONS[options.action]
+    return run_command(name, command, options)
+
+
+def _create(admin: AdminClient, options: argparse.Namespace) -> Output:
+    created = admin.call("CreateDatabase", seconds=CHANGE_SECONDS, name=options.name)
+    return {"name": options.name} | created, f"created database {options.name}"
+
+
+def _clone(admin: AdminClient, options: argparse.Namespace) -> Output:
+    name, source = options.name, options.source
+    created = admin.call("CreateDatabase", seconds=CLONE_SECONDS, name=name, source=source)
+    return {"name": name} | created, f"created database {name} as a copy of {source}"
+
+
+def _drop(admin: AdminClient, options: argparse.Namespace) -> Output:
+    name = options.name
+    if not options.yes and name != routing.MAIN:  # The node explains why main can't be dropped.
+        if not sys.stdin.isatty():
+            raise CommandError(f"dropping database {name} is permanent; pass --yes to confirm")
+        confirm(f"Permanently delete database {name}, with all its data and users?")
+    admin.call("DropDatabase", seconds=CHANGE_SECONDS, name=name)
+    return {"name": name}, f"dropped database {name}"
+
+
+def _list(admin: AdminClient, options: argparse.Namespace) -> Output:
+    databases = admin.call("ListDatabases")["databases"]
+    rows = [
+        (d["name"], d["id"], d["leader"], round(d["size_bytes"] / (1 << 20), 1), d["problem"])
+        for d in databases
+    ]
+    return databases, format_table(("name", "id", "leader", "size MB", "problem"), rows)
+
+
+def _valid_name(text: str) -> str:
+    if problem := routing.name_error(text):
+        raise argparse.ArgumentTypeError(problem)
+    return text
+
+
+def _name_argument(name: str, description: str) -> Flags:
+    return {name: {"type": _valid_name, "help": description}}
+
+
+_NEW: Final = _name_argument("name", "Name of the new database")
+
+_ACTIONS: Final[dict[str, tuple[str, Flags, Command]]] = {
+    "create": ("Create an empty database", _NEW, _create),
+    "list": ("List the databases", {}, _list),
+    "clone": (
+        "Create a database with the schema and rows of another",
+        _name_argument("source", "Database to copy") | _NEW,
+        _clone,
+    ),
+    "drop": (
+        "Permanently delete a database",
+        _name_argument("name", "Database to delete") | YES,
+        _drop,
+    ),
+}
