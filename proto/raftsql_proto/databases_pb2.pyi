@@ -41,6 +41,16 @@ class ListDatabasesResponse(_message.Message):
     databases: _containers.RepeatedCompositeFieldContainer[_admin_pb2.DatabaseSummary]
     def __init__(self, databases: _Optional[_Iterable[_Union[_admin_pb2.DatabaseSummary, _Mapping]]] = ...) -> None: ...
 
+class ReadSpaceRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class Space(_message.Message):
+    __slots__ = ("available_bytes",)
+    AVAILABLE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    available_bytes: int
+    def __init__(self, available_bytes: _Optional[int] = ...) -> None: ...
+
 class ReadPlanRequest(_message.Message):
     __slots__ = ("database_id",)
     DATABASE_ID_FIELD_NUMBER: _ClassVar[int]

@@ -101,3 +101,63 @@ def add_CatalogServicer_to_server(servicer, server):
             'raftsql.v1.Catalog', rpc_method_handlers)
     server.add_generic_rpc_handlers((generic_handler,))
     server.add_registered_method_handlers('raftsql.v1.Catalog', rpc_method_handlers)
+
+
+class HostsStub(object):
+    """Only nodes may call this service.
+    """
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.ReadPlan = channel.unary_unary(
+                '/raftsql.v1.Hosts/ReadPlan',
+                request_serializer=raftsql__proto_dot_databases__pb2.ReadPlanRequest.SerializeToString,
+                response_deserializer=raftsql__proto_dot_databases__pb2.Plan.FromString,
+                _registered_method=True)
+        self.ReadSpace = channel.unary_unary(
+                '/raftsql.v1.Hosts/ReadSpace',
+                request_serializer=raftsql__proto_dot_databases__pb2.ReadSpaceRequest.SerializeToString,
+                response_deserializer=raftsql__proto_dot_databases__pb2.Space.FromString,
+                _registered_method=True)
+
+
+class HostsServicer(object):
+    """Only nodes may call this service.
+    """
+
+    def ReadPlan(self, request, context):
+        """Returns the members and administrators of `main`, including every acknowledged change.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReadSpace(self, request, context):
+        """Returns the disk space that a clone may use on the node.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_HostsServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'ReadPlan': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadPlan,
+                    request_deserializer=raftsql__proto_dot_databases__pb2.ReadPlanRequest.FromString,
+                    response_serializer=raftsql__proto_dot_databases__pb2.Plan.SerializeToString,
+            ),
+            'ReadSpace': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadSpace,
+                    request_deserializer=raftsql__proto_dot_databases__pb2.ReadSpaceRequest.FromString,
+                    response_serializer=raftsql__proto_dot_databases__pb2.Space.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'raftsql.v1.Hosts', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('raftsql.v1.Hosts', rpc_method_handlers)

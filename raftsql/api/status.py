@@ -15,9 +15,24 @@ import raftsql
 from raftsql.engine.sqlite.fingerprint import fingerprint
 from raftsql.replica.database import DatabaseStatus
 from raftsql.session.metrics import Kind, Outcome, RequestMetrics, shortened
+from raftsql_common.routing import MAIN
 
 MAX_STATUS_CHARACTERS: Final = 500
 """Maximum number of characters of a statement that the status shows."""
+
+
+class DatabaseSummary(msgspec.Struct):
+    """The state of one database on this node. The fields are documented in admin.proto."""
+
+    name: str
+    id: str
+    problem: str | None = None
+    leader: int | None = None
+    voters: list[int] = []
+    term: int = 0
+    size_bytes: int = 0
+    pid: int | None = None
+    memory_bytes: int | None = None
 
 
 class NodeStatus(DatabaseStatus, kw_only=True):
@@ -42,6 +57,8 @@ class NodeStatus(DatabaseStatus, kw_only=True):
     archive: dict[str, Any] | None = None
     last_verify: dict[str, Any] | None = None
     passwords_to_reencrypt: int = 0
+    database: str = MAIN
+    databases: list[DatabaseSummary] = msgspec.field(default_factory=list)
 
 
 def node_status(status: DatabaseStatus, address: str) -> NodeStatus:

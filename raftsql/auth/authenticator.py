@@ -30,7 +30,7 @@ from raftsql.auth.password_cache import PasswordCache
 from raftsql.auth.secret import ClusterSecret, DecryptionError, new_secret
 from raftsql.sql.access import NO_USERS, Access, Role, User
 from raftsql.util.threads import JobThread
-from raftsql_common import frames, scram
+from raftsql_common import frames, routing, scram
 
 MAX_PASSWORD_CHECKS: Final = 32
 """Maximum number of queued password checks. One client address may use at most half of the slots
@@ -116,6 +116,8 @@ class Authenticator:
         self.always_required = always_required
         self.cluster = 0
         """The cluster's ID, or 0 until the node belongs to a cluster."""
+        self.database = routing.MAIN
+        """The name of the database that this process serves."""
         self._clock = clock
         self.access: Callable[[], Access] = lambda: NO_USERS
         """A callback that returns an immutable view of the current users and grants."""
@@ -162,6 +164,15 @@ class Authenticator:
         self._thread.shutdown(wait=False, cancel_futures=True)
 
     # Authentication.
+
+    def check_database(self, name: str) -> None:
+        """Raise AuthError if a client has named another database than the one that it reached."""
+        if name != self.database:
+            raise AuthError(
+                f"the client asked for the database {name[:80]!r}, but is connected to"
+                f" {self.database!r}; see docs/guides/databases.md for how to select a database",
+                grpc.StatusCode.PERMISSION_DENIED,
+            )
 
     async def identify(self, credentials: str, peer: str) -> Caller | None:
         """Return the caller for a token or for `user:password`, or None if authentication is not
@@ -448,6 +459,7 @@ class Audit:
         self._file: IO[str] | None = None
         self.node = 0
         """This node's ID, or 0 until the node has been assigned an ID."""
+        self.database = routing.MAIN
         self._failures = LogLimit(MAX_AUDITED_FAILURES)
         self._omitted = 0
         self.reopen(path)
@@ -475,6 +487,8 @@ class Audit:
             return
         if self._omitted:
             fields["omitted"], self._omitted = self._omitted, 0
+        if self.database != routing.MAIN:
+            fields["database"] = self.database
         line = {
             "time": datetime.now(UTC).isoformat(timespec="milliseconds"),
             "node": self.node,

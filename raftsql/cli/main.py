@@ -255,6 +255,10 @@ def _serve(parser: argparse.ArgumentParser, arguments: list[str]) -> int:
         print(settings.format_configuration(configuration))
         return 0
     gc.disable()  # Imports create no garbage. `serve.run` enables the collector again.
+    from raftsql.databases.host import HostServer
     from raftsql.server import serve
 
-    return serve.run(configuration, lambda: settings.resolve(options, os.environ))
+    outcome = serve.run(configuration, lambda: settings.resolve(options, os.environ), HostServer)
+    if isinstance(outcome, serve.Restart):
+        serve.restart()
+    return outcome

@@ -4,19 +4,26 @@ The command works offline on one data directory. It appends a membership in whic
 the only voter, so that the survivor can elect itself. This is unsafe in two ways. Writes that were
 stored only on the lost nodes disappear, and two nodes that are recovered separately become two
 clusters. The command therefore explains what may be lost, and changes nothing without --yes.
+
+The other databases are recovered before `main`, so an interrupted command can be repeated.
 """
 
 from __future__ import annotations
 
 import argparse
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 
+from raftsql.databases.catalog import Catalog, decode_catalog
 from raftsql.engine.errors import StateMachineStopped
 from raftsql.raft.membership import Member, Membership
 from raftsql.replica.database import StoppedDatabase
 from raftsql.server.settings import address
+from raftsql.storage.datadir import is_data_dir
 from raftsql.storage.errors import StorageError
+from raftsql.storage.files import Files
+from raftsql_common.routing import DIRECTORY
 from raftsql_shell.output import CommandError
 
 
@@ -36,11 +43,19 @@ def run(name: str, parser: argparse.ArgumentParser, arguments: list[str]) -> int
     options = parser.parse_args(arguments)
     try:
         wanted = _parse_members(options.members)
-        with StoppedDatabase.open(options.data_dir) as database:
-            return _recover(database, wanted, confirmed=options.yes)
+        with ExitStack() as stack:
+            database, *others = (
+                stack.enter_context(StoppedDatabase.open(directory))
+                for directory in (options.data_dir, *_other_directories(options.data_dir))
+            )
+            return _recover(database, others, wanted, confirmed=options.yes)
     except (CommandError, StorageError, StateMachineStopped, OSError) as error:
         print(f"raftsql recover: {error}", file=sys.stderr)
         return 1
+
+
+def _other_directories(data_dir: Path) -> list[Path]:
+    return [path for path in sorted(data_dir.glob(f"{DIRECTORY}/*")) if is_data_dir(path, Files())]
 
 
 def _parse_members(text: str) -> dict[int, str]:
@@ -58,7 +73,13 @@ def _parse_members(text: str) -> dict[int, str]:
     return wanted
 
 
-def _recover(database: StoppedDatabase, wanted: dict[int, str], *, confirmed: bool) -> int:
+def _recover(
+    database: StoppedDatabase,
+    others: list[StoppedDatabase],
+    wanted: dict[int, str],
+    *,
+    confirmed: bool,
+) -> int:
     me, last, current = database.node_id, database.last, database.newest_membership()
     if me not in wanted:
         raise CommandError(f"this data directory belongs to node {me}; include it in --members")
@@ -79,6 +100,8 @@ def _recover(database: StoppedDatabase, wanted: dict[int, str], *, confirmed: bo
         print(f"  entry {index} restores the whole database from a file")
         if missing is not None:
             print(f"  the restore file is missing; the node cannot continue without {missing}")
+    others = [other for other in others if other.node_id in other.newest_membership().members]
+    _describe_others(decode_catalog(database.metadata), others)
     print("  Acknowledged writes that are not in this log will be lost. If several nodes survived,")
     print("  recover the one whose log ends in the highest term, and then at the highest entry.")
     print("  Empty the data directories of the other survivors.")
@@ -95,9 +118,20 @@ def _recover(database: StoppedDatabase, wanted: dict[int, str], *, confirmed: bo
     if not confirmed:
         print("nothing was changed; run the command again with --yes to apply this plan")
         return 0
+    for other in others:
+        other.force_membership(_reduced(other.newest_membership(), {other.node_id: wanted[me]}))
     database.force_membership(_reduced(current, wanted))
     print(f"recovered. Start node {me} as usual; it is the only voter until other nodes join")
     return 0
+
+
+def _describe_others(catalog: Catalog, others: list[StoppedDatabase]) -> None:
+    names = {entry.id: entry.name for entry in catalog.entries.values()}
+    for other in others:
+        name, last = names.pop(other.cluster_id, other.cluster_id), other.last
+        print(f"  database {name}: the log ends at entry {last.index} of term {last.term}")
+    for name in names.values():
+        print(f"  database {name}: this node has no copy; drop it, create it and restore a backup")
 
 
 def _reduced(current: Membership, wanted: dict[int, str]) -> Membership:

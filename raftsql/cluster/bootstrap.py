@@ -71,6 +71,11 @@ class Bootstrap:
             return 0
         return self._settings.bootstrap_expect or 0
 
+    @property
+    def join_addresses(self) -> Sequence[str]:
+        """The addresses at which to look for the other members."""
+        return self._settings.other_join_addresses
+
     def _wait_for(self, text: str) -> None:
         """Record what the node is waiting for, and log it if it has changed."""
         if self.waiting_for != text:
@@ -92,9 +97,12 @@ class Bootstrap:
             return datadir
         self._create_directory()
         check_free(settings.data_dir, self._files)
-        if not settings.other_join_addresses and self.expects <= 1:
+        return await self._first_start()
+
+    async def _first_start(self) -> DataDir:
+        if not self.join_addresses and self.expects <= 1:
             return self._bootstrap()
-        return await self._join_or_bootstrap(settings.other_join_addresses)
+        return await self._join_or_bootstrap()
 
     def first_membership(self) -> Membership | None:
         """Return the members of the new cluster if this node is bootstrapping it, or else None."""
@@ -171,11 +179,12 @@ class Bootstrap:
         datadir.write_address(self.me.address)
         return datadir
 
-    async def _join_or_bootstrap(self, others: Sequence[str]) -> DataDir:
+    async def _join_or_bootstrap(self) -> DataDir:
         """Poll the other nodes until this node has joined a cluster or may bootstrap a cluster."""
-        self._wait_for(f"a response from {', '.join(map(self.me.dialer.describe, others))}")
+        others = ", ".join(map(self.me.dialer.describe, self.join_addresses))
+        self._wait_for(f"a response from {others or 'another node'}")
         while True:
-            reachable = await self._introduce_to(others)
+            reachable = await self._introduce_to(self.join_addresses)
             for peer in reachable:
                 if peer.cluster:
                     node = await self._ask_to_join(peer)

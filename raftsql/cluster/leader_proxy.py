@@ -16,7 +16,7 @@ from grpc.aio import Channel
 
 from raftsql.auth.authenticator import CallRejected
 from raftsql.net.calls import CALL, Context
-from raftsql.net.dialer import CONNECT_SECONDS, Dialer, Probe, probe
+from raftsql.net.dialer import CONNECT_SECONDS, Dialer, Probe
 from raftsql.replica.database import Database, RaftGroup, RequestError
 
 Response = TypeVar("Response")
@@ -202,7 +202,7 @@ async def wait_until_no_quorum(group: RaftGroup, dialer: Dialer) -> None:
     while True:
         membership, me = group.membership, group.node_id
         others = [m.address for n, m in membership.members.items() if m.voter and n != me]
-        probes = await asyncio.gather(*(probe(dialer.peer_address(address)) for address in others))
+        probes = await asyncio.gather(*map(dialer.probe, others))
         running = len(others) - probes.count(Probe.REFUSED)
         if 2 * running <= len(membership.voters):
             return

@@ -19,7 +19,7 @@ import grpc
 
 from raftsql.cluster.handshake import NodeInfo, wrong_directory_message
 from raftsql.cluster.peer_codec import encode_message
-from raftsql.net.dialer import Probe, Unreachable, UntrustedPeer, probe
+from raftsql.net.dialer import Probe, Unreachable, UntrustedPeer
 from raftsql.raft.membership import Member, Membership
 from raftsql.raft.messages import (
     Append,
@@ -291,7 +291,7 @@ class PeerLink:
         """
         address, dialer = self.member.address, self._me.dialer
         self._has_moved.clear()
-        result = await probe(dialer.peer_address(address))
+        result = await dialer.probe(address)
         if result is Probe.REFUSED:
             # Report every refusal. A late message from the peer cancels an earlier report.
             self._events.process_ended(self._node)

@@ -242,7 +242,7 @@ class Peers:
 
     async def _find_others(self) -> None:
         """Discover the members' addresses through --join, in case every address has changed."""
-        requests = (introduce(address, self._me) for address in self._settings.other_join_addresses)
+        requests = (introduce(address, self._me) for address in self._bootstrap.join_addresses)
         for peer in await asyncio.gather(*map(_unless_rejected, requests)):
             if peer is not None and peer.cluster == self._me.cluster:
                 self._record_address(peer.node, Member(peer.address, peer.identity))
@@ -312,6 +312,11 @@ class Peers:
             if (member.address, member.priority) == (hello.address, request.priority):
                 return wire.JoinResponse(accepted=True, cluster=cluster, node=node)
             return await self._change(UpdateMember(node, hello.address, request.priority))
+        return await self._add(request)
+
+    async def _add(self, request: wire.JoinRequest) -> wire.JoinResponse:
+        """Add a node whose data directory doesn't belong to a member."""
+        hello, membership = request.hello, self._group.committed_membership
         for node, member in membership.members.items():
             # Otherwise the lost node would remain a member and count toward the quorum size.
             if member.address == hello.address and node != hello.node:

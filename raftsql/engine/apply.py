@@ -65,6 +65,7 @@ from raftsql.sql.commands import (
     Settings,
     decode_chunked_write,
     decode_cluster_state,
+    decode_metadata,
     decode_number,
     decode_open_session,
     decode_write,
@@ -387,6 +388,9 @@ class StateMachine(Writer):
                 )
             case CommandKind.CLUSTER_STATE:
                 self.set_cluster_state(decode_cluster_state(body))
+            case CommandKind.METADATA:
+                if not self.set_metadata(decode_metadata(body)):
+                    return NOT_APPLIED
             case CommandKind.RECOVERED:
                 self.end_history(entry.index, header.seed)
             case CommandKind.SET_CLOCK:

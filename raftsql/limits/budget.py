@@ -212,9 +212,9 @@ class Guest(asyncio.BufferedProtocol):
     source: _Source
     """Set by `Budget.add`."""
 
-    def __init__(self, budget: Budget, accepted: socket.socket, port: object) -> None:
-        """Wrap a socket that `port` has accepted. Call `set_protocol`, and then `Budget.add`."""
-        self.port = port
+    def __init__(self, budget: Budget, accepted: socket.socket, listener: object) -> None:
+        """Wrap a socket that `listener` accepted. Call `set_protocol`, and then `Budget.add`."""
+        self.listener = listener
         self.state = _State.WAITING
         self.calls = 0
         """The number of running gRPC calls."""

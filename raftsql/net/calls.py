@@ -31,7 +31,8 @@ from raftsql.net.dialer import Metadata, bearer
 from raftsql.net.listener import Connection
 from raftsql.net.messages import role_name
 from raftsql.sql.access import Role
-from raftsql_proto import peers_pb2
+from raftsql_common import routing
+from raftsql_proto import databases_pb2, peers_pb2
 
 Context: TypeAlias = "grpc.aio.ServicerContext[Any, Any]"
 
@@ -40,8 +41,9 @@ STATUS: Final = "/raftsql.v1.Admin/Status"
 CHANGE_USER: Final = "/raftsql.v1.Users/Change"
 
 PEER_METHODS: Final = frozenset(
-    f"/raftsql.v1.Peers/{name}"
-    for name in peers_pb2.DESCRIPTOR.services_by_name["Peers"].methods_by_name
+    f"/raftsql.v1.{service}/{name}"
+    for module, service in ((peers_pb2, "Peers"), (databases_pb2, "Hosts"))
+    for name in module.DESCRIPTOR.services_by_name[service].methods_by_name
 )
 """Methods that only nodes may call."""
 
@@ -74,7 +76,12 @@ A method requires the admin role unless it is in `USER_METHODS` or `PUBLIC_METHO
 """
 
 UNAUDITED_METHODS: Final = frozenset(
-    {"/raftsql.v1.Users/List", "/raftsql.v1.Admin/Metrics", "/raftsql.v1.Admin/Inspect"}
+    {
+        "/raftsql.v1.Users/List",
+        "/raftsql.v1.Admin/Metrics",
+        "/raftsql.v1.Admin/Inspect",
+        "/raftsql.v1.Catalog/ListDatabases",
+    }
 )
 """The administrative methods that are not audited, because they are called frequently and change
 nothing."""
@@ -229,6 +236,11 @@ def credentials_in(context: Context) -> str:
             if scheme.lower() == "basic":
                 return _decode_basic(credentials.strip())
     return ""
+
+
+def database_in(context: Context) -> str:
+    """Return the name of the database in a call's metadata."""
+    return str(dict(context.invocation_metadata() or ()).get(routing.METADATA_KEY, routing.MAIN))
 
 
 def _decode_basic(text: str) -> str:

@@ -96,33 +96,46 @@ class Dialer:
             return address
         return f"{self.peer_address(address)} (the port of {address} plus peer_port_offset)"
 
+    async def probe(self, address: str) -> Probe:
+        """Find out whether the process of the node at `address` is running."""
+        return await probe(self.peer_address(address))
+
     def channel(self, address: str) -> grpc.aio.Channel:
         """Return a gRPC channel that uses its own connection to the node at `address`."""
-        options = CHANNEL_OPTIONS
+        return self._channel(self.peer_address(address), {})
+
+    def _channel(self, target: str, extra: dict[str, int | str]) -> grpc.aio.Channel:
+        options = dict(CHANNEL_OPTIONS) | extra
         if self.certificates is None:
-            options += (("grpc.ssl_target_name_override", NODE_NAME),)
-        target = f"dns:///{self.peer_address(address)}"
-        return grpc.aio.secure_channel(target, self.tls.channel_credentials(), options)
+            options["grpc.ssl_target_name_override"] = NODE_NAME
+        credentials = self.tls.channel_credentials()
+        return grpc.aio.secure_channel(f"dns:///{target}", credentials, list(options.items()))
 
     async def connect(self, address: str, protocol_factory: Callable[[], P]) -> P:
         """Open a connection to a node for the driver's protocol, and return the protocol instance.
         Raises OSError."""
-        host, port = host_and_port(self.peer_address(address))
+        host, _ = host_and_port(address)
         async with asyncio.timeout(CONNECT_SECONDS * 5):
             _, protocol = await asyncio.get_running_loop().create_connection(
                 protocol_factory,
-                host,
-                port,
+                **await self._endpoint(address),
                 ssl=self.tls.client_context(),
                 server_hostname=NODE_NAME if self.certificates is None else host,
             )
         return protocol
 
-    async def call(self, address: str, method: str, request: Any, seconds: float) -> Any:
-        """Call a unary method of the `Peers` service. Raises Unreachable."""
+    async def _endpoint(self, address: str) -> dict[str, Any]:
+        """Return the arguments of `create_connection` that lead to a node."""
+        host, port = host_and_port(self.peer_address(address))
+        return {"host": host, "port": port}
+
+    async def call(
+        self, address: str, method: str, request: Any, seconds: float, stub: Any = PeersStub
+    ) -> Any:
+        """Call a unary method of a service for nodes. Raises Unreachable."""
         with self.translating_errors(address):
             async with self.channel(address) as channel:
-                call = getattr(PeersStub(channel), method)
+                call = getattr(stub(channel), method)
                 return await call(request, metadata=self.metadata, timeout=seconds)
 
     @contextmanager

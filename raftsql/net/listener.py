@@ -66,6 +66,9 @@ TLS_HEADER_BYTES: Final = 5
 HTTP2_PREFACE: Final = b"PRI"
 """The first bytes of an HTTP/2 connection (RFC 9113, section 3.4)."""
 
+CONNECT: Final = b"CONNECT "
+"""The first bytes of a connection that selects a database (see `raftsql_common.routing`)."""
+
 TlsSource = Callable[[], ssl.SSLContext]
 """A callback that returns the current TLS context. The callback runs for each connection, because
 certificates can be rotated."""
@@ -159,6 +162,8 @@ class Listener:
 
     def __init__(self, budget: Budget, choose: ProtocolChooser) -> None:
         """Create a listener that has no ports until `bind` is called."""
+        self.route: Callable[[PortKind], asyncio.Protocol] | None = None
+        """Returns the protocol for a connection that begins with `CONNECT`."""
         self._budget = budget
         self._choose = choose
         self._loop = asyncio.get_running_loop()
@@ -198,7 +203,7 @@ class Listener:
         """Stop listening, and close the connections that have not authenticated."""
         self._stop_accepting()
         for guest in self._budget.guests():
-            if guest.port in self._ports:
+            if guest.listener is self:
                 guest.abort()
         for listening in self._ports:
             listening.close()
@@ -207,7 +212,6 @@ class Listener:
     # Accepting.
 
     def _accept(self, listening: socket.socket) -> None:
-        max_files = max_open_files()
         for _ in range(ACCEPTS_PER_ITERATION):
             try:
                 accepted, address = listening.accept()
@@ -217,26 +221,29 @@ class Listener:
                 self._warn("cannot accept a connection: %s", error)
                 self._pause_accepting()
                 return
-            # The kernel always assigns the lowest free descriptor.
-            if accepted.fileno() >= max_files - min(RESERVED_FILE_DESCRIPTORS, max_files // 2):
-                self._warn("too many open files: rejected a connection. Raise `ulimit -n`")
-                accepted.close()
-                continue
-            self._add(listening, accepted, address)
+            self.add(accepted, address, *self._ports[listening])
 
-    def _add(self, listening: socket.socket, accepted: socket.socket, address: Any) -> None:
+    def add(
+        self, accepted: socket.socket, address: Any, kind: PortKind, tls: TlsSource | None
+    ) -> None:
         """Queue an accepted socket in the budget, which decides when to read it."""
+        max_files = max_open_files()
+        # The kernel always assigns the lowest free descriptor.
+        if accepted.fileno() >= max_files - min(RESERVED_FILE_DESCRIPTORS, max_files // 2):
+            self._warn("too many open files: rejected a connection. Raise `ulimit -n`")
+            accepted.close()
+            return
         try:
             _configure(accepted)
             is_local = _is_local(address[0], accepted.getsockname()[0])
         except OSError:  # The client has already reset the connection.
             accepted.close()
             return
-        guest = Guest(self._budget, accepted, listening)
+        guest = Guest(self._budget, accepted, self)
         connection = Connection(_peer_name(address), is_local=is_local, guest=guest)
-        choose = partial(self._choose_first_layer, connection, *self._ports[listening])
+        choose = partial(self._choose_first_layer, connection, kind, tls)
         guest.set_protocol(_Sniffer(choose, guest.set_protocol))
-        self._budget.add(guest, (listening, network_of(connection.peer)))
+        self._budget.add(guest, (self, kind, network_of(connection.peer)))
 
     def _stop_accepting(self) -> None:
         if self._resume is not None:
@@ -258,6 +265,8 @@ class Listener:
         self, connection: Connection, kind: PortKind, tls: TlsSource | None, received: bytes
     ) -> asyncio.Protocol | None:
         """Return a connection's TLS layer or protocol, or None if more bytes are needed."""
+        if self.route is not None and CONNECT.startswith(received[: len(CONNECT)]):
+            return self.route(kind) if received.startswith(CONNECT) else None
         uses_tls = _is_from_node(received) if kind is PortKind.SHARED else True
         if uses_tls is None:
             return None

@@ -29,6 +29,8 @@ class LogContext(NamedTuple):
 
     node: int = 0
     term: int = 0
+    database: str = ""
+    """The name of the process's database, unless it is `main`."""
 
 
 class LogFormatter(logging.Formatter):
@@ -40,10 +42,12 @@ class LogFormatter(logging.Formatter):
         self._context = context
 
     def format(self, record: logging.LogRecord) -> str:
-        node, term = self._context()
+        node, term, database = self._context()
         at = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds")
         stamp, message = at.replace("+00:00", "Z"), record.getMessage()
         extra: dict[str, Any] = getattr(record, "about", {})
+        if database:
+            extra = {"database": database, **extra}
         trace = self.formatException(record.exc_info) if record.exc_info else ""
         if self._is_json:
             entry = {
@@ -109,6 +113,8 @@ class ExitContext(NamedTuple):
     numbered: bool = False
     """Whether the node was configured with an explicit `node_id`. A replacement node cannot reuse
     the ID."""
+    database: str = ""
+    """The name of the process's database, unless it is `main`."""
 
 
 def exit_message(failure: BaseException, context: ExitContext) -> str:
@@ -139,6 +145,11 @@ def exit_code(failure: BaseException) -> int:
 def _replacement_steps(context: ExitContext) -> str:
     """Return the steps for replacing the node, as the corrupted-node runbook describes them."""
     directory, url = context.directory.absolute(), next(iter(context.others), "HOST:PORT")
+    if context.database:
+        return (
+            f"To copy the database {context.database} from the other nodes, run:\n"
+            f"    mv {directory} {directory}.corrupted"
+        )
     start = "start it with the same settings"
     if context.numbered:
         start += ", but without node_id, because IDs are never reused"

@@ -49,6 +49,7 @@ from raftsql.replica.database import (
     LogLimits,
     RequestError,
 )
+from raftsql.server import logs
 from raftsql.server.logs import ExitContext, LogContext
 from raftsql.server.settings import (
     ALL_INTERFACES,
@@ -73,9 +74,6 @@ if TYPE_CHECKING:
     from raftsql.backup.archiver import Archiver
 
 log = logging.getLogger("raftsql.server")
-
-SERVICES: Final = ("raftsql.v1.Database", "raftsql.v1.Admin", "raftsql.v1.Users")
-"""The gRPC services for clients."""
 
 VERIFY_POLL_SECONDS = 1.0
 """The interval at which a node checks whether a periodic verification is due."""
@@ -108,7 +106,13 @@ _archive_settings: Final = attrgetter(
 
 
 class NodeServer:
-    """One node of a cluster. Status and bootstrap requests are served even before `start`."""
+    """One node of a cluster. Status and bootstrap requests are served even before `start`.
+
+    The `databases` package extends this class for `main` and for the other databases.
+    """
+
+    services: tuple[str, ...] = ("raftsql.v1.Database", "raftsql.v1.Admin", "raftsql.v1.Users")
+    """The gRPC services for clients."""
 
     def __init__(self, settings: ServeSettings, bootstrap: Bootstrap, tls: Tls) -> None:
         self.settings = settings
@@ -127,7 +131,7 @@ class NodeServer:
         self.sql_sessions = SqlSessions(self.clients)
         self.database_service = DatabaseService(self.sql_sessions, self.clients.admission)
         self.users = UsersService(self.authenticator)
-        self.peers = Peers(settings, bootstrap, self.clients.role_changed, self._spawn)
+        self.peers = self._create_peers()
         self.peer_service = PeerService(bootstrap.me, self.peers, settings.data_dir)
         self.started_at = time.time()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -138,33 +142,43 @@ class NodeServer:
         self._listener: Listener | None = None
         self._grpc_servers: list[GrpcServer] = []
 
+    def _create_peers(self) -> Peers:
+        return Peers(self.settings, self.bootstrap, self.clients.role_changed, self._spawn)
+
+    def _add_admin_services(self, server: grpc.aio.Server) -> None:
+        add_AdminServicer_to_server(self.admin, server)
+        add_UsersServicer_to_server(self.users, server)
+
+    def _add_node_services(self, server: grpc.aio.Server) -> None:
+        self._add_admin_services(server)  # Nodes forward administrative calls to the leader.
+        add_PeersServicer_to_server(self.peer_service, server)
+
     async def listen(self, health_service: health.aio.HealthServicer) -> None:
         """Open the node's ports. Raises OSError."""
 
-        def add_admin_services(server: grpc.aio.Server) -> None:
-            add_AdminServicer_to_server(self.admin, server)
-            add_UsersServicer_to_server(self.users, server)
-
         def add_client_services(server: grpc.aio.Server) -> None:
-            add_admin_services(server)
+            self._add_admin_services(server)
             server.add_generic_rpc_handlers([self.database_service.handler()])
             health_pb2_grpc.add_HealthServicer_to_server(health_service, server)
-            names = (*SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME)
+            names = (*self.services, health.SERVICE_NAME, reflection.SERVICE_NAME)
             reflection.enable_server_reflection(names, server)
-
-        def add_node_services(server: grpc.aio.Server) -> None:
-            add_admin_services(server)  # Nodes forward administrative calls to the leader.
-            add_PeersServicer_to_server(self.peer_service, server)
 
         quotas = self.clients.quotas
         for_clients = GrpcServer(self.authenticator, quotas, CLIENT_OPTIONS, add_client_services)
-        for_nodes = GrpcServer(self.authenticator, quotas, NODE_OPTIONS, add_node_services)
+        for_nodes = GrpcServer(self.authenticator, quotas, NODE_OPTIONS, self._add_node_services)
 
         def accept_grpc(connection: Connection) -> asyncio.Protocol:
             return (for_nodes if connection.is_node else for_clients).accept(connection)
 
         choose = frames_or_grpc(frames=self.frame_server.accept, grpc=accept_grpc)
         listener = self._listener = Listener(self.budget, choose)
+        self._bind(listener)
+        for grpc_server in (for_clients, for_nodes):
+            await grpc_server.start()
+            self._grpc_servers.append(grpc_server)
+        listener.start()
+
+    def _bind(self, listener: Listener) -> None:
         address, dialer = self.settings.listen, self.tls.dialer
         if self.tls.clients is None:
             listener.bind(address, PortKind.SHARED, dialer.tls.server_context)
@@ -180,10 +194,6 @@ class NodeServer:
                     " --peer-port-offset on every node"
                 ) from error
             log.info("peers are served on %s", peer_address)
-        for grpc_server in (for_clients, for_nodes):
-            await grpc_server.start()
-            self._grpc_servers.append(grpc_server)
-        listener.start()
 
     async def stop_listening(self, grace_seconds: float) -> None:
         """Close the ports, and give running gRPC calls a grace period to finish."""
@@ -225,7 +235,7 @@ class NodeServer:
         self.authenticator.cluster = me.cluster
         self.authenticator.attach(
             partial(attrgetter("access"), database.state),
-            partial(database.refresh_access, CATCH_UP_SECONDS),
+            partial(self._refresh_access, database),
             lambda: database.state.has_joined,
         )
         self.clients.attach(database, me.dialer)
@@ -240,6 +250,9 @@ class NodeServer:
         if me.dialer.certificates is None and not is_loopback(settings.listen):
             self._spawn(self._warn_of_plain_text())
         return database
+
+    async def _refresh_access(self, database: Database) -> None:
+        await database.refresh_access(CATCH_UP_SECONDS)
 
     def _local_read_access(self) -> LocalReadAccess | None:
         group = self.settings.local_reads_group
@@ -282,6 +295,12 @@ class NodeServer:
                 continue
             if report["equal"] and report["complete"]:
                 equal_at, attempts = report["index"], 0
+
+    def reload(self, settings: ServeSettings) -> None:
+        """Apply the reloadable settings to the whole process, and reload the certificates."""
+        logs.configure(settings.log_level, settings.log_format, self.log_context)
+        self.reconfigure(settings)
+        self.tls.refresh()
 
     def reconfigure(self, settings: ServeSettings) -> None:
         """Apply the reloadable settings to the running node."""

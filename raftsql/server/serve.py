@@ -20,18 +20,16 @@ from typing import TYPE_CHECKING, Final, NoReturn, TypeVar
 
 from grpc_health.v1 import health, health_pb2
 
-from raftsql.auth.secret import SecretFileError, read_secret
+from raftsql.auth.secret import SecretFileError
 from raftsql.auth.tls import CertificateFileError
 from raftsql.cluster.bootstrap import Bootstrap, JoinError
 from raftsql.engine.errors import StateMachineStopped
-from raftsql.engine.sqlite.fingerprint import fingerprint
 from raftsql.server import logs, tracing
 from raftsql.server.logs import ExitContext, exit_code, exit_message
-from raftsql.server.node import SERVICES, NodeServer, load_tls
+from raftsql.server.node import NodeServer
 from raftsql.server.settings import Configuration, ServeSettings, SettingsError, merge_reloaded
-from raftsql.storage.datadir import DataDir, is_data_dir
+from raftsql.storage.datadir import DataDir
 from raftsql.storage.errors import DatabaseBehind, StorageError
-from raftsql.storage.files import Files
 from raftsql_common import platform
 
 if TYPE_CHECKING:
@@ -48,11 +46,18 @@ STARTUP_ERRORS = (JoinError, StorageError, StateMachineStopped, DatabaseBehind, 
 
 
 class Restart:
-    """The result of `_serve` if the node has stopped and must restart itself."""
+    """The result of `run` if the node has stopped and must restart itself."""
 
 
-def run(configuration: Configuration, read: Callable[[], Configuration]) -> int:
-    """Run the node until it stops, and return the exit code. `read` reloads the configuration."""
+def run(
+    configuration: Configuration,
+    read: Callable[[], Configuration] | None,
+    create: Callable[[ServeSettings], NodeServer],
+) -> int | Restart:
+    """Run the node that `create` returns until it stops, and return the exit code.
+
+    `read` reloads the configuration on SIGHUP.
+    """
     gc.freeze()
     gc.enable()
     settings = configuration.settings
@@ -62,18 +67,15 @@ def run(configuration: Configuration, read: Callable[[], Configuration]) -> int:
     platform.raise_file_limit()
     try:
         with asyncio.Runner(loop_factory=_loop_factory()) as runner:
-            outcome = runner.run(_serve(settings, read))
+            return runner.run(_serve(settings, read, create))
     except (SettingsError, SecretFileError, CertificateFileError) as error:
         print(f"raftsql serve: {error}", file=sys.stderr)
         return 2
     except STARTUP_ERRORS as error:
         return _report_failure(error, ExitContext(settings.data_dir))
-    if isinstance(outcome, Restart):
-        _restart()
-    return outcome
 
 
-def _restart() -> NoReturn:
+def restart() -> NoReturn:
     """Restart the node by executing the same command line in this process, which ends all threads.
 
     The process ID does not change, so the restart works with or without a supervisor.
@@ -92,26 +94,22 @@ def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
     return uvloop.new_event_loop
 
 
-async def _serve(settings: ServeSettings, read: Callable[[], Configuration]) -> int | Restart:
-    files, stop = Files(), asyncio.Event()
-    is_new = not is_data_dir(settings.data_dir, files)
-    tls = load_tls(settings, read_secret(settings.secret_file, is_new=is_new))
-    bootstrap = Bootstrap(settings, files, fingerprint(), tls.dialer)
-    server = NodeServer(settings, bootstrap, tls)
+async def _serve(
+    settings: ServeSettings,
+    read: Callable[[], Configuration] | None,
+    create: Callable[[ServeSettings], NodeServer],
+) -> int | Restart:
+    server, stop = create(settings), asyncio.Event()
+    bootstrap = server.bootstrap
     spans = tracing.create_provider(settings.advertise) if settings.tracing else None
     if spans is not None:
         server.clients.tracing = tracing.create_tracing(spans, lambda: bootstrap.me.node)
-
-    def apply(changed: ServeSettings) -> None:
-        logs.configure(changed.log_level, changed.log_format, server.log_context)
-        server.reconfigure(changed)
-        tls.refresh()
-
-    apply(settings)
+    server.reload(settings)
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
-    loop.add_signal_handler(signal.SIGHUP, lambda: reload(server.settings, read, apply))
+    if read is not None:
+        loop.add_signal_handler(signal.SIGHUP, lambda: reload(server.settings, read, server.reload))
     health_service = health.aio.HealthServicer()
     await health_service.set("", health_pb2.HealthCheckResponse.NOT_SERVING)
     await server.listen(health_service)
@@ -120,10 +118,10 @@ async def _serve(settings: ServeSettings, read: Callable[[], Configuration]) -> 
     systemd.notify("READY=1", f"MAINPID={os.getpid()}")
     systemd.feed_watchdog()
     try:
-        datadir = await _unless_stopped(_open_data_dir(bootstrap, settings.lease_ms), stop)
-        if datadir is None:
-            return 0
         try:
+            datadir = await _unless_stopped(_open_data_dir(bootstrap, settings.lease_ms), stop)
+            if datadir is None:
+                return 0
             database = server.start(datadir)
         except STARTUP_ERRORS as error:
             return _report_failure(error, server.exit_context())
@@ -132,7 +130,7 @@ async def _serve(settings: ServeSettings, read: Callable[[], Configuration]) -> 
             "node %d is serving on %s with data directory %s",
             bootstrap.me.node, settings.listen, settings.data_dir,
         )  # fmt: skip
-        for service in ("", *SERVICES):
+        for service in ("", *server.services):
             await health_service.set(service, health_pb2.HealthCheckResponse.SERVING)
         await _unless_stopped(database.wait_until_stopped(), stop)
         restarts = database.must_restart

@@ -12,6 +12,7 @@ needs permission for every table that a view or trigger accesses.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from enum import IntEnum
 from typing import Final, NamedTuple
 
@@ -95,6 +96,8 @@ class User(msgspec.Struct, array_like=True, frozen=True):
     role."""
     readable_changed_at: int = 0
     """The log index at which the set of tables that the user can read last changed."""
+    inherited: int = 0
+    """For a user that `Inherit` manages, the version of the original's password. Otherwise 0."""
 
     def can_read_since(self, table: str) -> int | None:
         """Return the log index since which a table is readable, or None if it is not readable."""
@@ -114,6 +117,10 @@ class Access(msgspec.Struct, array_like=True, frozen=True):
     def is_enabled(self) -> bool:
         """Whether clients must authenticate, which is the case once a user exists."""
         return bool(self.users)
+
+    @property
+    def numbers(self) -> set[int]:
+        return {user.number for user in self.users.values()}
 
     def user_by_number(self, number: int) -> User | None:
         return next((user for user in self.users.values() if user.number == number), None)
@@ -215,7 +222,17 @@ class Reencrypt(msgspec.Struct, array_like=True, frozen=True, tag=6):
     secret: bytes
 
 
-Change = AddUser | SetSecret | RemoveUser | Grant | Revoke | Reencrypt
+class Inherit(msgspec.Struct, array_like=True, frozen=True, tag=7):
+    """Replace the admins that are managed elsewhere. Only the leader makes this change.
+
+    Such an admin replaces an ordinary user of the same name, and no user can change it.
+    """
+
+    admins: dict[str, tuple[int, bytes]]
+    """The version and the encrypted hash of each admin's password, by name."""
+
+
+Change = AddUser | SetSecret | RemoveUser | Grant | Revoke | Reencrypt | Inherit
 
 decode_access = msgspec.msgpack.Decoder(Access).decode
 
@@ -234,9 +251,13 @@ def apply_change(access: Access, change: Change, *, by: int, index: int) -> Acce
     _check_requester(access, change, by)
     if isinstance(change, AddUser):
         return _add_user(access, change, index)
+    if isinstance(change, Inherit):
+        return _inherit(access, change, index)
     user = access.users.get(change.name)
     if user is None:
         raise InvalidAccessChange(f"no such user: {change.name}")
+    if user.inherited and not isinstance(change, Reencrypt):
+        raise InvalidAccessChange(f"user {user.name} belongs to the database main; change it there")
     users = dict(access.users)
     match change:
         case RemoveUser():
@@ -280,7 +301,7 @@ def _track_readable(before: User, after: User, index: int) -> User:
 
 def _check_requester(access: Access, change: Change, by: int) -> None:
     """Check that the requesting user is still allowed to make the change."""
-    if not access.is_enabled or isinstance(change, Reencrypt):
+    if not access.is_enabled or isinstance(change, Reencrypt | Inherit):
         return
     requester = access.user_by_number(by)
     is_own_password = (
@@ -290,7 +311,20 @@ def _check_requester(access: Access, change: Change, by: int) -> None:
         raise InvalidAccessChange("only an admin may change users")
 
 
-def _add_user(access: Access, change: AddUser, index: int) -> Access:
+def _inherit(access: Access, change: Inherit, index: int) -> Access:
+    if not change.admins:  # Removing the last user would open the database to everyone.
+        raise InvalidAccessChange("cannot remove all inherited admins")
+    versions = {name: version for name, (version, _) in change.admins.items()}
+    kept = {n: user for n, user in access.users.items() if user.inherited == versions.get(n, 0)}
+    access = msgspec.structs.replace(access, users=kept)
+    for name, (version, secret) in change.admins.items():
+        if name not in kept:
+            with suppress(InvalidAccessChange):  # The limit on users must not prevent a removal.
+                access = _add_user(access, AddUser(name, secret, Role.ADMIN), index, version)
+    return access
+
+
+def _add_user(access: Access, change: AddUser, index: int, inherited: int = 0) -> Access:
     name = change.name
     if not is_valid_name(name):
         raise InvalidAccessChange(
@@ -304,7 +338,7 @@ def _add_user(access: Access, change: AddUser, index: int) -> Access:
             "the first user must be an admin, because only admins can add other users"
         )
     number = _free_number(access)
-    user = User(number, name, change.secret, index, change.role)
+    user = User(number, name, change.secret, index, change.role, inherited=inherited)
     users = {**access.users, name: _track_readable(user, user, index)}
     return msgspec.structs.replace(access, users=users, last_number=number)
 
@@ -317,7 +351,7 @@ def is_valid_name(text: str) -> bool:
 
 
 def _free_number(access: Access) -> int:
-    taken = {user.number for user in access.users.values()}
+    taken = access.numbers
     for step in range(1, MAX_USER_NUMBER + 1):
         number = (access.last_number + step - 1) % MAX_USER_NUMBER + 1
         if number not in taken:

@@ -81,6 +81,8 @@ class CommandKind(IntEnum):
     KEEP_DATA = 17
     """An operator's choice of the node whose data the cluster keeps. The body is the node's ID.
     Every other node must replace its database with a snapshot that includes this entry."""
+    METADATA = 18
+    """Replaces the `Metadata` with the body, if the body has the next revision."""
 
 
 MAX_CLUSTER_VERSION: Final = 1
@@ -100,6 +102,14 @@ class ClusterState(msgspec.Struct, array_like=True, frozen=True):
 
     version: int = 1
     """The cluster version, which every member supports. The version never decreases."""
+
+
+class Metadata(msgspec.Struct, array_like=True, frozen=True):
+    """A replicated value for the layers above the replica. SQL can't read it, and a restore keeps
+    it."""
+
+    revision: int = 0
+    value: bytes = b""
 
 
 THROTTLED: Final = b"throttled"
@@ -271,6 +281,7 @@ decode_open_session = msgspec.msgpack.Decoder(OpenWriteSession).decode
 
 decode_restore = msgspec.msgpack.Decoder(Restore).decode
 
+decode_metadata = msgspec.msgpack.Decoder(Metadata).decode
 decode_cluster_state = msgspec.msgpack.Decoder(ClusterState).decode
 
 decode_number = msgspec.msgpack.Decoder(int).decode

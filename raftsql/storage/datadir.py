@@ -17,6 +17,7 @@ first, atomically, and a directory without that file is never opened.
     database.db     the SQLite database, with its WAL files and a hard link to the WAL
     *-vacuum        the copy of the database that a running VACUUM writes
     local-reads     the status that applications check before they read the database directly
+    databases/      a directory like this one for each database other than `main`
     replaced-N.db   databases that a repair has replaced, kept for inspection
 """
 

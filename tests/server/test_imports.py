@@ -32,7 +32,7 @@ def loaded(modules: str) -> set[str]:
 
 
 def test_node_loads_only_required_packages() -> None:
-    packages = loaded("raftsql.cli.main, raftsql.server.settings, raftsql.server.serve")
+    packages = loaded("raftsql.cli.main, raftsql.databases.host, raftsql.server.serve")
     assert packages - NEEDED == set()
 
 

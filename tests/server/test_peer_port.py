@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from raftsql.cluster import peer_links
 from raftsql.cluster.bootstrap import Bootstrap
 from raftsql.net.dialer import Dialer, Probe, Unreachable, host_and_port
 from raftsql.storage.files import Files
@@ -54,7 +53,7 @@ async def test_link_reports_blocked_peer_port_once(
         attempts.put_nowait(address)
         return result
 
-    monkeypatch.setattr(peer_links, "probe", probe)
+    monkeypatch.setattr("raftsql.net.dialer.probe", probe)
     one, two = pair()
     set_identity(one, dialer=PEER_PORT_DIALER)
     links = one.links()

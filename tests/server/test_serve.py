@@ -18,7 +18,7 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 import raftsql
-from raftsql.server.node import SERVICES
+from raftsql.databases.host import HostServer
 from raftsql.server.serve import Systemd, reload
 from raftsql.server.settings import Configuration, ServeSettings, SettingsError
 from tests.support.archive import write_key_file
@@ -46,7 +46,7 @@ def test_reports_all_services_as_serving(tmp_path: Path) -> None:
     node = Node(tmp_path / "node").start()
     try:
         node.wait_until_ready()
-        for service in ("", *SERVICES):
+        for service in ("", *HostServer.services):
             wait_until(lambda s=service: health(node.address, s) == SERVING, "SERVING")
     finally:
         node.stop()

@@ -35,6 +35,7 @@ MAX_REQUEST_BYTES: Final = 1 << 18
 PRELOADED: Final = (
     "raftsql.cli.main",
     "raftsql.server.serve",
+    "raftsql.databases.host",
     "raftsql.api.console.app",
     "raftsql_shell.commands",
     "raftsql_shell.prompt",

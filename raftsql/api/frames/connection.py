@@ -251,6 +251,7 @@ class ClientConnection(asyncio.Protocol):
             if not (self._connection.is_node and authenticator.secret.is_proof(hello.token)):
                 raise AuthError("only the nodes of this cluster may forward requests")
             return NODE, b""
+        authenticator.check_database(hello.database)
         if not hello.user or hello.token:
             return await authenticator.identify(as_token(hello.token), peer), b""
         challenge = await authenticator.challenge(hello.user, peer)

@@ -6,7 +6,7 @@ Any node accepts every call. A follower forwards the calls that only the leader 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import aclosing
+from contextlib import AbstractAsyncContextManager, aclosing, nullcontext
 from functools import partial, wraps
 from typing import Any, TypeVar
 
@@ -90,6 +90,8 @@ class AdminService(LeaderService):
         self._restores: Restores | None = None
         self._verified: dict[str, Any] | None = None
         self.metrics: Callable[[], str] | None = None
+        self.changing_member: Callable[[int], AbstractAsyncContextManager[object]] = nullcontext
+        """Given a node ID, returns the context in which that member is changed or removed."""
 
     def attach(self, database: Database, file_transfer: FileTransfer, mode: Mode) -> None:
         """Enable all methods. Call this once the node has joined a cluster."""
@@ -153,16 +155,18 @@ class AdminService(LeaderService):
             )
         # Treat a learner that awaits promotion as a voter, so that demoting cancels the promotion.
         has_vote = member.voter or (request.learner and member.promote)
-        if has_vote == request.learner:
-            await self._change(DemoteMember(node) if request.learner else PromoteMember(node))
+        async with self.changing_member(node):
+            if has_vote == request.learner:
+                await self._change(DemoteMember(node) if request.learner else PromoteMember(node))
         return self._members()
 
     @on_leader()
     async def RemoveMember(
         self, request: admin_pb2.RemoveMemberRequest
     ) -> admin_pb2.MembersResponse:
-        if request.node not in self.running.group.committed_membership.removed:
-            await self._change(RemoveMember(request.node))
+        async with self.changing_member(request.node):
+            if request.node not in self.running.group.committed_membership.removed:
+                await self._change(RemoveMember(request.node))
         return self._members()
 
     @on_leader(repeatable=False)  # A repeated call would transfer leadership twice.

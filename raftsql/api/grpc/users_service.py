@@ -38,6 +38,7 @@ from raftsql.sql.access import (
 from raftsql.sql.access import Change as AnyChange
 from raftsql.sql.commands import CommandKind, Failed, Settings, decode_result, encode, of_user
 from raftsql_common.frames import decode_rows
+from raftsql_common.routing import MAIN
 from raftsql_proto import users_pb2
 from raftsql_proto.users_pb2_grpc import UsersStub
 
@@ -240,6 +241,11 @@ class UsersService(LeaderService):
         a leader that requires authentication rejects anonymous forwarded calls. The client must
         then run on the leader's machine.
         """
+        if self._authenticator.database != MAIN:
+            raise CallRejected(
+                f"cannot add users to {self._authenticator.database} while anyone may administer"
+                " the cluster; add an admin to the database main first, and log in as that user"
+            )
         if not (call.connection.is_local or call.is_forwarded):
             raise AuthError(
                 "the first user cannot be created from a remote address; run `raftsql user add`"

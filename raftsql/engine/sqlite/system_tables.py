@@ -21,7 +21,9 @@ from raftsql.sql.access import NO_USERS, Access, decode_access
 from raftsql.sql.commands import (
     MAX_CLUSTER_VERSION,
     ClusterState,
+    Metadata,
     decode_cluster_state,
+    decode_metadata,
     decode_number,
 )
 
@@ -75,6 +77,8 @@ WATCHED: Final = "watched"
 
 CLUSTER: Final = "cluster"
 """The key in the facts table for the `ClusterState`."""
+
+METADATA: Final = "metadata"
 
 ACCESS: Final = "access"
 """The key in the facts table for the users and grants (`raftsql.sql.access.Access`)."""
@@ -140,6 +144,11 @@ def set_fact(connection: apsw.Connection, name: str, value: bytes) -> None:
 def cluster_state(connection: apsw.Connection) -> ClusterState:
     value = get_fact(connection, CLUSTER)
     return ClusterState() if value is None else decode_cluster_state(value)
+
+
+def metadata(connection: apsw.Connection) -> Metadata:
+    value = get_fact(connection, METADATA)
+    return Metadata() if value is None else decode_metadata(value)
 
 
 def kept_index(connection: apsw.Connection) -> int:

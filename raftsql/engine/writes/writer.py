@@ -30,12 +30,13 @@ from raftsql.engine.statements.interrupt import PROGRESS_STEPS, Interrupter, no_
 from raftsql.engine.statements.runner import Statements
 from raftsql.engine.writes.sessions import MAX_UNSAVED_BYTES, WriteSessions
 from raftsql.raft.messages import Entry, Position
-from raftsql.sql.access import Change, RemoveUser, apply_change
+from raftsql.sql.access import Change, apply_change
 from raftsql.sql.commands import (
     PRAGMA_SETTINGS,
     STATEMENT_SETTINGS,
     USER_SHIFT,
     ClusterState,
+    Metadata,
     Settings,
     encode,
 )
@@ -128,6 +129,7 @@ class Writer:
         if self.watched.until_ms:
             self.recorder = Recorder(self.statements, self.pinned)
         self.cluster = system_tables.cluster_state(self.connection)
+        self.metadata = system_tables.metadata(self.connection)
 
     def _on_busy(self, tries: int) -> bool:
         if self.interrupter.is_shutting_down:
@@ -261,8 +263,8 @@ class Writer:
         self.connection.pragma("secure_delete", True)
         system_tables.set_fact(self.connection, system_tables.ACCESS, encode(self.access))
         self.connection.pragma("secure_delete", False)
-        if isinstance(change, RemoveUser):
-            self.sessions.close_of(before.users[change.name].number)
+        for number in sorted(before.numbers - self.access.numbers):
+            self.sessions.close_of(number)
         self.statements.compiler.set_access(self.access)
 
     def set_cluster_state(self, state: ClusterState) -> None:
@@ -274,6 +276,14 @@ class Writer:
         system_tables.check_supported(self.connection, state)
         self.cluster = replace(state, version=max(state.version, self.cluster.version))
         system_tables.set_fact(self.connection, system_tables.CLUSTER, encode(self.cluster))
+
+    def set_metadata(self, metadata: Metadata) -> bool:
+        """Store `metadata` in the open transaction. Return False if its revision is not next."""
+        if metadata.revision != self.metadata.revision + 1:
+            return False
+        system_tables.set_fact(self.connection, system_tables.METADATA, encode(metadata))
+        self.metadata = metadata
+        return True
 
     def end_history(self, index: int, seed: int) -> None:
         """Invalidate change feed positions before `index`, because entries may have been lost."""

@@ -114,14 +114,24 @@ def bootstrap_cluster(stores: Stores, membership: Membership) -> None:
     stores.journal.save(HardState(term=1, vote=0), [first_membership_entry(membership)])
 
 
-def bootstrap_branch(directory: Path, backup: Path, files: Files) -> None:
+BRANCH_ADDRESS: Final = "127.0.0.1:4001"
+"""A placeholder address, which the node replaces with its own when it starts."""
+
+
+def bootstrap_branch(
+    directory: Path,
+    backup: Path,
+    files: Files,
+    identity: Identity | None = None,
+    address: str = BRANCH_ADDRESS,
+) -> None:
     """Create the data directory of a new single-node cluster, with `backup` as its database."""
-    identity = Identity(secrets.randbits(63) | 1, 1, secrets.token_hex(16))
+    identity = identity or Identity(secrets.randbits(63) | 1, 1, secrets.token_hex(16))
     datadir = DataDir.create(directory, files, identity)
     try:
         # Treat the backup as a snapshot at index 1, so that joining nodes receive a copy of it.
         position = Position(1, 1)
-        membership = Membership({identity.node: Member(BRANCH_ADDRESS, identity.unique)})
+        membership = Membership({identity.node: Member(address, identity.unique)})
         begin(backup, position, membership.encode())
         journal = Journal.open(datadir.journal, files)
         journal.reset(position, HardState(position.term, NO_NODE))
@@ -131,10 +141,6 @@ def bootstrap_branch(directory: Path, backup: Path, files: Files) -> None:
         install(incoming, datadir.database, Disk())
     finally:
         datadir.close()
-
-
-BRANCH_ADDRESS: Final = "127.0.0.1:4001"
-"""A placeholder address, which the node replaces with its own when it starts."""
 
 
 def open_node(

@@ -35,6 +35,8 @@ class StoppedDatabase:
         """Wrap open stores. Code outside this package calls `open` instead."""
         self._stores = stores
         self.node_id: NodeId = stores.datadir.identity.node
+        self.cluster_id = f"{stores.datadir.identity.cluster:016x}"
+        self.metadata = stores.machine.metadata
 
     @classmethod
     @contextmanager

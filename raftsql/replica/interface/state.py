@@ -8,6 +8,7 @@ from raftsql.raft import membership
 from raftsql.raft.messages import NodeId
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.sql.access import Access
+from raftsql.sql.commands import Metadata
 
 
 class AppliedState:
@@ -39,6 +40,10 @@ class AppliedState:
     @property
     def cluster_version(self) -> int:
         return self._loop.machine.cluster.version
+
+    @property
+    def metadata(self) -> Metadata:
+        return self._loop.machine.metadata
 
     @property
     def clock_ms(self) -> int:

@@ -1,0 +1,206 @@
+"""The process of a database other than `main`. A `Supervisor` runs this module.
+
+A child is an ordinary node, except that its host provides its connections and its settings. If the
+host dies, the child exits at once, so that a node always fails as a whole.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import socket
+import sys
+import time
+from contextlib import suppress
+from typing import Final, NoReturn
+
+from grpc_health.v1 import health
+
+from raftsql.api.status import NodeStatus
+from raftsql.auth.authenticator import CallRejected
+from raftsql.auth.secret import read_secret
+from raftsql.databases import control
+from raftsql.databases.control import Channel, HostState, Reload, Report, Request, Response, Start
+from raftsql.databases.group import GroupBootstrap, GroupPeers, Main, Reconciler
+from raftsql.databases.plan import host_of
+from raftsql.databases.service import copy_database
+from raftsql.databases.tunnels import TunnelDialer, receive_socket
+from raftsql.net.listener import Listener, PortKind
+from raftsql.raft.messages import NodeId
+from raftsql.raft.ready import RoleChange, RoleName
+from raftsql.replica.database import Database
+from raftsql.server import serve
+from raftsql.server.logs import FAILED, ExitContext, LogContext
+from raftsql.server.node import CATCH_UP_SECONDS, NodeServer, Tls, load_tls
+from raftsql.server.settings import Configuration
+from raftsql.storage.datadir import DataDir
+from raftsql.util.clock import until
+
+MIN_PAUSE_SECONDS: Final = 0.03
+MAX_PAUSE_SECONDS: Final = 0.5
+
+
+class Pace:
+    """Paces periodic work, which is frequent after a change in the group and then slows down."""
+
+    def __init__(self) -> None:
+        self._changed = asyncio.Event()
+        self._changed_at = time.monotonic()
+
+    def hurry(self) -> None:
+        self._changed_at = time.monotonic()
+        self._changed.set()
+        self._changed.clear()
+
+    def role_changed(self, change: RoleChange) -> None:
+        self.hurry()
+
+    def membership_changed(self, texts: list[str]) -> None:
+        self.hurry()
+
+    async def pause(self) -> None:
+        seconds = MIN_PAUSE_SECONDS + (time.monotonic() - self._changed_at) / 10
+        with suppress(TimeoutError):
+            async with asyncio.timeout(min(seconds, MAX_PAUSE_SECONDS)):
+                await self._changed.wait()
+
+
+class ChildServer(NodeServer):
+    """A node of one database's Raft group."""
+
+    def __init__(self, start: Start) -> None:
+        settings = start.settings
+        tls = load_tls(settings, read_secret(settings.secret_file, is_new=False))
+        dialer = TunnelDialer(tls.dialer, start.entry.id)
+        self._start = start
+        self._main = Main(start, tls.dialer)
+        self._pace = Pace()
+        self._tunnels = socket.socket(fileno=start.tunnels_descriptor)
+        self._tunnels.setblocking(False)
+        bootstrap = GroupBootstrap(start, self._main, dialer)
+        super().__init__(settings, bootstrap, Tls(dialer, tls.clients))
+        self.authenticator.database = self.audit.database = start.entry.name
+        self.authenticator.always_required = start.state.requires_login
+        self.admin.changing_member = _reject_change
+
+    def _create_peers(self) -> GroupPeers:
+        peers = GroupPeers(self.settings, self.bootstrap, self.clients.role_changed, self._spawn)
+        peers.main = self._main
+        peers.observers.append(self._pace)
+        return peers
+
+    # Connections.
+
+    def _bind(self, listener: Listener) -> None:
+        asyncio.get_running_loop().add_reader(self._tunnels.fileno(), self._accept, listener)
+
+    def _accept(self, listener: Listener) -> None:
+        if received := receive_socket(self._tunnels):
+            accepted, address, kind = received
+            tls = self.tls.clients if kind is PortKind.CLIENTS else self.tls.dialer.tls
+            assert tls is not None, "a port for clients alone exists only with TLS"
+            listener.add(accepted, address, kind, tls.server_context)
+
+    async def listen(self, health_service: health.aio.HealthServicer) -> None:
+        await super().listen(health_service)
+        channel = await Channel.open(socket.socket(fileno=self._start.control_descriptor))
+        self._spawn(self._serve_host(channel))
+        self._spawn(self._send_reports(channel))
+
+    async def stop_listening(self, grace_seconds: float) -> None:
+        asyncio.get_running_loop().remove_reader(self._tunnels.fileno())
+        self._tunnels.close()
+        await super().stop_listening(grace_seconds)
+
+    # The host.
+
+    async def _serve_host(self, channel: Channel) -> None:
+        async for message in channel.receive(HostState | Reload | Request):
+            match message:
+                case HostState():
+                    self._main.state = message
+                    self.authenticator.always_required = message.requires_login
+                    self._pace.hurry()
+                case Reload(settings):
+                    self.reload(settings)
+                case Request():
+                    self._spawn(self._respond(channel, message))
+        os._exit(FAILED)
+
+    async def _respond(self, channel: Channel, request: Request) -> None:
+        try:
+            await copy_database(self.admin.backups, request.work.target)
+        except CallRejected as error:
+            channel.send(Response(request.number, error=str(error)))
+        else:
+            channel.send(Response(request.number))
+
+    async def _send_reports(self, channel: Channel) -> None:
+        while True:
+            channel.send(self._report())
+            await self._pace.pause()
+
+    def _report(self) -> Report:
+        status, own_host, plan = self.status(), self._start.host, self._main.state.plan
+        summary = control.summarize(self._start.entry.name, status)
+        summary.id = self._start.entry.id
+        if self.database is None:
+            return Report(summary)
+        members = self.database.group.committed_membership.members
+        hosts = {host_of(member.identity): member.voter for member in members.values()}
+        if status.role == RoleName.REMOVED:  # The log may end before the removal.
+            hosts.pop(own_host, None)
+        leader = members.get(self.database.group.leader)
+        summary.leader = host_of(leader.identity) if leader else None
+        summary.voters = sorted(host for host, is_voter in hosts.items() if is_voter)
+        if plan.hosts.get(own_host) and not hosts.get(own_host):
+            summary.problem = summary.problem or "the node is catching up, and doesn't vote yet"
+        has_admins = plan.has_same_admins(self.database.state.access)
+        return Report(summary, hosts, has_admins, status.passwords_to_reencrypt)
+
+    # The database.
+
+    def start(self, datadir: DataDir) -> Database:
+        database = super().start(datadir)
+        self._spawn(self._reconcile(Reconciler(database, self._main, self.settings.lease_ms)))
+        return database
+
+    async def _reconcile(self, reconciler: Reconciler) -> None:
+        while True:
+            await reconciler.step()
+            await self._pace.pause()
+
+    async def _refresh_access(self, database: Database) -> None:
+        await super()._refresh_access(database)
+        main = self._main
+        await until(
+            lambda: main.state.plan.has_same_admins(database.state.access), CATCH_UP_SECONDS
+        )
+
+    def status(self) -> NodeStatus:
+        status = super().status()
+        status.database = self._start.entry.name
+        return status
+
+    def log_context(self) -> LogContext:
+        return super().log_context()._replace(database=self._start.entry.name)
+
+    def exit_context(self) -> ExitContext:
+        return super().exit_context()._replace(database=self._start.entry.name)
+
+
+def _reject_change(node: NodeId) -> NoReturn:
+    raise CallRejected(f"all databases have the members of main; change node {node} there")
+
+
+def main() -> NoReturn:
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # The host sends the reloaded settings.
+    start: Start = control.decoder(Start).decode(sys.stdin.buffer.read())
+    outcome = serve.run(Configuration(start.settings, {}), None, lambda _: ChildServer(start))
+    # A restart means that a thread is stuck in SQLite, so don't wait for the threads.
+    os._exit(FAILED if isinstance(outcome, serve.Restart) else outcome)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,137 @@
+"""The messages between a host and one of its children.
+
+A child reads `Start` from its standard input. All other messages use a socket pair. If that socket
+closes, the other process has exited.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+from msgspec import Struct, msgpack
+
+from raftsql.api.status import DatabaseSummary, NodeStatus
+from raftsql.databases.catalog import Entry
+from raftsql.databases.plan import Plan
+from raftsql.raft.messages import NodeId
+from raftsql.server.settings import ServeSettings
+
+LENGTH_BYTES: Final = 4
+
+
+class HostState(Struct, tag=True, frozen=True):
+    """What a host knows about `main`, which may be outdated. It is sent whenever it changes."""
+
+    plan: Plan
+    addresses: dict[NodeId, str]
+    preferred_host: NodeId
+    requires_login: bool
+
+
+class Founding(Struct, frozen=True):
+    """The instruction to start a new Raft group, which only one process ever receives."""
+
+    source: Path | None = None
+    """A copy of another database's file, which the new database starts from."""
+
+
+class Start(Struct, frozen=True):
+    entry: Entry
+    host: NodeId
+    settings: ServeSettings
+    state: HostState
+    founding: Founding | None
+    control_descriptor: int
+    tunnels_descriptor: int
+
+
+class Reload(Struct, tag=True, frozen=True):
+    settings: ServeSettings
+
+
+class Copy(Struct, tag=True, frozen=True):
+    """Copy the database, with all acknowledged writes, to `target`."""
+
+    target: Path
+
+
+class Request(Struct, tag=True, frozen=True):
+    number: int
+    work: Copy
+
+
+class Response(Struct, tag=True, frozen=True):
+    number: int
+    result: str = ""
+    error: str = ""
+
+
+class Report(Struct, tag=True, frozen=True):
+    """A child's state. Regular reports also show that the child's event loop is running."""
+
+    summary: DatabaseSummary
+    hosts: dict[NodeId, bool] = {}
+    """Whether each host votes in the committed membership, as in `Plan`."""
+    has_admins: bool = False
+    """Whether the database has the current administrators of `main`."""
+    passwords_to_reencrypt: int = 0
+
+
+def summarize(name: str, status: NodeStatus) -> DatabaseSummary:
+    """Return the summary of a database's status, with the node IDs of its own group."""
+    problem = status.unready_reason
+    if status.archive and status.archive["failure"]:
+        problem = problem or f"archiving is failing: {status.archive['failure']}"
+    if status.last_verify and not status.last_verify["equal"]:
+        problem = problem or "the last verification found different data"
+    return DatabaseSummary(
+        name=name,
+        id=status.cluster or "",
+        problem=problem,
+        leader=status.leader,
+        voters=[member.node_id for member in status.members if member.voter],
+        term=status.term,
+        size_bytes=status.database_bytes + status.wal_bytes,
+        pid=status.pid,
+        memory_bytes=status.memory_bytes,
+    )
+
+
+encode: Final = msgpack.Encoder(enc_hook=str).encode
+
+
+def decoder(kind: Any) -> msgpack.Decoder[Any]:
+    return msgpack.Decoder(kind, dec_hook=lambda _, path: Path(path))
+
+
+class Channel:
+    """One end of the socket pair."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._reader = reader
+        self._writer = writer
+
+    @classmethod
+    async def open(cls, sock: socket.socket) -> Channel:
+        return cls(*await asyncio.open_unix_connection(sock=sock))
+
+    def send(self, message: Struct) -> None:
+        data = encode(message)
+        if not self._writer.is_closing():
+            self._writer.write(len(data).to_bytes(LENGTH_BYTES) + data)
+
+    async def receive(self, kinds: Any) -> AsyncIterator[Any]:
+        """Yield messages of the union type `kinds` until the other process exits."""
+        decode = decoder(kinds).decode
+        with suppress(EOFError, OSError):
+            while True:
+                size = int.from_bytes(await self._reader.readexactly(LENGTH_BYTES))
+                yield decode(await self._reader.readexactly(size))
+
+    def close(self) -> None:
+        self._writer.close()

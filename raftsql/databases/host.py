@@ -1,0 +1,89 @@
+"""The process that `raftsql serve` starts: the node of `main`, and the host of the children."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from functools import partial
+
+import grpc
+
+from raftsql.api.status import NodeStatus
+from raftsql.auth.secret import read_secret
+from raftsql.cluster.bootstrap import Bootstrap
+from raftsql.databases.service import CatalogService
+from raftsql.databases.supervisor import Supervisor
+from raftsql.databases.tunnels import Tunnel
+from raftsql.engine.sqlite.fingerprint import fingerprint
+from raftsql.net.listener import Listener
+from raftsql.replica.database import Database
+from raftsql.server.node import NodeServer, load_tls
+from raftsql.server.settings import ServeSettings
+from raftsql.storage.datadir import DataDir, is_data_dir
+from raftsql.storage.files import Files
+from raftsql_common.routing import Route
+from raftsql_proto.databases_pb2_grpc import (
+    add_CatalogServicer_to_server,
+    add_HostsServicer_to_server,
+)
+
+
+class HostServer(NodeServer):
+    """A node of `main` that also runs the other databases."""
+
+    services = (*NodeServer.services, "raftsql.v1.Catalog")
+
+    def __init__(self, settings: ServeSettings) -> None:
+        files = Files()
+        is_new = not is_data_dir(settings.data_dir, files)
+        tls = load_tls(settings, read_secret(settings.secret_file, is_new=is_new))
+        super().__init__(settings, Bootstrap(settings, files, fingerprint(), tls.dialer), tls)
+        self.supervisor: Supervisor | None = None
+        self._catalog = CatalogService(self)
+        self.admin.changing_member = self._catalog.changing_member
+
+    def _add_admin_services(self, server: grpc.aio.Server) -> None:
+        super()._add_admin_services(server)
+        add_CatalogServicer_to_server(self._catalog, server)
+
+    def _add_node_services(self, server: grpc.aio.Server) -> None:
+        super()._add_node_services(server)
+        add_HostsServicer_to_server(self._catalog, server)
+
+    def _bind(self, listener: Listener) -> None:
+        super()._bind(listener)
+        listener.route = partial(Tunnel, self._find_tunnels)
+
+    async def _find_tunnels(self, target: str) -> socket.socket | Route:
+        child = await self.supervisor.find(target) if self.supervisor else Route.NOT_RUNNING
+        return child if isinstance(child, Route) else child.tunnels or Route.NOT_RUNNING
+
+    def start(self, datadir: DataDir) -> Database:
+        main = super().start(datadir)
+        self.supervisor = Supervisor(main, self.settings, lambda: self.authenticator.is_required)
+        self._catalog.attach(main, self.supervisor)
+        self._spawn(self.supervisor.run())
+        self._spawn(self._catalog.clean_up())
+        return main
+
+    def reconfigure(self, settings: ServeSettings) -> None:
+        super().reconfigure(settings)
+        if self.supervisor is not None:
+            self.supervisor.reload(settings)
+
+    def status(self) -> NodeStatus:
+        status = super().status()
+        for child in self.supervisor.ready_children() if self.supervisor else ():
+            status.databases.append(child.report.summary)
+            status.passwords_to_reencrypt += child.report.passwords_to_reencrypt
+        return status
+
+    def unready_reason(self) -> str:
+        """Also wait until the children have started, so that a rolling restart keeps a majority
+        of every database. A later failure of one database doesn't take the others out of service.
+        """
+        return super().unready_reason() or (self.supervisor.starting() if self.supervisor else "")
+
+    async def transfer_leadership(self) -> None:
+        children = [self.supervisor.stop()] if self.supervisor else []
+        await asyncio.gather(super().transfer_leadership(), *children)

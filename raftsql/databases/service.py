@@ -1,0 +1,272 @@
+"""The `raftsql.v1.Catalog` and `raftsql.v1.Hosts` gRPC services.
+
+The leader of `main` creates a database in four steps:
+
+1. It adds the database to the catalog. The other hosts start children, which wait to join.
+2. For a clone, it copies the source.
+3. Its own child founds the Raft group, and the other children join.
+4. It marks the database as ready.
+
+A creation is never resumed, so a group can't be founded twice. Instead, the leader drops every
+database that is not ready and that it is not creating itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from raftsql.auth.authenticator import CallRejected
+from raftsql.backup.backups import Backups
+from raftsql.cluster.leader_proxy import LeaderService
+from raftsql.databases.catalog import CHANGE_SECONDS, Catalog, Entry, change_catalog, read_catalog
+from raftsql.databases.control import Copy, Founding, summarize
+from raftsql.databases.plan import Plan
+from raftsql.databases.supervisor import LOOKUP_SECONDS, Child, Supervisor
+from raftsql.databases.tunnels import TunnelDialer
+from raftsql.net.calls import Context
+from raftsql.net.dialer import Probe, Unreachable
+from raftsql.net.messages import to_message
+from raftsql.raft.messages import NodeId
+from raftsql.replica.database import Database, RequestError
+from raftsql.server.node import NodeServer
+from raftsql.util.clock import until
+from raftsql_common.routing import MAIN
+from raftsql_proto import databases_pb2 as wire
+from raftsql_proto.databases_pb2_grpc import CatalogStub, HostsStub
+
+MAX_CALL_SECONDS: Final = 86_400.0
+
+JOIN_SECONDS: Final = 30.0
+"""Maximum time for the members of an empty database to join."""
+
+MIN_BYTES_PER_SECOND: Final = 5 << 20
+"""The slowest transfer of a clone to the other nodes that is waited for."""
+
+SETTLE_SECONDS: Final = 8.0
+"""Maximum time to wait for the effects of a change that will complete by itself."""
+
+CLEANUP_SECONDS: Final = 1.0
+POLL_SECONDS: Final = 0.05
+
+
+class CatalogService(LeaderService):
+    """The services of a host. They are available once `attach` has been called."""
+
+    _stub = CatalogStub
+    _supervisor: Supervisor
+
+    def __init__(self, main: NodeServer) -> None:
+        self._main = main
+        self._dialer = main.tls.dialer
+        self._creation = asyncio.Lock()
+        """Databases are created one at a time, so that clones don't count on the same space."""
+
+    def attach(self, database: Database, supervisor: Supervisor) -> None:
+        self._database = database
+        self._supervisor = supervisor
+
+    # The Catalog service.
+
+    async def CreateDatabase(
+        self, request: wire.CreateDatabaseRequest, context: Context
+    ) -> wire.CreateDatabaseResponse:
+        async def create() -> wire.CreateDatabaseResponse:
+            async with self._creation:
+                database_id = await self._create(request.name, request.source)
+            return wire.CreateDatabaseResponse(id=database_id)
+
+        return await self.lead(context, "CreateDatabase", request, create, MAX_CALL_SECONDS)
+
+    async def DropDatabase(
+        self, request: wire.DropDatabaseRequest, context: Context
+    ) -> wire.DropDatabaseResponse:
+        async def drop() -> wire.DropDatabaseResponse:
+            if request.name == MAIN:
+                raise CallRejected("cannot drop main, which stores the list of databases")
+            entry = (await self._current_catalog()).require(request.name)
+            await change_catalog(self.running, partial(Catalog.drop, entry=entry))
+            await self._wait_until_unreachable(entry)
+            return wire.DropDatabaseResponse()
+
+        return await self.lead(context, "DropDatabase", request, drop, MAX_CALL_SECONDS)
+
+    async def ListDatabases(self, _: object, context: Context) -> wire.ListDatabasesResponse:
+        await self._current_catalog()
+        status = self._main.status()
+        databases = [summarize(MAIN, status), *status.databases]
+        return to_message(wire.ListDatabasesResponse, {"databases": databases})
+
+    # The Hosts service.
+
+    async def ReadPlan(self, request: wire.ReadPlanRequest, context: Context) -> wire.Plan:
+        if request.database_id not in (await self._current_catalog(LOOKUP_SECONDS)).entries:
+            raise CallRejected("the database is not in the catalog")
+        plan = Plan.of(self.running.group.committed_membership, self.running.state.access)
+        admins = [
+            wire.Administrator(name=name, since=since, secret=secret)
+            for name, (since, secret) in plan.admins.items()
+        ]
+        return wire.Plan(hosts=plan.hosts, administrators=admins)
+
+    async def ReadSpace(self, _: object, context: Context) -> wire.Space:
+        return wire.Space(available_bytes=self.running.files.available_bytes())
+
+    # Calls from the host.
+
+    async def clean_up(self) -> None:
+        """While this node leads, drop the abandoned databases. Runs until it is canceled."""
+        while True:
+            await asyncio.sleep(CLEANUP_SECONDS)
+            if self.running.group.is_confirmed_leader:
+                with suppress(RequestError):
+                    await self._drop_abandoned()
+
+    @asynccontextmanager
+    async def changing_member(self, node: NodeId) -> AsyncIterator[None]:
+        """After a member of `main` has changed, wait until every database has followed.
+
+        Otherwise the operator could stop a node that some database still needs for its majority.
+        """
+        yield
+        children = self._supervisor.ready_children()
+        member = self.running.group.committed_membership.members.get(node)
+        vote = member and member.voter
+
+        def lagging() -> list[str]:
+            votes = {child.entry.name: child.report.hosts for child in children}
+            return [name for name, hosts in votes.items() if not hosts or hosts.get(node) != vote]
+
+        if not await until(lambda: not lagging(), SETTLE_SECONDS):
+            raise CallRejected(
+                f"node {node} was changed in main, but not yet in: {', '.join(lagging())}. The"
+                " change will complete by itself. If the node is running, don't stop it until"
+                " repeating this command succeeds"
+            )
+
+    # Creating and dropping.
+
+    async def _current_catalog(self, seconds: float = CHANGE_SECONDS) -> Catalog:
+        try:
+            await self.running.catch_up(seconds)
+        except RequestError as error:
+            raise CallRejected(f"cannot read the list of databases: {error}") from error
+        return read_catalog(self.running)
+
+    async def _drop_abandoned(self) -> None:
+        for entry in read_catalog(self.running).entries.values():
+            if not entry.is_ready and entry.id not in self._supervisor.creating:
+                await change_catalog(self.running, partial(Catalog.drop, entry=entry))
+
+    async def _create(self, name: str, source: str) -> str:
+        main, database_id = self.running, f"{secrets.randbits(63) | 1:016x}"
+        await self._current_catalog()
+        await self._drop_abandoned()
+        size_bytes = await self._check_space(source) if source else 0
+        self._supervisor.creating.add(database_id)
+        try:
+            catalog = await change_catalog(main, lambda now: now.add(name, database_id))
+            entry = catalog.entries[database_id]
+            try:
+                copy = await self._copy(source, entry) if source else None
+                child = self._supervisor.found(entry, Founding(copy))
+                await self._wait_until_complete(child, size_bytes)
+            except (CallRejected, OSError) as error:
+                raise CallRejected(f"database {name} was not created: {error}") from error
+            await change_catalog(main, lambda now: now.mark_ready(database_id))
+        finally:
+            self._supervisor.creating.discard(database_id)
+        return database_id
+
+    def _child(self, name: str) -> Child:
+        self._supervisor.refresh()
+        entry = read_catalog(self.running).require(name)
+        if (child := self._supervisor.children.get(entry.id)) is None:
+            raise CallRejected("the node is stopping")
+        return child
+
+    async def _check_space(self, source: str) -> int:
+        """Check that a clone leaves every node's disk reserve intact, and return its size."""
+        if source == MAIN:
+            size_bytes = summarize(MAIN, self._main.status()).size_bytes
+        else:
+            size_bytes = self._child(source).report.summary.size_bytes
+        for node, address in self._responsive_hosts().items():
+            # This node also needs room for the snapshot that the others fetch.
+            needed = size_bytes * (2 if node == self.running.group.node_id else 1)
+            with suppress(Unreachable):
+                request = wire.ReadSpaceRequest()
+                space = await self._dialer.call(
+                    address, "ReadSpace", request, CHANGE_SECONDS, HostsStub
+                )
+                if space.available_bytes < needed:
+                    raise CallRejected(
+                        f"not enough disk space to clone {source}: node {node} needs"
+                        f" {(needed - space.available_bytes >> 20) + 1} MiB more to keep"
+                        " min_free_bytes free"
+                    )
+        return size_bytes
+
+    async def _copy(self, source: str, entry: Entry) -> Path:
+        target = self._supervisor.copy_path(entry)
+        if source == MAIN:
+            await copy_database(self._main.admin.backups, target)
+        else:
+            await self._child(source).request(Copy(target))
+        return target
+
+    def _responsive_hosts(self) -> dict[NodeId, str]:
+        group = self.running.group
+        silent, members = group.silent_peers(election_timeouts=2), group.membership.members
+        return {node: member.address for node, member in members.items() if node not in silent}
+
+    async def _wait_until_complete(self, child: Child, size_bytes: int) -> None:
+        """Wait until a majority of the voters of `main` vote in a new database."""
+        group = self.running.group
+
+        def missing() -> set[NodeId]:
+            if not group.leads:
+                raise CallRejected("the leader has changed; try again")
+            if child.exits:
+                raise CallRejected(f"its process failed; see the log of node {group.node_id}")
+            return {node for node in group.membership.voters if not child.report.hosts.get(node)}
+
+        def is_usable() -> bool:
+            has_majority = 2 * len(missing()) < len(group.membership.voters)
+            return has_majority and child.report.has_admins
+
+        def is_complete() -> bool:
+            return is_usable() and not missing() & self._responsive_hosts().keys()
+
+        def is_balanced() -> bool:
+            preferred = child.state.preferred_host
+            return preferred in missing() or child.report.summary.leader == preferred
+
+        limit = self._main.settings.transfer_bytes_per_second or MIN_BYTES_PER_SECOND
+        transfer_seconds = size_bytes / min(limit, MIN_BYTES_PER_SECOND)
+        await until(is_complete, JOIN_SECONDS + transfer_seconds * len(group.membership.members))
+        if not is_usable():
+            raise CallRejected("too few nodes joined it in time; see the nodes' logs")
+        await until(is_balanced, SETTLE_SECONDS)  # A later transfer could abort a first migration.
+
+    async def _wait_until_unreachable(self, entry: Entry) -> None:
+        """Wait until the responsive hosts have noticed that a database was dropped."""
+        dialer = TunnelDialer(self._dialer, entry.id)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(SETTLE_SECONDS):
+                for address in self._responsive_hosts().values():
+                    while await dialer.probe(address) is Probe.OPEN:  # noqa: ASYNC110
+                        await asyncio.sleep(POLL_SECONDS)
+
+
+async def copy_database(backups: Backups | None, target: Path) -> None:
+    """Copy this process's database to `target`. Raises CallRejected."""
+    if backups is None:
+        raise CallRejected("this node has no copy yet; try again later")
+    async with backups.temporary_copy() as (path, _):
+        path.rename(target)

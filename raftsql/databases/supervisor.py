@@ -1,0 +1,389 @@
+"""Runs one child process for each database in the catalog, and deletes dropped databases.
+
+The supervisor keeps no state on disk. It compares the catalog with its processes and directories,
+so work that a crash has interrupted continues after the restart. Children start from the host's own
+copy of the catalog, and therefore don't need `main` to have a leader.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import os
+import shutil
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
+from itertools import count
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+
+from raftsql.api.status import DatabaseSummary
+from raftsql.auth.authenticator import CallRejected
+from raftsql.databases import control
+from raftsql.databases.catalog import Entry, read_catalog
+from raftsql.databases.control import Channel, Founding, HostState, Report, Response
+from raftsql.databases.plan import Plan, preferred_host
+from raftsql.databases.tunnels import BY_ID
+from raftsql.raft.messages import NodeId
+from raftsql.replica.database import Database, RequestError
+from raftsql.server.logs import NEEDS_REPLACEMENT
+from raftsql.server.settings import ServeSettings, group_id
+from raftsql.storage.files import Files
+from raftsql.util.clock import until
+from raftsql_common import routing
+from raftsql_common.routing import Route
+
+log = logging.getLogger("raftsql.databases")
+
+COMMAND = (sys.executable, "-P", "-m", "raftsql.databases.child")
+
+POLL_SECONDS: Final = 0.1
+
+MIN_BACKOFF_SECONDS: Final = 0.1
+MAX_BACKOFF_SECONDS: Final = 10.0
+"""Maximum delay before a restart. The delay doubles while a child fails sooner than this."""
+
+START_SECONDS: Final = 120.0
+"""Maximum time for which a database that doesn't start keeps its node from being ready."""
+
+STOP_SECONDS: Final = 10.0
+"""Maximum time for a child to transfer leadership and exit before it is killed."""
+
+SILENT_SECONDS: Final = 5.0
+"""Time without a report after which a child counts as unresponsive."""
+
+LOOKUP_SECONDS: Final = 1.0
+"""Maximum time to confirm with a majority that a database doesn't exist."""
+
+
+class _Process(NamedTuple):
+    popen: subprocess.Popen[bytes]
+    channel: Channel
+    tunnels: socket.socket
+
+
+class Child:
+    """The process of one database, which is restarted until `stop` is called."""
+
+    def __init__(
+        self,
+        entry: Entry,
+        host: NodeId,
+        settings: ServeSettings,
+        state: HostState,
+        founding: Founding | None,
+    ) -> None:
+        self.entry = entry
+        self.state = state
+        self.exits = 0
+        """The number of times that the process has exited or failed to start."""
+        self._host = host
+        self._settings = child_settings(settings, entry)
+        self._process: _Process | None = None
+        self._report: Report | None = None
+        """The latest report of the current process."""
+        self._reported_at = 0.0
+        self._problem = "the process is starting"
+        self._numbers = count(1)
+        self._responses: dict[int, asyncio.Future[Response]] = {}
+        self._stopping = asyncio.Event()
+        self._task = asyncio.create_task(self._run(founding))
+
+    @property
+    def report(self) -> Report:
+        """The child's state, or the reason why it is unknown."""
+        if self._report is None:
+            return Report(DatabaseSummary(self.entry.name, self.entry.id, self._problem))
+        if time.monotonic() - self._reported_at > SILENT_SECONDS:
+            problem = "the process is not responding"
+            return Report(msgspec.structs.replace(self._report.summary, problem=problem))
+        return self._report
+
+    @property
+    def tunnels(self) -> socket.socket | None:
+        """The socket that passes connections to the child, or None if it accepts none."""
+        return self._process.tunnels if self._process and self._report else None
+
+    def update(self, state: HostState) -> None:
+        if state != self.state:
+            self.state = state
+            self._send(state)
+
+    def reload(self, settings: ServeSettings) -> None:
+        self._settings = child_settings(settings, self.entry)
+        self._send(control.Reload(self._settings))
+
+    async def request(self, work: control.Copy) -> str:
+        """Have the child do some work, and return the result. Raises CallRejected."""
+        if (report := self.report) is not self._report:
+            raise CallRejected(f"database {self.entry.name}: {report.summary.problem}")
+        number = next(self._numbers)
+        future = self._responses[number] = asyncio.get_running_loop().create_future()
+        self._send(control.Request(number, work))
+        try:
+            response: Response = await future
+        finally:
+            del self._responses[number]
+        if response.error:
+            raise CallRejected(f"database {self.entry.name}: {response.error}")
+        return response.result
+
+    async def stop(self) -> None:
+        """Stop the process gracefully, and wait until it has exited."""
+        self._stopping.set()
+        await asyncio.wait([self._task])
+
+    def _send(self, message: msgspec.Struct) -> None:
+        if self._process is not None:
+            self._process.channel.send(message)
+
+    async def _run(self, founding: Founding | None) -> None:
+        backoff = 0.0
+        while not self._stopping.is_set():
+            started = time.monotonic()
+            try:
+                code = await self._run_once(founding)
+                self._problem = f"the process exited with code {code}; see the node's log"
+            except (OSError, msgspec.DecodeError) as error:
+                code, self._problem = 1, f"cannot run the process: {error}"
+            founding, self.exits = None, self.exits + 1
+            if self._stopping.is_set():
+                return
+            log.error("database %s: %s", self.entry.name, self._problem)
+            if time.monotonic() - started > MAX_BACKOFF_SECONDS:
+                backoff = 0.0
+            backoff = min(max(2 * backoff, MIN_BACKOFF_SECONDS), MAX_BACKOFF_SECONDS)
+            # A member that has lost data must not vote again. The operator moves its directory.
+            while await self._sleep(backoff):
+                if code != NEEDS_REPLACEMENT or not self._settings.data_dir.exists():
+                    break
+
+    async def _sleep(self, seconds: float) -> bool:
+        """Wait for some time, and return False if the child must stop."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self._stopping.wait()
+        return not self._stopping.is_set()
+
+    async def _run_once(self, founding: Founding | None) -> int:
+        """Run the process until it exits, and return its exit code."""
+        with ExitStack() as stack:
+            ours, theirs = map(stack.enter_context, socket.socketpair())
+            tunnels, inbox = map(stack.enter_context, socket.socketpair(type=socket.SOCK_DGRAM))
+            tunnels.setblocking(False)
+            channel = stack.enter_context(closing(await Channel.open(ours.dup())))
+            start = control.Start(
+                self.entry, self._host, self._settings, self.state, founding,
+                theirs.fileno(), inbox.fileno(),
+            )  # fmt: skip
+            with theirs, inbox:
+                popen = await asyncio.to_thread(_spawn, start)
+            self._process = _Process(popen, channel, tunnels)
+            stack.callback(asyncio.create_task(self._stop_when_asked(popen)).cancel)
+            channel.send(self.state)  # The state and the settings may have changed meanwhile.
+            if self._settings != start.settings:
+                channel.send(control.Reload(self._settings))
+            await self._receive(channel)
+            await until(lambda: popen.poll() is not None, STOP_SECONDS)
+            popen.kill()
+            await until(lambda: popen.poll() is not None, math.inf)
+            return popen.returncode
+
+    async def _receive(self, channel: Channel) -> None:
+        try:
+            async for message in channel.receive(Report | Response):
+                if isinstance(message, Report):
+                    self._report, self._reported_at = message, time.monotonic()
+                else:
+                    self._resolve(message)
+        finally:
+            self._process, self._report, self._problem = None, None, "the process has exited"
+            for number in self._responses:
+                self._resolve(Response(number, error=self._problem))
+
+    def _resolve(self, response: Response) -> None:
+        if (future := self._responses.get(response.number)) and not future.done():
+            future.set_result(response)
+
+    async def _stop_when_asked(self, popen: subprocess.Popen[bytes]) -> None:
+        await self._stopping.wait()
+        popen.terminate()
+        await asyncio.sleep(STOP_SECONDS)
+        popen.kill()
+
+
+def _spawn(start: control.Start) -> subprocess.Popen[bytes]:
+    prepare_directory(start.settings.data_dir.parent, start.settings.local_reads_group)
+    # Only the host notifies systemd.
+    environment = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
+    popen = subprocess.Popen(
+        COMMAND,
+        stdin=subprocess.PIPE,
+        pass_fds=(start.control_descriptor, start.tunnels_descriptor),
+        env=environment | {"PYTHONPATH": os.pathsep.join(sys.path)},
+    )
+    assert popen.stdin is not None, "the standard input is a pipe"
+    with suppress(BrokenPipeError), popen.stdin:
+        popen.stdin.write(control.encode(start))
+    return popen
+
+
+def prepare_directory(directory: Path, local_reads_group: str) -> None:
+    """Create the parent of the databases' directories, and let local readers pass through it."""
+    Files().make_directory(directory)
+    if local_reads_group:
+        os.chown(directory, -1, group_id(local_reads_group))
+        directory.chmod(0o710)
+
+
+def child_settings(host: ServeSettings, entry: Entry) -> ServeSettings:
+    """Return the settings of a child, which takes its place in the cluster from its host."""
+    archive = f"{host.archive_to.rstrip('/')}/{routing.DIRECTORY}/{entry.name}-{entry.id}"
+    return replace(
+        host,
+        data_dir=host.data_dir / routing.DIRECTORY / entry.id,
+        archive_to=host.archive_to and archive,
+        node_id=None,
+        join=(),
+        bootstrap_expect=None,
+        priority=0,
+        http="",
+        monitoring_http="",
+        http_sql=False,
+        console=False,
+    )
+
+
+class Supervisor:
+    """The children of one host."""
+
+    def __init__(
+        self, main: Database, settings: ServeSettings, requires_login: Callable[[], bool]
+    ) -> None:
+        self.children: dict[str, Child] = {}
+        """The child of each database in the catalog, by ID."""
+        self.creating: set[str] = set()
+        """The IDs of the databases that this node is creating. `found` starts their children."""
+        self._main = main
+        self._settings = settings
+        self._requires_login = requires_login
+        self._directory = settings.data_dir / routing.DIRECTORY
+        self._dropped: tuple[str, ...] = ()
+        self._deletions: set[asyncio.Task[None]] = set()
+        self._is_stopping = False
+        self._starts_until = time.monotonic() + START_SECONDS
+
+    async def run(self) -> None:
+        """Follow the catalog. Runs until it is canceled."""
+        while True:
+            self.refresh()
+            self.starting()  # Notice the end of the start, even if nobody asks.
+            await asyncio.sleep(POLL_SECONDS)
+
+    def refresh(self) -> None:
+        """Start, update and delete children to match the catalog."""
+        if self._is_stopping or not self._main.state.has_joined:
+            return
+        catalog = read_catalog(self._main)
+        for entry in catalog.entries.values():
+            if (child := self.children.get(entry.id)) is not None:
+                child.entry = entry
+                child.update(self._state_for(entry))
+            elif entry.id not in self.creating:
+                self._start(entry, None)
+        gone = [self.children.pop(key) for key in self.children.keys() - catalog.entries.keys()]
+        if gone or catalog.dropped != self._dropped:
+            dropped, self._dropped = {*catalog.dropped} - {*self._dropped}, catalog.dropped
+            task = asyncio.create_task(self._delete(gone, dropped))
+            self._deletions.add(task)
+            task.add_done_callback(self._deletions.discard)
+
+    def found(self, entry: Entry, founding: Founding) -> Child:
+        """Start the first member of a new database's Raft group."""
+        if self._is_stopping or entry.id not in read_catalog(self._main).entries:
+            raise CallRejected("the leader has changed")
+        return self._start(entry, founding)
+
+    def copy_path(self, entry: Entry) -> Path:
+        """Return the path for the file that a clone starts from.
+
+        Its directory is deleted with an abandoned clone, so a late copy has nowhere to go.
+        """
+        prepare_directory(self._directory, self._settings.local_reads_group)
+        directory = self._directory / f"{entry.id}.copy"
+        directory.mkdir(mode=0o700)
+        return directory / "source.db"
+
+    def ready_children(self) -> list[Child]:
+        """Return the children of the databases that clients can use, sorted by name."""
+        self.refresh()
+        ready = (child for child in self.children.values() if child.entry.is_ready)
+        return sorted(ready, key=lambda child: child.entry.name)
+
+    def starting(self) -> str:
+        """Describe a database that has not been ready since the node started, or return ""."""
+        if time.monotonic() < self._starts_until:
+            for child in self.ready_children():
+                if problem := child.report.summary.problem:
+                    return f"database {child.entry.name} is starting: {problem}"
+            if self._main.state.has_joined and self._main.group.leader:
+                self._starts_until = 0.0
+        return ""
+
+    async def find(self, target: str) -> Child | Route:
+        """Return the child for a name or an ID, or the reason why there is none."""
+        if target.endswith(BY_ID):
+            return self.children.get(target.removesuffix(BY_ID), Route.NOT_RUNNING)
+        if read_catalog(self._main).find(target) is None:
+            try:
+                await self._main.catch_up(LOOKUP_SECONDS)
+            except RequestError:
+                return Route.NOT_RUNNING
+        if (entry := read_catalog(self._main).find(target)) is None:
+            return Route.NO_SUCH_DATABASE
+        return self.children.get(entry.id, Route.NOT_RUNNING)
+
+    def reload(self, settings: ServeSettings) -> None:
+        self._settings = settings
+        for child in self.children.values():
+            child.reload(settings)
+
+    async def stop(self) -> None:
+        """Stop all children, which first transfer their leadership."""
+        self._is_stopping = True
+        await asyncio.gather(*(child.stop() for child in self.children.values()), *self._deletions)
+
+    def _start(self, entry: Entry, founding: Founding | None) -> Child:
+        host, state = self._main.group.node_id, self._state_for(entry)
+        child = self.children[entry.id] = Child(entry, host, self._settings, state, founding)
+        return child
+
+    def _state_for(self, entry: Entry) -> HostState:
+        membership = self._main.group.membership
+        return HostState(
+            Plan.of(membership, self._main.state.access),
+            {node: member.address for node, member in membership.members.items()},
+            preferred_host(membership, entry.slot),
+            self._requires_login(),
+        )
+
+    async def _delete(self, children: list[Child], dropped: set[str]) -> None:
+        await asyncio.gather(*(child.stop() for child in children))
+        await asyncio.to_thread(_delete_files, self._directory, dropped)
+
+
+def _delete_files(directory: Path, dropped: set[str]) -> None:
+    for path in list(directory.glob("*")):
+        try:
+            if path.stem in dropped:
+                shutil.rmtree(path)
+        except OSError as error:
+            log.warning("cannot delete %s, which belongs to a dropped database: %s", path, error)
