@@ -176,13 +176,15 @@ class _Pool(Generic[C, R]):
                 self._in_use += 1
 
     def _keep(self, connection: C) -> bool:
-        """Add a returned connection to the idle connections. Return False if the pool is closed."""
+        """Add a returned connection to the idle connections. Return False if it must be closed."""
         self._share_bookmark(connection)
         with self._lock:
             self._free()
-            if not self._closed and not connection.closed:
+            if self._closed or connection._state.cluster.is_gone:
+                return False
+            if not connection.closed:
                 self._idle.append(connection)
-            return not self._closed
+            return True
 
     def _close(self) -> list[C]:
         """Close the pool, wake the waiting callers, and return the idle connections."""

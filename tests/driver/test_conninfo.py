@@ -205,3 +205,9 @@ def test_error_names_unusable_tls_file(tmp_path: Path) -> None:
     ):
         with pytest.raises(InterfaceError, match=str(tmp_path)):
             tls_context(parse(f"raftsql://db:4001/?{option}"))
+
+
+def test_path_selects_the_database() -> None:
+    assert parse("a:1/main") == parse("a:1")
+    assert str(parse("a:1/shop/?timeout=5")) == "raftsql://a:1/shop"
+    assert parse("a:1/shop").key != parse("a:1").key

@@ -30,7 +30,7 @@ from raftsql_driver.errors import (
     hide_frames,
 )
 from raftsql_driver.local.reads import LocalReads
-from raftsql_driver.network.transport import Cluster, connected, shared_cluster
+from raftsql_driver.network.transport import Cluster, connected, reattached, shared_cluster
 from raftsql_driver.rows import RowFactory, RowT
 from raftsql_driver.sql import dumps
 from raftsql_driver.sql.conversion import Parameters
@@ -164,8 +164,7 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
         """
         self._lock = threading.RLock()
         self._running.clear()
-        self._cluster = self._state.cluster = shared_cluster(self._state.address)
-        self._cluster.use()
+        self._cluster = self._state.cluster = reattached(self._cluster)
         self._transactions.after_fork()
 
     def _read_locally(
@@ -802,7 +801,7 @@ def connect(
     takes precedence over the URL.
 
     Args:
-        url: The cluster's URL, `raftsql://[user[:password]@]host[:port][,host[:port]...]/`. The
+        url: The URL, `raftsql://[user[:password]@]host[:port][,host[:port]...]/[database]`. The
             default is the `RAFTSQL_URL` environment variable, or else `raftsql://127.0.0.1:4001/`.
             One reachable node is enough, because the driver discovers the others.
         factory: The `Connection` subclass to create.

@@ -1,9 +1,9 @@
 """Creates and destroys Django's test databases.
 
-A cluster holds one database, so each test database is a separate cluster. By default, the test
-runner starts a single node in a temporary directory and stops it afterwards. `TEST["NAME"]` selects
-an existing cluster instead. To protect real data, that cluster must be empty or carry the marker of
-an earlier test run.
+By default, each test database is a separate cluster, so tests need no permissions on the real one.
+The test runner starts a single node in a temporary directory and stops it afterwards.
+`TEST["NAME"]` selects an existing database instead. To protect real data, that database must be
+empty or carry the marker of an earlier test run.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from typing import Any, Final
 from django.core.exceptions import ImproperlyConfigured
 from django.db.backends.base.creation import BaseDatabaseCreation
 
+from raftsql_driver.conninfo import parse
 from raftsql_driver.testing import RESET_TIMEOUT_S, clean, is_clean, single_node_cluster
 
 TEST_APPLICATION_ID: Final = int.from_bytes(b"test")
@@ -74,8 +75,8 @@ class DatabaseCreation(BaseDatabaseCreation):
             if application_id != TEST_APPLICATION_ID:
                 if not is_clean(connection):
                     raise ImproperlyConfigured(
-                        f"cannot use {connection.node} as a test database: it has tables that"
-                        ' were not created by a test run; set TEST["NAME"] to an empty cluster, or'
+                        f"cannot use {parse(url)} as a test database: it has tables that"
+                        ' were not created by a test run; set TEST["NAME"] to an empty database, or'
                         " remove that setting to start a temporary cluster"
                     )
                 connection.execute(f"PRAGMA application_id = {TEST_APPLICATION_ID}")

@@ -670,6 +670,19 @@ def connected(address: ConnInfo) -> Cluster:
                 raise
 
 
+def reattached(inherited: Cluster) -> Cluster:
+    """Return the cluster for a connection that a forked child has inherited, and register it.
+
+    The connection stays bound to its cluster's ID, because its bookmark is valid only there.
+    """
+    cluster = shared_cluster(inherited.address)
+    if cluster.cluster_id not in ("", inherited.cluster_id):
+        cluster = Cluster(inherited.address)
+    cluster.use()
+    cluster.welcome, cluster.cluster_id = inherited.welcome, inherited.cluster_id
+    return cluster
+
+
 def _after_fork_in_child() -> None:
     """Drop the streams inherited from the parent process. The child opens new streams."""
     for cluster in _all_clusters:
