@@ -257,14 +257,14 @@ def _restore(admin: AdminClient, options: argparse.Namespace) -> int:
         archive, point = _point_in_time(admin, options)
         name = f"the archived state at {point}"
         if not options.yes:
-            _confirm(name)
+            _confirm(admin, name)
         with _rebuilt_backup(archive, point, Path(gettempdir())) as path:
             return _restore_file(admin, path, name, options)
     with _local_path(options.file) as stored, _decrypted(stored, options.file, options) as path:
         check_closed(path)
         _check_header(path, options.file)
         if not options.yes:
-            _confirm(options.file)
+            _confirm(admin, options.file)
         return _restore_file(admin, path, options.file, options)
 
 
@@ -358,10 +358,10 @@ _ARCHIVE_FORMATS: Final = {
 _SQL_WORDS: Final = (b"PRAGMA ", b"BEGIN", b"CREATE ", b"INSERT ", b"--", b"/*")
 
 
-def _confirm(name: str) -> None:
+def _confirm(admin: AdminClient, name: str) -> None:
     if not sys.stdin.isatty():
-        raise CommandError("restore replaces the whole database; pass --yes to confirm")
-    confirm(f"Replace the cluster's whole database with {name}?")
+        raise CommandError(f"restore replaces the whole {admin.label}; pass --yes to confirm")
+    confirm(f"Replace the cluster's whole {admin.label} with {name}?")
 
 
 DIFFERENT: Final = 1

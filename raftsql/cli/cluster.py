@@ -16,7 +16,7 @@ from typing import Any, Final, TypeAlias
 
 import raftsql
 from raftsql.cli import JSON, URL, YES, Flags, add_arguments, add_subcommands, switch
-from raftsql.cli.health import summarize
+from raftsql.cli.health import check_databases, summarize
 from raftsql.server.settings import integer
 from raftsql_driver.errors import Error, InterfaceError, ProgrammingError, Unavailable
 from raftsql_shell.admin import AdminClient, Unreachable
@@ -124,6 +124,9 @@ def _status(admin: AdminClient, options: argparse.Namespace) -> Output:
     lines = summarize(status, view, by_node)
     if view["members"]:
         lines += ["", _members(view["members"])[1]]
+    if databases := check_databases(view, by_node):
+        rows = [(d.name, d.health, d.leader, round(d.size_bytes / (1 << 20), 1)) for d in databases]
+        lines += ["", format_table(("database", "health", "leader", "size MB"), rows)]
     return status, "\n".join(lines)
 
 

@@ -7,8 +7,9 @@ The leader's view of that member decides.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
+from raftsql_common.routing import MAIN
 from raftsql_shell.members import Member, is_silent, tolerated_failures
 from raftsql_shell.output import pluralize
 from raftsql_shell.reports import NO_LEADER, describe_holder
@@ -40,6 +41,8 @@ def summarize(own: Status, view: Status, statuses: Mapping[int, Status]) -> list
     if own["role"] == "removed":
         problems.insert(0, f"node {own['node_id']} was removed from the cluster; stop it")
     problems += _cluster_problems(view, statuses.values())
+    databases = check_databases(view, statuses)
+    problems += [f"database {d.name} {problem}" for d in databases for problem in d.problems]
     unchecked = [
         f"node {member['node_id']} did not respond to this command at {member['address']}"
         for member in view["members"]
@@ -57,6 +60,8 @@ def summarize(own: Status, view: Status, statuses: Mapping[int, Status]) -> list
         verdict = f"unavailable: {NO_LEADER}"
     elif view["role"] != "leader":
         verdict = f"unknown: the leader at {view['leader_address']} did not respond"
+    elif unhealthy := [database for database in databases if database.problems]:
+        verdict = "degraded: " + ", ".join(f"database {d.name} is {d.health}" for d in unhealthy)
     else:
         verdict = f"{'degraded' if problems else 'healthy'}: {_tolerance(len(voters), working)}"
     return [
@@ -65,6 +70,45 @@ def summarize(own: Status, view: Status, statuses: Mapping[int, Status]) -> list
         "",
         *(f"{name:12}{value}" for name, value in _facts(own, view)),
     ]
+
+
+class DatabaseHealth(NamedTuple):
+    """The state of a database other than `main`, according to all nodes that responded."""
+
+    name: str
+    leader: int | None
+    size_bytes: int
+    problems: list[str]
+
+    @property
+    def health(self) -> str:
+        return "unavailable" if not self.leader else "degraded" if self.problems else "healthy"
+
+
+def check_databases(view: Status, statuses: Mapping[int, Status]) -> list[DatabaseHealth]:
+    """Return the health of the databases that `view` lists. See `summarize` for the arguments."""
+    voters = {member["node_id"] for member in view["members"] if member["voter"]}
+    databases = []
+    for listed in view["databases"]:
+        reports = {
+            node: report
+            for node, status in sorted(statuses.items())
+            for report in status["databases"]
+            if report["id"] == listed["id"]
+        }
+        newest = max([listed, *reports.values()], key=lambda r: (bool(r["leader"]), r["term"]))
+        problems = [
+            f"on node {node}: {r['problem']}" for node, r in reports.items() if r["problem"]
+        ]
+        if newest["leader"]:
+            missing = sorted(voters - set(newest["voters"]))
+            problems += [f"has no voter on node {node}" for node in missing]
+        else:
+            problems.insert(0, "has no leader")
+        databases.append(
+            DatabaseHealth(listed["name"], newest["leader"], newest["size_bytes"], problems)
+        )
+    return databases
 
 
 def _fault(member: Member, status: Status | None) -> str:
@@ -99,7 +143,8 @@ def _facts(own: Status, view: Status) -> Iterator[tuple[str, str]]:
     if view["leader"]:
         yield "leader", f"{view['leader']} at {view['leader_address']}, term {view['term']}"
     megabytes = (own["database_bytes"] + own["wal_bytes"]) / (1 << 20)
-    yield "database", f"{megabytes:,.1f} MB, applied up to entry {own['applied_index']}"
+    name = "" if own["database"] in ("", MAIN) else f"{own['database']}, "
+    yield "database", f"{name}{megabytes:,.1f} MB, applied up to entry {own['applied_index']}"
     if holder := view["write_lock_holder"]:
         yield "write lock", describe_holder(holder)
     if (archive := view["archive"]) and archive["index"]:

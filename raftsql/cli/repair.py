@@ -11,6 +11,7 @@ from typing import Any, Final
 from raftsql.cli import JSON, URL, YES, Flags, add_arguments
 from raftsql.cli.cluster import positive_number, report_errors
 from raftsql.cli.health import REPAIR_RUNBOOK
+from raftsql_common.routing import MAIN
 from raftsql_shell.admin import AdminClient
 from raftsql_shell.credentials import parse_and_prompt
 from raftsql_shell.formats import DisplayOptions, formatted
@@ -55,7 +56,7 @@ def _repair(options: argparse.Namespace) -> int:
         advice = _advice(report)
     else:
         if not options.yes:
-            _confirm(admin.call("Inspect"), options.keep)
+            _confirm(admin.call("Inspect"), options.keep, admin.database)
         index = admin.call("Repair", seconds=REPAIR_SECONDS, keep=options.keep)["index"]
         report = _wait_for_repair(admin, options.keep, index)
         advice = _summary(report, options.keep)
@@ -137,7 +138,7 @@ def _chosen_node(report: dict[str, Any], keep: int) -> dict[str, Any]:
     return node
 
 
-def _confirm(report: dict[str, Any], keep: int) -> None:
+def _confirm(report: dict[str, Any], keep: int, database: str) -> None:
     """Print the plan. Raise CommandError unless the user accepts it on a terminal."""
     node = _chosen_node(report, keep)
     lines = [_describe(report)]
@@ -153,7 +154,8 @@ def _confirm(report: dict[str, Any], keep: int) -> None:
     print(*lines, sep="\n", file=sys.stderr)
     if not sys.stdin.isatty():
         raise CommandError("--keep replaces the other nodes' databases; pass --yes to confirm")
-    confirm(f"Keep the data of node {keep}?")
+    scope = "" if database == MAIN else f" in database {database}"
+    confirm(f"Keep the data of node {keep}{scope}?")
 
 
 def _summary(report: dict[str, Any], keep: int) -> str:

@@ -96,6 +96,11 @@ class AdminClient:
         """The name of the URL's database."""
         return self._address.database
 
+    @property
+    def label(self) -> str:
+        """The words "database NAME" for a prompt, or only "database" for `main`."""
+        return "database" if self.database == routing.MAIN else f"database {self.database}"
+
     @cached_property
     def main(self) -> AdminClient:
         """The client for the database `main`, with the same nodes and credentials."""

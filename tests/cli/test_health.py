@@ -108,3 +108,34 @@ def test_reports_problem_of_any_node(
 def test_node_without_cluster_says_what_it_waits_for() -> None:
     own = to_dict(admin_pb2.StatusResponse(unready_reason="waiting for 2 nodes"))
     assert summarize(own, own, {}) == ["starting: waiting for 2 nodes"]
+
+
+@pytest.mark.parametrize(
+    ("changes", "verdict", "problems"),
+    [
+        ({}, "healthy: 3 of 3 voters working, tolerates 1 failure", []),
+        (
+            {1: {"problem": "not running", "leader": None, "voters": []}},
+            "degraded: database orders is degraded",
+            ["database orders on node 1: not running"],
+        ),
+        (
+            {2: {"term": 2, "voters": [1, 2]}},
+            "degraded: database orders is degraded",
+            ["database orders has no voter on node 3"],
+        ),
+        (
+            {node: {"leader": None} for node in (1, 2, 3)},
+            "degraded: database orders is unavailable",
+            ["database orders has no leader"],
+        ),
+    ],
+)
+def test_verdict_covers_other_databases(
+    changes: dict[int, Status], verdict: str, problems: list[str]
+) -> None:
+    orders = admin_pb2.DatabaseSummary(name="orders", id="a1", leader=2, voters=[1, 2, 3], term=1)
+    statuses = three_nodes()
+    for node, status in statuses.items():
+        status["databases"] = [to_dict(orders) | changes.get(node, {})]
+    assert health(statuses) == [verdict, *problems]

@@ -9,7 +9,7 @@ import pytest
 from raftsql_driver.conninfo import parse
 from raftsql_shell.credentials import parse_and_prompt
 
-CLUSTER = "raftsql://a%40b:p%2F%3F+@db1,[::1]:4002/?sslrootcert=my%20ca.crt&host=db3&replica=data"
+CLUSTER = "raftsql://a%40b:p%2F%3F+@db1,[::1]:4002/x?sslrootcert=my%20ca.crt&host=db3&replica=data"
 
 
 @pytest.mark.parametrize("url", ["db1", "db1:4001", "[::1]:4002", "db3:4001,db1"])

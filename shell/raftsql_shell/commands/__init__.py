@@ -31,7 +31,7 @@ MODULES: Final = ("sql", "control", "cluster")
 
 SQLITE3_COMMANDS: Final = {
     ".clone": "use .backup FILE",
-    ".databases": "a cluster has one database; .connect shows the current cluster",
+    ".databases": "run `raftsql database list`; .connect URL switches to another database",
     ".eqp": "put .explain before the statement",
     ".load": "raftsql does not support loadable extensions",
     ".open": "use .connect URL to switch clusters, or .restore FILE to load a SQLite file",

@@ -323,7 +323,7 @@ def restore_(shell: Shell, file: str, yes: str = "") -> None:
     if not yes:
         if not shell.interactive:
             raise CommandError(".restore replaces the whole database; add --yes to confirm")
-        confirm(f"Replace the whole database with {path}?")
+        confirm(f"Replace the whole {shell.client.admin.label} with {path}?")
     index = backup.restore(shell.client.admin, path)
     shell.note(f"restored {path} at index {index}")
 
