@@ -23,7 +23,7 @@ from raftsql.auth.secret import read_secret
 from raftsql.databases import control
 from raftsql.databases.control import Channel, HostState, Reload, Report, Request, Response, Start
 from raftsql.databases.group import GroupBootstrap, GroupPeers, Main, Reconciler
-from raftsql.databases.plan import host_of
+from raftsql.databases.plan import host_of, inherited_admins
 from raftsql.databases.service import copy_database
 from raftsql.databases.tunnels import TunnelDialer, receive_socket
 from raftsql.net.listener import Listener, PortKind
@@ -32,10 +32,9 @@ from raftsql.raft.ready import RoleChange, RoleName
 from raftsql.replica.database import Database
 from raftsql.server import serve
 from raftsql.server.logs import FAILED, ExitContext, LogContext
-from raftsql.server.node import CATCH_UP_SECONDS, NodeServer, Tls, load_tls
+from raftsql.server.node import NodeServer, Tls, load_tls
 from raftsql.server.settings import Configuration
 from raftsql.storage.datadir import DataDir
-from raftsql.util.clock import until
 
 MIN_PAUSE_SECONDS: Final = 0.03
 MAX_PAUSE_SECONDS: Final = 0.5
@@ -156,8 +155,8 @@ class ChildServer(NodeServer):
         summary.voters = sorted(host for host, is_voter in hosts.items() if is_voter)
         if plan.hosts.get(own_host) and not hosts.get(own_host):
             summary.problem = summary.problem or "the node is catching up, and doesn't vote yet"
-        has_admins = plan.has_same_admins(self.database.state.access)
-        return Report(summary, hosts, has_admins, status.passwords_to_reencrypt)
+        admins = inherited_admins(self.database.state.access)
+        return Report(summary, hosts, admins, status.passwords_to_reencrypt)
 
     # The database.
 
@@ -170,13 +169,6 @@ class ChildServer(NodeServer):
         while True:
             await reconciler.step()
             await self._pace.pause()
-
-    async def _refresh_access(self, database: Database) -> None:
-        await super()._refresh_access(database)
-        main = self._main
-        await until(
-            lambda: main.state.plan.has_same_admins(database.state.access), CATCH_UP_SECONDS
-        )
 
     def status(self) -> NodeStatus:
         status = super().status()

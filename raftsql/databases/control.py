@@ -77,8 +77,8 @@ class Report(Struct, tag=True, frozen=True):
     summary: DatabaseSummary
     hosts: dict[NodeId, bool] = {}
     """Whether each host votes in the committed membership, as in `Plan`."""
-    has_admins: bool = False
-    """Whether the database has the current administrators of `main`."""
+    admins: dict[str, int] = {}
+    """The result of `inherited_admins` for the database's users."""
     passwords_to_reencrypt: int = 0
 
 

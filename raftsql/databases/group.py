@@ -27,6 +27,7 @@ from raftsql.databases.plan import (
     Plan,
     host_of,
     identity_for,
+    inherited_admins,
     members_by_host,
     unused_node_id,
 )
@@ -194,7 +195,7 @@ class Reconciler:
     def _should_read(self, hint: Plan, caught_up: set[NodeId]) -> bool:
         return (
             time.monotonic() - self._read_at > RECHECK_SECONDS
-            or not hint.has_same_admins(self._database.state.access)
+            or not hint.has_admins(inherited_admins(self._database.state.access))
             or any(hint.changes(self._group.membership, caught_up))
         )
 
@@ -204,7 +205,8 @@ class Reconciler:
         plan, self._read_at = await self._main.read_plan(), time.monotonic()
         if plan is None:
             return
-        if group.term == term and not plan.has_same_admins(self._database.state.access):
+        admins = inherited_admins(self._database.state.access)
+        if group.term == term and not plan.has_admins(admins):
             body = encode(Inherit(plan.admins))
             await self._database.propose(
                 CommandKind.ACCESS, body, CHANGE_SECONDS, preemption=PREEMPTION

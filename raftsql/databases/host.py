@@ -41,6 +41,7 @@ class HostServer(NodeServer):
         self.supervisor: Supervisor | None = None
         self._catalog = CatalogService(self)
         self.admin.changing_member = self._catalog.changing_member
+        self.users.changing_users = self._catalog.changing_users
 
     def _add_admin_services(self, server: grpc.aio.Server) -> None:
         super()._add_admin_services(server)

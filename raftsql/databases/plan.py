@@ -36,8 +36,8 @@ class Plan(Struct, frozen=True):
             {u.name: (u.since, u.secret) for u in access.users.values() if u.role is Role.ADMIN},
         )
 
-    def has_same_admins(self, access: Access) -> bool:
-        inherited = {user.name: user.inherited for user in access.users.values() if user.inherited}
+    def has_admins(self, inherited: Mapping[str, int]) -> bool:
+        """Return whether a database's `inherited_admins` need no change."""
         return not self.admins or inherited == {n: since for n, (since, _) in self.admins.items()}
 
     def changes(self, group: Membership, caught_up: Collection[NodeId]) -> Iterator[Change]:
@@ -46,6 +46,11 @@ class Plan(Struct, frozen=True):
         yield from (PromoteMember(n) for n in group.learners if votes[n] and n in caught_up)
         yield from (RemoveMember(node) for node, vote in votes.items() if vote is None)
         yield from (DemoteMember(node) for node in group.voters if votes[node] is False)
+
+
+def inherited_admins(access: Access) -> dict[str, int]:
+    """Return the password version of each administrator that a database has copied."""
+    return {user.name: user.inherited for user in access.users.values() if user.inherited}
 
 
 def identity_for(host: NodeId, unique: str) -> str:

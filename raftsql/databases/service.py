@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -107,7 +107,7 @@ class CatalogService(LeaderService):
     async def ReadPlan(self, request: wire.ReadPlanRequest, context: Context) -> wire.Plan:
         if request.database_id not in (await self._current_catalog(LOOKUP_SECONDS)).entries:
             raise CallRejected("the database is not in the catalog")
-        plan = Plan.of(self.running.group.committed_membership, self.running.state.access)
+        plan = self._plan()
         admins = [
             wire.Administrator(name=name, since=since, secret=secret)
             for name, (since, secret) in plan.admins.items()
@@ -134,20 +134,31 @@ class CatalogService(LeaderService):
         Otherwise the operator could stop a node that some database still needs for its majority.
         """
         yield
-        children = self._supervisor.ready_children()
         member = self.running.group.committed_membership.members.get(node)
         vote = member and member.voter
+        await self._wait_for_all(
+            lambda child: bool(child.report.hosts) and child.report.hosts.get(node) == vote,
+            f"If node {node} is running, don't stop it until repeating this command succeeds",
+        )
 
-        def lagging() -> list[str]:
-            votes = {child.entry.name: child.report.hosts for child in children}
-            return [name for name, hosts in votes.items() if not hosts or hosts.get(node) != vote]
+    @asynccontextmanager
+    async def changing_users(self) -> AsyncIterator[None]:
+        """If the administrators of `main` change, wait until every database has followed."""
+        before = self._plan().admins
+        yield
+        if self._plan().admins != before:
+            await self._wait_for_all(_has_admins, "Check these databases with `raftsql status`")
 
-        if not await until(lambda: not lagging(), SETTLE_SECONDS):
+    async def _wait_for_all(self, has_followed: Callable[[Child], bool], hint: str) -> None:
+        children = self._supervisor.ready_children()
+        if not await until(lambda: all(map(has_followed, children)), SETTLE_SECONDS):
+            lagging = ", ".join(child.entry.name for child in children if not has_followed(child))
             raise CallRejected(
-                f"node {node} was changed in main, but not yet in: {', '.join(lagging())}. The"
-                " change will complete by itself. If the node is running, don't stop it until"
-                " repeating this command succeeds"
+                f"the change was applied to main, and is still pending in: {lagging}. {hint}"
             )
+
+    def _plan(self) -> Plan:
+        return Plan.of(self.running.group.committed_membership, self.running.state.access)
 
     # Creating and dropping.
 
@@ -238,7 +249,7 @@ class CatalogService(LeaderService):
 
         def is_usable() -> bool:
             has_majority = 2 * len(missing()) < len(group.membership.voters)
-            return has_majority and child.report.has_admins
+            return has_majority and _has_admins(child)
 
         def is_complete() -> bool:
             return is_usable() and not missing() & self._responsive_hosts().keys()
@@ -262,6 +273,10 @@ class CatalogService(LeaderService):
                 for address in self._responsive_hosts().values():
                     while await dialer.probe(address) is Probe.OPEN:  # noqa: ASYNC110
                         await asyncio.sleep(POLL_SECONDS)
+
+
+def _has_admins(child: Child) -> bool:
+    return child.state.plan.has_admins(child.report.admins)
 
 
 async def copy_database(backups: Backups | None, target: Path) -> None:

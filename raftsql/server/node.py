@@ -235,7 +235,7 @@ class NodeServer:
         self.authenticator.cluster = me.cluster
         self.authenticator.attach(
             partial(attrgetter("access"), database.state),
-            partial(self._refresh_access, database),
+            partial(database.refresh_access, CATCH_UP_SECONDS),
             lambda: database.state.has_joined,
         )
         self.clients.attach(database, me.dialer)
@@ -250,9 +250,6 @@ class NodeServer:
         if me.dialer.certificates is None and not is_loopback(settings.listen):
             self._spawn(self._warn_of_plain_text())
         return database
-
-    async def _refresh_access(self, database: Database) -> None:
-        await database.refresh_access(CATCH_UP_SECONDS)
 
     def _local_read_access(self) -> LocalReadAccess | None:
         group = self.settings.local_reads_group

@@ -10,7 +10,8 @@ from __future__ import annotations
 import asyncio
 import difflib
 import logging
-from contextlib import suppress
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from typing import Final
 
 import grpc
@@ -80,6 +81,8 @@ class UsersService(LeaderService):
 
     def __init__(self, authenticator: Authenticator) -> None:
         self._authenticator = authenticator
+        self.changing_users: Callable[[], AbstractAsyncContextManager[object]] = nullcontext
+        """Returns the context in which the leader changes the users."""
 
     def attach(self, database: Database, dialer: Dialer) -> None:
         """Enable changes. Call this once the node has joined a cluster."""
@@ -142,7 +145,8 @@ class UsersService(LeaderService):
 
         async def change() -> users_pb2.ChangeResponse:
             self._check_may_change(request, call)  # Check again with the leader's current users.
-            return await self._change(request, 0 if call.caller is None else call.caller.number)
+            async with self.changing_users():
+                return await self._change(request, 0 if call.caller is None else call.caller.number)
 
         return await self.lead(context, "Change", request, change, CHANGE_SECONDS)
 
