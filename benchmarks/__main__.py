@@ -20,12 +20,13 @@ from functools import partial
 from pathlib import Path
 
 from benchmarks import network, operations, plan, systems
+from benchmarks.databases import measure_databases
 from benchmarks.results import PUBLISHED, RAFTSQL, ROOT
 from benchmarks.runner import Runner
 from benchmarks.systems.base import System, output_of
 
 SMOKE_SHRINK = 200
-OPT_IN = "large"
+OPT_IN = "large", "databases"
 STOP_SIGNALS = signal.SIGINT, signal.SIGTERM, signal.SIGHUP
 
 
@@ -65,7 +66,8 @@ def steps(shrink: int) -> dict[str, Callable[[Runner], None]]:
         "scale-clients": scale_clients,
         "scale-size": scale_size,
         "scale-nodes": scale_cluster,
-        OPT_IN: large,
+        "large": large,
+        "databases": partial(measure_databases, shrink=shrink),
     }
 
 
@@ -118,8 +120,9 @@ def parse_arguments() -> argparse.Namespace:
         "--only",
         nargs="+",
         metavar="NAME",
-        default=[name for name in names if name != OPT_IN],
-        help=f"Steps to run, by name or prefix (default: all except {OPT_IN}): {', '.join(names)}",
+        default=[name for name in names if name not in OPT_IN],
+        help=f"Steps to run, by name or prefix (default: all except {' and '.join(OPT_IN)}): "
+        f"{', '.join(names)}",
     )
     add("--seconds", type=float, help="Measured time of each turn in seconds (default: 3)")
     add("--turns", type=int, help="Number of turns for each system (default: 3)")

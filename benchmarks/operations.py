@@ -17,13 +17,12 @@ from benchmarks import plan
 from benchmarks.results import LOOPBACK, RAFTSQL, Cell
 from benchmarks.runner import Runner, Tally, recording_failure
 from benchmarks.systems import raftsql
-from benchmarks.systems.base import Endpoint, System, Table, free_port, output_of, wait_for
+from benchmarks.systems.base import Client, Endpoint, System, Table, free_port, output_of, wait_for
 from benchmarks.workloads.records import Insert
 
 FAILURES = {"failover-kill": signal.SIGKILL, "failover-freeze": signal.SIGSTOP}
 ATTEMPT_TIMEOUT_SECONDS = 0.1
 """The timeout for each write after a failure. raftsql's driver ignores it, and retries itself."""
-WRITES_PER_SECOND = 100
 TRANSFER_TIMEOUT_SECONDS = 900.0
 IDLE_TIME_FACTOR = 15
 """The duration of the writes without any operation, as a multiple of the length of a turn."""
@@ -122,7 +121,7 @@ def measure_size(runner: Runner, megabytes: int, shrink: int) -> None:
 
 
 def measure_large(runner: Runner, shrink: int) -> None:
-    """Time the operations on a large database, while a client writes at a fixed rate."""
+    """Time the operations on a large database, while a client keeps writing."""
     system = runner.systems[RAFTSQL]
     cluster: raftsql.Cluster = runner.cluster(system)
     source, copy, backup = (runner.directory / f"{name}.db" for name in ("large", "copy", "backup"))
@@ -136,7 +135,7 @@ def measure_large(runner: Runner, shrink: int) -> None:
         cell = Cell(f"large-{name}", LOOPBACK, RAFTSQL, runner.run, system.client.library, "MB/s")
         with recording_failure(cell):
             term = _highest(cluster, "term")
-            with _paced_writes(system, cluster.endpoint(), cell):
+            with timed_writes(system.connect(cluster.endpoint()), cell):
                 started = time.monotonic()
                 operation()
                 cell.values.append(round(megabytes / (time.monotonic() - started), 1))
@@ -173,30 +172,22 @@ def measure_large(runner: Runner, shrink: int) -> None:
 
 
 @contextmanager
-def _paced_writes(system: System, endpoint: Endpoint, cell: Cell) -> Iterator[None]:
-    """Insert rows at a fixed rate in a thread, and store their latencies and failures in a cell.
-
-    Each latency is counted from the time at which the write was due. A pause therefore counts
-    against every write that it delays, not only against the write that was in flight.
-    """
+def timed_writes(client: Client, cell: Cell) -> Iterator[None]:
+    """Insert one row after another in a thread, and store the latencies and failures in a cell."""
     latencies: list[float] = []
-    end = float("inf")
+    done = threading.Event()
 
     def write() -> None:
-        due = time.monotonic()
-        while due < end:
-            time.sleep(max(0.0, due - time.monotonic()))
+        while not done.is_set():
+            started = time.monotonic()
             try:
                 insert()
             except Exception as error:
                 print(f"A write failed: {error!r}", flush=True)
                 cell.failed_writes += 1
-                if time.monotonic() > end:
-                    return  # Each of the overdue writes could take a whole timeout to fail.
-            latencies.append(time.monotonic() - due)
-            due += 1 / WRITES_PER_SECOND
+            latencies.append(time.monotonic() - started)
 
-    with closing(system.connect(endpoint)) as client:
+    with closing(client):
         insert = Insert().operation(client, Random(), 0)
         insert()  # The first write also opens a session.
         thread = threading.Thread(target=write, daemon=True)
@@ -204,6 +195,6 @@ def _paced_writes(system: System, endpoint: Endpoint, cell: Cell) -> Iterator[No
         try:
             yield
         finally:
-            end = time.monotonic()
+            done.set()
         thread.join()
     cell.set_latencies(latencies)

@@ -220,6 +220,38 @@ def large(results: Results) -> str:
     return table(header, rows)
 
 
+def databases(results: Results) -> str:
+    titles = {
+        "create": "Time to create a database",
+        "rss": "Resident memory per database and node",
+        "pss": "The same, with shared pages divided among the processes",
+        "cpu": "Idle CPU per database and node",
+    }
+    rows = []
+    for name, title in titles.items():
+        if cell := results.find(f"databases-{name}", LOOPBACK, RAFTSQL):
+            rows.append([f"{title} ({cell.unit})", *_statistics(cell)[:2]])
+            if cell.elections is not None:
+                rows.append(["Elections in all databases", str(cell.elections), ""])
+    return table(["Measurement", "Median", "Range"], rows)
+
+
+def isolation(results: Results) -> str:
+    titles = {
+        "none": "Is idle",
+        "migration": "Runs one long write",
+        "lock": "Holds its write lock",
+        "kill": "Has each of its processes killed",
+    }
+    rows = [
+        [title, _median(c), *map(number, (c.p50_ms, c.p99_ms, c.max_ms, c.failed_writes))]
+        for name, title in titles.items()
+        if (c := results.find(f"databases-{name}", LOOPBACK, RAFTSQL))
+    ]
+    header = ["The other database", "Writes/s", "p50 (ms)", "p99 (ms)", "Slowest (ms)", "Failed"]
+    return table(header, rows)
+
+
 def _statistics(cell: Cell) -> list[str]:
     if cell.error:
         return ["**failed**", "", "", ""]
@@ -280,6 +312,7 @@ def charted(results: Results) -> dict[str, str]:
 
 BLOCKS: dict[str, Callable[[Results], str]] = {
     **{f.__name__: f for f in (conditions, summary, targets, transactions, large, details, runs)},
+    **{f.__name__: f for f in (databases, isolation)},
     **{name: partial(scaling, dimension=each) for name, each in SCALING_NAMES.items()},
 }
 

@@ -54,8 +54,8 @@ class Cluster(base.Cluster):
 class Client(base.Client):
     library = f"raftsql {raftsql.__version__}"
 
-    def __init__(self, endpoint: Endpoint, **options: Any) -> None:
-        self._url = url_of(*endpoint.ports)
+    def __init__(self, endpoint: Endpoint, database: str = "", **options: Any) -> None:
+        self._url = url_of(*endpoint.ports) + database
         self.connection = raftsql.connect(self._url, autocommit=True, **options)
 
     def close(self) -> None:
