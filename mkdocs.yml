@@ -60,6 +60,7 @@ nav:
       - Quickstart: guides/quickstart.md
       - Installation: guides/installation.md
       - Python driver: guides/driver.md
+      - Several databases: guides/databases.md
       - Migrating from sqlite3: guides/from-sqlite3.md
       - Running unmodified programs: guides/redirect.md
       - Migrating from PostgreSQL: guides/from-postgresql.md

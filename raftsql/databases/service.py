@@ -23,7 +23,7 @@ from typing import Final
 
 from raftsql.auth.authenticator import CallRejected
 from raftsql.backup.backups import Backups
-from raftsql.cluster.leader_proxy import LeaderService
+from raftsql.cluster.leader_proxy import LeaderService, RetryLater
 from raftsql.databases.catalog import CHANGE_SECONDS, Catalog, Entry, change_catalog, read_catalog
 from raftsql.databases.control import Copy, Founding, summarize
 from raftsql.databases.plan import Plan
@@ -242,7 +242,7 @@ class CatalogService(LeaderService):
 
         def missing() -> set[NodeId]:
             if not group.leads:
-                raise CallRejected("the leader has changed; try again")
+                raise RetryLater("the leader changed before the database was created")
             if child.exits:
                 raise CallRejected(f"its process failed; see the log of node {group.node_id}")
             return {node for node in group.membership.voters if not child.report.hosts.get(node)}

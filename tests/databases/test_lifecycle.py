@@ -172,7 +172,7 @@ def test_users_are_separate_and_admins_are_inherited(cluster: Cluster) -> None:
     def can_read(user: str, database: str) -> bool:
         try:
             return bool(query(url(user, database), "SELECT 1"))
-        except raftsql.AuthenticationError:
+        except raftsql.AuthenticationFailed:
             return False
 
     create_with_row(node.url, "orders")
@@ -211,7 +211,8 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 def test_clone_that_does_not_fit_affects_nothing(small_disk: Path, cluster: Cluster) -> None:
     node = cluster.node(name="small/node").start().wait_until_ready()
     create_with_row(node.url, "orders")
-    query(node.url + "orders", "CREATE TABLE big AS SELECT zeroblob(30000000)")
+    query(node.url + "orders", "CREATE TABLE big AS SELECT zeroblob(5000000)")
+    (small_disk / "filler").write_bytes(bytes(shutil.disk_usage(small_disk).free - (28 << 20)))
     with pytest.raises(CommandError, match="disk"):
         call(node.url, "CreateDatabase", name="clone", source="orders")
     assert names(node.url) == ["main", "orders"]

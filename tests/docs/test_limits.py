@@ -104,14 +104,14 @@ CONSTANTS = {
     "Retention of recorded changes": (
         "raftsql.engine.changes.RETENTION_MS raftsql.engine.changes.MAX_RETAINED_BYTES"
     ),
-    "Sessions per cluster": "raftsql.engine.writes.sessions.MAX_SESSIONS",
+    "Sessions per database": "raftsql.engine.writes.sessions.MAX_SESSIONS",
     "Lifetime of an idle session": (
         "raftsql_driver.failover.session.KEEP_MS raftsql.engine.writes.sessions.MAX_KEEP_MS"
     ),
     "Writes in flight per session": "raftsql.engine.writes.sessions.MAX_UNACKNOWLEDGED",
     "Size of one stored result": "raftsql.engine.writes.sessions.MAX_STORED_RESULT_BYTES",
     "Stored results per session": "raftsql.engine.writes.sessions.MAX_SESSION_BYTES",
-    "Stored results per cluster": "raftsql.engine.writes.sessions.MAX_RETAINED_BYTES",
+    "Stored results per database": "raftsql.engine.writes.sessions.MAX_RETAINED_BYTES",
     "Statements in a concurrent transaction": (
         "raftsql.engine.transactions.concurrent.MAX_HISTORY_STATEMENTS"
     ),
@@ -147,7 +147,8 @@ CONSTANTS = {
     "Bytes per connection before authentication": "raftsql.limits.budget.MAX_BYTES",
     "Unauthenticated gRPC calls per node": "raftsql.limits.budget.MAX_CALLS",
     "Size of a driver's handshake message": "raftsql_common.frames.MAX_HANDSHAKE_BYTES",
-    "Users per cluster": "raftsql.sql.access.MAX_USER_NUMBER",
+    "Databases per cluster": "raftsql.databases.catalog.MAX_DATABASES",
+    "Users per database": "raftsql.sql.access.MAX_USER_NUMBER",
     "Length of a user name": "raftsql.sql.access.MAX_NAME_LENGTH",
     "Length of a password": "raftsql_common.scram.MAX_PASSWORD_BYTES",
     "Lifetime of a login token": (

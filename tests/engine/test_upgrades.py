@@ -1,4 +1,4 @@
-"""Tests of the cluster version, and of databases that a newer release has written."""
+"""Tests of the cluster version and metadata, and of databases that a newer release has written."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 from raftsql.engine.errors import StateMachineStopped, UnsupportedVersion
 from raftsql.engine.sqlite import system_tables
-from raftsql.sql.commands import ClusterState, CommandKind
+from raftsql.sql.commands import ClusterState, CommandKind, Metadata
 from tests.support.engine import Harness
 
 
@@ -43,3 +43,10 @@ def test_cluster_version_never_decreases(harness: Harness, monkeypatch: pytest.M
     set_version(harness, 1)
     harness.reopen()
     assert harness.machine.cluster.version == 2
+
+
+def test_metadata_accepts_only_the_next_revision(harness: Harness) -> None:
+    for metadata in (Metadata(1, b"first"), Metadata(1, b"late"), Metadata(3, b"early")):
+        harness.apply(harness.log.append(CommandKind.METADATA, metadata))
+    harness.reopen()
+    assert harness.machine.metadata == Metadata(1, b"first")
