@@ -23,8 +23,8 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: help run check format lint typecheck test test-full test-slow test-nightly test-long \
 	test-random test-sqlalchemy test-sqlalchemy-sync test-sqlalchemy-async test-django \
 	simulate simulate-replicas mutants fuzz fuzz-replicas fuzz-permissions fuzz-concurrent \
-	fuzz-cluster exactly-once faults faults-mutants soak bench bench-docs proto generate \
-	constraints screenshots docs release clean
+	fuzz-cluster exactly-once faults faults-databases faults-mutants soak bench bench-docs \
+	proto generate constraints screenshots docs release clean
 .DEFAULT_GOAL := check
 .DELETE_ON_ERROR:
 
@@ -96,7 +96,7 @@ IS_FAST := (smoke or not (e2e or slow))
 PYTEST := $(BIN)/python -m pytest -q
 PARALLEL := --numprocesses auto --dist worksteal
 NIGHTLY := test-long test-random test-sqlalchemy test-django simulate simulate-replicas mutants \
-	fuzz exactly-once faults faults-mutants soak
+	fuzz exactly-once faults faults-databases faults-mutants soak
 
 test: $(STAMP) ## Run the fast tests, and smoke tests of every feature on real nodes
 	$(PYTEST) $(PARALLEL) -m "not nightly and $(IS_FAST)"
@@ -159,6 +159,9 @@ exactly-once: $(STAMP) ## Check retried writes while dropping responses and kill
 
 faults: $(STAMP) ## Inject faults into real nodes and check the histories (MINUTES=60)
 	$(BIN)/python -m tests.faults --mixed --minutes $(MINUTES) --report build/faults
+
+faults-databases: $(STAMP) ## Run the fault tests on three databases at once (MINUTES=60)
+	$(BIN)/python -m tests.faults --mixed --databases 3 --minutes $(MINUTES) --report build/faults-databases
 
 faults-mutants: $(STAMP) ## Check that the fault tests detect every injected bug (or only BUGS=a,b)
 	$(BIN)/python -m tests.faults --injected-bugs $(if $(BUGS),--inject $(BUGS),--weak-levels) --jobs 2

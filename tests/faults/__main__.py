@@ -19,7 +19,7 @@ from pathlib import Path
 from tests.faults import detection
 from tests.faults.document import replace_section
 from tests.faults.injected_bugs import BUGS
-from tests.faults.nemesis import FAULTS
+from tests.faults.nemesis import CHILD_FAULTS, FAULTS
 from tests.faults.networks import network
 from tests.faults.report import summary, write
 from tests.faults.results import load, result_of
@@ -38,6 +38,13 @@ def parse_options() -> argparse.Namespace:
     add("--seed", type=int, default=1, help="Seed of the first round (default: 1)")
     add("--seconds", type=float, default=ROUND_S, help="Seconds per round (default: %(default)g)")
     add("--nodes", type=int, default=3, help="Number of nodes (default: 3)")
+    add(
+        "--databases",
+        type=int,
+        default=1,
+        help="Number of databases that run the workloads (default: 1). With more than one, "
+        "other databases are created and dropped, single databases fail, and nodes are replaced",
+    )
     add(
         "--mixed",
         action="store_true",
@@ -92,6 +99,8 @@ def parse_options() -> argparse.Namespace:
     for name in options.workload:
         if WORKLOADS[name].runs_alone and len(options.workload) > 1:
             parser.error(f"the workload {name} can't run with other workloads; select only one")
+    if options.databases < 2 and {*options.fault} & {*CHILD_FAULTS, "replace node"}:
+        parser.error("the selected faults need several databases; pass --databases 3")
     return options
 
 
@@ -170,7 +179,9 @@ def _run_round(seed: int, options: argparse.Namespace) -> Outcome:
     five_nodes, through_proxies = options.mixed and seed % 3 == 0, options.mixed and seed % 6 == 5
     with network("proxies" if through_proxies else options.network) as net:
         if options.mixed and seed % 6 == 2:
-            return beyond_drift_bound(seed, options.seconds, net, options.workload).run()
+            return beyond_drift_bound(
+                seed, options.seconds, net, options.workload, options.databases
+            ).run()
         checks_local_reads = options.mixed and seed % 6 == 4 and not options.workload
         return Run(
             seed,
@@ -180,6 +191,7 @@ def _run_round(seed: int, options: argparse.Namespace) -> Outcome:
             faults=options.fault,
             levels=dict(pair.split("=", 1) for pair in options.level),
             nodes=5 if five_nodes else options.nodes,
+            databases=options.databases,
             bug=options.inject,
         ).run()
 

@@ -21,6 +21,7 @@ from typing import Any, Final
 
 import apsw
 
+from raftsql_common import routing
 from tests.faults.knobs import Knobs
 
 SECTOR: Final = 512
@@ -93,7 +94,9 @@ def lose(undo: Path, data: Path, rng: random.Random, *, everything: bool = False
             continue
         records.setdefault(inode, []).append((size, offset, content[position : position + length]))
         position += length
-    paths = {path.stat().st_ino: path for path in data.rglob("*") if path.is_file()}
+    # Other databases have their own undo logs, and may have reused the inodes of deleted files.
+    own = (path for path in data.rglob("*") if not path.is_relative_to(data / routing.DIRECTORY))
+    paths = {path.stat().st_ino: path for path in own if path.is_file()}
     undo.write_bytes(b"")
     loss_probability = 1.0 if everything else rng.choice((0.0, 0.5, 1.0, 1.0))
     lost = 0

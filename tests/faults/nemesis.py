@@ -7,13 +7,16 @@ overlaps with no other fault.
 
 from __future__ import annotations
 
+import os
 import random
+import signal
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from raftsql_common.routing import DIRECTORY, MAIN
 from raftsql_proto import admin_pb2
 from raftsql_shell.output import CommandError
 from tests.faults.network import Link, bridge, halves, one_way, ring
@@ -348,11 +351,11 @@ def _nothing(context: FaultContext) -> None:
     """Do nothing, for a fault that needs no healing."""
 
 
-def _admin(context: FaultContext, method: str, request: Any) -> bool:
-    leader = context.nodes.leader()
+def _admin(context: FaultContext, method: str, request: Any, database: str = MAIN) -> bool:
+    leader = context.nodes.leader(database)
     if not leader:
         return False
-    address = context.nodes.addresses[leader - 1]
+    address = context.nodes.url_of(leader, database)
     with suppress(CommandError):
         call_admin(address, method, request, ADMIN_S)
         return True
@@ -396,6 +399,71 @@ MAX_NODE_ID: Final = 8
 """Maximum node ID in a run. IDs are never reused, so every new node adds a data directory."""
 
 
+@fault(
+    "everything", "a new node becomes a voter, and an old one is removed", _nothing, on_request=True
+)
+def replace_node(context: FaultContext) -> None:
+    """Replace a node of a healed cluster. Unlike in `membership_churn`, every step must succeed."""
+    nodes, new = context.nodes, len(context.nodes.processes) + 1
+    old = context.choose_victim()
+    nodes.start(new)
+    for name in nodes.databases[1:]:
+        wait_until(
+            lambda n=name: new in _child(nodes, new, n).get("voters", ()), f"a new voter in {name}"
+        )
+    wait_until(lambda: nodes.remove(old), f"the removal of node {old}")
+    nodes.removed.add(old)
+    nodes.kill(old)
+    context.note += f" replaced by node {new}"
+
+
+# Databases other than `main`. Nodes heal these faults themselves, so any overlap is allowed.
+
+CHILD_FAULTS: Final = ("kill child", "lose directory")
+SKIPPED: Final = "skipped"
+"""The note of a fault that could not be injected, and is left out of the report."""
+
+
+def _child(nodes: FaultyNodes, number: int, database: str) -> dict[str, Any]:
+    """Return a node's summary of a database, or an empty dict if the node doesn't respond."""
+    status = {} if number in nodes.paused or not nodes.is_up(number) else nodes.status(number)
+    return next((item for item in status.get("databases", ()) if item["name"] == database), {})
+
+
+@fault("databases", "one database's process is killed on one node", _nothing, on_request=True)
+def kill_child(context: FaultContext) -> None:
+    database, number = (
+        context.rng.choice(context.nodes.databases[1:]),
+        context.rng.choice(context.all),
+    )
+    context.note = SKIPPED
+    if pid := _child(context.nodes, number, database).get("pid"):
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+            context.note = f"{database} on node {number}"
+
+
+@fault("databases", "one node loses one database's directory", _nothing, 3, on_request=True)
+def lose_directory(context: FaultContext) -> None:
+    """Take a directory away, but only if every node is a healthy voter of the database."""
+    nodes, members = context.nodes, context.all
+    database, number = context.rng.choice(nodes.databases[1:]), context.rng.choice(members)
+    children = {member: _child(nodes, member, database) for member in members}
+    context.note = SKIPPED
+    if len(members) < 3 or any(
+        c.get("voters") != members or c["problem"] for c in children.values()
+    ):
+        return
+    child = children[number]
+    with suppress(ProcessLookupError):
+        os.kill(child["pid"], signal.SIGSTOP)  # A killed process would be restarted too early.
+        (nodes.data(number) / DIRECTORY / child["id"]).rename(
+            nodes.directory / f"lost{child['pid']}"
+        )
+        context.note = f"{database} on node {number}"
+        os.kill(child["pid"], signal.SIGKILL)
+
+
 # The local node. Healing waits until the node has caught up, so that the next fault interrupts
 # local reads again.
 
@@ -410,34 +478,42 @@ def _choose_local(context: FaultContext) -> int:
     return LOCAL_NODE
 
 
-def _applied_index(context: FaultContext, number: int) -> int:
-    return int(context.nodes.status(number).get("applied_index", 0))
+def _applied_index(context: FaultContext, number: int, database: str) -> int:
+    return int(context.nodes.status(number, database).get("applied_index", 0))
 
 
-def _highest_applied_index(context: FaultContext) -> int:
-    return max(_applied_index(context, number) for number in context.all)
+def _highest_applied_index(context: FaultContext, database: str) -> int:
+    return max(_applied_index(context, number, database) for number in context.all)
+
+
+def _wait_for_index(context: FaultContext, number: int, database: str, index: int) -> None:
+    wait_until(
+        lambda: _applied_index(context, number, database) >= index,
+        f"node {number} to apply entry {index} of {database}",
+    )
 
 
 def _heal_local(context: FaultContext) -> None:
     _resume(context)
     _restart(context)
     _heal_links(context)
-    index = _highest_applied_index(context)
-    wait_until(lambda: _applied_index(context, LOCAL_NODE) >= index, "the local node to catch up")
+    for database in context.nodes.databases:
+        _wait_for_index(context, LOCAL_NODE, database, _highest_applied_index(context, database))
 
 
-def _compact(context: FaultContext, number: int) -> None:
+def _compact(context: FaultContext, number: int, database: str) -> None:
     with suppress(CommandError):
-        address = context.nodes.addresses[number - 1]
+        address = context.nodes.url_of(number, database)
         call_admin(address, "Compact", admin_pb2.CompactRequest(), ADMIN_S)
 
 
 def _heal_local_after_compaction(context: FaultContext) -> None:
     """Discard the log entries that the local node needs, and then heal the partition."""
-    index = _highest_applied_index(context) + 2 * LOG_TAIL_ENTRIES
-    for number in set(context.all) - {LOCAL_NODE}:
-        wait_until(lambda n=number: _applied_index(context, n) > index, "more writes")
-        _compact(context, number)
+    for database in context.nodes.databases:
+        index = _highest_applied_index(context, database) + 2 * LOG_TAIL_ENTRIES
+        for number in set(context.all) - {LOCAL_NODE}:
+            _wait_for_index(context, number, database, index + 1)
+            _compact(context, number, database)
     _heal_local(context)
 
 
@@ -465,15 +541,24 @@ def snapshot_local(context: FaultContext) -> None:
     # A leader keeps the entries after a follower's previous snapshot until the leader compacts its
     # log while that follower is up to date.
     for number in context.all:
-        _compact(context, number)
+        for database in context.nodes.databases:
+            _compact(context, number, database)
     isolate_local(context)
     # The leader keeps sending entries, and TCP may deliver them after the partition. A new leader
     # sends no entries to a follower that has not responded.
-    leader = context.nodes.leader()
+    for database in context.nodes.databases:
+        _change_remote_leader(context, database)
+
+
+def _change_remote_leader(context: FaultContext, database: str) -> None:
+    leader = context.nodes.leader(database)
     if leader not in (0, LOCAL_NODE):
         successor = min(set(context.all) - {leader, LOCAL_NODE})
         request = admin_pb2.TransferRequest(node=successor)
         wait_until(
-            lambda: context.nodes.leader() == successor or _admin(context, "Transfer", request),
+            lambda: (
+                context.nodes.leader(database) == successor
+                or _admin(context, "Transfer", request, database)
+            ),
             "a new leader",
         )

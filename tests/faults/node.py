@@ -2,10 +2,15 @@
 
 `python -m tests.faults.node DIRECTORY [--inject BUG] -- serve ...` patches the disk and clock
 functions, optionally injects a bug, and calls raftsql's `main`. The product has no test hooks.
+
+The node starts the processes of its other databases in the same way, with nothing after the `--`.
+All processes of a node share its fault settings.
 """
 
 from __future__ import annotations
 
+import fcntl
+import io
 import json
 import os
 import sys
@@ -13,13 +18,16 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
+from raftsql_common.routing import MAIN
 from tests.faults import clocks, disks
 from tests.faults.knobs import Knobs
 from tests.faults.lifecycle import EventKind, event_writer
 from tests.faults.network import LINKS_VARIABLE
 
-EVENTS_FILE: Final = "events"
-"""The file in which a node records its lifecycle events."""
+EVENTS_PREFIX: Final = "events-"
+"""The name of the file with a database's lifecycle events, without the database's name."""
+LOCK_FILE: Final = "lock"
+"""The file on which every process of a node holds a shared lock."""
 
 
 def main(arguments: list[str]) -> int:
@@ -27,10 +35,20 @@ def main(arguments: list[str]) -> int:
     split = arguments.index("--")
     own, serve = arguments[:split], arguments[split + 1 :]
     directory = Path(own[0])
+    fcntl.flock(os.open(directory / LOCK_FILE, os.O_RDONLY | os.O_CREAT, 0o600), fcntl.LOCK_SH)
     knobs = Knobs(directory / "knobs")
     clocks.install(knobs)
-    disks.install(knobs, directory / "undo")
-    record_lifecycle(event_writer(directory / EVENTS_FILE))
+    from raftsql.databases import child, control, supervisor
+
+    supervisor.COMMAND = (sys.executable, "-m", "tests.faults.node", *own, "--")  # type: ignore[assignment]
+    database, undo = MAIN, "undo"
+    if not serve:
+        start = sys.stdin.buffer.read()
+        sys.stdin = io.TextIOWrapper(io.BytesIO(start))
+        entry = control.decoder(control.Start).decode(start).entry
+        database, undo = entry.name, f"undo-{entry.id}"
+    disks.install(knobs, directory / undo)
+    record_lifecycle(event_writer(directory / (EVENTS_PREFIX + database)))
     if LINKS_VARIABLE in os.environ:
         dial_through(json.loads(os.environ[LINKS_VARIABLE]))
     if own[1:2] == ["--inject"]:
@@ -39,7 +57,7 @@ def main(arguments: list[str]) -> int:
         inject(own[2])
     from raftsql.cli.main import main as raftsql_main
 
-    return raftsql_main(serve)
+    return raftsql_main(serve) if serve else child.main()
 
 
 def record_lifecycle(record: Callable[[EventKind, str], None]) -> None:

@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import random
 import signal
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
+from raftsql_common.routing import DIRECTORY, MAIN
+from raftsql_proto import admin_pb2, databases_pb2
+from raftsql_shell.output import CommandError
 from tests.faults import disks
 from tests.faults.knobs import Knobs
 from tests.faults.lifecycle import Event, EventKind, EventLog
 from tests.faults.network import Link, Network
-from tests.faults.node import EVENTS_FILE
-from tests.support.nodes import Nodes
+from tests.faults.node import EVENTS_PREFIX, LOCK_FILE
+from tests.support.nodes import Nodes, call_admin, status_of
 from tests.support.waiting import wait_until
 
 WAIT_S: Final = 60.0
@@ -34,19 +39,32 @@ class FaultyNodes(Nodes):
         self.paused: set[int] = set()
         self.removed: set[int] = set()
         self.event_log = EventLog()
+        self.databases = [MAIN]
+        """The databases that exist for the whole run."""
 
     def __exit__(self, *reason: Any) -> None:
-        for number in list(self.paused):
-            self.resume(number)
+        self.kill_all(list(self.processes))
         super().__exit__(*reason)
         for knobs in self.knobs.values():
             knobs.close()
 
-    def events(self, started_at: float) -> list[Event]:
+    def create_database(self, name: str) -> None:
+        call_admin(
+            self.url, "CreateDatabase", databases_pb2.CreateDatabaseRequest(name=name), WAIT_S
+        )
+        self.databases.append(name)
+
+    def url_of(self, number: int, database: str) -> str:
+        return f"raftsql://{self.addresses[number - 1]}/{database}"
+
+    def status(self, number: int, database: str = MAIN) -> dict[str, Any]:
+        return status_of(self.url_of(number, database))
+
+    def events(self, started_at: float, database: str = MAIN) -> list[Event]:
         """Return the lifecycle events so far, with times relative to `started_at`."""
         log = EventLog(started_at, list(self.event_log.events))
         for number in self.processes:
-            log.read(number, self.harness_directory(number) / EVENTS_FILE)
+            log.read(number, self.harness_directory(number) / (EVENTS_PREFIX + database))
         return log.ordered()
 
     def harness_directory(self, number: int) -> Path:
@@ -89,19 +107,39 @@ class FaultyNodes(Nodes):
     def is_up(self, number: int) -> bool:
         return self.processes[number].poll() is None
 
+    def _signal(self, number: int, signal_number: int) -> None:
+        """Send a signal to all processes of a node."""
+        if self.is_up(number):
+            with suppress(ProcessLookupError):
+                os.killpg(self.processes[number].pid, signal_number)
+
+    def _has_exited(self, number: int) -> bool:
+        """Return whether all processes of a node have exited."""
+        with (
+            (self.harness_directory(number) / LOCK_FILE).open("a") as file,
+            suppress(BlockingIOError),
+        ):
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            return not self.is_up(number)
+        return False
+
     def pause(self, number: int) -> None:
         """Pause a node with SIGSTOP."""
         self.paused.add(number)
         self.event_log.record(number, EventKind.PAUSED)
-        self.processes[number].send_signal(signal.SIGSTOP)
+        self._signal(number, signal.SIGSTOP)
 
     def resume(self, number: int) -> None:
         """Resume a paused node."""
         self.paused.discard(number)
-        self.processes[number].send_signal(signal.SIGCONT)
+        self._signal(number, signal.SIGCONT)
         self.event_log.record(number, EventKind.RESUMED)
 
     def kill(self, number: int) -> None:
+        """Kill a node's host process, and wait for its children to exit by themselves."""
+        if number not in self.paused:
+            self.event_log.record(number, EventKind.STOPPED)
+            super().kill(number)
         self.kill_all([number])
 
     def stop(self, number: int) -> None:
@@ -111,12 +149,13 @@ class FaultyNodes(Nodes):
         self.event_log.record(number, EventKind.STOPPED)
 
     def kill_all(self, numbers: list[int]) -> None:
-        """Kill several nodes simultaneously."""
+        """Kill all processes of several nodes simultaneously."""
         for number in numbers:
             self.event_log.record(number, EventKind.STOPPED)
-            self.processes[number].kill()
+            self._signal(number, signal.SIGKILL)
         for number in numbers:
             self.processes[number].wait()
+            wait_until(lambda n=number: self._has_exited(n), f"node {number}'s children to exit")
 
     def cut(self, links: set[Link]) -> None:
         """Cut these links, and restore all others."""
@@ -125,8 +164,12 @@ class FaultyNodes(Nodes):
 
     def lose_unsynced(self, number: int, rng: random.Random, *, everything: bool = False) -> int:
         """Revert unsynced writes of a killed node, and return the number of reverted writes."""
-        undo = self.harness_directory(number) / "undo"
-        return disks.lose(undo, self.data(number), rng, everything=everything)
+        harness, data = self.harness_directory(number), self.data(number)
+        logs = {"undo": data} | {f"undo-{p.name}": p for p in sorted(data.glob(f"{DIRECTORY}/*"))}
+        return sum(
+            disks.lose(harness / undo, path, rng, everything=everything)
+            for undo, path in logs.items()
+        )
 
     def reset_knobs(self, number: int) -> None:
         """Clear a node's disk and clock faults."""
@@ -134,31 +177,49 @@ class FaultyNodes(Nodes):
         knobs.sync_fails = knobs.full = False
         knobs.slow_ms = knobs.wall_ms = knobs.monotonic_ppm = 0
 
-    def leader(self) -> int:
+    def leader(self, database: str = MAIN) -> int:
         """Return the leader with the highest term among the running nodes, or 0 if there is
         none."""
         newest = (0, 0)
         for number in self.members:
             if number not in self.paused and self.is_up(number):
-                status = self.status(number)
+                status = self.status(number, database)
                 if status.get("role") == "leader":
                     newest = max(newest, (int(status["term"]), number))
         return newest[1]
 
     def wait_until_caught_up(self) -> None:
-        """Wait until all members report the same leader and the same applied index."""
+        """Wait until all members report the same leader and applied index for each database."""
+        for database in self.databases:
+            self._wait_until_converged(database)
+
+    def _wait_until_converged(self, database: str) -> None:
         statuses: list[dict[str, Any]] = []
 
         def have_converged() -> bool:
             for number in self.members:
                 assert self.is_up(number), f"node {number} has exited: {self.exit_reason(number)}"
             statuses[:] = self.detect_removed()
+            if database != MAIN:
+                statuses[:] = [self.status(number, database) for number in self.members]
             return all(statuses) and len({(s["leader"], s["applied_index"]) for s in statuses}) == 1
 
         try:
-            wait_until(have_converged, "the nodes to converge", WAIT_S)
+            wait_until(have_converged, f"{database} to converge", WAIT_S)
         except AssertionError as error:
             raise AssertionError(f"{error}: {statuses}") from None
+
+    def remove(self, number: int) -> bool:
+        """Try to remove a member, and return whether it has left every database."""
+        with suppress(CommandError):
+            if leader := self.leader():
+                call_admin(
+                    self.url_of(leader, MAIN),
+                    "RemoveMember",
+                    admin_pb2.RemoveMemberRequest(node=number),
+                )
+                return True
+        return False
 
     def detect_removed(self) -> list[dict[str, Any]]:
         """Stop each node that reports its own removal, and return the statuses of the remaining
@@ -172,7 +233,9 @@ class FaultyNodes(Nodes):
             if number not in self.paused and self.is_up(number)
         }
         for number, status in statuses.items():
-            if status.get("role") == "removed":
+            if status.get("role") == "removed" and (
+                self.databases == [MAIN] or self.remove(number)
+            ):
                 self.removed.add(number)
                 self.kill(number)
         return [statuses.get(number, {}) for number in self.members]

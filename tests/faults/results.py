@@ -113,7 +113,7 @@ def result_of(outcome: Outcome) -> Result:
     faults = [_impact_of(injected, pauses, outcome) for injected in outcome.injected]
     work = [
         WorkloadCounts(
-            item.name,
+            item.label,
             item.level,
             item.operations,
             dict(item.status_counts()),

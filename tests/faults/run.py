@@ -8,24 +8,27 @@ import subprocess
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from types import CoroutineType
 from typing import Any, Final
 
 import raftsql
+from raftsql_common.routing import MAIN
 from raftsql_proto import admin_pb2
 from raftsql_shell.output import CommandError
 from tests.faults.history import CoverageGap, Violation
 from tests.faults.injected_bugs import injected_in_clients
 from tests.faults.lifecycle import Event
-from tests.faults.nemesis import FAULTS, LOCAL_NODE, Fault, FaultContext
+from tests.faults.nemesis import FAULTS, LOCAL_NODE, MAX_NODE_ID, SKIPPED, Fault, FaultContext
 from tests.faults.network import Network
 from tests.faults.nodes import FaultyNodes
-from tests.faults.schedule import COOL_DOWN_S, ScheduledFault, plan, plan_in_turn
+from tests.faults.schedule import COOL_DOWN_S, ScheduledFault, add_child_faults, plan, plan_in_turn
 from tests.faults.workloads import WORKLOADS
+from tests.faults.workloads.catalog import Catalog
 from tests.faults.workloads.workload import Endpoints, Workload
 from tests.support.nodes import call_admin
+from tests.support.waiting import wait_until
 
 END_S: Final = 90.0
 """Time limit in seconds for clients to finish after the faults are healed.
@@ -34,6 +37,10 @@ The limit exceeds the longest operation timeout.
 """
 COVERAGE_S: Final = 20.0
 """Maximum time in seconds after the last fault for the workloads to close their coverage gaps."""
+CATALOG_COVERAGE_S: Final = 180.0
+"""The same limit for the catalog workload, whose operations start processes on every node."""
+PAUSE_PER_DATABASE_S: Final = 0.04
+"""The clients' extra pause for each additional database, which keeps the total load similar."""
 VERIFY_S: Final = 30.0
 VERIFY_TRIES: Final = 3
 """Maximum attempts per node to compare the replicas.
@@ -79,8 +86,9 @@ class Outcome:
         return sum(workload.operations for workload in self.workloads)
 
     def writes(self) -> list[float]:
-        """Return the sorted completion times of all acknowledged writes."""
-        return sorted(at for workload in self.workloads for at in workload.writes())
+        """Return the sorted completion times of all acknowledged writes to `main`."""
+        own = (workload for workload in self.workloads if workload.database == MAIN)
+        return sorted(at for workload in own for at in workload.writes())
 
 
 class Run:
@@ -96,21 +104,30 @@ class Run:
         faults: Sequence[str] = (),
         levels: dict[str, str] | None = None,
         nodes: int = 3,
+        databases: int = 1,
         bug: str = "",
         flags: tuple[str, ...] = (),
     ) -> None:
         self.network, self._count, self._bug = network, nodes, bug
         levels = levels or {}
-        selected = [
-            WORKLOADS[name](seed, levels.get(name) or default_level(name, seed))
-            for name in workloads or [name for name, cls in WORKLOADS.items() if not cls.runs_alone]
-        ]
-        self._flags = (*flags, *(flag for workload in selected for flag in workload.node_flags))
-        self._required = [fault for workload in selected for fault in workload.required_faults]
+        self._databases = [MAIN, *(f"db{number}" for number in range(2, databases + 1))]
+        names = workloads or [name for name, cls in WORKLOADS.items() if not cls.runs_alone]
+        selected: list[Workload] = [Catalog(seed, "quorum")] if databases > 1 else []
+        for database in self._databases:
+            for name in names:
+                workload = WORKLOADS[name](seed, levels.get(name) or default_level(name, seed))
+                workload.database = database
+                workload.extra_pause_s = (databases - 1) * PAUSE_PER_DATABASE_S
+                selected.append(workload)
+        self._flags = (*flags, *(flag for name in names for flag in WORKLOADS[name].node_flags))
+        self._required = [fault for name in names for fault in WORKLOADS[name].required_faults]
         if self._required:
             schedule = plan_in_turn(seed, seconds, [*self._required, *faults])
         else:
             schedule = plan(seed, seconds, faults)
+        self._has_database_faults = databases > 1 and not (faults or self._required)
+        if self._has_database_faults:
+            schedule = add_child_faults(seed, seconds, schedule)
         self.outcome = Outcome(seed, network.name, seconds, schedule, nodes, workloads=selected)
         self._started_at = 0.0
         self._finished = False
@@ -119,15 +136,21 @@ class Run:
         """Run the test, and return its outcome."""
         nodes = FaultyNodes(self.network, self._count, bug=self._bug, flags=self._flags)
         with nodes, injected_in_clients(self._bug):
+            for database in self._databases[1:]:
+                nodes.create_database(database)
             asyncio.run(self._run(nodes))
             self.outcome.events = nodes.events(self._started_at)
-            self.outcome.violations += self._coverage_gaps(nodes)
+            self.outcome.violations += self._coverage_gaps(nodes, self.outcome.workloads)
         return self.outcome
 
-    def _coverage_gaps(self, nodes: FaultyNodes) -> list[CoverageGap]:
-        events = nodes.events(self._started_at)
-        gaps = [CoverageGap(f"the fault {f!r} was not injected") for f in self._missing_faults()]
-        return gaps + [gap for item in self.outcome.workloads for gap in item.coverage_gaps(events)]
+    def _coverage_gaps(self, nodes: FaultyNodes, workloads: list[Workload]) -> list[Violation]:
+        gaps: list[Violation] = [
+            CoverageGap(f"the fault {f!r} was not injected") for f in self._missing_faults()
+        ]
+        for workload in workloads:
+            events = nodes.events(self._started_at, workload.database)
+            gaps += _in_database(workload.database, workload.coverage_gaps(events))
+        return gaps
 
     def _missing_faults(self) -> list[str]:
         """Return the required faults that have not been injected yet."""
@@ -135,15 +158,19 @@ class Run:
         return [fault for fault in self._required if fault not in injected]
 
     async def _run(self, nodes: FaultyNodes) -> None:
-        outcome, endpoints = self.outcome, Endpoints(nodes.addresses, nodes.data(LOCAL_NODE))
-        connection = await endpoints.connect(0)
+        outcome, local = self.outcome, nodes.data(LOCAL_NODE)
+        endpoints = {name: Endpoints(nodes.addresses, local, name) for name in self._databases}
+        connections = {name: await endpoints[name].connect(0) for name in self._databases}
         for workload in outcome.workloads:
-            await workload.prepare(connection)
+            await workload.prepare(connections[workload.database])
         self._started_at = time.monotonic()
         for workload in outcome.workloads:
             workload.history.started_at = self._started_at
         clients = [
-            asyncio.create_task(workload.work(client, endpoints), name=f"{workload.name} {client}")
+            asyncio.create_task(
+                workload.work(client, endpoints[workload.database]),
+                name=f"{workload.label} {client}",
+            )
             for workload in outcome.workloads
             for client in range(workload.clients)
         ]
@@ -155,7 +182,7 @@ class Run:
                 await asyncio.gather(*clients)
             await asyncio.to_thread(nodes.wait_until_caught_up)
             for workload in outcome.workloads:
-                await workload.finish(connection)
+                await workload.finish(connections[workload.database])
         except FATAL_ERRORS as error:
             message = str(error) or type(error).__name__
             message += "".join(
@@ -168,10 +195,12 @@ class Run:
                 client.cancel()
             await asyncio.gather(*clients, return_exceptions=True)
         for workload in outcome.workloads:
-            outcome.violations += await asyncio.to_thread(workload.violations)
-            outcome.violations += workload.unexpected_errors
-        outcome.violations += await asyncio.to_thread(check_replicas_equal, nodes)
-        await connection.close()
+            found = await asyncio.to_thread(workload.violations) + workload.unexpected_errors
+            outcome.violations += _in_database(workload.database, found)
+        for database, connection in connections.items():
+            found = await asyncio.to_thread(check_replicas_equal, nodes, database)
+            outcome.violations += _in_database(database, found)
+            await connection.close()
         outcome.logs = {number: nodes.log(number) for number in nodes.processes}
 
     async def _run_nemesis(self, nodes: FaultyNodes, clients: list[asyncio.Task[None]]) -> None:
@@ -188,11 +217,12 @@ class Run:
         Some faults take a while to inject or heal. The rest of the schedule is postponed by the
         same amount, to prevent accidental overlaps. Faults that are postponed beyond the end of the
         run are skipped. If a workload requires faults, the run is extended until all of them have
-        been injected and healed.
+        been injected and healed. With several databases, faults take longer to inject, so the run
+        is extended instead of skipping any.
         """
         active: list[tuple[float, Fault, FaultContext, FaultRecord]] = []
         schedule = list(self.outcome.plan)
-        postponed = 0.0
+        postponed, has_children = 0.0, len(self._databases) > 1
         with healed(nodes, active):
             while active or self._missing_faults() or self._now() < self.outcome.seconds:
                 if self._finished or any(client.done() for client in clients):
@@ -206,14 +236,44 @@ class Run:
                 is_running = now < self.outcome.seconds or self._missing_faults()
                 if is_running and schedule and schedule[0].at + postponed <= now:
                     active.append(self._begin(nodes, schedule.pop(0)))
-                postponed += self._now() - now
+                postponed += (delay := self._now() - now)
+                if has_children and schedule and not self._required:
+                    self.outcome.seconds += delay
                 time.sleep(0.02)
-        if self._required:
-            deadline = self._now() + COVERAGE_S
+        if self._has_database_faults:
+            self._lose_directory_and_replace_node(nodes)
+        if self._required or has_children:
             time.sleep(COOL_DOWN_S)  # Let the clients observe the effects of the last fault.
-            while self._coverage_gaps(nodes) and self._now() < deadline:
-                time.sleep(0.5)
+            others = [item for item in self.outcome.workloads if not isinstance(item, Catalog)]
+            self._wait_for_coverage(nodes, others, COVERAGE_S)
             self.outcome.seconds = self._now()
+            # On a busy machine, the load causes elections, which abort the creation of a database.
+            for workload in others:
+                workload.stopped = True
+            catalog = [item for item in self.outcome.workloads if not item.stopped]
+            self._wait_for_coverage(nodes, catalog, CATALOG_COVERAGE_S)
+
+    def _wait_for_coverage(
+        self, nodes: FaultyNodes, workloads: list[Workload], seconds: float
+    ) -> None:
+        deadline = self._now() + seconds
+        while self._coverage_gaps(nodes, workloads) and self._now() < deadline:
+            time.sleep(0.5)
+
+    def _lose_directory_and_replace_node(self, nodes: FaultyNodes) -> None:
+        """Inject the faults that need a healthy cluster, which the schedule may never have left."""
+
+        def inject(fault: str) -> bool:
+            nodes.detect_removed()
+            *_, injected = self._begin(nodes, ScheduledFault(0.0, fault, 0.0, self.outcome.seed))
+            injected.end = self._now()
+            return injected.note != SKIPPED
+
+        wait_until(
+            lambda: inject("lose directory") or len(nodes.members) < 3, "a healthy database", END_S
+        )
+        if len(nodes.processes) < MAX_NODE_ID:
+            inject("replace node")
 
     def _begin(
         self, nodes: FaultyNodes, scheduled: ScheduledFault
@@ -222,12 +282,19 @@ class Run:
         at = self._now()
         FAULTS[scheduled.fault].begin(context)
         injected = FaultRecord(scheduled.fault, at, at + scheduled.duration, context.note)
-        self.outcome.injected.append(injected)
+        if context.note != SKIPPED:
+            self.outcome.injected.append(injected)
         # The duration excludes the time that the injection took.
         return self._now() + scheduled.duration, FAULTS[scheduled.fault], context, injected
 
     def _now(self) -> float:
         return time.monotonic() - self._started_at
+
+
+def _in_database(database: str, violations: Sequence[Violation]) -> list[Violation]:
+    """Name the database in the messages, unless it is `main`."""
+    prefix = "" if database == MAIN else f"{database}: "
+    return [replace(item, message=prefix + item.message) for item in violations]
 
 
 def _await_stack(client: asyncio.Task[None]) -> str:
@@ -244,13 +311,21 @@ def _await_stack(client: asyncio.Task[None]) -> str:
 
 
 def beyond_drift_bound(
-    seed: int, seconds: float, network: Network, workloads: Sequence[str] = ()
+    seed: int, seconds: float, network: Network, workloads: Sequence[str] = (), databases: int = 1
 ) -> Run:
     """Return a run that checks `quorum` reads while clocks drift more than the lease allows."""
     levels = dict.fromkeys(("registers", "lists", "sets"), "quorum")
     faults = ("stalled leader clock", "pause", "isolate", "transfer")
     workloads = workloads or list(levels)
-    return Run(seed, seconds, network=network, workloads=workloads, faults=faults, levels=levels)
+    return Run(
+        seed,
+        seconds,
+        network=network,
+        workloads=workloads,
+        faults=faults,
+        levels=levels,
+        databases=databases,
+    )
 
 
 def default_level(workload: str, seed: int) -> str:
@@ -279,13 +354,13 @@ def healed(
                 nodes.start(number)
 
 
-def check_replicas_equal(nodes: FaultyNodes) -> list[Violation]:
+def check_replicas_equal(nodes: FaultyNodes, database: str) -> list[Violation]:
     """Compare the checksums of all replicas at one log index, and return any violation."""
     request = admin_pb2.VerifyRequest(timeout_ms=int(VERIFY_S * 1000))
     problem = "no node responded"
     for number in nodes.members * VERIFY_TRIES:
         try:
-            report = call_admin(nodes.addresses[number - 1], "Verify", request, VERIFY_S + 5)
+            report = call_admin(nodes.url_of(number, database), "Verify", request, VERIFY_S + 5)
         except CommandError as error:
             problem = str(error)
             continue

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from tests.faults.nemesis import FAULTS
+from tests.faults.nemesis import CHILD_FAULTS, FAULTS
 
 WARM_UP_S: Final = 1.0
 """Time in seconds without faults at the start of a run. This period provides a baseline."""
@@ -24,6 +24,7 @@ A fault in this period would have no observable effect.
 DURATION_S: Final = (0.5, 3.5)
 IN_TURN_DURATION_S: Final = (1.5, 3.5)
 """The duration of a fault in `plan_in_turn`. The minimum leaves time for an election."""
+CHILD_INTERVAL_S: Final = (1.0, 7.0)
 QUIET_S: Final = (0.8, 2.5)
 OVERLAP_PROBABILITY: Final = 0.3
 """Probability that a scheduled fault is accompanied by a second, overlapping fault."""
@@ -77,6 +78,19 @@ def plan_in_turn(seed: int, seconds: float, kinds: Sequence[str]) -> list[Schedu
             schedule.append(ScheduledFault(at, fault, duration, rng.getrandbits(32)))
             at += duration + rng.uniform(*QUIET_S)
     return schedule
+
+
+def add_child_faults(
+    seed: int, seconds: float, schedule: list[ScheduledFault]
+) -> list[ScheduledFault]:
+    """Return `schedule` with additional faults of single databases."""
+    rng = random.Random(f"children {seed}")
+    weights = [FAULTS[name].weight for name in CHILD_FAULTS]
+    added, at = [], 0.0
+    while (at := at + rng.uniform(*CHILD_INTERVAL_S)) < seconds - COOL_DOWN_S:
+        fault = rng.choices(CHILD_FAULTS, weights)[0]
+        added.append(ScheduledFault(at, fault, 0.0, rng.getrandbits(32)))
+    return sorted(schedule + added, key=lambda scheduled: scheduled.at)
 
 
 def _can_overlap(first: str, other: str) -> bool:

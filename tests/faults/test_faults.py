@@ -13,7 +13,7 @@ from raftsql_driver.local.replica import Replica
 from tests.faults import detection
 from tests.faults.history import CoverageGap
 from tests.faults.injected_bugs import BUGS, _disable_check_quorum, injected_in_clients
-from tests.faults.nemesis import FAULTS
+from tests.faults.nemesis import CHILD_FAULTS, FAULTS
 from tests.faults.network import bridge, halves, one_way, ring
 from tests.faults.networks import network
 from tests.faults.report import text, write
@@ -147,7 +147,7 @@ def test_coverage_gap_does_not_count_as_detection() -> None:
 def test_default_plan_stays_within_the_drift_bound() -> None:
     planned = {scheduled.fault for scheduled in plan(1, 3_600.0)}
     local = WORKLOADS["local-reads"].required_faults
-    assert set(FAULTS) - planned == {"stalled leader clock", *local}
+    assert set(FAULTS) - planned == {"stalled leader clock", "replace node", *local, *CHILD_FAULTS}
 
 
 def test_partitions_cut_expected_links() -> None:

@@ -24,6 +24,7 @@ MIN_PAUSE_S: Final = 0.15
 MAX_OPERATIONS: Final = 60
 MAX_HEADING_CHARS: Final = 160
 LAYERS: Final = {
+    "databases": "#8c564b",
     "processes": "#c0392b", "links": "#2471a3", "loss": "#7d3c98", "delay": "#5dade2",
     "everything": "#1b2631", "disks": "#b9770e", "clocks": "#148f77", "members": "#616a6b",
 }  # fmt: skip
@@ -105,7 +106,7 @@ def _run(outcome: Outcome, result: Result) -> str:
     for workload in outcome.workloads:
         if not workload.history.operations:
             continue  # This workload keeps a ledger without timestamps.
-        rows.row(f"{workload.name} ({workload.level[:6]})")
+        rows.row(f"{workload.label} ({workload.level[:6]})")
         counts = [0] * BUCKETS
         for item in workload.history.operations:
             if item.done:
@@ -172,7 +173,7 @@ def _faults(result: Result) -> str:
 def _work(outcome: Outcome) -> str:
     head = ("workload", "level", "guarantee", "operations", "outcomes")
     rows = (
-        (item.name, item.level, item.guarantee, str(item.operations), item.summary())
+        (item.label, item.level, item.guarantee, str(item.operations), item.summary())
         for item in outcome.workloads
     )
     return table(head, rows)

@@ -131,8 +131,8 @@ class TaskWorker(Worker):
     A worker with a short timeout also cancels some of its operations.
     """
 
-    async def work(self, stop: Callable[[], bool]) -> None:
-        """Write until `stop` returns true."""
+    async def work(self, stop: Callable[[], bool], pause_s: float = 0.0) -> None:
+        """Write until `stop` returns true, and wait `pause_s` seconds after each operation."""
         connection = None
         while connection is None:
             with suppress(raftsql.Unavailable):
@@ -145,6 +145,7 @@ class TaskWorker(Worker):
                 await self._run_and_cancel(connection)
             else:
                 await self._run_operation(connection, self.operation())
+            await asyncio.sleep(pause_s)
         await connection.close()
 
     async def _run_and_cancel(self, connection: raftsql.AsyncConnection) -> None:

@@ -36,7 +36,7 @@ class Counters(Workload):
     async def work(self, client: int, endpoints: Endpoints) -> None:
         self._endpoints = endpoints
         worker = TaskWorker(client, endpoints.url, self.ledger, self.seed)
-        await worker.work(lambda: self.stopped)
+        await worker.work(lambda: self.stopped, self.extra_pause_s)
 
     async def finish(self, connection: Any) -> None:
         self._anomaly_messages = await asyncio.to_thread(self._anomalies)

@@ -71,7 +71,7 @@ class Registers(Workload):
         while not self.stopped:
             routes.leader, routes.home = "", endpoints.addresses[node]
             await self._read(client, connection, self._key(rng.randrange(KEYS)), READER_TIMEOUT_S)
-            await asyncio.sleep(READER_PAUSE_S)
+            await asyncio.sleep(READER_PAUSE_S + self.extra_pause_s)
         await connection.close()
 
     async def _read_and_write(self, client: int, endpoints: Endpoints) -> None:

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, ClassVar, Final
 
 import raftsql
+from raftsql_common.routing import MAIN
 from tests.driver.exactly_once.ledger import CommitStatus, commit_status_of
 from tests.driver.exactly_once.workers import LONG_TIMEOUT_S, SHORT_TIMEOUT_RANGE_S
 from tests.faults.history import CoverageGap, History, Operation, Violation
@@ -31,7 +32,10 @@ class Endpoints:
     The list grows as nodes join, because all of the original nodes may eventually be removed.
     """
 
-    def __init__(self, addresses: list[str], local_directory: Path | None = None) -> None:
+    def __init__(
+        self, addresses: list[str], local_directory: Path | None = None, database: str = MAIN
+    ) -> None:
+        self.database = database
         self.addresses = addresses
         self.local_directory = local_directory
         """The data directory for local reads."""
@@ -39,7 +43,7 @@ class Endpoints:
     @property
     def url(self) -> str:
         """A connection URL that lists all current addresses."""
-        return f"raftsql://{','.join(self.addresses)}/"
+        return f"raftsql://{','.join(self.addresses)}/{self.database}"
 
     async def connect(self, first: int, *, only: bool = False, **options: Any) -> Any:
         """Connect to the cluster, preferring the node at index `first`. Retry until a node
@@ -54,7 +58,7 @@ class Endpoints:
         while True:  # `connect` tries each node once, and all of them may be down.
             with suppress(raftsql.Unavailable, raftsql.TimedOut):
                 return await raftsql.AsyncConnection.connect(
-                    f"raftsql://{','.join(rotated)}/",
+                    f"raftsql://{','.join(rotated)}/{self.database}",
                     autocommit=True,
                     timeout=LONG_TIMEOUT_S,
                     **options,
@@ -84,14 +88,22 @@ class Workload:
     def __init__(self, seed: int, level: str = "linearizable") -> None:
         self.level = level
         self.seed = seed
+        self.database = MAIN
+        self.extra_pause_s = 0.0
+        """Additional time between two operations of a client, which reduces the load."""
         self.history = History()
         self.stopped = False
         self.unexpected_errors: list[Violation] = []
         """Errors that no fault can explain."""
 
+    @property
+    def label(self) -> str:
+        """The workload's name in reports."""
+        return self.name if self.database == MAIN else f"{self.database}/{self.name}"
+
     def rng(self, client: int) -> random.Random:
         """Return the rng of a client."""
-        return random.Random(f"{self.name} {self.seed} {client}")
+        return random.Random(f"{self.label} {self.seed} {client}")
 
     async def prepare(self, connection: Any) -> None:
         """Create the tables."""
@@ -143,7 +155,7 @@ class Workload:
 
     async def think(self, rng: random.Random) -> None:
         """Sleep for a random time between two operations."""
-        await asyncio.sleep(rng.uniform(0, MAX_THINK_S))
+        await asyncio.sleep(rng.uniform(0, MAX_THINK_S) + self.extra_pause_s)
 
     @asynccontextmanager
     async def recording(self, operation: Operation) -> AsyncIterator[Callable[[Any], None]]:
