@@ -51,6 +51,9 @@ READ_SECONDS: Final = 2.0
 CHANGE_SECONDS: Final = 10.0
 TRANSFER_SECONDS: Final = 2.0
 
+TRANSFER_PAUSE_MS: Final = 10_000
+"""The pause after a failed transfer. Writes wait during every attempt."""
+
 RECHECK_SECONDS: Final = 5.0
 """The interval at which a leader reads `main` although its host reports no difference. The host
 may have been removed from `main`, or may be waiting for a repair."""
@@ -160,6 +163,7 @@ class Reconciler:
         self._main = main
         self._lease_ms = lease_ms
         self._balancer = Balancer()
+        self._next_transfer_ms = 0
         self._read_at = time.monotonic()
         self._committed = 0
         """The commit index at the previous step. A member that has reached it has caught up."""
@@ -186,11 +190,19 @@ class Reconciler:
         is_in_long_write = is_writing and committed == self._committed
         try:
             if should_transfer and preferred in caught_up and not is_in_long_write:
-                await group.transfer_leadership(preferred, seconds=TRANSFER_SECONDS)
+                await self._transfer(preferred)
             if group.leads and self._should_read(state.plan, caught_up):
                 await self._follow_main(caught_up)
         except (RequestError, ProposalDropped) as error:
             log.debug("cannot follow main yet: %s", error)
+
+    async def _transfer(self, target: NodeId) -> None:
+        # A member that has stored the log can't serve until it has also applied the log.
+        now_ms = self._database.now_ms
+        if target in self._group.lagging_peers() or now_ms() < self._next_transfer_ms:
+            return
+        if not await self._group.transfer_leadership(target, seconds=TRANSFER_SECONDS):
+            self._next_transfer_ms = now_ms() + TRANSFER_PAUSE_MS
 
     def _should_read(self, hint: Plan, caught_up: set[NodeId]) -> bool:
         return (

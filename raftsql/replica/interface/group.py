@@ -130,6 +130,10 @@ class RaftGroup:
         peers = self._node.status().peers
         return {node for node, peer in peers.items() if peer.last_contact_ms >= limit_ms}
 
+    def lagging_peers(self) -> set[NodeId]:
+        """On the leader, return the peers that have reported that they are unfit to lead."""
+        return {node for node, peer in self._node.status().peers.items() if peer.is_behind}
+
     async def change_membership(self, change: Change) -> None:
         """Commit and apply a membership change on the leader. Raises RequestError."""
         done: asyncio.Future[RequestError | None] = self._loop.loop.create_future()
