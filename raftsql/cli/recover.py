@@ -55,7 +55,9 @@ def run(name: str, parser: argparse.ArgumentParser, arguments: list[str]) -> int
 
 
 def _other_directories(data_dir: Path) -> list[Path]:
-    return [path for path in sorted(data_dir.glob(f"{DIRECTORY}/*")) if is_data_dir(path, Files())]
+    """Return the directories that are named by an ID, without those that were moved aside."""
+    paths = sorted((data_dir / DIRECTORY).glob("[0-9a-f]" * 16))
+    return [path for path in paths if is_data_dir(path, Files())]
 
 
 def _parse_members(text: str) -> dict[int, str]:
@@ -104,7 +106,7 @@ def _recover(
     _describe_others(decode_catalog(database.metadata), others)
     print("  Acknowledged writes that are not in this log will be lost. If several nodes survived,")
     print("  recover the one whose log ends in the highest term, and then at the highest entry.")
-    print("  Empty the data directories of the other survivors.")
+    print("  Move the data directories of the other survivors aside.")
     if 2 * sum(node in wanted for node in current.voters) > len(current.voters):
         raise CommandError(
             "these members are already a majority, so recovery is not needed; start them, and "
@@ -132,6 +134,9 @@ def _describe_others(catalog: Catalog, others: list[StoppedDatabase]) -> None:
         print(f"  database {name}: the log ends at entry {last.index} of term {last.term}")
     for name in names.values():
         print(f"  database {name}: this node has no copy; drop it, create it and restore a backup")
+    if catalog.entries:
+        print("  Each database has its own log. If another survivor has a newer log of a database,")
+        print("  back up that database from that node first, and restore it after the recovery.")
 
 
 def _reduced(current: Membership, wanted: dict[int, str]) -> Membership:

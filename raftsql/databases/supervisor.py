@@ -383,7 +383,7 @@ class Supervisor:
 def _delete_files(directory: Path, dropped: set[str]) -> None:
     for path in list(directory.glob("*")):
         try:
-            if path.stem in dropped:
+            if path.name.removesuffix(".copy") in dropped:
                 shutil.rmtree(path)
         except OSError as error:
             log.warning("cannot delete %s, which belongs to a dropped database: %s", path, error)

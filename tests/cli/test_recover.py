@@ -54,7 +54,7 @@ def test_rejects_majority_even_in_dry_run(tmp_path: Path, *, confirmed: bool) ->
     entry = Entry(1, 2, EntryKind.MEMBERSHIP, members.encode())
     stores.journal.save(HardState(1, 0), [entry])
     with pytest.raises(CommandError, match="already a majority"):
-        _recover(StoppedDatabase(stores), {1: "n1:1", 2: "n2:1"}, confirmed=confirmed)
+        _recover(StoppedDatabase(stores), [], {1: "n1:1", 2: "n2:1"}, confirmed=confirmed)
     stores.readers.close()
     stores.machine.close()
     stores.journal.close()
@@ -77,7 +77,7 @@ def test_warns_about_unapplied_restore_and_its_missing_file(
             file.parent.mkdir()
             file.write_bytes(b"file")
         with pytest.raises(CommandError, match="already a majority"):
-            _recover(StoppedDatabase(stores), {1: "n1:1"}, confirmed=False)
+            _recover(StoppedDatabase(stores), [], {1: "n1:1"}, confirmed=False)
         output = capsys.readouterr().out
         assert "highest term" in output
         assert "entry 2 restores" in output
@@ -97,7 +97,7 @@ def test_recovery_skips_terms_that_lost_members_could_use(tmp_path: Path) -> Non
     kinds, payloads = (EntryKind.MEMBERSHIP, EntryKind.COMMAND), (members.encode(), last)
     entries = list(map(Entry, (1, 1), (2, 3), kinds, payloads))
     stores.journal.save(HardState(1, 0), entries)
-    assert _recover(StoppedDatabase(stores), {1: "n1:1"}, confirmed=True) == 0
+    assert _recover(StoppedDatabase(stores), [], {1: "n1:1"}, confirmed=True) == 0
     assert StoppedDatabase(stores).newest_membership().voters == [1]
     assert stores.journal.last.index == 5
     [marker] = stores.journal.read(5, 5, 1)
