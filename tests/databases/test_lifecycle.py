@@ -29,10 +29,10 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
         yield cluster
 
 
-def start_with_orders(cluster: Cluster) -> list[Node]:
-    """Start nodes 1 to 3. Node 1 leads `main`, and node 2 leads `orders`."""
+def start_with_orders(cluster: Cluster, size: int = 3) -> list[Node]:
+    """Start nodes 1 to `size`. Node 1 leads `main`, and node 2 leads `orders`."""
     first = cluster.node(*STABLE_LEADER)
-    for number in "23":
+    for number in map(str, range(2, size + 1)):
         cluster.node(*STABLE_LEADER, "--join", first.address, "--node-id", number)
     cluster.start()
     create_with_row(cluster.url, "orders")
@@ -112,6 +112,22 @@ def test_membership_changes_apply_to_every_database(cluster: Cluster) -> None:
 
 
 @pytest.mark.nightly
+def test_removal_completes_after_removed_node_restarts(cluster: Cluster) -> None:
+    one, two = start_with_orders(cluster, size=2)
+    stopped = healthy(two, "orders")["pid"]
+    os.kill(stopped, signal.SIGSTOP)
+    try:
+        with pytest.raises(CommandError, match="pending in: orders"):
+            call(one.url, "RemoveMember", node=1)
+        assert one.stop() == 0
+    finally:
+        os.kill(stopped, signal.SIGKILL)
+    one.start()
+    healthy(two, "orders", voters=[2])
+    assert query(two.url + "orders", "DELETE FROM t RETURNING x") == [("orders",)]
+
+
+@pytest.mark.nightly
 def test_absent_node_catches_up_with_catalog(cluster: Cluster) -> None:
     one, _, three = start_with_orders(cluster)
     assert three.stop() == 0
@@ -145,6 +161,21 @@ def test_recover_covers_every_database(cluster: Cluster) -> None:
     assert result.returncode == 0, result.stderr
     healthy(two.start(), "orders", voters=[2])
     healthy(cluster.node("--join", two.address).start(), "orders", voters=[2, 4])
+    assert query(two.url + "orders", "DELETE FROM t RETURNING x") == [("orders",)]
+
+
+@pytest.mark.nightly
+def test_recover_repairs_one_database(cluster: Cluster) -> None:
+    one, two = start_with_orders(cluster, size=2)
+    for node in (two, one):
+        kill(node)
+    shutil.rmtree(*directories(two))
+    (survivor,) = directories(one)
+    arguments = "--data-dir", str(survivor), "--members", f"1={one.address}", "--yes"
+    result = nodes.raftsql("recover", *arguments)
+    assert result.returncode == 0, result.stderr
+    cluster.start()
+    healthy(two, "orders", voters=[1, 2])
     assert query(two.url + "orders", "DELETE FROM t RETURNING x") == [("orders",)]
 
 
