@@ -8,8 +8,11 @@ _ADMIN_ONLY_FIELDS: Final = frozenset({"user", "client", "statement"})
 
 
 def redact_status(state: dict[str, Any]) -> dict[str, Any]:
-    """Return the status without the details of the write lock's holder, which only admins may
-    see."""
+    """Return the status without the details of the write lock's holder and of other databases'
+    problems. Both can quote SQL."""
+    if databases := state.get("databases"):
+        hidden = {"problem": "there is a problem; an admin can see the details"}
+        state = state | {"databases": [d | hidden if d.get("problem") else d for d in databases]}
     holder = state.get("write_lock_holder")
     if not holder:
         return state

@@ -30,7 +30,7 @@ from raftsql.api.console.logins import Login, Logins
 from raftsql.api.console.preview import live_table
 from raftsql.api.host import Host
 from raftsql.api.redaction import redact_status
-from raftsql.api.status import NodeStatus
+from raftsql.api.status import DatabaseSummary, NodeStatus
 from raftsql.auth.authenticator import Caller
 from raftsql.net.dialer import Dialer
 from raftsql.raft.messages import NO_NODE
@@ -194,7 +194,27 @@ def cluster_state(local: NodeStatus, polled: Mapping[int, PolledMember]) -> dict
         "write_lock_holder": msgspec.to_builtins(holder),
         "rates": rates(polled.values()),
         "alerts": alerts(leader, members, fresh),
+        "databases": _databases(local, fresh),
     }
+
+
+def _databases(local: NodeStatus, fresh: Mapping[int, NodeStatus]) -> list[dict[str, Any]]:
+    """Describe the other databases, with the problems that any reachable member reports."""
+    reports = {node: {d.id: d for d in status.databases} for node, status in sorted(fresh.items())}
+
+    def describe(own: DatabaseSummary) -> dict[str, Any]:
+        by_node = {node: report[own.id] for node, report in reports.items() if own.id in report}
+        latest = max(by_node.values(), key=lambda d: (d.term, not d.problem))
+        problems = [f"node {node}: {d.problem}" for node, d in by_node.items() if d.problem]
+        return {
+            "name": own.name,
+            "leader": latest.leader,
+            "ready_nodes": len(by_node) - len(problems),
+            "size_bytes": latest.size_bytes,
+            "problem": "; ".join(problems) or None,
+        }
+
+    return list(map(describe, local.databases))
 
 
 def _member(

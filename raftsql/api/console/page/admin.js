@@ -1,8 +1,11 @@
 // @ts-check
 /** Administrative actions. Each opens a dialog that explains the action and asks for confirmation. */
 
-import { message, request } from './api.js';
+import { message, request, DATABASE } from './api.js';
 import { closeButtons, count, download, fill, h, joinWithAnd, confirmAction, showDialog, tableHead } from './dom.js';
+
+/** The option without which a suggested command would run on `main`. */
+const URL_OPTION = DATABASE === 'main' ? '' : ` --url raftsql://HOST:PORT/${DATABASE}`;
 
 /** @typedef {import('./api.js').Member} Member */
 
@@ -187,7 +190,7 @@ function writeRow({ entry, time, user, executions, text }) {
   // A missing or corrupted segment is listed as a row with zero executions.
   const statement = executions === 0 ? text : h('details', {}, h('summary', {}, text),
     h('p', {}, 'To restore the state before this write, either in a separate cluster or in this one:'),
-    [`raftsql branch before --entry ${entry - 1}`, `raftsql restore --entry ${entry - 1}`].map((command) =>
+    [`raftsql branch before --entry ${entry - 1}${URL_OPTION}`, `raftsql restore --entry ${entry - 1}${URL_OPTION}`].map((command) =>
       h('pre', { class: 'command', tabIndex: 0 }, command)));
   return h('tr', {}, [entry, time.replace(' UTC', ''), user, executions && count(executions), statement].map((cell) => h('td', {}, cell)));
 }

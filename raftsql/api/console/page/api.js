@@ -164,6 +164,7 @@ export function sleep(ms) {
  * @property {Member[]} members
  * @property {{writes: number, reads: number, write_p50_ms: number | null, write_p99_ms: number | null}} rates
  * @property {string[]} alerts
+ * @property {{name: string, leader: number | null, ready_nodes: number, size_bytes: number, problem: string | null}[]} databases
  * @property {Holder | null} write_lock_holder
  */
 /** @typedef {{at_ms: number, kind: string, text: string}} TimelineEvent */
@@ -289,4 +290,19 @@ export class Live extends EventTarget {
     this.connected = connected;
     this.emit('connected', connected);
   }
+}
+
+const [, ROOT = '', NAME = 'main'] = location.pathname.match(/^(.*?)(?:\/db\/([^/]+))?\/console\/$/) ?? [];
+
+/** The database that this page's URL selects. */
+export const DATABASE = NAME;
+
+/** Return the path of a database's console. @param {string} database */
+export function consolePath(database) {
+  return `${ROOT}${database === 'main' ? '' : `/db/${encodeURIComponent(database)}`}/console/`;
+}
+
+/** Return the name under which a setting is saved for this database alone. @param {string} name */
+export function perDatabase(name) {
+  return DATABASE === 'main' ? name : `db.${DATABASE}.${name}`;
 }

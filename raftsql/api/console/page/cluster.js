@@ -2,9 +2,9 @@
 /** The cluster view: a status summary, members, charts, leader history and timeline. */
 
 import { Actions } from './admin.js';
-import { request } from './api.js';
+import { consolePath, request } from './api.js';
 import {
-  bytes, clock, count, fill, h, icon, joinWithAnd, pluralize, milliseconds, rate, setText, seconds, UNKNOWN,
+  bytes, clock, count, fill, h, icon, joinWithAnd, pluralize, milliseconds, rate, setText, seconds, tableHead, UNKNOWN,
 } from './dom.js';
 
 /** @typedef {import('./api.js').Cluster} Cluster */
@@ -33,6 +33,7 @@ export class ClusterView {
     };
     this.actions = new Actions(me, live);
     this.members = new Members(this.actions);
+    this.databases = new Databases();
     this.timeline = new Timeline();
     this.element = h('div', { class: 'view cluster' },
       h('section', { class: 'hero' }, this.headline, this.summary, this.announced, this.alerts, this.holder),
@@ -46,7 +47,8 @@ export class ClusterView {
           this.members.element, this.actions.note),
         h('section', { class: 'panel', 'aria-labelledby': 'timeline' },
           h('div', { class: 'panel-head' }, h('h2', { id: 'timeline' }, 'Events')),
-          this.timeline.element)));
+          this.timeline.element)),
+      this.databases.element);
     live.on('cluster', (cluster) => this.update(cluster));
     live.on('timeline', (event) => this.timeline.add(event));
     live.on('resumed', () => this.timeline.load());
@@ -74,6 +76,7 @@ export class ClusterView {
     this.plots.reads.add(at, [rates.reads]);
     this.plots.latency.add(at, [rates.write_p50_ms, rates.write_p99_ms]);
     this.members.update(cluster);
+    this.databases.update(cluster);
     setText(this.headline, headline(cluster));
     setText(this.summary, healthSummary(cluster));
     setText(this.announced, headline(cluster));
@@ -196,6 +199,37 @@ class Row {
     setText(cells.Version, member.version ?? UNKNOWN);
     cells.Lag.classList.toggle('far', (member.lag ?? 0) > 1000);
     this.buttons.update(member, leader);
+  }
+}
+
+// The health of the other databases, with links to their consoles. Rows are updated in place.
+
+class Databases {
+  constructor() {
+    this.names = '';
+    this.body = h('tbody');
+    this.element = h('section', { class: 'panel databases', 'aria-labelledby': 'databases', hidden: true },
+      h('div', { class: 'panel-head' }, h('h2', { id: 'databases' }, 'Other databases')),
+      h('table', { class: 'columns-table' }, tableHead(['Name', 'Leader', 'Ready nodes', 'Size', 'Health']), this.body));
+  }
+
+  /** @param {Cluster} cluster */
+  update({ databases, members }) {
+    const names = databases.map(({ name }) => name).join();
+    if (names !== this.names) {
+      this.names = names;
+      this.element.hidden = !names;
+      fill(this.body, databases.map(({ name }) => h('tr', {},
+        h('th', { scope: 'row' }, h('a', { href: consolePath(name) }, name)), h('td'), h('td'), h('td'), h('td'))));
+    }
+    databases.forEach(({ leader, ready_nodes, size_bytes, problem }, at) => {
+      const row = this.body.children[at];
+      const isHealthy = ready_nodes >= members.length;
+      const texts = [leader ? `node ${leader}` : UNKNOWN, `${ready_nodes} of ${members.length}`,
+        bytes(size_bytes), problem ?? (isHealthy ? 'healthy' : 'degraded')];
+      row.classList.toggle('unhealthy', !isHealthy);
+      row.querySelectorAll('td').forEach((cell, column) => setText(cell, texts[column]));
+    });
   }
 }
 

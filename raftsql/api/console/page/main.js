@@ -1,7 +1,7 @@
 // @ts-check
 /** The application shell: login, routing between views, keyboard shortcuts and the command palette. */
 
-import { ConnectionLost, events, Live, message, ApiError, request, sleep } from './api.js';
+import { ConnectionLost, consolePath, DATABASE, events, Live, message, ApiError, request, sleep } from './api.js';
 import { ClusterView } from './cluster.js';
 import { clock, closeButtons, fill, h, icon, saveSetting, loadSetting, setText, showDialog } from './dom.js';
 import { setKeywords } from './editor.js';
@@ -65,7 +65,7 @@ function route() {
     if (link.getAttribute('data-view') === view.name) link.setAttribute('aria-current', 'page');
     else link.removeAttribute('aria-current');
   }
-  document.title = `${view.title} · raftsql node ${me.node_id}`;
+  document.title = `${view.title}${DATABASE === 'main' ? '' : ` · ${DATABASE}`} · raftsql node ${me.node_id}`;
   let path = rest.join('/');
   try {
     path = decodeURIComponent(path);
@@ -103,6 +103,7 @@ function showTools() {
   };
   cycleTheme(0);
   fill(box,
+    DATABASE === 'main' ? null : h('a', { id: 'database', href: consolePath('main'), title: 'Show all databases' }, DATABASE),
     h('button', { class: 'quiet', title: 'Search (Ctrl-K)', 'aria-label': 'Search tables, views and actions', onclick: openPalette }, icon('search')),
     theme,
     h('button', { class: 'quiet', title: 'Keyboard shortcuts (?)', 'aria-label': 'Keyboard shortcuts', onclick: showKeys }, icon('help')),
@@ -212,7 +213,7 @@ async function login(reason, name = '') {
     autocomplete: 'current-password', autofocus: Boolean(name) });
   const form = h('form', { onsubmit: onSubmit },
     h('h1', { id: 'login' }, 'raftsql'),
-    h('p', {}, reason || `Log in to the console at ${location.host}.`),
+    h('p', {}, reason || `Log in to ${DATABASE === 'main' ? 'the console' : `the database ${DATABASE}`} at ${location.host}.`),
     h('label', { class: 'field' }, h('span', {}, 'User'), user),
     h('label', { class: 'field' }, h('span', {}, 'Password'), password),
     errorBox, h('div', { class: 'buttons' }, button));

@@ -1,7 +1,7 @@
 // @ts-check
 /** The SQL view, which runs, validates and explains statements, with parameters, transactions and history. */
 
-import { ConnectionLost, lines, message, ApiError, request, send, sendBeacon, sleep } from './api.js';
+import { ConnectionLost, lines, message, ApiError, request, send, sendBeacon, sleep, perDatabase } from './api.js';
 import { fill, h, icon, saveSetting, notice, loadSetting, setText } from './dom.js';
 import { highlight, Editor, parameters, utf16Offset } from './editor.js';
 import { exportResult, Results } from './results.js';
@@ -99,7 +99,7 @@ export class SqlView {
     this.parameters.follow(text);
     this.validator.schedule();
     this.mark();
-    if (text.length < MAX_DRAFT_LENGTH) saveSetting('draft', text, 'sessionStorage');
+    if (text.length < MAX_DRAFT_LENGTH) saveSetting(perDatabase('draft'), text, 'sessionStorage');
   }
 
   /** @param {KeyboardEvent} event */
@@ -114,7 +114,7 @@ export class SqlView {
 
   /** Restore the draft, which survives a page reload or a new login. */
   restore() {
-    const text = loadSetting('draft', '', 'sessionStorage');
+    const text = loadSetting(perDatabase('draft'), '', 'sessionStorage');
     this.editor.restore(text);
     this.parameters.follow(text);
     if (text) this.validator.schedule();
@@ -552,7 +552,7 @@ const MAX_ENTRY_LENGTH = 20_000;
 class History {
   /** @param {string | null} user @param {(sql: string) => void} open */
   constructor(user, open) {
-    this.key = `history.${user ?? ''}`;
+    this.key = perDatabase(`history.${user ?? ''}`);
     this.open = open;
     /** @type {string[]} */
     this.entries = loadSetting(this.key, []);
