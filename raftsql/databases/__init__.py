@@ -10,6 +10,9 @@ complete node of that database's own Raft group.
 | `catalog`    | Host    | The replicated list of databases                         |
 | `service`    | Host    | Creates, clones and drops databases                      |
 | `supervisor` | Host    | Runs one child for each database in the catalog          |
+| `web`        | Host    | Routes HTTP requests by database                         |
+| `relay`      | Both    | Runs an HTTP request in a child                          |
+| `metrics`    | Both    | Labels and combines the metrics of all databases         |
 | `control`    | Both    | The messages between a host and its child                |
 | `tunnels`    | Both    | Passes connections to a child, and connects the children |
 | `child`      | Child   | Assembles a child                                        |

@@ -13,7 +13,8 @@ import socket
 import sys
 import time
 from contextlib import suppress
-from typing import Final, NoReturn
+from importlib import import_module
+from typing import TYPE_CHECKING, Final, NoReturn
 
 from grpc_health.v1 import health
 
@@ -23,10 +24,11 @@ from raftsql.auth.secret import read_secret
 from raftsql.databases import control
 from raftsql.databases.control import Channel, HostState, Reload, Report, Request, Response, Start
 from raftsql.databases.group import GroupBootstrap, GroupPeers, Main, Reconciler
+from raftsql.databases.metrics import labeled
 from raftsql.databases.plan import host_of, inherited_admins
 from raftsql.databases.service import copy_database
 from raftsql.databases.tunnels import TunnelDialer, receive_socket
-from raftsql.net.listener import Listener, PortKind
+from raftsql.net.listener import Listener, PortKind, uses_reserved_descriptor
 from raftsql.raft.messages import NodeId
 from raftsql.raft.ready import RoleChange, RoleName
 from raftsql.replica.database import Database
@@ -35,6 +37,9 @@ from raftsql.server.logs import FAILED, ExitContext, LogContext
 from raftsql.server.node import NodeServer, Tls, load_tls
 from raftsql.server.settings import Configuration
 from raftsql.storage.datadir import DataDir
+
+if TYPE_CHECKING:
+    from raftsql.databases.relay import ChildApplication
 
 MIN_PAUSE_SECONDS: Final = 0.03
 MAX_PAUSE_SECONDS: Final = 0.5
@@ -68,6 +73,8 @@ class Pace:
 class ChildServer(NodeServer):
     """A node of one database's Raft group."""
 
+    has_ports = False
+
     def __init__(self, start: Start) -> None:
         settings = start.settings
         tls = load_tls(settings, read_secret(settings.secret_file, is_new=False))
@@ -75,6 +82,7 @@ class ChildServer(NodeServer):
         self._start = start
         self._main = Main(start, tls.dialer)
         self._pace = Pace()
+        self._http: ChildApplication | None = None
         self._tunnels = socket.socket(fileno=start.tunnels_descriptor)
         self._tunnels.setblocking(False)
         bootstrap = GroupBootstrap(start, self._main, dialer)
@@ -97,9 +105,26 @@ class ChildServer(NodeServer):
     def _accept(self, listener: Listener) -> None:
         if received := receive_socket(self._tunnels):
             accepted, address, kind = received
+            if kind is None:
+                self._spawn(self._serve_http(accepted))
+                return
             tls = self.tls.clients if kind is PortKind.CLIENTS else self.tls.dialer.tls
             assert tls is not None, "a port for clients alone exists only with TLS"
             listener.add(accepted, address, kind, tls.server_context)
+
+    async def _serve_http(self, host: socket.socket) -> None:
+        """Run an HTTP request. A database that receives none never loads the application."""
+        if uses_reserved_descriptor(host):
+            host.close()
+            return
+        if self._http is None:
+            relay = await asyncio.to_thread(import_module, "raftsql.databases.relay")
+            self._http = self._http or relay.ChildApplication(self)
+        await self._http.serve(host)
+
+    def console_url(self) -> str:
+        url = super().console_url()
+        return url and f"{url.removesuffix('/console/')}/db/{self._start.entry.name}/console/"
 
     async def listen(self, health_service: health.aio.HealthServicer) -> None:
         await super().listen(health_service)
@@ -111,6 +136,8 @@ class ChildServer(NodeServer):
         asyncio.get_running_loop().remove_reader(self._tunnels.fileno())
         self._tunnels.close()
         await super().stop_listening(grace_seconds)
+        if self._http is not None:
+            await self._http.close()
 
     # The host.
 
@@ -128,6 +155,9 @@ class ChildServer(NodeServer):
         os._exit(FAILED)
 
     async def _respond(self, channel: Channel, request: Request) -> None:
+        if isinstance(request.work, control.Metrics):
+            channel.send(Response(request.number, labeled(self.metrics(), self._start.entry.name)))
+            return
         try:
             await copy_database(self.admin.backups, request.work.target)
         except CallRejected as error:

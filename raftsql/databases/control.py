@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -60,9 +60,13 @@ class Copy(Struct, tag=True, frozen=True):
     target: Path
 
 
+class Metrics(Struct, tag=True, frozen=True):
+    """Return the metrics in Prometheus's text format, with the `database` label."""
+
+
 class Request(Struct, tag=True, frozen=True):
     number: int
-    work: Copy
+    work: Copy | Metrics
 
 
 class Response(Struct, tag=True, frozen=True):
@@ -110,7 +114,7 @@ def decoder(kind: Any) -> msgpack.Decoder[Any]:
 
 
 class Channel:
-    """One end of the socket pair."""
+    """One end of a socket pair."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
@@ -120,10 +124,21 @@ class Channel:
     async def open(cls, sock: socket.socket) -> Channel:
         return cls(*await asyncio.open_unix_connection(sock=sock))
 
-    def send(self, message: Struct) -> None:
+    def send(self, message: Struct | Mapping[str, Any]) -> None:
         data = encode(message)
         if not self._writer.is_closing():
             self._writer.write(len(data).to_bytes(LENGTH_BYTES) + data)
+
+    async def drain(self) -> None:
+        """Wait until there is room for more messages, or the socket has closed."""
+        with suppress(OSError):
+            await self._writer.drain()
+
+    def finish(self) -> None:
+        """Tell the other process that no more messages follow."""
+        if not self._writer.is_closing():
+            with suppress(OSError):
+                self._writer.write_eof()
 
     async def receive(self, kinds: Any) -> AsyncIterator[Any]:
         """Yield messages of the union type `kinds` until the other process exits."""
@@ -134,4 +149,5 @@ class Channel:
                 yield decode(await self._reader.readexactly(size))
 
     def close(self) -> None:
-        self._writer.close()
+        """Close the socket, and discard unsent messages, which a frozen process never reads."""
+        self._writer.transport.abort()

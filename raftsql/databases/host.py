@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from functools import partial
+from typing import TYPE_CHECKING
 
 import grpc
 
@@ -26,6 +27,9 @@ from raftsql_proto.databases_pb2_grpc import (
     add_CatalogServicer_to_server,
     add_HostsServicer_to_server,
 )
+
+if TYPE_CHECKING:
+    from starlette.types import ASGIApp
 
 
 class HostServer(NodeServer):
@@ -58,6 +62,11 @@ class HostServer(NodeServer):
     async def _find_tunnels(self, target: str) -> socket.socket | Route:
         child = await self.supervisor.find(target) if self.supervisor else Route.NOT_RUNNING
         return child if isinstance(child, Route) else child.tunnels or Route.NOT_RUNNING
+
+    def wrap_http(self, app: ASGIApp, *, monitoring_only: bool) -> ASGIApp:
+        from raftsql.databases.web import Router  # Most nodes do not serve HTTP.
+
+        return Router(app, self.metrics, lambda: self.supervisor, monitoring_only=monitoring_only)
 
     def start(self, datadir: DataDir) -> Database:
         main = super().start(datadir)

@@ -108,6 +108,10 @@ class Child:
         return self._report
 
     @property
+    def is_responsive(self) -> bool:
+        return self.report is self._report
+
+    @property
     def tunnels(self) -> socket.socket | None:
         """The socket that passes connections to the child, or None if it accepts none."""
         return self._process.tunnels if self._process and self._report else None
@@ -121,7 +125,7 @@ class Child:
         self._settings = child_settings(settings, self.entry)
         self._send(control.Reload(self._settings))
 
-    async def request(self, work: control.Copy) -> str:
+    async def request(self, work: control.Copy | control.Metrics) -> str:
         """Have the child do some work, and return the result. Raises CallRejected."""
         if (report := self.report) is not self._report:
             raise CallRejected(f"database {self.entry.name}: {report.summary.problem}")
@@ -255,10 +259,6 @@ def child_settings(host: ServeSettings, entry: Entry) -> ServeSettings:
         join=(),
         bootstrap_expect=None,
         priority=0,
-        http="",
-        monitoring_http="",
-        http_sql=False,
-        console=False,
     )
 
 

@@ -73,21 +73,26 @@ def _duplicate(transport: asyncio.BaseTransport) -> socket.socket:
     return socket.socket(fileno=socket.dup(transport.get_extra_info("socket").fileno()))
 
 
-def send_socket(child: socket.socket, accepted: socket.socket, kind: PortKind) -> None:
-    """Pass a socket to a child, and close it in this process. Raises OSError."""
+def send_socket(child: socket.socket, accepted: socket.socket, kind: PortKind | None) -> None:
+    """Pass a socket to a child, and close it in this process. Raises OSError.
+
+    `kind` is None for a socket that carries an HTTP request (see `relay`).
+    """
     try:
-        socket.send_fds(child, [bytes([kind.value])], [accepted.fileno()])
+        socket.send_fds(child, [bytes([kind.value if kind else 0])], [accepted.fileno()])
     finally:
         platform.close_sent_socket(accepted)
 
 
-def receive_socket(host: socket.socket) -> tuple[socket.socket, Any, PortKind] | None:
+def receive_socket(host: socket.socket) -> tuple[socket.socket, Any, PortKind | None] | None:
     """Accept a connection from the host. Return its socket, its client's address and its kind."""
     try:
         (kind,), (descriptor,), _, _ = socket.recv_fds(host, 1, 1)
     except (OSError, ValueError):  # For example, this process has too many open files.
         return None
     accepted = socket.socket(fileno=descriptor)
+    if not kind:
+        return accepted, None, None
     try:
         accepted.send(Route.CONNECTED.response())
         return accepted, accepted.getpeername(), PortKind(kind)

@@ -37,15 +37,20 @@ LINGER_SECONDS: Final = 1.0
 PARSE_BYTES: Final = 16 << 10
 """Maximum number of bytes that are parsed in one step."""
 
-_CONNECTION: Final = "connection"
+CONNECTION: Final = "connection"
 _IS_AUTHENTICATED: Final = "is_authenticated"
 """Keys in the ASGI state, of which each request has its own copy."""
+
+
+def connection_of(scope: Scope) -> HttpConnection:
+    connection: HttpConnection = scope["state"][CONNECTION]
+    return connection
 
 
 def mark_authenticated(scope: Scope, quota: Quota) -> None:
     """Record that a request has authenticated as the user of `quota`. Raises QuotaExceeded."""
     state = scope["state"]
-    state[_CONNECTION].mark_authenticated(quota)
+    state[CONNECTION].mark_authenticated(quota)
     state[_IS_AUTHENTICATED] = True
 
 
@@ -53,7 +58,7 @@ def track_requests(app: ASGIApp) -> ASGIApp:
     """Wrap the application, so that each connection knows the state of its request."""
 
     async def serve(scope: Scope, receive: Receive, send: Send) -> None:
-        connection: HttpConnection = scope["state"][_CONNECTION]
+        connection = connection_of(scope)
 
         async def close_unless_authenticated(message: Message) -> None:
             if message["type"] == "http.response.start" and _IS_AUTHENTICATED not in scope["state"]:
@@ -111,7 +116,7 @@ class HttpConnection(asyncio.Protocol):
         are complete. uvicorn's own timeout ends with the first byte that arrives.
         """
         self._accepted = accepted
-        self._http = create_http({_CONNECTION: self})
+        self._http = create_http({CONNECTION: self})
         self._slices = slices
         self._quota: Quota | None = None
         """The quota of the first user who authenticated, which pays for the connection."""
@@ -134,6 +139,10 @@ class HttpConnection(asyncio.Protocol):
             quota.acquire(HTTP_BYTES, has_begun=True)
             self._quota = quota
             self._accepted.mark_authenticated()
+
+    def charge(self, seconds: float) -> None:
+        """Charge estimated CPU time to the budget, unless the client has authenticated."""
+        self._accepted.charge(seconds)
 
     def is_closing(self) -> bool:
         return self._transport is None or self._linger is not None or self._transport.is_closing()

@@ -227,9 +227,7 @@ class Listener:
         self, accepted: socket.socket, address: Any, kind: PortKind, tls: TlsSource | None
     ) -> None:
         """Queue an accepted socket in the budget, which decides when to read it."""
-        max_files = max_open_files()
-        # The kernel always assigns the lowest free descriptor.
-        if accepted.fileno() >= max_files - min(RESERVED_FILE_DESCRIPTORS, max_files // 2):
+        if uses_reserved_descriptor(accepted):
             self._warn("too many open files: rejected a connection. Raise `ulimit -n`")
             accepted.close()
             return
@@ -308,6 +306,13 @@ class _Sniffer(asyncio.Protocol):
             self._replace(protocol)
             protocol.connection_made(self._transport)
             protocol.data_received(self._received)
+
+
+def uses_reserved_descriptor(sock: socket.socket) -> bool:
+    """Return whether a new socket has one of the `RESERVED_FILE_DESCRIPTORS`."""
+    max_files = max_open_files()
+    # The kernel always assigns the lowest free descriptor.
+    return sock.fileno() >= max_files - min(RESERVED_FILE_DESCRIPTORS, max_files // 2)
 
 
 def _is_from_node(received: bytes) -> bool | None:

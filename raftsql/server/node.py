@@ -71,6 +71,8 @@ from raftsql_proto.peers_pb2_grpc import add_PeersServicer_to_server
 from raftsql_proto.users_pb2_grpc import add_UsersServicer_to_server
 
 if TYPE_CHECKING:
+    from starlette.types import ASGIApp
+
     from raftsql.backup.archiver import Archiver
 
 log = logging.getLogger("raftsql.server")
@@ -113,6 +115,9 @@ class NodeServer:
 
     services: tuple[str, ...] = ("raftsql.v1.Database", "raftsql.v1.Admin", "raftsql.v1.Users")
     """The gRPC services for clients."""
+
+    has_ports = True
+    """Whether this process listens on the addresses in its settings."""
 
     def __init__(self, settings: ServeSettings, bootstrap: Bootstrap, tls: Tls) -> None:
         self.settings = settings
@@ -194,6 +199,10 @@ class NodeServer:
                     " --peer-port-offset on every node"
                 ) from error
             log.info("peers are served on %s", peer_address)
+
+    def wrap_http(self, app: ASGIApp, *, monitoring_only: bool) -> ASGIApp:
+        """Return the application for an HTTP port, given the one for this node's database."""
+        return app
 
     async def stop_listening(self, grace_seconds: float) -> None:
         """Close the ports, and give running gRPC calls a grace period to finish."""

@@ -177,7 +177,7 @@ def _report_failure(failure: BaseException, context: ExitContext) -> int:
 
 def _start_http_servers(server: NodeServer) -> list[HttpServer]:
     settings = server.settings
-    if not (settings.http or settings.monitoring_http):
+    if not server.has_ports or not (settings.http or settings.monitoring_http):
         return []
     from raftsql.server.web import HttpServer  # Imported here because most nodes do not serve HTTP.
 

@@ -61,8 +61,8 @@ def application(node: NodeServer, console: Console | None, sql: Api | None) -> A
     async def metrics(_: Request) -> Response:
         return PlainTextResponse(node.metrics(), media_type=CONTENT_TYPE_PLAIN_0_0_4)
 
-    async def to_console(_: Request) -> Response:
-        return RedirectResponse("/console/")
+    async def to_console(request: Request) -> Response:
+        return RedirectResponse(request.scope["root_path"] + "/console/")
 
     console_routes: list[BaseRoute] = []
     if console is not None:
@@ -86,9 +86,21 @@ def application(node: NodeServer, console: Console | None, sql: Api | None) -> A
 
     async def serve(scope: Scope, receive: Receive, send: Send) -> None:
         # Bypass Starlette's router for SQL, because routing costs about as much as a read.
-        await endpoints.get(scope["path"], routes)(scope, receive, send)
+        path = scope["path"].removeprefix(scope["root_path"])
+        await endpoints.get(path, routes)(scope, receive, send)
 
     return serve
+
+
+def error_response(error: Exception, path: str) -> ASGIApp:
+    """Return an error in the format of the API that `path` belongs to."""
+    if path.startswith("/console/"):
+        from raftsql.api.console import app
+
+        return app.error_response(error)
+    from raftsql.api.http import api
+
+    return api.error_response(error, path)
 
 
 def _public_unready_reason(node: NodeServer) -> str:
@@ -111,13 +123,14 @@ class HttpServer:
 
         With `monitoring_only`, the server omits the console and SQL, and therefore needs no TLS.
         """
-        self.console, self.sql = (None, None) if monitoring_only else _services(node)
+        self.console, self.sql = (None, None) if monitoring_only else services(node)
         self._services = [service for service in (self.console, self.sql) if service is not None]
         tls = None
         if self._services and node.settings.tls_cert:
             tls = client_certificates(node.settings, HTTP1).server_context
         self.url = f"{'http' if tls is None else 'https'}://{address}"
-        app = track_requests(application(node, self.console, self.sql))
+        app = application(node, self.console, self.sql)
+        app = track_requests(node.wrap_http(app, monitoring_only=not self._services))
         self._server = uvicorn.Server(_config(app))
         self._slices = node.frame_server.slices
         self._connections: WeakSet[HttpConnection] = WeakSet()
@@ -191,7 +204,7 @@ def _restore_signal_handlers(handlers: dict[signal.Signals, Any]) -> None:
             signal.signal(number, handler)
 
 
-def _services(node: NodeServer) -> tuple[Console | None, Api | None]:
+def services(node: NodeServer) -> tuple[Console | None, Api | None]:
     """Return the console and the SQL API, with None in place of a disabled service."""
     console = sql = None
     if node.settings.console:

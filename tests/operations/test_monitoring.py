@@ -43,7 +43,7 @@ class HttpCluster(AdminCluster):
     def metric(self, number: int, name: str) -> float | None:
         _, text = self.get(number, "/metrics")
         for line in text.splitlines():
-            if line.startswith(f"raftsql_{name} "):
+            if line.startswith(f'raftsql_{name}{{database="main"}} '):
                 return float(line.split()[-1])
         return None
 
@@ -71,7 +71,8 @@ def test_metrics_count_client_statements(nodes: HttpCluster) -> None:
         for number in range(20):
             connection.execute("INSERT INTO counted VALUES (?)", (number,))
     texts = "\n".join(nodes.get(number, "/metrics")[1] for number in (1, 2, 3))
-    assert 'raftsql_statement_duration_seconds_count{kind="write",outcome="done"}' in texts
+    labels = '{kind="write",outcome="done",database="main"}'
+    assert f"raftsql_statement_duration_seconds_count{labels}" in texts
     _, text = nodes.get(leader, "/metrics")
     series = [
         x for x in text.splitlines() if x.startswith("raftsql_raft_commit_duration_seconds_count")

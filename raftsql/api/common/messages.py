@@ -216,15 +216,17 @@ class JsonResponse(Response):
         ]
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        body, size = self.body, len(self.body)
-        headers = self.raw_headers
-        await send({"type": "http.response.start", "status": self.status_code, "headers": headers})
-        for sent in range(0, size, RESPONSE_CHUNK_BYTES):
-            chunk, more = (
-                body[sent : sent + RESPONSE_CHUNK_BYTES],
-                sent + RESPONSE_CHUNK_BYTES < size,
-            )
-            await send({"type": "http.response.body", "body": chunk, "more_body": more})
+        await send_in_chunks(self, send)
+
+
+async def send_in_chunks(response: Response, send: Send) -> None:
+    """Send a response whose body is not empty, at the pace of the client."""
+    body, headers = response.body, response.raw_headers
+    await send({"type": "http.response.start", "status": response.status_code, "headers": headers})
+    for start in range(0, len(body), RESPONSE_CHUNK_BYTES):
+        end = start + RESPONSE_CHUNK_BYTES
+        chunk = body[start:end]
+        await send({"type": "http.response.body", "body": chunk, "more_body": end < len(body)})
 
 
 class ResponseAborted(Exception):

@@ -68,7 +68,7 @@ def _set_cookie(request: ConsoleRequest, response: Response, cookie: str) -> Non
         request.console.cookie_name,
         cookie,
         max_age=int(MAX_LOGIN_SECONDS) if cookie else 0,
-        path="/console",
+        path=request.http.scope["root_path"],  # The console of each database has its own cookie.
         # Prefer the Origin header, because a proxy in front of the node may terminate TLS.
         secure=request.http.headers.get("origin", request.http.url.scheme).startswith("https"),
         httponly=True,

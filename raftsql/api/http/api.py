@@ -116,8 +116,9 @@ class Api:
         text = "\n".join([f"raftsql {raftsql.__version__}", *lines, *pages])
         return PlainTextResponse(text + "\n")
 
-    async def _openapi(self, _: Request) -> Response:
-        return JsonResponse(description())
+    async def _openapi(self, request: Request) -> Response:
+        prefix = request.scope["root_path"]
+        return JsonResponse(description() | ({"servers": [{"url": prefix}]} if prefix else {}))
 
     async def _serve(self, endpoint: Endpoint, scope: Scope, receive: Receive, send: Send) -> None:
         exchange = Exchange(self.sessions, self.node_id, self.ended, scope, receive)
@@ -126,9 +127,9 @@ class Api:
             try:
                 response = await self._respond(exchange, endpoint)
             except asyncio.CancelledError:
-                response = _error_response(exchange.abort_reason(), scope["path"])
+                response = error_response(exchange.abort_reason(), scope["path"])
             except Exception as error:
-                response = _error_response(error, scope["path"])
+                response = error_response(error, scope["path"])
             finally:
                 self.running.discard(exchange)
                 exchange.finish()
@@ -171,12 +172,12 @@ class Api:
         await self.sessions.store.close()
 
 
-def _error_response(error: Exception, path: str) -> ASGIApp:
+def error_response(error: Exception, path: str) -> ASGIApp:
     """Return the error response for a failure of the whole request, as opposed to a single
     statement."""
     problem = as_http_error(error)
     body = error_body(error if isinstance(error, Error) else problem)
-    if path != "/query":
+    if not path.endswith("/query"):
         body.error = body.message
     headers = []
     if problem.status == 401:

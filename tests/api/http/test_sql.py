@@ -292,7 +292,8 @@ def test_concurrent_transactions_overlap_and_conflict(client: Client) -> None:
 
     def metrics() -> dict[str, float]:
         text = client.send("/metrics")[1].decode()
-        samples = re.findall(r"^raftsql_concurrent_(\w+) (\S+)$", text, re.MULTILINE)
+        pattern = r'^raftsql_concurrent_(\w+)\{database="main"\} (\S+)$'
+        samples = re.findall(pattern, text, re.MULTILINE)
         return {name: float(value) for name, value in samples}
 
     first = begin("INSERT INTO t(x) VALUES ('a')")

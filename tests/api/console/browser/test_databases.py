@@ -1,0 +1,30 @@
+"""The console of a cluster that has several databases."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.api.console.browser.chromium import Browser
+from tests.api.console.browser.nodes import Consoles
+from tests.support.nodes import raftsql
+
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.nightly]
+
+
+def test_opens_another_database_from_main(browser: Browser, tmp_path: Path) -> None:
+    consoles = Consoles(tmp_path, 1)
+    try:
+        raftsql("database", "create", "orders", "--url", consoles.url).check_returncode()
+        raftsql(consoles.url + "orders", "-c", "CREATE TABLE t AS SELECT 'own'").check_returncode()
+        browser.open(consoles.pages[0]).see("healthy", ".databases")
+        browser.click(".databases a")
+        browser.see("orders", "#database")
+        browser.go("sql").run_sql("SELECT * FROM t")
+        browser.rows([["own"]])
+        browser.click("#database")
+        browser.see("orders", ".databases")
+        assert not browser.go("sql").find("textarea").get_property("value")
+    finally:
+        consoles.end()
