@@ -6,67 +6,67 @@ groups:
         expr: up{job="raftsql"} == 0 or raftsql_up == 0
         for: 1m
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.instance }} is unreachable, has failed, or has not joined a cluster"}
+        annotations: {summary: "{{ with $labels.database }}[{{ . }}] {{ end }}{{ $labels.instance }} is unreachable, has failed, or has not joined a cluster"}
       - alert: RaftsqlNoLeader
-        expr: max by (job) (raftsql_raft_is_leader) == 0
+        expr: max by (job, database) (raftsql_raft_is_leader or 0 * raftsql_up) == 0
         for: 30s
         labels: {severity: critical}
-        annotations: {summary: "The cluster has no leader and cannot accept writes"}
+        annotations: {summary: "[{{ $labels.database }}] The database has no leader and cannot accept writes"}
       - alert: RaftsqlNotReady
         expr: raftsql_ready == 0
         for: 2m
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.instance }} is running but not ready. See its /readyz for the reason"}
+        annotations: {summary: "[{{ $labels.database }}] {{ $labels.instance }} is running but not ready. Run raftsql status for the reason"}
       - alert: RaftsqlNodeRepaired
         expr: increase(raftsql_repairs_total[1h]) > 0
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.instance }} started a database repair in the last hour. See its log for the reason"}
+        annotations: {summary: "[{{ $labels.database }}] {{ $labels.instance }} started a database repair in the last hour. See its log for the reason"}
       - alert: RaftsqlRepairBlocked
         expr: raftsql_repair_blocked == 1
         for: 1m
         labels: {severity: critical}
-        annotations: {summary: "{{ $labels.instance }} cannot repair its database automatically. Run raftsql repair"}
+        annotations: {summary: "[{{ $labels.database }}] {{ $labels.instance }} cannot repair its database automatically. Run raftsql repair"}
       - alert: RaftsqlFrequentLeaderChanges
         expr: increase(raftsql_raft_leader_changes_total[15m]) > 4
         labels: {severity: warning}
-        annotations: {summary: "The leader changed more than 4 times in 15 minutes"}
+        annotations: {summary: "[{{ $labels.database }}] The leader changed more than 4 times in 15 minutes"}
       - alert: RaftsqlMemberLagging
         expr: raftsql_raft_peer_lag_entries > 10000
         for: 5m
         labels: {severity: warning}
-        annotations: {summary: "Node {{ $labels.peer }} is more than 10,000 entries behind the leader"}
+        annotations: {summary: "[{{ $labels.database }}] Node {{ $labels.peer }} is more than 10,000 entries behind the leader"}
       - alert: RaftsqlMemberUnresponsive
         expr: raftsql_raft_peer_last_contact_seconds > 10
         labels: {severity: warning}
-        annotations: {summary: "Node {{ $labels.peer }} has not responded to the leader for 10 seconds"}
+        annotations: {summary: "[{{ $labels.database }}] Node {{ $labels.peer }} has not responded to the leader for 10 seconds"}
       - alert: RaftsqlSlowDisk
         expr: histogram_quantile(0.99, rate(raftsql_journal_sync_duration_seconds_bucket[5m])) > 0.1
         for: 5m
         labels: {severity: warning}
-        annotations: {summary: "The p99 journal sync time on {{ $labels.instance }} exceeds 100 ms"}
+        annotations: {summary: "[{{ $labels.database }}] The p99 journal sync time on {{ $labels.instance }} exceeds 100 ms"}
       - alert: RaftsqlArchiveStale
         expr: raftsql_archive_age_seconds > 600
         labels: {severity: warning}
-        annotations: {summary: "The archive is more than 10 minutes out of date. Run raftsql status for the reason"}
+        annotations: {summary: "[{{ $labels.database }}] The archive is more than 10 minutes out of date. Run raftsql status for the reason"}
       - alert: RaftsqlArchiveFailing
         expr: raftsql_archive_failed == 1
         for: 10m
         labels: {severity: warning}
-        annotations: {summary: "Uploads to the archive are failing. Run raftsql status for the reason"}
+        annotations: {summary: "[{{ $labels.database }}] Uploads to the archive are failing. Run raftsql status for the reason"}
       - alert: RaftsqlCertificateExpiring
-        expr: raftsql_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        expr: raftsql_certificate_expiry_timestamp_seconds{database="main"} - time() < 14 * 86400
         labels: {severity: warning}
         annotations: {summary: "The certificate that {{ $labels.instance }} presents to {{ $labels.side }} expires within 14 days"}
       - alert: RaftsqlReplicasDiverged
         expr: raftsql_verify_equal == 0
         labels: {severity: critical}
-        annotations: {summary: "The last verification found nodes with different data"}
+        annotations: {summary: "[{{ $labels.database }}] The last verification found nodes with different data"}
       - alert: RaftsqlClockSkew
-        expr: abs(raftsql_clock_offset_seconds) > 10
+        expr: abs(raftsql_clock_offset_seconds{database="main"}) > 10
         for: 1m
         labels: {severity: warning}
         annotations: {summary: "The clock of {{ $labels.instance }} differs from the other nodes' clocks by more than 10 seconds"}
       - alert: RaftsqlLogClockAhead
         expr: raftsql_log_clock_ahead_seconds > 60
         labels: {severity: warning}
-        annotations: {summary: "The log's clock is more than 60 seconds ahead, so CURRENT_TIMESTAMP is not advancing"}
+        annotations: {summary: "[{{ $labels.database }}] The log's clock is more than 60 seconds ahead, so CURRENT_TIMESTAMP is not advancing"}
