@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 from starlette.types import Message, Receive, Scope, Send
 
 from raftsql.api.common.errors import HttpError
+from raftsql.api.common.messages import disconnected
 from raftsql.databases.control import Channel
 from raftsql.databases.tunnels import send_socket
 from raftsql.limits.quota import HTTP_BYTES, Quota
@@ -71,9 +72,11 @@ class Relay:
             self._cleanup.callback(task.cancel)
             while not task.done() and self._child.is_responsive and not connection.is_closing():
                 await asyncio.wait([task], timeout=CHECK_SECONDS)
-            if task.done():
-                task.result()
+            if task.done() and task.result():
+                return
         if self._has_responded:
+            connection.abort()
+            await disconnected(receive)
             return
         if self._may_have_written:
             raise OutcomeUnknown(
@@ -94,7 +97,8 @@ class Relay:
             on_error.pop_all()
         return ours
 
-    async def _serve_child(self, channel: Channel, receive: Receive, send: Send) -> None:
+    async def _serve_child(self, channel: Channel, receive: Receive, send: Send) -> bool:
+        """Handle the child's messages, and return whether its response was complete."""
         async for message in channel.receive(dict):
             if message["type"] == AUTHENTICATED:
                 self._quota.acquire(RELAY_BYTES, has_begun=True)
@@ -107,7 +111,8 @@ class Relay:
                 self._has_responded = True
                 await send(_with_header_tuples(message))
                 if message["type"] == "http.response.body" and not message.get("more_body"):
-                    return
+                    return True
+        return False
 
     async def _upload(self, channel: Channel, receive: Receive) -> None:
         while (message := await receive())["type"] != "http.disconnect":
