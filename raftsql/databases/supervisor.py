@@ -332,8 +332,8 @@ class Supervisor:
         """Describe a database that has not been ready since the node started, or return ""."""
         if time.monotonic() < self._starts_until:
             for child in self.ready_children():
-                if problem := child.report.summary.problem:
-                    return f"database {child.entry.name} is starting: {problem}"
+                if child.report.summary.problem:  # It can quote SQL, and /readyz needs no login.
+                    return f"database {child.entry.name} is starting"
             if self._main.state.has_joined and self._main.group.leader:
                 self._starts_until = 0.0
         return ""
