@@ -70,6 +70,22 @@ def test_call_fails_over_to_next_node(cluster: ShellServer, admin: AdminClient) 
     cluster.revive(1)
 
 
+@pytest.mark.parametrize("method", ["CreateDatabase", "DropDatabase"])
+def test_catalog_change_without_a_response_is_not_repeated(
+    admin: AdminClient, monkeypatch: pytest.MonkeyPatch, method: str
+) -> None:
+    called, get_method = [], admin._method
+
+    def lose_change(node: str, name: str, token: str) -> object:
+        called.append(name)
+        return get_method("127.0.0.1:1" if name == method else node, name, token)
+
+    monkeypatch.setattr(admin, "_method", lose_change)
+    with pytest.raises(CommandError, match="may or may not"):
+        admin.call(method, name="shop")
+    assert called.count(method) == 1
+
+
 def test_rejected_call_is_not_retried(admin: AdminClient) -> None:
     with pytest.raises(CommandError, match="not a member"):
         admin.call("SetMemberRole", node=9)

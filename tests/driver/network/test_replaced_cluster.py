@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 import raftsql
+from raftsql_driver.network import transport
 from tests.support.nodes import Node
 from tests.support.ports import free_port
 
@@ -50,6 +52,15 @@ def test_new_connection_uses_new_cluster(fresh: Callable[[], str]) -> None:
     assert new.execute("SELECT * FROM t").fetchall() == [(1,)]
     new.close()
     old.close()
+
+
+def test_connection_stays_bound_to_old_cluster_after_fork(fresh: Callable[[], str]) -> None:
+    with closing(raftsql.connect(fresh(), autocommit=True)) as old:
+        fresh()
+        # Do what a fork does, but only to this cluster.
+        transport._clusters.pop(old._cluster.address.key).close_in_child()
+        with pytest.raises(raftsql.OperationalError, match="another cluster"):
+            old.execute("CREATE TABLE t(a)")
 
 
 async def test_new_async_connection_uses_new_cluster(fresh: Callable[[], str]) -> None:
