@@ -46,8 +46,8 @@ WHERE = "SELECT name FROM here"
 class Databases(Secured):
     """Three nodes with TLS, an archive and the administrator `root`."""
 
-    def __init__(self, directory: Path) -> None:
-        flags = (*nodes.STABLE_LEADER, *LOCAL_READS, *archive_flags(directory))
+    def __init__(self, directory: Path, *timing: str) -> None:
+        flags = (*timing, *LOCAL_READS, *archive_flags(directory))
         super().__init__(directory, 3, *flags)
 
     def __enter__(self) -> Databases:
@@ -96,7 +96,7 @@ class Databases(Secured):
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Databases]:
-    with Databases(tmp_path_factory.mktemp("clients")) as cluster:
+    with Databases(tmp_path_factory.mktemp("clients"), *nodes.NO_ELECTIONS) as cluster:
         cluster.query("main", "CREATE TABLE here AS SELECT 'main' AS name")
         cluster.create("shop")
         yield cluster
@@ -244,14 +244,17 @@ def test_restores_a_point_in_time_while_another_database_serves(cluster, tmp_pat
 
 
 @pytest.mark.parametrize("is_recreated", [True, pytest.param(False, marks=pytest.mark.nightly)])
-def test_write_is_not_retried_after_a_drop(cluster, monkeypatch, is_recreated: bool) -> None:
+async def test_write_is_not_retried_after_a_drop(cluster, monkeypatch, is_recreated: bool) -> None:
     name = "recreated" if is_recreated else "dropped"
-    cluster.run("main", "database", "clone", "shop", name)
+    old_id = json.loads(cluster.run("main", "database", "clone", "shop", name, "--json"))["id"]
+    directories = [node.directory / routing.DIRECTORY / old_id for node in cluster.nodes]
+    idle = await raftsql.connect_async(cluster.url_of(name))
 
     def lose_response(stream: transport.Stream, *arguments: Any) -> Lost:
         monkeypatch.undo()
         stream.request(*arguments)
         cluster.run("main", "database", "drop", name, "--yes")
+        wait_until(lambda: not any(map(Path.exists, directories)), "the old processes to exit")
         if is_recreated:
             cluster.create(name)
         return Lost("the test dropped the response", sent=True)
@@ -270,6 +273,11 @@ def test_write_is_not_retried_after_a_drop(cluster, monkeypatch, is_recreated: b
                 assert new.execute("DELETE FROM here RETURNING name").fetchall() == [(name,)]
                 with pytest.raises(raftsql.ProgrammingError):
                     new.bookmark = bookmark
+            async with await raftsql.connect_async(cluster.url_of(name)) as new:
+                await new.execute("INSERT INTO here VALUES ('new')")
+    async with idle:
+        with pytest.raises(raftsql.OperationalError, match=name):
+            await idle.execute(WHERE)
 
 
 # Two Django sites.
@@ -340,7 +348,7 @@ def test_two_django_sites_are_isolated_and_survive_a_leader_failure(tmp_path: Pa
     pytest.importorskip("django")
     pytest.importorskip("gunicorn")
     with (
-        Databases(tmp_path) as cluster,
+        Databases(tmp_path, *nodes.STABLE_LEADER) as cluster,
         serving(cluster, "books", "ann") as books,
         serving(cluster, "games", "eva") as games,
     ):

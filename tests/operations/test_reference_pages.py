@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from raftsql.api.status import NodeStatus
+from raftsql.api.status import DatabaseSummary, NodeStatus
 from raftsql.replica.database import MemberStatus, WriteLockHolder
 from raftsql.server.metrics import METRICS, table
 from raftsql.server.settings import SETTINGS
@@ -31,6 +31,7 @@ def documented_fields(heading: str) -> set[str]:
 def test_reference_lists_every_status_field() -> None:
     assert documented_fields(r"## \w+") == set(NodeStatus.__struct_fields__)
     assert documented_fields("### Members") == set(MemberStatus.__struct_fields__)
+    assert documented_fields("### Databases") == set(DatabaseSummary.__struct_fields__)
     assert documented_fields("### Write lock holder") == set(WriteLockHolder.__struct_fields__)
 
 

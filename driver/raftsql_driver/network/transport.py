@@ -289,6 +289,14 @@ class Stream(BaseStream):
             if not self.has_reader:
                 self.exchange(reads=True)
 
+    def drain(self) -> None:
+        """Poll an idle stream until nothing arrives, because its end may follow a notice."""
+        while True:
+            received_at = self.last_response_at
+            self.poll()
+            if self._pending or self.last_response_at == received_at:
+                return
+
     # I/O, done under the lock.
 
     def exchange(self, *, reads: bool = False) -> None:
@@ -479,7 +487,8 @@ class Cluster(BaseCluster):
 
     def use(self) -> None:
         with self._lock:
-            self._poll_streams()  # A node may have closed its stream while it was idle.
+            for stream in list(self.streams.values()):
+                stream.drain()  # A node may have closed its stream while it was idle.
             super().use()
 
     def _poll_streams(self) -> None:

@@ -317,7 +317,7 @@ class AsyncCluster(BaseCluster):
     async def poll(self) -> None:
         """Yield to the event loop, to detect any streams that closed while the loop was blocked."""
         if self.loop.time() - self._polled_at > POLLED_S:
-            for _ in range(3):  # The loop polls the sockets, reads, and ends the stream.
+            for _ in range(8):  # The loop reads any notices and the end, and shuts down TLS.
                 await asyncio.sleep(0)
         self._polled_at = self.loop.time()
 

@@ -22,13 +22,14 @@ from typing import Any
 
 import pytest
 
-from raftsql_common.frames import Leader, Validate
+from raftsql_common.frames import PROTOCOL, Leader, Validate, Welcome, encode_message
 from raftsql_driver.connection.blocking import connect
 from raftsql_driver.conninfo import parse
 from raftsql_driver.errors import InterfaceError, Unavailable
 from raftsql_driver.failover.retries import next_id
 from raftsql_driver.network import cluster as raftsql_driver_cluster
 from raftsql_driver.network import transport
+from raftsql_driver.network.protocol import Handshake
 from raftsql_driver.network.transport import ThreadTicket, open_stream
 from raftsql_driver.steps import Lost, Pause
 from tests.driver.fake import FakeServer
@@ -531,3 +532,16 @@ def test_threads_wait_concurrently_for_unresponsive_node(
         unresponsive.setblocking(False)
         with pytest.raises(BlockingIOError):
             unresponsive.accept()
+
+
+def test_drain_detects_the_end_of_a_stream_after_a_notice() -> None:
+    ours, theirs = socket.socketpair()
+    ours.setblocking(False)
+    handshake = Handshake("a:1", parse("a:1"), "")
+    handshake.receive(encode_message([Welcome(PROTOCOL, 1, "c1", "", {}, "0.0")]))
+    stream = transport.Stream("a:1", handshake, ours)
+    with theirs:
+        theirs.sendall(encode_message([Leader("b:1", {})]))
+    stream.drain()
+    assert stream.leader == "b:1"
+    assert stream.closed
