@@ -243,7 +243,8 @@ def test_restores_a_point_in_time_while_another_database_serves(cluster, tmp_pat
     assert query_file(tmp_path / "branch" / "database.db", WHERE) == [("shop",)]
 
 
-@pytest.mark.parametrize("is_recreated", [True, pytest.param(False, marks=pytest.mark.nightly)])
+@pytest.mark.nightly
+@pytest.mark.parametrize("is_recreated", [False, True])
 async def test_write_is_not_retried_after_a_drop(cluster, monkeypatch, is_recreated: bool) -> None:
     name = "recreated" if is_recreated else "dropped"
     old_id = json.loads(cluster.run("main", "database", "clone", "shop", name, "--json"))["id"]
