@@ -18,6 +18,8 @@ CHOICE_INDEX = 50
 class Cluster:
     """Replaces `AdminClient`. The nodes are in `before` until a choice is logged, then `after`."""
 
+    database = "main"
+
     def __init__(self) -> None:
         self.before = ["healthy", "stuck", "stuck"]
         self.after = ["healthy"] * 3
