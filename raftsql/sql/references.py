@@ -24,7 +24,7 @@ from raftsql_common.tokens import (
     words,
 )
 
-_ENDS_FROM_CLAUSE: Final = words(
+ENDS_FROM_CLAUSE: Final = words(
     "; WHERE GROUP HAVING ORDER LIMIT UNION INTERSECT EXCEPT SELECT SET RETURNING VALUES"
 )
 """The keywords that end a FROM clause. These keywords are reserved, so they are never names."""
@@ -47,7 +47,7 @@ def _table_names(tokens: list[Token]) -> Iterator[int]:
             in_from_clause.pop()
         elif key == "JOIN" or (key == "FROM" and previous != "DISTINCT"):  # IS DISTINCT FROM
             in_from_clause[-1] = expects_table = True
-        elif key in _ENDS_FROM_CLAUSE:
+        elif key in ENDS_FROM_CLAUSE:
             in_from_clause[-1] = False
         elif key == "IN" or (key == "," and in_from_clause[-1]):
             expects_table = True

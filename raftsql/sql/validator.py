@@ -48,6 +48,7 @@ from raftsql.sql.classify import (
     without_explain,
 )
 from raftsql.sql.nesting import MAX_DEPTH, MIN_QUERY_DEPTH, TOO_DEEP, depth_of
+from raftsql.sql.random_names import find_dependency
 from raftsql.sql.references import joined_tables
 from raftsql.sql.tree import FunctionCall, Outline, outline_of
 from raftsql_common.tokens import (
@@ -135,6 +136,10 @@ def _validate_query(tokens: list[Token]) -> Deterministic | Pinned:
 
 
 def _validate_write(tokens: list[Token], mode: Mode) -> Deterministic | Pinned:
+    # The engine checks views and triggers, because ALTER TABLE can rewrite them.
+    is_stored = word(tokens, 0) == "CREATE" and word(tokens, 1) != "TABLE"
+    if not is_stored and (found := find_dependency(tokens)):
+        reject(tokens, found.token, found.subject, found.explanation)
     outline = outline_of(tokens)
     if outline is None:
         if mode is Mode.STRICT:

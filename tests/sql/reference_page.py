@@ -110,9 +110,20 @@ raftsql removes a `--` comment or an unclosed comment from the end of `ALTER TAB
 table's definition, where it could hide a constraint.
 
 If more than five columns of a query have the same name, SQLite appends random numbers to the name, as in
-`id:3000165541`. A statement therefore may not give a view or a new table a column whose name ends with a colon and five
-to ten digits. A restored file is not checked. If it has such a view, don't use those column names in writes.
-Subqueries aren't checked either, so a write that guesses such a name can make the nodes diverge (see the security policy).
+`id:3000165541`. Writes, views and triggers must not depend on these names. A subquery in `FROM` or `WITH` counts as *wide*
+if it selects `*` or more than four columns, and so does a parenthesized join after the first table or with an alias. A
+*numbered* name ends with a colon and a number other than 1 to 4.
+
+| Rejected | Instead |
+|---|---|
+| A `NATURAL` join in a `FROM` clause with a subquery, if the statement has a wide subquery | join with `USING` or `ON` |
+| Two tables with the same name in such a clause, or an alias that starts with `(` | give each table its own alias |
+| A reference to a numbered name, in a statement with a wide subquery, with `UPDATE` and `FROM`, or with a compound and `COLLATE` | rename the column |
+| An unqualified numbered name in double quotes in a view, except after `AS` | write `[10:30]` for a name, or `'10:30'` for a string |
+| A column of a view or a new table whose name ends with a colon and five to ten digits | name the columns with `AS` |
+| A numbered column such as `a:7` in a view or `CREATE TABLE AS`, together with `a:1` to `a:4` or a wide join | name the columns with `AS` |
+
+Queries have no such restrictions. The views and triggers of a restored file are not checked until they change.
 
 SQLite computes a view's columns at its first use. These definitions are rejected, also in a restored file, because the
 result could differ between nodes:

@@ -307,7 +307,7 @@ class Statements:
                 result.fetch(self.cursor.execute(sql, parameters), cached)
         schema_before, effects = self.schema, self._finish()
         if effects.changes_schema:
-            self.state.check_schema(schema_before)
+            self.state.check_schema(sql, schema_before)
         elif cached is None and not effects.moves_savepoints:
             self.compiler.remember(sql, statement)
         if effects.changes_rows:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
@@ -15,7 +14,8 @@ from raftsql.engine.statements.subtypes import INDEXES_SUBTYPE, find_subtype_ind
 from raftsql.sql.access import CATALOG_TABLES, fold_name
 from raftsql.sql.allowlist import TABLE_FUNCTIONS, table_rejection
 from raftsql.sql.nesting import MAX_DEPTH, TOO_DEEP, find_deep_view
-from raftsql_common.tokens import MAX_TOKENS, ascii_upper, quoted
+from raftsql.sql.random_names import find_dependency, find_dependency_of_view, random_columns
+from raftsql_common.tokens import MAX_TOKENS, ascii_upper, quoted, tokenize
 
 MAX_SCHEMA_BYTES: Final = 64 << 20
 """Maximum memory for the parsed schema. Every connection on every node holds a copy, and a short
@@ -90,8 +90,6 @@ _NAMES_TRIGGER_ROWS: Final = (
     " use other table aliases in that view and in the views that it reads"
 )
 
-_RANDOM_NAME: Final = re.compile(r":[0-9]{5,10}\Z")
-
 _HAS_RANDOM_NAME: Final = (
     "{} cannot have a column named {}: SQLite appends a random number to a name that occurs more"
     " than five times, which differs between nodes; give the columns distinct names with AS"
@@ -132,11 +130,16 @@ def violations(
 
 
 def change_violations(
-    connection: apsw.Connection, before: Schema, schema: Schema, on_step: Callable[[], None]
+    connection: apsw.Connection,
+    sql: str,
+    before: Schema,
+    schema: Schema,
+    on_step: Callable[[], None],
 ) -> Iterator[Violation]:
     """Yield the violations of a statement that has changed the schema. See `violations`."""
     yield from violations(connection, schema, on_step)  # These rules make it safe to compile views.
-    yield from _random_columns(connection, before, schema, on_step)
+    yield from _uses_of_random_names(before, schema, on_step)
+    yield from _random_columns(connection, sql, before, schema, on_step)
 
 
 def _unstable_views(schema: Schema) -> Iterator[Violation]:
@@ -157,8 +160,30 @@ def _unstable_views(schema: Schema) -> Iterator[Violation]:
             yield _violation(_NAMES_TRIGGER_ROWS, trigger.name, min(used))
 
 
+def _uses_of_random_names(
+    before: Schema, schema: Schema, on_step: Callable[[], None]
+) -> Iterator[Violation]:
+    """Find new or rewritten views and triggers that could depend on a random column name."""
+    unchanged = set(before.objects)
+    for each in (*schema.views.values(), *schema.triggers.values()):
+        if each in unchanged:
+            continue
+        on_step()
+        if each.kind == "view":
+            found = find_dependency_of_view(each.sql)
+        else:
+            found = find_dependency(tokenize(each.sql))
+        if found:
+            reason, alternative = found.explanation
+            yield _violation(f"{{}} cannot use {found.subject}: {reason}; {alternative}", each.name)
+
+
 def _random_columns(
-    connection: apsw.Connection, before: Schema, schema: Schema, on_step: Callable[[], None]
+    connection: apsw.Connection,
+    sql: str,
+    before: Schema,
+    schema: Schema,
+    on_step: Callable[[], None],
 ) -> Iterator[Violation]:
     """Find the tables and views to which a change of the schema has given a random column name.
 
@@ -172,13 +197,13 @@ def _random_columns(
     for name in sorted(tables | views):
         on_step()
         try:
-            sql = f"PRAGMA table_info({quoted(name)})"
-            columns = connection.execute(sql, can_cache=False).fetchall()
+            pragma = f"PRAGMA table_info({quoted(name)})"
+            columns = connection.execute(pragma, can_cache=False).fetchall()
         except apsw.SQLError:  # The view is invalid, so it has no columns.
             continue
-        for _, column, *_ in columns:
-            if _RANDOM_NAME.search(str(column)):
-                yield _violation(_HAS_RANDOM_NAME, name, str(column))
+        source = schema.views[name].sql if name in views else sql
+        for column in random_columns(source, [str(row[1]) for row in columns]):
+            yield _violation(_HAS_RANDOM_NAME, name, column)
 
 
 def _affected_views(schema: Schema, names: set[str]) -> set[str]:

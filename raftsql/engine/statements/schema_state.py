@@ -123,11 +123,13 @@ class SchemaState:
             self.flush()
             self._query("PRAGMA writable_schema = RESET")
 
-    def check_schema(self, before: Schema) -> None:
-        """Raise StatementFailure unless the last statement's change from `before` is allowed."""
+    def check_schema(self, sql: str, before: Schema) -> None:
+        """Raise StatementFailure unless the change that `sql` has made to `before` is allowed."""
         schema = self._authorizer.schema
         with self._authorizer.disabled():
-            found = change_violations(self._connection, before, schema, self._stop_if_interrupted)
+            found = change_violations(
+                self._connection, sql, before, schema, self._stop_if_interrupted
+            )
             if violation := next(found, None):
                 raise _rejection(violation.message)
             self._check_contents(schema)

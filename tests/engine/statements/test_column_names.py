@@ -70,3 +70,32 @@ def test_rejects_making_view_with_random_name_valid(
 ) -> None:
     assert isinstance(harness.sql(f"CREATE VIEW v AS {SEVEN} FROM {source}"), Done)
     assert isinstance(harness.sql(f"CREATE {created}"), Failed)
+
+
+@pytest.mark.parametrize(
+    "texts",
+    [
+        [f"CREATE VIEW v AS SELECT 1 FROM ({SEVEN}) NATURAL JOIN ({SEVEN})"],
+        [f'CREATE TRIGGER g AFTER INSERT ON u BEGIN SELECT "a:5" FROM ({SEVEN}); END'],
+        ['CREATE VIEW v AS SELECT "a:123456" AS taken_from_outer_query'],
+        [
+            f"CREATE VIEW v AS SELECT (SELECT x FROM ({SEVEN})) AS y FROM u",
+            "ALTER TABLE u RENAME x TO [a:77]",
+        ],
+        [f"CREATE TABLE copied AS {FIVE}, 6 AS [a:77]"],
+    ],
+)
+def test_rejects_definition_that_may_use_random_name(harness: Harness, texts: list[str]) -> None:
+    *accepted, failed = map(harness.sql, texts)
+    assert all(isinstance(result, Done) for result in accepted)
+    assert isinstance(failed, Failed)
+    assert "random" in failed.message
+
+
+def test_accepts_numbered_names_of_the_user(harness: Harness) -> None:
+    result = harness.script(
+        'CREATE TABLE answers("q:1", "q:2", "q:3", "q:4", "q:5", "10:30")',
+        'CREATE VIEW v AS SELECT [q:5], answers."10:30", 1 AS "11:30" FROM answers',
+        "CREATE TABLE copied AS SELECT * FROM v",
+    )
+    assert isinstance(result, Done)
