@@ -287,6 +287,9 @@ class Statements:
     def _run(self, sql: str, parameters: Parameters, result: _Result) -> CompiledStatement:
         """Check and run a statement once, and add its changes and rows to `result`."""
         self.like.prepare(sql, self.schema)
+        return self._run_row(sql, parameters, result)
+
+    def _run_row(self, sql: str, parameters: Parameters, result: _Result) -> CompiledStatement:
         cached = self.compiler.lookup(sql)
         if cached is None:
             self.budget.require_no_limit()
@@ -350,8 +353,10 @@ class Statements:
         self, sql: str, rows: Iterator[Any], result: _Result, *, keep_rows: bool
     ) -> CompiledStatement:
         """Run a statement for each row of parameters in `rows`, which must not be empty."""
+        run = self._run
         for parameters in rows:
-            statement = self._run(sql, parameters, result)
+            statement = run(sql, parameters, result)
+            run = self._run_row  # Preparing LIKE flushes virtual tables, which a replay does once.
             if not keep_rows:
                 result.discard_rows()
             can_repeat = statement.effects.is_repeatable and statement.columns is None

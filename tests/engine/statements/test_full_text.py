@@ -639,3 +639,14 @@ def test_schema_change_after_full_text_write_keeps_last_insert_rowid(pair: Pair,
     pair.run(transaction, "INSERT INTO old(rowid, a) VALUES (7, 'alpha')")
     assert pair.run(transaction, sql).last_insert_rowid == 7
     pair.commit(transaction)
+
+
+def test_case_sensitive_executemany_flushes_like_its_replay(pair: Pair) -> None:
+    """The leader compiles a large statement for each row, but must not flush between the rows."""
+    pair.both(pair.leader.log.sql(VIRTUAL))
+    sql = f"INSERT INTO f VALUES (coalesce(?, 1 LIKE 2, CASE {'WHEN 1 THEN 2 ' * 15_000} END))"
+    done = pair.leader.many(sql, [["x"], ["y"], ["z"]], settings=Settings.CASE_SENSITIVE_LIKE)
+    assert isinstance(done, Done)
+    pair.follower.apply(pair.leader.log.entries[-1:])
+    segments = "SELECT * FROM f_data"
+    assert rows(pair.follower.pipeline.writer.path, segments) == pair.leader.rows(segments)
