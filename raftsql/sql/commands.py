@@ -177,6 +177,8 @@ class Effects(msgspec.Struct, array_like=True, frozen=True):
     """Whether the statement only reads. A query is never replayed."""
     is_large: bool = False
     """Whether compiling the statement needs so much memory that it must not be cached."""
+    views: tuple[str, ...] = ()
+    """The views that the statement's triggers may insert into."""
 
     @property
     def is_repeatable(self) -> bool:

@@ -304,6 +304,7 @@ class Compiler:
                 changes_schema=authorizer.changes_schema,
                 moves_savepoints=authorizer.moves_savepoints,
                 clears_table=may_clear_table(text) and len(changed) == 1 and not writes_virtual,
+                views=tuple(sorted(authorizer.inserted_views)),
             )
         )
         return CompiledStatement(

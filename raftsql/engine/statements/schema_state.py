@@ -87,6 +87,8 @@ class SchemaState:
 
     def start_statement(self, effects: Effects) -> None:
         """Prepare for the first step of a statement."""
+        for view in effects.views:
+            self._compute_columns(view)
         if effects.writes_virtual:
             self.needs_flush = self.wrote_virtual = True
         if effects.changes_schema:
@@ -95,6 +97,14 @@ class SchemaState:
             self.has_savepoints = True
             # Flush now. If ROLLBACK TO removes a virtual table, flushing it at COMMIT would fail.
             self.flush()
+
+    def _compute_columns(self, view: str) -> None:
+        """Make SQLite compute a view's columns, unless it already has them.
+
+        As part of a trigger, that work would count toward the statement's limits on cursors and
+        table references. The statement could then fail only on nodes that haven't used the view.
+        """
+        self._query(f"PRAGMA table_info({quoted(view)})", can_cache=False)
 
     def follow_statement(self, effects: Effects) -> None:
         """Reload the schema after a statement that may have changed it, such as ROLLBACK TO.

@@ -196,3 +196,33 @@ def test_writer_never_runs_pragma_that_replaces_like(harness: Harness) -> None:
     for prefix in ("", "EXPLAIN "):
         assert isinstance(harness.sql(f"{prefix}PRAGMA case_sensitive_like = ON"), Failed)
     assert harness.sql("SELECT 'a' LIKE 'A'").rows == [[1]]
+
+
+@pytest.fixture
+def late_insert(harness: Harness) -> str:
+    """Return a write that compiles only if SQLite already knows the columns of a view.
+
+    SQLite doesn't expand a common table expression once a trigger has 1,000 cursors.
+    """
+    body = "SELECT 1 FROM t, t, t, t, t;" * 200 + "INSERT INTO v VALUES (1);"
+    harness.script(
+        LOG,
+        "CREATE TABLE t(a)",
+        "CREATE VIEW v AS WITH c AS (SELECT 1 AS a) SELECT a FROM c",
+        ON_INSERT,
+        f"CREATE TRIGGER late AFTER INSERT ON t BEGIN {body} END",
+    )
+    harness.sql("INSERT INTO v VALUES (1)")
+    return "INSERT INTO t VALUES (1)"
+
+
+def test_replays_trigger_that_inserts_into_unused_view(harness: Harness, late_insert: str) -> None:
+    assert run_each(harness, late_insert) == []
+
+
+def test_cached_write_runs_after_leader_forgets_view(harness: Harness, late_insert: str) -> None:
+    transaction = harness.machine.begin_transaction(Settings.FOREIGN_KEYS)
+    for sql in (late_insert, "EXPLAIN DROP TABLE log", late_insert):
+        assert isinstance(execute(transaction, sql), Done)
+    harness.commit(transaction)
+    assert_restarting_follower_agrees(harness)
