@@ -16,7 +16,8 @@ from graphlib import CycleError, TopologicalSorter
 from typing import Final
 
 from raftsql.sql.allowlist import Explanation
-from raftsql_common.tokens import OPERATOR, Token
+from raftsql.sql.references import tables_in
+from raftsql_common.tokens import OPERATOR, Token, matching_parentheses, word
 
 MAX_DEPTH: Final = 10_000
 """Maximum depth of a statement, a table definition or a chain of views. One statement can combine
@@ -35,6 +36,11 @@ many branches, is wide instead of deep."""
 TOO_DEEP: Final = Explanation(
     "its subqueries, views or generated columns are nested too deeply",
     "store intermediate results in a table",
+)
+
+TABLE_IN_WINDOW: Final = Explanation(
+    "if it reads a view, SQLite could reject its depth on only some nodes",
+    "define the window in the OVER clause",
 )
 
 
@@ -80,6 +86,24 @@ def depth_of(tokens: list[Token]) -> int:
                 groups[-1].inner = max(groups[-1].inner, group.depth())
         previous = key
     return groups[0].depth()
+
+
+def find_table_in_window(tokens: list[Token]) -> int | None:
+    """Return the token index of a named window whose definition reads a table, or None.
+
+    SQLite doesn't compile an unused window, but it computes the columns of the views in it. Such a
+    view adds to the depth of the outer expression only if the connection hasn't used it before.
+    """
+    clauses = [index for index, token in enumerate(tokens) if token.key == "WINDOW"]
+    ends, checked = matching_parentheses(tokens) if clauses else {}, 0
+    for clause in clauses:
+        name = clause + 1
+        while name > checked and word(tokens, name + 1) == "AS" and name + 2 in ends:
+            checked = ends[name + 2]
+            if tables_in(tokens[name + 2 : checked]):
+                return name
+            name = checked + 2
+    return None
 
 
 def find_deep_view(own: Mapping[str, int], tables: Mapping[str, set[str]]) -> str | None:

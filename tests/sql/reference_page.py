@@ -131,6 +131,7 @@ result could differ between nodes:
 - A table or view that names a collation other than `BINARY`, `NOCASE` and `RTRIM`.
 - A view with `COLLATE` in the `ORDER BY` clause of a `UNION`, `INTERSECT` or `EXCEPT`. Move the compound into a subquery.
 - A trigger whose body uses a view that qualifies a column with `new` or `old`, directly or through other views.
+- A view or trigger that reads a table in a `WINDOW` clause. This also applies to writes. Define the window after `OVER`.
 """
 
 PRAGMAS = """\

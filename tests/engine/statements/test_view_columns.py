@@ -226,3 +226,24 @@ def test_cached_write_runs_after_leader_forgets_view(harness: Harness, late_inse
         assert isinstance(execute(transaction, sql), Done)
     harness.commit(transaction)
     assert_restarting_follower_agrees(harness)
+
+
+@pytest.mark.parametrize(
+    "windows", ["w AS (ORDER BY (SELECT a FROM v))", "w AS (), 'x' AS (PARTITION BY 1 IN v)"]
+)
+def test_rejects_table_in_window_clause(windows: str) -> None:
+    """In an unused window, a view adds to the expression's depth only at the view's first use."""
+    query = f"SELECT 1 WINDOW {windows}"
+    update = f"UPDATE log SET value = ({query}){' + 1' * 600}"
+    trigger = f"CREATE TRIGGER d AFTER DELETE ON log BEGIN {update}; END"
+    for sql in (update, trigger, f"CREATE VIEW above AS {query}"):
+        assert "WINDOW" in statement_info(sql).message
+    assert not statement_info(query).message
+
+
+def test_accepts_other_windows() -> None:
+    sql = (
+        "INSERT INTO log SELECT sum(a) OVER w + sum(a) OVER (ORDER BY (SELECT a FROM v))"
+        " FROM t WINDOW w AS (ORDER BY a IN (1, 2)) ORDER BY (SELECT a FROM v)"
+    )
+    assert not statement_info(sql).message
