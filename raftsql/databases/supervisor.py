@@ -145,6 +145,12 @@ class Child:
         self._stopping.set()
         await asyncio.wait([self._task])
 
+    def kill(self) -> None:
+        """End the process at once, because a graceful stop would keep acknowledging writes."""
+        self._stopping.set()
+        if self._process is not None:
+            self._process.popen.kill()
+
     def _send(self, message: msgspec.Struct) -> None:
         if self._process is not None:
             self._process.channel.send(message)
@@ -300,6 +306,8 @@ class Supervisor:
             elif entry.id not in self.creating:
                 self._start(entry, None)
         gone = [self.children.pop(key) for key in self.children.keys() - catalog.entries.keys()]
+        for child in gone:
+            child.kill()
         if gone or catalog.dropped != self._dropped:
             dropped, self._dropped = {*catalog.dropped} - {*self._dropped}, catalog.dropped
             task = asyncio.create_task(self._delete(gone, dropped))

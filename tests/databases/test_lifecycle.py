@@ -191,6 +191,17 @@ def test_restoring_main_keeps_the_catalog(cluster: Cluster, tmp_path: Path) -> N
         call(url, "DropDatabase", name="main")
 
 
+@pytest.mark.nightly
+def test_open_transaction_cannot_commit_after_drop(cluster: Cluster) -> None:
+    url = cluster.bootstrap().url
+    create_with_row(url, "orders")
+    with closing(raftsql.connect(url + "orders")) as orders:
+        orders.execute("INSERT INTO t VALUES (1)")
+        call(url, "DropDatabase", name="orders")
+        with pytest.raises(raftsql.OperationalError):
+            orders.commit()
+
+
 def test_users_are_separate_and_admins_are_inherited(cluster: Cluster) -> None:
     node = cluster.bootstrap()
 
@@ -231,7 +242,7 @@ def test_users_are_separate_and_admins_are_inherited(cluster: Cluster) -> None:
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
     (path := tmp_path / "small").mkdir()
-    mount = ["mount", "-t", "tmpfs", "-o", "size=100M", "tmpfs", path]
+    mount = ["mount", "-t", "tmpfs", "-o", "size=300M", "tmpfs", path]
     if subprocess.run(mount, capture_output=True, check=False).returncode:
         pytest.skip("mounting a file system requires root on Linux")
     yield path
@@ -242,8 +253,9 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 def test_clone_that_does_not_fit_affects_nothing(small_disk: Path, cluster: Cluster) -> None:
     node = cluster.node(name="small/node").start().wait_until_ready()
     create_with_row(node.url, "orders")
-    query(node.url + "orders", "CREATE TABLE big AS SELECT zeroblob(5000000)")
-    (small_disk / "filler").write_bytes(bytes(shutil.disk_usage(small_disk).free - (28 << 20)))
+    query(node.url + "orders", "CREATE TABLE big AS SELECT zeroblob(30000000)")
+    # The reserve is 60 MiB. Writes also need room to checkpoint the WAL, but not for two copies.
+    (small_disk / "filler").write_bytes(bytes(shutil.disk_usage(small_disk).free - (110 << 20)))
     with pytest.raises(CommandError, match="disk"):
         call(node.url, "CreateDatabase", name="clone", source="orders")
     assert names(node.url) == ["main", "orders"]
