@@ -22,11 +22,19 @@ from raftsql.api.status import NodeStatus
 from raftsql.auth.authenticator import CallRejected
 from raftsql.auth.secret import read_secret
 from raftsql.databases import control
-from raftsql.databases.control import Channel, HostState, Reload, Report, Request, Response, Start
+from raftsql.databases.control import (
+    Channel,
+    HostState,
+    Reload,
+    Report,
+    Request,
+    Response,
+    Start,
+    copy_database,
+)
 from raftsql.databases.group import GroupBootstrap, GroupPeers, Main, Reconciler
 from raftsql.databases.metrics import labeled
 from raftsql.databases.plan import host_of, inherited_admins
-from raftsql.databases.service import copy_database
 from raftsql.databases.tunnels import TunnelDialer, receive_socket
 from raftsql.net.listener import Listener, PortKind, uses_reserved_descriptor
 from raftsql.raft.messages import NodeId

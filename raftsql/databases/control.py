@@ -16,6 +16,8 @@ from typing import Any, Final
 from msgspec import Struct, msgpack
 
 from raftsql.api.status import DatabaseSummary, NodeStatus
+from raftsql.auth.authenticator import CallRejected
+from raftsql.backup.backups import Backups
 from raftsql.databases.catalog import Entry
 from raftsql.databases.plan import Plan
 from raftsql.raft.messages import NodeId
@@ -84,6 +86,14 @@ class Report(Struct, tag=True, frozen=True):
     admins: dict[str, int] = {}
     """The result of `inherited_admins` for the database's users."""
     passwords_to_reencrypt: int = 0
+
+
+async def copy_database(backups: Backups | None, target: Path) -> None:
+    """Copy this process's database to `target`. Raises CallRejected."""
+    if backups is None:
+        raise CallRejected("this node has no copy yet; try again later")
+    async with backups.temporary_copy() as (path, _):
+        path.rename(target)
 
 
 def summarize(name: str, status: NodeStatus) -> DatabaseSummary:

@@ -22,10 +22,9 @@ from pathlib import Path
 from typing import Final
 
 from raftsql.auth.authenticator import CallRejected
-from raftsql.backup.backups import Backups
 from raftsql.cluster.leader_proxy import LeaderService, RetryLater
 from raftsql.databases.catalog import CHANGE_SECONDS, Catalog, Entry, change_catalog, read_catalog
-from raftsql.databases.control import Copy, Founding, summarize
+from raftsql.databases.control import Copy, Founding, copy_database, summarize
 from raftsql.databases.plan import Plan
 from raftsql.databases.supervisor import LOOKUP_SECONDS, Child, Supervisor
 from raftsql.databases.tunnels import TunnelDialer
@@ -150,11 +149,13 @@ class CatalogService(LeaderService):
             await self._wait_for_all(_has_admins, "Check these databases with `raftsql status`")
 
     async def _wait_for_all(self, has_followed: Callable[[Child], bool], hint: str) -> None:
-        children = self._supervisor.ready_children()
-        if not await until(lambda: all(map(has_followed, children)), SETTLE_SECONDS):
-            lagging = ", ".join(child.entry.name for child in children if not has_followed(child))
+        def lagging() -> str:
+            children = self._supervisor.ready_children()
+            return ", ".join(child.entry.name for child in children if not has_followed(child))
+
+        if not await until(lambda: not lagging(), SETTLE_SECONDS):
             raise CallRejected(
-                f"the change was applied to main, and is still pending in: {lagging}. {hint}"
+                f"the change was applied to main, and is still pending in: {lagging()}. {hint}"
             )
 
     def _plan(self) -> Plan:
@@ -256,7 +257,7 @@ class CatalogService(LeaderService):
 
         def is_balanced() -> bool:
             preferred = child.state.preferred_host
-            return preferred in missing() or child.report.summary.leader == preferred
+            return not child.report.hosts.get(preferred) or child.report.summary.leader == preferred
 
         limit = self._main.settings.transfer_bytes_per_second or MIN_BYTES_PER_SECOND
         transfer_seconds = size_bytes / min(limit, MIN_BYTES_PER_SECOND)
@@ -277,11 +278,3 @@ class CatalogService(LeaderService):
 
 def _has_admins(child: Child) -> bool:
     return child.state.plan.has_admins(child.report.admins)
-
-
-async def copy_database(backups: Backups | None, target: Path) -> None:
-    """Copy this process's database to `target`. Raises CallRejected."""
-    if backups is None:
-        raise CallRejected("this node has no copy yet; try again later")
-    async with backups.temporary_copy() as (path, _):
-        path.rename(target)

@@ -61,7 +61,7 @@ SILENT_SECONDS: Final = 5.0
 """Time without a report after which a child counts as unresponsive."""
 
 LOOKUP_SECONDS: Final = 1.0
-"""Maximum time to confirm with a majority that a database doesn't exist."""
+"""Maximum time to confirm with a majority that this node's copy of `main` is current."""
 
 
 class _Process(NamedTuple):
@@ -127,13 +127,14 @@ class Child:
 
     async def request(self, work: control.Copy | control.Metrics) -> str:
         """Have the child do some work, and return the result. Raises CallRejected."""
-        if (report := self.report) is not self._report:
-            raise CallRejected(f"database {self.entry.name}: {report.summary.problem}")
+        self._check_responsive()
         number = next(self._numbers)
         future = self._responses[number] = asyncio.get_running_loop().create_future()
         self._send(control.Request(number, work))
         try:
-            response: Response = await future
+            while not (await asyncio.wait([future], timeout=SILENT_SECONDS))[0]:
+                self._check_responsive()
+            response: Response = future.result()
         finally:
             del self._responses[number]
         if response.error:
@@ -150,6 +151,10 @@ class Child:
         self._stopping.set()
         if self._process is not None:
             self._process.popen.kill()
+
+    def _check_responsive(self) -> None:
+        if not self.is_responsive:
+            raise CallRejected(f"database {self.entry.name}: {self.report.summary.problem}")
 
     def _send(self, message: msgspec.Struct) -> None:
         if self._process is not None:
@@ -337,7 +342,7 @@ class Supervisor:
         return sorted(ready, key=lambda child: child.entry.name)
 
     def starting(self) -> str:
-        """Describe a database that has not been ready since the node started, or return ""."""
+        """Describe an unhealthy database while the node is starting, or return ""."""
         if time.monotonic() < self._starts_until:
             for child in self.ready_children():
                 if child.report.summary.problem:  # It can quote SQL, and /readyz needs no login.

@@ -202,6 +202,19 @@ def test_open_transaction_cannot_commit_after_drop(cluster: Cluster) -> None:
             orders.commit()
 
 
+@pytest.mark.nightly
+def test_clone_of_frozen_source_fails(cluster: Cluster) -> None:
+    node = cluster.bootstrap()
+    create_with_row(node.url, "orders")
+    os.kill(pid := healthy(node, "orders")["pid"], signal.SIGSTOP)
+    try:
+        with pytest.raises(CommandError, match="was not created"):
+            call(node.url, "CreateDatabase", name="clone", source="orders")
+        create_with_row(node.url, "clone")
+    finally:
+        os.kill(pid, signal.SIGKILL)
+
+
 def test_users_are_separate_and_admins_are_inherited(cluster: Cluster) -> None:
     node = cluster.bootstrap()
 
