@@ -345,6 +345,7 @@ def accepted_logins(cluster: Databases, database: str, user: str, token: str) ->
 
 
 @pytest.mark.nightly
+@pytest.mark.timeout(600)
 def test_two_django_sites_are_isolated_and_survive_a_leader_failure(tmp_path: Path) -> None:
     pytest.importorskip("django")
     pytest.importorskip("gunicorn")
