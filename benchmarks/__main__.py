@@ -20,7 +20,7 @@ from functools import partial
 from pathlib import Path
 
 from benchmarks import network, operations, plan, systems
-from benchmarks.databases import measure_databases
+from benchmarks.databases import measure_cost, measure_isolation
 from benchmarks.results import PUBLISHED, RAFTSQL, ROOT
 from benchmarks.runner import Runner
 from benchmarks.systems.base import System, output_of
@@ -67,7 +67,8 @@ def steps(shrink: int) -> dict[str, Callable[[Runner], None]]:
         "scale-size": scale_size,
         "scale-nodes": scale_cluster,
         "large": large,
-        "databases": partial(measure_databases, shrink=shrink),
+        "databases-isolation": measure_isolation,
+        "databases-cost": partial(measure_cost, shrink=shrink),
     }
 
 
@@ -120,7 +121,7 @@ def parse_arguments() -> argparse.Namespace:
         "--only",
         nargs="+",
         metavar="NAME",
-        default=[name for name in names if name not in OPT_IN],
+        default=[name for name in names if not name.startswith(OPT_IN)],
         help=f"Steps to run, by name or prefix (default: all except {' and '.join(OPT_IN)}): "
         f"{', '.join(names)}",
     )

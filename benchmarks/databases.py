@@ -24,39 +24,46 @@ IDLE_TIME_FACTOR = 200
 DISTURBANCE_TIME_FACTOR = 10
 """The durations of the idle period and of each disturbance, as multiples of a turn."""
 
+SLOW_HEARTBEATS = "--heartbeat-interval-ms=300", "--lease-ms=1200", "--election-timeout-ms=3000"
+"""With the default timing, the heartbeats of 48 processes saturate two cores."""
+
 ENDLESS_MIGRATION = """
 CREATE TABLE copy AS WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)
 SELECT i, randomblob(1000) FROM n WHERE i % 10000 = 0
 """
 
 
-def measure_databases(runner: Runner, shrink: int) -> None:
-    runner.stop_clusters()
-    cluster: Cluster = runner.cluster(runner.systems[RAFTSQL])
-    url = url_of(*cluster.ports)
-    creation = _cell(runner, "create", "s")
+def measure_cost(runner: Runner, shrink: int) -> None:
+    """Measure a few idle databases with the default settings, and many with slower heartbeats."""
+    cluster, _ = _start(runner, ["one", "two"])
+    _measure_idle(runner, cluster, "default-", DISTURBANCE_TIME_FACTOR)
+    names = [f"idle{number}" for number in range(1, max(2, plan.DATABASES // shrink))]
+    cluster, creation = _start(runner, names, *SLOW_HEARTBEATS)
+    runner.record([creation])
+    _measure_idle(runner, cluster, "", IDLE_TIME_FACTOR)
 
-    def create(name: str) -> None:
+
+def _start(runner: Runner, names: list[str], *flags: str) -> tuple[Cluster, Cell]:
+    """Return a new cluster with these databases, and the times that creating them took."""
+    runner.stop_clusters()
+    cluster: Cluster = runner.cluster(runner.systems[RAFTSQL], flags=flags)
+    creation = _cell(runner, "create", "s")
+    for name in names:
         started = time.monotonic()
-        AdminClient(parse(url)).call("CreateDatabase", seconds=120, name=name)
+        AdminClient(parse(url_of(*cluster.ports))).call("CreateDatabase", seconds=120, name=name)
         creation.values.append(round(time.monotonic() - started, 2))
         with closing(Client(cluster.endpoint(), name)) as client:
             Insert().set_up(client)
-
-    create("busy")
-    create("other")
-    _measure_disturbances(runner, cluster)
-    for number in range(3, plan.DATABASES // shrink):
-        create(f"idle{number}")
-    runner.record([creation])
-    _measure_idle(runner, cluster)
+    return cluster, creation
 
 
 def _cell(runner: Runner, name: str, unit: str) -> Cell:
     return Cell(f"databases-{name}", LOOPBACK, RAFTSQL, runner.run, unit=unit)
 
 
-def _measure_disturbances(runner: Runner, cluster: Cluster) -> None:
+def measure_isolation(runner: Runner) -> None:
+    """Measure the writes to one database while another one is disturbed."""
+    cluster, _ = _start(runner, ["busy", "other"])
     seconds = DISTURBANCE_TIME_FACTOR * runner.seconds
     busy = connect(url_of(*cluster.ports) + "busy", autocommit=True, statement_timeout=seconds)
 
@@ -90,7 +97,7 @@ def _measure_disturbances(runner: Runner, cluster: Cluster) -> None:
             runner.record([cell])
 
 
-def _measure_idle(runner: Runner, cluster: Cluster) -> None:
+def _measure_idle(runner: Runner, cluster: Cluster, prefix: str, time_factor: int) -> None:
     def terms_and_children() -> tuple[int, list[dict[str, Any]]]:
         statuses = [cluster.status(port) for port in cluster.ports]
         children = [child for status in statuses for child in status["databases"]]
@@ -98,8 +105,8 @@ def _measure_idle(runner: Runner, cluster: Cluster) -> None:
             raise RuntimeError(f"a database is unhealthy: {problems[0]}")
         return sum(each["term"] for each in (statuses[0], *statuses[0]["databases"])), children
 
-    seconds = IDLE_TIME_FACTOR * runner.seconds
-    cpu = _cell(runner, "cpu", "% of a core")
+    seconds = time_factor * runner.seconds
+    cpu = _cell(runner, prefix + "cpu", "% of a core")
     terms, children = terms_and_children()
     before = {child["pid"]: _cpu_seconds(child["pid"]) for child in children}
     time.sleep(seconds)
@@ -107,7 +114,7 @@ def _measure_idle(runner: Runner, cluster: Cluster) -> None:
     cpu.elections = terms_and_children()[0] - terms
     runner.record([cpu])
     for field in ("Rss", "Pss"):
-        memory = _cell(runner, field.lower(), "MB")
+        memory = _cell(runner, prefix + field.lower(), "MB")
         memory.values = [_megabytes(pid, field) for pid in before]
         runner.record([memory])
 

@@ -226,13 +226,14 @@ def databases(results: Results) -> str:
         "rss": "Resident memory per database and node",
         "pss": "The same, with shared pages divided among the processes",
         "cpu": "Idle CPU per database and node",
+        "default-cpu": "The same, for three databases with the default heartbeats",
     }
     rows = []
     for name, title in titles.items():
         if cell := results.find(f"databases-{name}", LOOPBACK, RAFTSQL):
             rows.append([f"{title} ({cell.unit})", *_statistics(cell)[:2]])
-            if cell.elections is not None:
-                rows.append(["Elections in all databases", str(cell.elections), ""])
+    if cell := results.find("databases-cpu", LOOPBACK, RAFTSQL):
+        rows.append([f"Elections in all {plan.DATABASES} databases", str(cell.elections), ""])
     return table(["Measurement", "Median", "Range"], rows)
 
 

@@ -23,8 +23,11 @@ def url_of(*ports: int) -> str:
 
 
 class Cluster(base.Cluster):
-    def __init__(self, directory: Path, size: int = 3, learners: int = 0) -> None:
+    def __init__(
+        self, directory: Path, size: int = 3, learners: int = 0, flags: tuple[str, ...] = ()
+    ) -> None:
         super().__init__(directory, size + learners)
+        self._flags = flags
         self._learners = range(size, size + learners)
 
     @classmethod
@@ -36,7 +39,7 @@ class Cluster(base.Cluster):
             *PROGRAM, "serve", f"--data-dir={self.data(node)}",
             f"--listen={HOST}:{self.ports[node]}", f"--local-reads-group={os.getgid()}",
             *([f"--join={HOST}:{self.ports[0]}"] if node else []),
-            *(["--learner"] if node in self._learners else []),
+            *(["--learner"] if node in self._learners else []), *self._flags,
         ]  # fmt: skip
 
     def status(self, port: int) -> dict[str, Any]:
