@@ -25,7 +25,7 @@ DISTURBANCE_TIME_FACTOR = 10
 """The durations of the idle period and of each disturbance, as multiples of a turn."""
 
 SLOW_HEARTBEATS = "--heartbeat-interval-ms=300", "--lease-ms=1200", "--election-timeout-ms=3000"
-"""With the default timing, the heartbeats of 48 processes saturate two cores."""
+"""Flags that reduce the idle load, because all 48 processes share one machine."""
 
 ENDLESS_MIGRATION = """
 CREATE TABLE copy AS WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)
@@ -46,6 +46,7 @@ def measure_cost(runner: Runner, shrink: int) -> None:
 def _start(runner: Runner, names: list[str], *flags: str) -> tuple[Cluster, Cell]:
     """Return a new cluster with these databases, and the times that creating them took."""
     runner.stop_clusters()
+    flags = (*flags, "--local-reads-group=")  # Local reads need ten read indexes per second.
     cluster: Cluster = runner.cluster(runner.systems[RAFTSQL], flags=flags)
     creation = _cell(runner, "create", "s")
     for name in names:
