@@ -7,6 +7,9 @@ import { closeButtons, count, download, fill, h, joinWithAnd, confirmAction, sho
 /** The option without which a suggested command would run on `main`. */
 const URL_OPTION = DATABASE === 'main' ? '' : ` --url raftsql://HOST:PORT/${DATABASE}`;
 
+/** All databases have the members of `main`. */
+const CAN_CHANGE_MEMBERS = DATABASE === 'main';
+
 /** @typedef {import('./api.js').Member} Member */
 
 /** @param {string} name @param {object} [body] */
@@ -22,7 +25,7 @@ export class Actions {
     this.me = me;
     this.live = live;
     this.buttons = h('div', { class: 'actions' },
-      this.button('Add member', () => this.add()),
+      CAN_CHANGE_MEMBERS ? this.button('Add member', () => this.add()) : null,
       this.button('Snapshot', () => this.snapshot()),
       this.button('Verify', () => this.verify()),
       this.button('Backup', () => this.backup()),
@@ -42,7 +45,7 @@ export class Actions {
     const promoteButton = this.button('Promote', () => this.promote(id), `Promote node ${id}`);
     const remove = this.button('Remove', () => this.remove(id), `Remove node ${id}`);
     return {
-      element: h('div', { class: 'actions' }, transferButton, promoteButton, remove),
+      element: h('div', { class: 'actions' }, transferButton, ...(CAN_CHANGE_MEMBERS ? [promoteButton, remove] : [])),
       /** @param {Member} member @param {number | null} leader */
       update: (member, leader) => {
         transferButton.hidden = member.role === 'leader' || member.role === 'learner';
