@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import shutil
-import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -54,7 +53,7 @@ TRANSFER_SECONDS: Final = 2.0
 TRANSFER_PAUSE_MS: Final = 10_000
 """The pause after a failed transfer. Writes wait during every attempt."""
 
-RECHECK_SECONDS: Final = 5.0
+RECHECK_MS: Final = 5_000
 """The interval at which a leader reads `main` although its host reports no difference. The host
 may have been removed from `main`, or may be waiting for a repair."""
 
@@ -164,7 +163,7 @@ class Reconciler:
         self._lease_ms = lease_ms
         self._balancer = Balancer()
         self._next_transfer_ms = 0
-        self._read_at = time.monotonic()
+        self._read_at_ms = database.now_ms()
         self._committed = 0
         """The commit index at the previous step. A member that has reached it has caught up."""
 
@@ -206,7 +205,7 @@ class Reconciler:
 
     def _should_read(self, hint: Plan, caught_up: set[NodeId]) -> bool:
         return (
-            time.monotonic() - self._read_at > RECHECK_SECONDS
+            self._database.now_ms() - self._read_at_ms > RECHECK_MS
             or not hint.has_admins(inherited_admins(self._database.state.access))
             or any(hint.changes(self._group.membership, caught_up))
         )
@@ -214,7 +213,7 @@ class Reconciler:
     async def _follow_main(self, caught_up: set[NodeId]) -> None:
         # A member that joins during the read may be missing from the plan.
         group, term, membership = self._group, self._group.term, self._group.membership
-        plan, self._read_at = await self._main.read_plan(), time.monotonic()
+        plan, self._read_at_ms = await self._main.read_plan(), self._database.now_ms()
         if plan is None:
             return
         admins = inherited_admins(self._database.state.access)
