@@ -18,7 +18,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final
+from typing import IO, Final
 
 if sys.platform != "win32":
     import fcntl
@@ -136,6 +136,18 @@ def close_sent_socket(sock: socket.socket) -> None:
     timer = threading.Timer(SENT_SOCKET_SECONDS, sock.close)
     timer.daemon = True
     timer.start()
+
+
+def create_shared_memory(size: int) -> IO[bytes]:
+    """Return an unnamed file of zeros for `mmap`. On Linux, it needs no disk space."""
+    if sys.platform == "linux" and hasattr(os, "memfd_create"):
+        file: IO[bytes] = os.fdopen(os.memfd_create("raftsql"), "r+b", buffering=0)
+    else:
+        from tempfile import TemporaryFile
+
+        file = TemporaryFile(buffering=0)  # noqa: SIM115
+    file.write(bytes(size))
+    return file
 
 
 def describe_error(number: int) -> str:

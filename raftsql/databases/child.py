@@ -14,6 +14,7 @@ import sys
 import time
 from contextlib import suppress
 from importlib import import_module
+from mmap import mmap
 from typing import TYPE_CHECKING, Final, NoReturn
 
 from grpc_health.v1 import health
@@ -36,6 +37,7 @@ from raftsql.databases.group import GroupBootstrap, GroupPeers, Main, Reconciler
 from raftsql.databases.metrics import labeled
 from raftsql.databases.plan import host_of, inherited_admins
 from raftsql.databases.tunnels import TunnelDialer, receive_socket
+from raftsql.limits.budget import LEDGER_BYTES, Budget
 from raftsql.net.listener import Listener, PortKind, uses_reserved_descriptor
 from raftsql.raft.messages import NodeId
 from raftsql.raft.ready import RoleChange, RoleName
@@ -95,6 +97,7 @@ class ChildServer(NodeServer):
         self._tunnels.setblocking(False)
         bootstrap = GroupBootstrap(start, self._main, dialer)
         super().__init__(settings, bootstrap, Tls(dialer, tls.clients))
+        self.budget = Budget(mmap(start.ledger_descriptor, LEDGER_BYTES))
         self.authenticator.database = self.audit.database = start.entry.name
         self.authenticator.always_required = start.state.requires_login
         self.admin.changing_member = _reject_change
@@ -191,10 +194,12 @@ class ChildServer(NodeServer):
         leader = members.get(self.database.group.leader)
         summary.leader = host_of(leader.identity) if leader else None
         summary.voters = sorted(host for host, is_voter in hosts.items() if is_voter)
-        if plan.hosts.get(own_host) and not hosts.get(own_host):
+        lacks_vote = plan.hosts.get(own_host) and not hosts.get(own_host)
+        if lacks_vote:
             summary.problem = summary.problem or "the node is catching up, and doesn't vote yet"
         admins = inherited_admins(self.database.state.access)
-        return Report(summary, hosts, admins, status.passwords_to_reencrypt)
+        is_ready = not (status.unready_reason or lacks_vote)
+        return Report(summary, hosts, admins, status.passwords_to_reencrypt, is_ready)
 
     # The database.
 

@@ -50,6 +50,8 @@ class Start(Struct, frozen=True):
     founding: Founding | None
     control_descriptor: int
     tunnels_descriptor: int
+    ledger_descriptor: int
+    """The memory through which all children share the time for unauthenticated connections."""
 
 
 class Reload(Struct, tag=True, frozen=True):
@@ -86,6 +88,9 @@ class Report(Struct, tag=True, frozen=True):
     admins: dict[str, int] = {}
     """The result of `inherited_admins` for the database's users."""
     passwords_to_reencrypt: int = 0
+    is_ready: bool = False
+    """Whether the child serves clients, and votes if its host does. It may still have a problem,
+    such as a failing archive."""
 
 
 async def copy_database(backups: Backups | None, target: Path) -> None:

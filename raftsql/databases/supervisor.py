@@ -21,7 +21,7 @@ from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import IO, Final, NamedTuple
 
 import msgspec
 
@@ -32,13 +32,14 @@ from raftsql.databases.catalog import Entry, read_catalog
 from raftsql.databases.control import Channel, Founding, HostState, Report, Response
 from raftsql.databases.plan import Plan, preferred_host
 from raftsql.databases.tunnels import BY_ID
+from raftsql.limits.budget import LEDGER_BYTES
 from raftsql.raft.messages import NodeId
 from raftsql.replica.database import Database, RequestError
 from raftsql.server.logs import NEEDS_REPLACEMENT
 from raftsql.server.settings import ServeSettings, group_id
 from raftsql.storage.files import Files
 from raftsql.util.clock import until
-from raftsql_common import routing
+from raftsql_common import platform, routing
 from raftsql_common.routing import Route
 
 log = logging.getLogger("raftsql.databases")
@@ -80,12 +81,14 @@ class Child:
         settings: ServeSettings,
         state: HostState,
         founding: Founding | None,
+        ledger: int,
     ) -> None:
         self.entry = entry
         self.state = state
         self.exits = 0
         """The number of times that the process has exited or failed to start."""
         self._host = host
+        self._ledger = ledger
         self._settings = child_settings(settings, entry)
         self._process: _Process | None = None
         self._report: Report | None = None
@@ -197,7 +200,7 @@ class Child:
             channel = stack.enter_context(closing(await Channel.open(ours.dup())))
             start = control.Start(
                 self.entry, self._host, self._settings, self.state, founding,
-                theirs.fileno(), inbox.fileno(),
+                theirs.fileno(), inbox.fileno(), self._ledger,
             )  # fmt: skip
             with theirs, inbox:
                 popen = await asyncio.to_thread(_spawn, start)
@@ -206,10 +209,12 @@ class Child:
             channel.send(self.state)  # The state and the settings may have changed meanwhile.
             if self._settings != start.settings:
                 channel.send(control.Reload(self._settings))
-            await self._receive(channel)
-            await until(lambda: popen.poll() is not None, STOP_SECONDS)
-            popen.kill()
-            await until(lambda: popen.poll() is not None, math.inf)
+            try:
+                await self._receive(channel)
+                await until(lambda: popen.poll() is not None, STOP_SECONDS)
+            finally:
+                popen.kill()
+                await until(lambda: popen.poll() is not None, math.inf)
             return popen.returncode
 
     async def _receive(self, channel: Channel) -> None:
@@ -242,7 +247,7 @@ def _spawn(start: control.Start) -> subprocess.Popen[bytes]:
     popen = subprocess.Popen(
         COMMAND,
         stdin=subprocess.PIPE,
-        pass_fds=(start.control_descriptor, start.tunnels_descriptor),
+        pass_fds=(start.control_descriptor, start.tunnels_descriptor, start.ledger_descriptor),
         env=environment | {"PYTHONPATH": os.pathsep.join(sys.path)},
     )
     assert popen.stdin is not None, "the standard input is a pipe"
@@ -289,6 +294,7 @@ class Supervisor:
         self._directory = settings.data_dir / routing.DIRECTORY
         self._dropped: tuple[str, ...] = ()
         self._deletions: set[asyncio.Task[None]] = set()
+        self._ledger: IO[bytes] | None = None
         self._is_stopping = False
         self._starts_until = time.monotonic() + START_SECONDS
 
@@ -342,10 +348,10 @@ class Supervisor:
         return sorted(ready, key=lambda child: child.entry.name)
 
     def starting(self) -> str:
-        """Describe an unhealthy database while the node is starting, or return ""."""
+        """Name an unready database while the node is starting, or return ""."""
         if time.monotonic() < self._starts_until:
             for child in self.ready_children():
-                if child.report.summary.problem:  # It can quote SQL, and /readyz needs no login.
+                if not child.report.is_ready:  # Omit the problem, which can quote SQL.
                     return f"database {child.entry.name} is starting"
             if self._main.state.has_joined and self._main.group.leader:
                 self._starts_until = 0.0
@@ -373,10 +379,14 @@ class Supervisor:
         """Stop all children, which first transfer their leadership."""
         self._is_stopping = True
         await asyncio.gather(*(child.stop() for child in self.children.values()), *self._deletions)
+        if self._ledger is not None:
+            self._ledger.close()
 
     def _start(self, entry: Entry, founding: Founding | None) -> Child:
         host, state = self._main.group.node_id, self._state_for(entry)
-        child = self.children[entry.id] = Child(entry, host, self._settings, state, founding)
+        self._ledger = self._ledger or platform.create_shared_memory(LEDGER_BYTES)
+        child = Child(entry, host, self._settings, state, founding, self._ledger.fileno())
+        self.children[entry.id] = child
         return child
 
     def _state_for(self, entry: Entry) -> HostState:

@@ -24,6 +24,7 @@ from collections import Counter, deque
 from collections.abc import Hashable
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from mmap import mmap
 from operator import attrgetter
 from time import monotonic, thread_time
 from typing import Final, cast
@@ -35,8 +36,10 @@ BURST_SECONDS: Final = 0.05
 """CPU time that guests may use without a pause, after an idle period."""
 
 MAX_PAUSE_SECONDS: Final = 0.2
-"""Maximum pause after one turn. A turn can be charged for unrelated work, such as an import or a
+"""Maximum pause for one charge. A turn can be charged for unrelated work, such as an import or a
 garbage collection."""
+
+LEDGER_BYTES: Final = 8
 
 TURN_BYTES: Final = 1 << 10
 """Maximum number of bytes that are read from a guest in one turn, before decryption."""
@@ -91,7 +94,11 @@ class _Source:
 class Budget:
     """Decides which guests are admitted, and when each one gets a turn."""
 
-    def __init__(self) -> None:
+    def __init__(self, ledger: mmap | None = None) -> None:
+        """Processes whose `ledger` is the same `LEDGER_BYTES` of memory divide one `LOOP_SHARE`."""
+        self._ledger = memoryview(ledger or bytearray(LEDGER_BYTES)).cast("d")
+        """The end of the pauses for all charges. It has no lock, because a race loses only about
+        one charge, whereas a frozen process could hold a lock forever."""
         self._sources: dict[Hashable, _Source] = {}
         self._admitted: dict[Guest, None] = {}
         """The admitted guests, oldest first."""
@@ -100,7 +107,8 @@ class Budget:
         """The `used_seconds` of the source that had the last turn. An idle source advances to this
         value, so that it can't save up time."""
         self._paid_until = 0.0
-        """The time before which no turn may start."""
+        """The time before which no turn may start. Later charges of other processes don't postpone
+        it, so the processes take turns."""
         self._is_scheduled = False
 
     def add(self, guest: Guest, key: Hashable) -> None:
@@ -143,10 +151,10 @@ class Budget:
 
     def charge(self, source: _Source, seconds: float) -> None:
         """Charge CPU time to a source, and postpone the next turn accordingly."""
-        now = monotonic()
         source.used_seconds += seconds
-        paid_until = max(self._paid_until, now - BURST_SECONDS / LOOP_SHARE) + seconds / LOOP_SHARE
-        self._paid_until = min(paid_until, now + MAX_PAUSE_SECONDS)
+        pause = min(seconds / LOOP_SHARE, MAX_PAUSE_SECONDS)
+        earliest = monotonic() - BURST_SECONDS / LOOP_SHARE
+        self._ledger[0] = self._paid_until = max(self._ledger[0], earliest) + pause
 
     def wake(self) -> None:
         """Schedule the next turn."""

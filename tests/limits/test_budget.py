@@ -7,12 +7,13 @@ import socket
 from collections.abc import Callable
 from heapq import heappop, heappush
 from itertools import count
+from mmap import mmap
 from typing import Any, cast
 
 import pytest
 
 from raftsql.limits import budget
-from raftsql.limits.budget import LOOP_SHARE, Budget, Guest
+from raftsql.limits.budget import LEDGER_BYTES, LOOP_SHARE, Budget, Guest
 
 
 class Loop:
@@ -68,7 +69,7 @@ class Client(Guest):
         self.iterations.append(self._loop.iteration)
         self._loop.call_soon(lambda: self._loop.work(self._seconds))
         if len(self.iterations) == self._turns:
-            self._loop.budget.remove(self)
+            self._budget.remove(self)
             self.on_finished()
         else:
             self.source.readable[self] = None
@@ -90,6 +91,17 @@ def test_all_guests_together_use_a_fixed_share_of_the_time(loop: Loop, sources: 
     assert loop.cpu_seconds == pytest.approx(20 * LOOP_SHARE, rel=0.05)
     iterations = [iteration for client in clients for iteration in client.iterations]
     assert len(set(iterations)) == len(iterations), "at most one turn in each iteration"
+
+
+def test_processes_with_one_ledger_divide_the_share_evenly(loop: Loop) -> None:
+    ledger, clients = mmap(-1, LEDGER_BYTES), []
+    for _ in range(60):
+        loop.budget = Budget(ledger)
+        clients.append(Client(loop, "attacker", 0.005))
+    loop.run(100)
+    assert loop.cpu_seconds == pytest.approx(100 * LOOP_SHARE, rel=0.05)
+    turns = [len(client.iterations) for client in clients]
+    assert min(turns) > 0.8 * max(turns)
 
 
 def test_expensive_turns_of_other_sources_do_not_delay_each_step_of_a_login(loop: Loop) -> None:
