@@ -178,7 +178,7 @@ class Effects(msgspec.Struct, array_like=True, frozen=True):
     is_large: bool = False
     """Whether compiling the statement needs so much memory that it must not be cached."""
     views: tuple[str, ...] = ()
-    """The views that the statement's triggers may insert into."""
+    """The views that the statement or its triggers may insert into."""
 
     @property
     def is_repeatable(self) -> bool:

@@ -165,8 +165,6 @@ class Authorizer:
         """The tables that the statement changes, each with the INSERT, UPDATE or DELETE action."""
         self.fires_triggers = False
         """Whether the statement may fire a trigger."""
-        self.inserted_views: set[str] = set()
-        """The views that the statement's triggers may insert into."""
         self.moves_savepoints = False
         """Whether the statement is a SAVEPOINT, RELEASE or ROLLBACK TO."""
         self.target: str | None = None
@@ -233,8 +231,6 @@ class Authorizer:
     def _observe(self, action: int, name: str, second: str | None, source: str | None) -> None:
         if action == apsw.SQLITE_INSERT and source is None and self.target is None:
             self.target = name
-        if action == apsw.SQLITE_INSERT and source is not None and name in self.schema.views:
-            self.inserted_views.add(name)
         if self.compiling:
             self.uses |= uses_of(action, name, second)
         if source is not None and fold_name(source) in self.schema.triggers:

@@ -304,7 +304,7 @@ class Compiler:
                 changes_schema=authorizer.changes_schema,
                 moves_savepoints=authorizer.moves_savepoints,
                 clears_table=may_clear_table(text) and len(changed) == 1 and not writes_virtual,
-                views=tuple(sorted(authorizer.inserted_views)),
+                views=self._changed_views(apsw.SQLITE_INSERT),
             )
         )
         return CompiledStatement(
@@ -320,6 +320,10 @@ class Compiler:
             uses=frozenset(authorizer.uses),
             tables=tables,
         )
+
+    def _changed_views(self, *actions: int) -> tuple[str, ...]:
+        changed = {name for action, name in self._authorizer.row_changes if action in actions}
+        return tuple(sorted(changed & self._authorizer.schema.views.keys()))
 
     def _tables(self, *, inserts: bool) -> Tables | None:
         uses = self._authorizer.uses

@@ -101,7 +101,7 @@ class SchemaState:
     def _compute_columns(self, view: str) -> None:
         """Make SQLite compute a view's columns, unless it already has them.
 
-        As part of a trigger, that work would count toward the statement's limits on cursors and
+        As part of an INSERT, that work would count toward the statement's limits on cursors and
         table references. The statement could then fail only on nodes that haven't used the view.
         """
         self._query(f"PRAGMA table_info({quoted(view)})", can_cache=False)

@@ -247,3 +247,11 @@ def test_accepts_other_windows() -> None:
         " FROM t WINDOW w AS (ORDER BY a IN (1, 2)) ORDER BY (SELECT a FROM v)"
     )
     assert not statement_info(sql).message
+
+
+def test_replays_long_insert_into_unused_view(harness: Harness) -> None:
+    """SQLite compiles the rows before it looks up the view, and each IN list takes a cursor."""
+    view = "CREATE VIEW v AS WITH c AS (SELECT 1 AS a) SELECT a FROM c"
+    insert = "INSERT INTO v VALUES (1)"
+    long_insert = insert + ", (1 IN (1, 2, 3))" * 1_100
+    assert run_each(harness, LOG, view, ON_INSERT, insert, long_insert) == []
