@@ -23,6 +23,7 @@ from raftsql.engine.sqlite.authorizer import Authorizer
 from raftsql.engine.sqlite.connection import InternalQuery, hide_local_details
 from raftsql.engine.sqlite.schema import added_column_query, defines_indexable_expression
 from raftsql.engine.statements.cursor_ids import check_cursor_ids
+from raftsql.engine.statements.view_estimates import reset_estimates
 from raftsql.sql.access import NO_USERS, WRITES, Access, Use
 from raftsql.sql.classify import (
     find_forbidden_call,
@@ -273,6 +274,10 @@ class Compiler:
         if is_query and authorizer.indexes_table:
             raise StatementFailure(rejected(_EXPLAINS_INDEX), ran=False)
         self.check_permissions(statement)
+        if views := statement.effects.scanned_views:
+            reset_estimates(self._query, views)  # The next check must see the final plan.
+            # Setting the authorizer makes SQLite compile the statement again at its first step.
+            self._connection.authorizer = authorizer.writing
         if not is_query and not cursor.is_readonly and authorizer.schema.fts5:
             with authorizer.disabled():
                 check_cursor_ids(self._connection, text, authorizer.schema.fts5)
@@ -305,6 +310,7 @@ class Compiler:
                 moves_savepoints=authorizer.moves_savepoints,
                 clears_table=may_clear_table(text) and len(changed) == 1 and not writes_virtual,
                 views=self._changed_views(apsw.SQLITE_INSERT),
+                scanned_views=self._changed_views(apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE),
             )
         )
         return CompiledStatement(

@@ -1,0 +1,68 @@
+"""SQLite keeps a view's estimated row count from its last use. Writes must not depend on it."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftsql.sql.commands import Done, Settings
+from tests.engine.statements.test_view_columns import assert_restarting_follower_agrees
+from tests.support.engine import Harness, execute, rows
+
+LOWERS_ESTIMATE = "SELECT DISTINCT * FROM u LEFT JOIN v ON v.id = 1"
+
+DEPENDS_ON_PLAN = "WHERE b = (SELECT b FROM (SELECT DISTINCT a, b FROM u) WHERE a = v.a)"
+"""If the view seems large, the subquery uses an automatic index, and has another first row."""
+
+
+@pytest.fixture(autouse=True)
+def schema(harness: Harness) -> None:
+    body = "BEGIN INSERT INTO log VALUES (old.b); END"
+    harness.script(
+        "CREATE TABLE log(value)",
+        "CREATE TABLE t(id INTEGER PRIMARY KEY, a, b)",
+        "INSERT INTO t VALUES (1, 1, 2), (2, 1, 1)",
+        "CREATE TABLE u AS SELECT a, b FROM t",
+        "CREATE VIEW v AS SELECT * FROM t",
+        f"CREATE TRIGGER on_delete INSTEAD OF DELETE ON v {body}",
+        f"CREATE TRIGGER on_update INSTEAD OF UPDATE ON v {body}",
+        f"CREATE TRIGGER indirect AFTER UPDATE ON u BEGIN DELETE FROM v {DEPENDS_ON_PLAN}; END",
+    )
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        f"DELETE FROM v {DEPENDS_ON_PLAN}",
+        f"UPDATE v SET a = 1 {DEPENDS_ON_PLAN}",
+        "UPDATE u SET a = 1",
+    ],
+    ids=["delete", "update", "trigger"],
+)
+def test_query_does_not_affect_later_write_to_view(harness: Harness, write: str) -> None:
+    transaction = harness.machine.begin_transaction(Settings.FOREIGN_KEYS)
+    for sql in (LOWERS_ESTIMATE, write) * 3:
+        assert isinstance(execute(transaction, sql), Done)
+    harness.commit(transaction)
+    assert_restarting_follower_agrees(harness)
+
+
+def test_row_of_executemany_does_not_affect_the_next(harness: Harness) -> None:
+    """APSW compiles a long statement again for each row."""
+    query = f"SELECT count(*) FROM ({LOWERS_ESTIMATE})"
+    harness.sql(f"CREATE TRIGGER lowers AFTER INSERT ON log BEGIN {query}; END")
+    sql = f"DELETE FROM v /* {' ' * 20_000} */ {DEPENDS_ON_PLAN} AND ?"
+    assert isinstance(harness.many(sql, [[1]] * 4), Done)
+    assert harness.rows("SELECT * FROM log") == [(1,)] * 4
+    assert_restarting_follower_agrees(harness)
+
+
+def test_replays_executemany_on_view_that_fills_full_text_table(harness: Harness) -> None:
+    harness.script(
+        "CREATE VIRTUAL TABLE f USING fts5(a, content='', contentless_delete=1)",
+        "CREATE TRIGGER fills INSTEAD OF UPDATE ON v BEGIN INSERT INTO f VALUES (new.a); END",
+    )
+    assert isinstance(harness.many("UPDATE v SET a = ?", [[""]] * 20 + [["word"]]), Done)
+    harness.sql("DELETE FROM f WHERE rowid = 42")
+    assert_restarting_follower_agrees(harness)
+    segments = "SELECT * FROM f_data"
+    assert rows(harness.path.with_name("follower.db"), segments) == harness.rows(segments)
