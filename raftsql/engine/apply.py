@@ -63,6 +63,7 @@ from raftsql.sql.commands import (
     ErrorCode,
     Failed,
     Settings,
+    WriteBody,
     decode_chunked_write,
     decode_cluster_state,
     decode_metadata,
@@ -329,8 +330,8 @@ class StateMachine(Writer):
             if header.kind != WRITE:
                 break
             body = decode_write(memoryview(entry.payload)[HEADER_BYTES:])
-            if body.interactive and self.statements.state.wrote_virtual:
-                break  # The leader began this transaction with no buffered virtual table state.
+            if self.statements.state.wrote_virtual and _needs_idle_virtual_tables(body):
+                break
             compare = self._compares(entry)
             try:
                 results.append(replay(self, index, header, body, compare_rows=compare))
@@ -412,3 +413,13 @@ class StateMachine(Writer):
             case kind:
                 raise StateMachineStopped(f"unexpected command kind: {kind.name}")
         return DONE
+
+
+def _needs_idle_virtual_tables(body: WriteBody) -> bool:
+    """Return whether a replay must not share a transaction with earlier virtual table writes.
+
+    The leader begins an interactive transaction without such writes. Also, an R-tree that has been
+    written keeps a statement active after each read, which can make DROP TABLE fail.
+    """
+    effects = (each for request in body.requests for each in request.effects)
+    return body.interactive or any(each.changes_schema for each in effects)

@@ -169,3 +169,18 @@ def test_timeout_interrupts_search_for_child_rows(harness: Harness) -> None:
     harness.many("INSERT INTO child VALUES (1, ?)", [[None]] * 5_000 + [[1]])
     assert harness.sql(DROP, checks=5) == TIMED_OUT
     assert is_rejected(harness.sql(DROP))
+
+
+def test_replays_cascade_that_reads_rtree_written_in_same_batch(harness: Harness) -> None:
+    schema = harness.log.script(
+        "CREATE VIRTUAL TABLE boxes USING rtree(id, low, high)",
+        "CREATE TABLE owners(id INTEGER PRIMARY KEY)",
+        "CREATE TABLE items(owner REFERENCES owners ON DELETE CASCADE)",
+        "CREATE TRIGGER reads AFTER DELETE ON items BEGIN SELECT id FROM boxes; END",
+        "INSERT INTO owners VALUES (1)",
+        "INSERT INTO items VALUES (1)",
+    )
+    insert = harness.log.sql("INSERT INTO boxes VALUES (1, 1, 1)")
+    settings = Settings.FOREIGN_KEYS | Settings.EXPLICIT_FOREIGN_KEYS
+    harness.batch(schema, insert, harness.log.sql("DROP TABLE owners", settings=settings))
+    assert harness.rows("SELECT * FROM items") == []
