@@ -16,12 +16,13 @@ import socket
 import subprocess
 import sys
 import time
+import weakref
 from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
-from typing import IO, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -81,14 +82,14 @@ class Child:
         settings: ServeSettings,
         state: HostState,
         founding: Founding | None,
-        ledger: int,
+        ledger_descriptor: int,
     ) -> None:
         self.entry = entry
         self.state = state
         self.exits = 0
         """The number of times that the process has exited or failed to start."""
         self._host = host
-        self._ledger = ledger
+        self._ledger_descriptor = ledger_descriptor
         self._settings = child_settings(settings, entry)
         self._process: _Process | None = None
         self._report: Report | None = None
@@ -200,7 +201,7 @@ class Child:
             channel = stack.enter_context(closing(await Channel.open(ours.dup())))
             start = control.Start(
                 self.entry, self._host, self._settings, self.state, founding,
-                theirs.fileno(), inbox.fileno(), self._ledger,
+                theirs.fileno(), inbox.fileno(), self._ledger_descriptor,
             )  # fmt: skip
             with theirs, inbox:
                 popen = await asyncio.to_thread(_spawn, start)
@@ -294,7 +295,8 @@ class Supervisor:
         self._directory = settings.data_dir / routing.DIRECTORY
         self._dropped: tuple[str, ...] = ()
         self._deletions: set[asyncio.Task[None]] = set()
-        self._ledger: IO[bytes] | None = None
+        self._ledger = platform.create_shared_memory(LEDGER_BYTES)
+        weakref.finalize(self, self._ledger.close)
         self._is_stopping = False
         self._starts_until = time.monotonic() + START_SECONDS
 
@@ -379,12 +381,9 @@ class Supervisor:
         """Stop all children, which first transfer their leadership."""
         self._is_stopping = True
         await asyncio.gather(*(child.stop() for child in self.children.values()), *self._deletions)
-        if self._ledger is not None:
-            self._ledger.close()
 
     def _start(self, entry: Entry, founding: Founding | None) -> Child:
         host, state = self._main.group.node_id, self._state_for(entry)
-        self._ledger = self._ledger or platform.create_shared_memory(LEDGER_BYTES)
         child = Child(entry, host, self._settings, state, founding, self._ledger.fileno())
         self.children[entry.id] = child
         return child

@@ -36,7 +36,7 @@ BURST_SECONDS: Final = 0.05
 """CPU time that guests may use without a pause, after an idle period."""
 
 MAX_PAUSE_SECONDS: Final = 0.2
-"""Maximum pause for one charge. A turn can be charged for unrelated work, such as an import or a
+"""Maximum pause after one turn. A turn can be charged for unrelated work, such as an import or a
 garbage collection."""
 
 LEDGER_BYTES: Final = 8
@@ -151,10 +151,10 @@ class Budget:
 
     def charge(self, source: _Source, seconds: float) -> None:
         """Charge CPU time to a source, and postpone the next turn accordingly."""
+        now = monotonic()
         source.used_seconds += seconds
-        pause = min(seconds / LOOP_SHARE, MAX_PAUSE_SECONDS)
-        earliest = monotonic() - BURST_SECONDS / LOOP_SHARE
-        self._ledger[0] = self._paid_until = max(self._ledger[0], earliest) + pause
+        paid_until = max(self._ledger[0], now - BURST_SECONDS / LOOP_SHARE) + seconds / LOOP_SHARE
+        self._ledger[0] = self._paid_until = min(paid_until, now + MAX_PAUSE_SECONDS)
 
     def wake(self) -> None:
         """Schedule the next turn."""

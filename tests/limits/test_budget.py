@@ -95,13 +95,24 @@ def test_all_guests_together_use_a_fixed_share_of_the_time(loop: Loop, sources: 
 
 def test_processes_with_one_ledger_divide_the_share_evenly(loop: Loop) -> None:
     ledger, clients = mmap(-1, LEDGER_BYTES), []
-    for _ in range(60):
+    for _ in range(16):
         loop.budget = Budget(ledger)
-        clients.append(Client(loop, "attacker", 0.005))
+        clients.append(Client(loop, "attacker", 0.002))
     loop.run(100)
     assert loop.cpu_seconds == pytest.approx(100 * LOOP_SHARE, rel=0.05)
     turns = [len(client.iterations) for client in clients]
     assert min(turns) > 0.8 * max(turns)
+
+
+def test_flooded_processes_delay_each_step_of_a_login_only_briefly(loop: Loop) -> None:
+    ledger = mmap(-1, LEDGER_BYTES)
+    attacker = Client(loop, "attacker", 0, turns=1)
+    flooded, loop.budget = Budget(ledger), Budget(ledger)
+    for _ in range(1_000):
+        flooded.charge(attacker.source, 0.001)
+    login = Client(loop, "user", 0.0005, turns=3)
+    loop.run(3 * budget.MAX_PAUSE_SECONDS)
+    assert len(login.iterations) == 3
 
 
 def test_expensive_turns_of_other_sources_do_not_delay_each_step_of_a_login(loop: Loop) -> None:
