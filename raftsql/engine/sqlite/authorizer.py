@@ -236,7 +236,9 @@ class Authorizer:
         if source is not None and fold_name(source) in self.schema.triggers:
             self.fires_triggers = True
         changes_rows = action in _ROW_CHANGES
-        if changes_rows and self.compiling:
+        # SQLite reports DROP VIEW as a DELETE too, although it never compiles the view.
+        drops_view = self.restructures and source is None and name in self.schema.views
+        if changes_rows and self.compiling and not drops_view:
             self.row_changes.add((action, name))
         if action == apsw.SQLITE_CREATE_INDEX and self.compiling and second in self.schema.kinds:
             self.indexes_table = True

@@ -66,3 +66,9 @@ def test_replays_executemany_on_view_that_fills_full_text_table(harness: Harness
     assert_restarting_follower_agrees(harness)
     segments = "SELECT * FROM f_data"
     assert rows(harness.path.with_name("follower.db"), segments) == harness.rows(segments)
+
+
+def test_drops_view_that_cannot_be_compiled(harness: Harness) -> None:
+    for sql in ("DROP TABLE t", "DROP VIEW v"):
+        assert isinstance(harness.sql(sql), Done)
+    assert_restarting_follower_agrees(harness)
