@@ -348,6 +348,8 @@ class Compiler:
         effects = statement.effects
         if effects.has_nested_counters:  # Loading the counters can be slow.
             return
+        if effects.views or effects.scanned_views:  # Each run may compile the whole view.
+            return
         if effects.is_large or effects.clears_table or statement.reads_local_state:
             return
         if not effects.changes_rows and leading_word(sql) != "SELECT":

@@ -72,3 +72,13 @@ def test_drops_view_that_cannot_be_compiled(harness: Harness) -> None:
     for sql in ("DROP TABLE t", "DROP VIEW v"):
         assert isinstance(harness.sql(sql), Done)
     assert_restarting_follower_agrees(harness)
+
+
+@pytest.mark.parametrize("write", ["DELETE FROM v WHERE id = 1", "INSERT INTO v(id) VALUES (1)"])
+def test_write_to_view_is_never_cheap(harness: Harness, write: str) -> None:
+    """With RETURNING, SQLite accepts a write to a view even if no trigger fires."""
+    harness.sql("DROP TRIGGER on_delete")
+    sql = f"{write} RETURNING 1"
+    for _ in range(2):
+        assert isinstance(harness.sql(sql), Done)
+    assert not harness.machine.pipeline.is_cheap_statement(sql, harness.machine.settings)
