@@ -179,14 +179,12 @@ class Effects(msgspec.Struct, array_like=True, frozen=True):
     """Whether compiling the statement needs so much memory that it must not be cached."""
     views: tuple[str, ...] = ()
     """The views that the statement or its triggers may insert into."""
-    scanned_views: tuple[str, ...] = ()
-    """The views that the statement or its triggers may update or delete from."""
 
     @property
     def is_repeatable(self) -> bool:
         """Whether the statement can run several times in a row without any work in between."""
         needs_work = self.uses_counters or self.changes_schema or self.clears_table
-        return self.changes_rows and not (needs_work or self.scanned_views)
+        return self.changes_rows and not needs_work
 
 
 class LoggedRequest(msgspec.Struct, array_like=True, frozen=True):

@@ -165,6 +165,8 @@ class Authorizer:
         """The tables that the statement changes, each with the INSERT, UPDATE or DELETE action."""
         self.fires_triggers = False
         """Whether the statement may fire a trigger."""
+        self.scanned_views: dict[str | None, str] = {}
+        """For the statement (None) and each trigger, a view that it updates or deletes from."""
         self.moves_savepoints = False
         """Whether the statement is a SAVEPOINT, RELEASE or ROLLBACK TO."""
         self.target: str | None = None
@@ -236,10 +238,10 @@ class Authorizer:
         if source is not None and fold_name(source) in self.schema.triggers:
             self.fires_triggers = True
         changes_rows = action in _ROW_CHANGES
-        # SQLite reports DROP VIEW as a DELETE too, although it never compiles the view.
-        drops_view = self.restructures and source is None and name in self.schema.views
-        if changes_rows and self.compiling and not drops_view:
+        if changes_rows and self.compiling:
             self.row_changes.add((action, name))
+            if action != apsw.SQLITE_INSERT and name in self.schema.views:
+                self.scanned_views[source and fold_name(source)] = name
         if action == apsw.SQLITE_CREATE_INDEX and self.compiling and second in self.schema.kinds:
             self.indexes_table = True
         if action in _RESTRUCTURING:

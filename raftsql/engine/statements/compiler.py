@@ -23,7 +23,7 @@ from raftsql.engine.sqlite.authorizer import Authorizer
 from raftsql.engine.sqlite.connection import InternalQuery, hide_local_details
 from raftsql.engine.sqlite.schema import added_column_query, defines_indexable_expression
 from raftsql.engine.statements.cursor_ids import check_cursor_ids
-from raftsql.engine.statements.view_estimates import reset_estimates
+from raftsql.engine.statements.view_estimates import view_rejection
 from raftsql.sql.access import NO_USERS, WRITES, Access, Use
 from raftsql.sql.classify import (
     find_forbidden_call,
@@ -269,15 +269,12 @@ class Compiler:
         authorizer, is_query = self._authorizer, statement.effects.is_query
         # SQLite ignores some denials, and the statement would then do something else in a replay.
         reason = authorizer.rejection or authorizer.write_rejection or _forbidden_call(text)
+        reason = reason or view_rejection(text, authorizer.scanned_views, authorizer.schema)
         if reason is not None and not is_query:
             raise StatementFailure(rejected(reason), ran=False)
         if is_query and authorizer.indexes_table:
             raise StatementFailure(rejected(_EXPLAINS_INDEX), ran=False)
         self.check_permissions(statement)
-        if views := statement.effects.scanned_views:
-            reset_estimates(self._query, views)  # The next check must see the final plan.
-            # Setting the authorizer makes SQLite compile the statement again at its first step.
-            self._connection.authorizer = authorizer.writing
         if not is_query and not cursor.is_readonly and authorizer.schema.fts5:
             with authorizer.disabled():
                 check_cursor_ids(self._connection, text, authorizer.schema.fts5)
@@ -310,7 +307,6 @@ class Compiler:
                 moves_savepoints=authorizer.moves_savepoints,
                 clears_table=may_clear_table(text) and len(changed) == 1 and not writes_virtual,
                 views=self._changed_views(apsw.SQLITE_INSERT),
-                scanned_views=self._changed_views(apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE),
             )
         )
         return CompiledStatement(
@@ -348,7 +344,7 @@ class Compiler:
         effects = statement.effects
         if effects.has_nested_counters:  # Loading the counters can be slow.
             return
-        if effects.views or effects.scanned_views:  # Each run may compile the whole view.
+        if effects.views:  # Each run may compute the columns of a view.
             return
         if effects.is_large or effects.clears_table or statement.reads_local_state:
             return

@@ -328,7 +328,7 @@ class Statements:
         if self.state.needs_flush:
             # A query could flush the buffered rows without a replay knowing about it, and a flush
             # inside a statement changes last_insert_rowid().
-            if effects.is_repeatable:
+            if effects.changes_rows and not effects.uses_counters:
                 effects = replace(effects, continues_buffer=True)
             elif failed := self.flush_error():
                 raise StatementFailure(failed, ran=True)

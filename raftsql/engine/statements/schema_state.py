@@ -24,7 +24,6 @@ from raftsql.engine.sqlite.connection import InternalQuery
 from raftsql.engine.sqlite.schema import OBJECTS_SQL, Schema
 from raftsql.engine.statements.interrupt import Interrupter
 from raftsql.engine.statements.schema_rules import change_violations, hidden_functions
-from raftsql.engine.statements.view_estimates import reset_estimates
 from raftsql.sql.commands import Effects, ErrorCode, Failed
 from raftsql_common.tokens import quoted
 
@@ -90,8 +89,6 @@ class SchemaState:
         """Prepare for the first step of a statement."""
         for view in effects.views:
             self._compute_columns(view)
-        if effects.scanned_views:
-            reset_estimates(self._query, effects.scanned_views)
         if effects.writes_virtual:
             self.needs_flush = self.wrote_virtual = True
         if effects.changes_schema:

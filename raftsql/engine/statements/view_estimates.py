@@ -1,22 +1,42 @@
-"""Keeps a view's estimated row count from affecting writes.
+"""Rejects the writes that a view's estimated row count could affect.
 
 Whenever SQLite compiles a view as a subquery, it stores the estimated row count in the connection's
 schema. A later UPDATE or DELETE of the view uses that estimate to plan the subqueries in its WHERE
-clause, and a plan decides the order of rows. Nodes have compiled different statements, so each node
-resets the estimate just before it compiles such a write.
+clause, and a plan decides the order of rows. Nodes have compiled different statements, so their
+estimates differ.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Mapping
+from itertools import pairwise
 
-from raftsql.engine.sqlite.connection import InternalQuery
-from raftsql_common.tokens import quoted
+from raftsql.engine.sqlite.schema import Schema
+from raftsql_common.tokens import OPERATOR, SEMICOLON, WORD, iter_tokens
 
 
-def reset_estimates(query: InternalQuery, views: Iterable[str]) -> None:
-    """Give each view an estimate that depends only on the schema and the statistics."""
-    for view in views:
-        # In a DISTINCT query, SQLite never flattens the right side of a LEFT JOIN.
-        select = f"SELECT DISTINCT 1 FROM (SELECT 1) LEFT JOIN main.{quoted(view)}"
-        query(f"EXPLAIN QUERY PLAN {select}", can_cache=False)
+def view_rejection(sql: str, scanned_views: Mapping[str | None, str], schema: Schema) -> str | None:
+    """Return the reason to reject a write, given its `Authorizer.scanned_views`."""
+    for trigger, view in scanned_views.items():
+        if any(map(_has_subquery_in_where, schema.definitions(trigger) or [sql])):
+            place = "a statement" if trigger is None else f"the trigger {trigger}"
+            return (
+                f"a subquery in WHERE is not allowed in {place} that updates or deletes from the"
+                f" view {view}: its query plan could differ between nodes. Instead, write to the"
+                " view's table, or select the keys with a separate query."
+            )
+    return None
+
+
+def _has_subquery_in_where(sql: str) -> bool:
+    """Return whether a subquery follows the outermost WHERE of a statement or a trigger's step."""
+    syntax = (WORD, OPERATOR, SEMICOLON)
+    keys = (token.key if token.kind in syntax else "" for token in iter_tokens(sql))
+    depth, in_where = 0, False
+    for key, following in pairwise(keys):
+        depth += (key == "(") - (key == ")")
+        if depth == 0 and key in ("WHERE", "RETURNING", ";"):
+            in_where = key == "WHERE"
+        elif in_where and (key == "SELECT" or (key == "IN" and following != "(")):
+            return True
+    return False

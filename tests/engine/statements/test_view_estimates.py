@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from raftsql.sql.commands import Done, Settings
+from raftsql.sql.commands import Done, ErrorCode, Failed, Settings
 from tests.engine.statements.test_view_columns import assert_restarting_follower_agrees
 from tests.support.engine import Harness, execute, rows
 
 LOWERS_ESTIMATE = "SELECT DISTINCT * FROM u LEFT JOIN v ON v.id = 1"
 
-DEPENDS_ON_PLAN = "WHERE b = (SELECT b FROM (SELECT DISTINCT a, b FROM u) WHERE a = v.a)"
+FIRST_ROW = "(SELECT b FROM (SELECT DISTINCT a, b FROM u) WHERE a = v.a)"
 """If the view seems large, the subquery uses an automatic index, and has another first row."""
+
+DEPENDS_ON_PLAN = f"WHERE b = {FIRST_ROW}"
 
 
 @pytest.fixture(autouse=True)
@@ -33,26 +35,35 @@ def schema(harness: Harness) -> None:
     "write",
     [
         f"DELETE FROM v {DEPENDS_ON_PLAN}",
-        f"UPDATE v SET a = 1 {DEPENDS_ON_PLAN}",
+        f"UPDATE v SET a = '(' {DEPENDS_ON_PLAN}",
+        "WITH c AS (SELECT a FROM u LIMIT 1) DELETE FROM main.V WHERE a IN 'c'",
         "UPDATE u SET a = 1",
     ],
-    ids=["delete", "update", "trigger"],
+    ids=["delete", "update", "in table", "trigger"],
 )
-def test_query_does_not_affect_later_write_to_view(harness: Harness, write: str) -> None:
+def test_rejects_subquery_in_where(harness: Harness, write: str) -> None:
+    failed = harness.sql(write)
+    assert isinstance(failed, Failed)
+    assert failed.error_code is ErrorCode.NONDETERMINISTIC
+    assert harness.rows("SELECT * FROM log") == []
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        "DELETE FROM v WHERE id IN (1, 2) AND b != 'SELECT'",
+        f"DELETE FROM v WHERE id > 0 RETURNING {FIRST_ROW}",
+        f"UPDATE v SET a = {FIRST_ROW}, b = {FIRST_ROW} WHERE id > 0",
+        "UPDATE v SET a = u.b FROM u WHERE u.a = v.a",
+    ],
+    ids=["list", "returning", "set", "from"],
+)
+def test_query_does_not_affect_other_writes_to_view(harness: Harness, write: str) -> None:
+    harness.sql("CREATE TRIGGER n INSTEAD OF UPDATE ON v BEGIN INSERT INTO log VALUES (new.a); END")
     transaction = harness.machine.begin_transaction(Settings.FOREIGN_KEYS)
     for sql in (LOWERS_ESTIMATE, write) * 3:
         assert isinstance(execute(transaction, sql), Done)
     harness.commit(transaction)
-    assert_restarting_follower_agrees(harness)
-
-
-def test_row_of_executemany_does_not_affect_the_next(harness: Harness) -> None:
-    """APSW compiles a long statement again for each row."""
-    query = f"SELECT count(*) FROM ({LOWERS_ESTIMATE})"
-    harness.sql(f"CREATE TRIGGER lowers AFTER INSERT ON log BEGIN {query}; END")
-    sql = f"DELETE FROM v /* {' ' * 20_000} */ {DEPENDS_ON_PLAN} AND ?"
-    assert isinstance(harness.many(sql, [[1]] * 4), Done)
-    assert harness.rows("SELECT * FROM log") == [(1,)] * 4
     assert_restarting_follower_agrees(harness)
 
 
@@ -74,11 +85,9 @@ def test_drops_view_that_cannot_be_compiled(harness: Harness) -> None:
     assert_restarting_follower_agrees(harness)
 
 
-@pytest.mark.parametrize("write", ["DELETE FROM v WHERE id = 1", "INSERT INTO v(id) VALUES (1)"])
-def test_write_to_view_is_never_cheap(harness: Harness, write: str) -> None:
+def test_insert_into_view_is_never_cheap(harness: Harness) -> None:
     """With RETURNING, SQLite accepts a write to a view even if no trigger fires."""
-    harness.sql("DROP TRIGGER on_delete")
-    sql = f"{write} RETURNING 1"
+    sql = "INSERT INTO v(id) VALUES (1) RETURNING 1"
     for _ in range(2):
         assert isinstance(harness.sql(sql), Done)
     assert not harness.machine.pipeline.is_cheap_statement(sql, harness.machine.settings)
