@@ -269,7 +269,7 @@ class Compiler:
         authorizer, is_query = self._authorizer, statement.effects.is_query
         # SQLite ignores some denials, and the statement would then do something else in a replay.
         reason = authorizer.rejection or authorizer.write_rejection or _forbidden_call(text)
-        reason = reason or view_rejection(text, authorizer.scanned_views, authorizer.schema)
+        reason = reason or view_rejection(text, authorizer.scanned_views)
         if reason is not None and not is_query:
             raise StatementFailure(rejected(reason), ran=False)
         if is_query and authorizer.indexes_table:

@@ -24,7 +24,7 @@ def schema(harness: Harness) -> None:
         "CREATE TABLE t(id INTEGER PRIMARY KEY, a, b)",
         "INSERT INTO t VALUES (1, 1, 2), (2, 1, 1)",
         "CREATE TABLE u AS SELECT a, b FROM t",
-        "CREATE VIEW v AS SELECT * FROM t",
+        "CREATE VIEW v AS SELECT a, b, id FROM t",
         f"CREATE TRIGGER on_delete INSTEAD OF DELETE ON v {body}",
         f"CREATE TRIGGER on_update INSTEAD OF UPDATE ON v {body}",
         f"CREATE TRIGGER indirect AFTER UPDATE ON u BEGIN DELETE FROM v {DEPENDS_ON_PLAN}; END",
@@ -91,3 +91,20 @@ def test_insert_into_view_is_never_cheap(harness: Harness) -> None:
     for _ in range(2):
         assert isinstance(harness.sql(sql), Done)
     assert not harness.machine.pipeline.is_cheap_statement(sql, harness.machine.settings)
+
+
+@pytest.mark.parametrize("write", ["DELETE FROM v", "UPDATE v SET a = 2"])
+def test_rejects_trigger_that_scans_view(harness: Harness, write: str) -> None:
+    """After two cascades, a view that seems large is scanned in the order of an automatic index."""
+    harness.script(
+        "CREATE TABLE p0(id INTEGER PRIMARY KEY)",
+        "CREATE TABLE p1(id INTEGER PRIMARY KEY REFERENCES p0 ON DELETE CASCADE)",
+        "CREATE TABLE p2(id INTEGER PRIMARY KEY REFERENCES p1 ON DELETE CASCADE)",
+        *(f"INSERT INTO p{level} VALUES (1)" for level in range(3)),
+        *(f"INSERT INTO t(a, b) VALUES (1, {b})" for b in range(60, 0, -1)),
+        f"CREATE TRIGGER g AFTER DELETE ON p2 BEGIN {write} WHERE a = 1 AND random() % 99 < b; END",
+    )
+    failed = harness.script(LOWERS_ESTIMATE, "DELETE FROM p0 WHERE id = 1")
+    assert_restarting_follower_agrees(harness)
+    assert isinstance(failed, Failed)
+    assert failed.error_code is ErrorCode.NONDETERMINISTIC
