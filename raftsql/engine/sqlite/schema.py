@@ -123,6 +123,12 @@ class Schema:
         )
 
     @cached_property
+    def option_tables(self) -> frozenset[str]:
+        """The shadow tables that store the options of FTS5 tables, in their original case."""
+        shadows = (name for name, kind in self.kinds.items() if kind == "shadow")
+        return frozenset(name for name in shadows if fold_name(name).endswith("_config"))
+
+    @cached_property
     def computed(self) -> set[str]:
         """The tables whose values are computed on each read.
 

@@ -1,11 +1,13 @@
 """Observes the rows that a write changes, with SQLite's preupdate hook.
 
-The hook has two jobs:
+The hook has three jobs:
 
 * It computes a digest of the changed rows. The leader logs the digest, and every replay compares it
   with its own. The digest detects accidents, but not tampering.
 * It detects the largest rowid, 2^63 - 1. Once a table contains that rowid, SQLite chooses further
   rowids with a random number generator that a log entry cannot seed.
+* It detects an FTS5 option whose name is not lowercase. FTS5 stores each spelling in its own row.
+  A connection uses the value that was set last, but after a restart, the one that sorts last.
 
 The digest doesn't cover everything, and `raftsql verify` compares the rest:
 
@@ -47,6 +49,13 @@ ROWID_TOO_HIGH: Final = Failed(
     " SQLite would assign later rowids at random",
 )
 
+_INVALID_OPTION: Final = Failed(
+    ErrorCode.NONDETERMINISTIC,
+    0,
+    "an FTS5 option must have a lowercase name, such as 'rank', and a value that is valid UTF-8;"
+    " otherwise, nodes could use different values",
+)
+
 
 def max_rowid(table: str) -> int:
     """Return the largest rowid that a table may contain."""
@@ -62,6 +71,14 @@ def new_values(change: apsw.PreUpdate) -> tuple[apsw.SQLiteValue, ...] | None:
     return heap_limit.without_limit(lambda: change.new)
 
 
+def _is_valid_option(change: apsw.PreUpdate) -> bool:
+    try:
+        row = new_values(change)
+    except UnicodeDecodeError:  # APSW can't report the name without the value.
+        return False
+    return row is None or str(row[0]).islower()
+
+
 class ChangedRows:
     """The rows that the current request has changed on one connection."""
 
@@ -69,11 +86,13 @@ class ChangedRows:
         self._connection = connection
         self._is_observing = False
         self._tables: frozenset[str] = frozenset()
+        self._option_tables: frozenset[str] = frozenset()
         self.reset()
         self.observe(True)
 
     def use_schema(self, schema: Schema) -> None:
         self._tables = schema.data_tables
+        self._option_tables = schema.option_tables
 
     def reset(self) -> None:
         """Start a new request."""
@@ -82,7 +101,8 @@ class ChangedRows:
         self._sum = 0
         """The sum of the rows' checksums, which doesn't depend on the order of the changes."""
         self._spare_bytes = MAX_DIGESTED_BYTES
-        self.exceeds_max_rowid = False
+        self.rejection: Failed | None = None
+        """The request's error, if it has written a row that is not allowed."""
 
     @property
     def digest(self) -> int:
@@ -94,16 +114,18 @@ class ChangedRows:
             self._is_observing = is_observing
             self._connection.preupdate_hook(self._on_change if is_observing else None, id=self)
 
-    def check_rowids(self) -> None:
-        """Raise StatementFailure if the request has written a rowid that is too high."""
-        if self.exceeds_max_rowid:
-            raise StatementFailure(ROWID_TOO_HIGH, ran=True)
+    def check(self) -> None:
+        """Raise StatementFailure if the request has written a row that is not allowed."""
+        if self.rejection is not None:
+            raise StatementFailure(self.rejection, ran=True)
 
     def _on_change(self, change: apsw.PreUpdate) -> None:
         table, rowid = change.table_name, change.rowid_new
         if rowid > MAX_SEQUENCE_ROWID and rowid > max_rowid(table) and change.op != "DELETE":
-            self.exceeds_max_rowid = True
+            self.rejection = ROWID_TOO_HIGH
         if table not in self._tables:
+            if table in self._option_tables and not _is_valid_option(change):
+                self.rejection = _INVALID_OPTION
             return
         self.count += 1
         if self.count > MAX_DIGESTED_ROWS or self._spare_bytes < 0:

@@ -41,7 +41,7 @@ from raftsql.engine.sqlite.authorizer import Authorizer, AuthorizerMode
 from raftsql.engine.sqlite.connection import PinnedEnvironment
 from raftsql.engine.sqlite.schema import Schema
 from raftsql.engine.statements.budget import StatementBudget
-from raftsql.engine.statements.changed_rows import ROWID_TOO_HIGH, ChangedRows
+from raftsql.engine.statements.changed_rows import ChangedRows
 from raftsql.engine.statements.compiler import CompiledStatement, Compiler, may_clear_table
 from raftsql.engine.statements.counters import ClientCounters
 from raftsql.engine.statements.foreign_keys import ForeignKeys
@@ -346,7 +346,7 @@ class Statements:
         # A virtual table may have ignored a denial, which a replay would not reproduce.
         if self._authorizer.rejection is not None and not effects.is_query:
             raise StatementFailure(rejected(self._authorizer.rejection), ran=True)
-        self.rows.check_rowids()
+        self.rows.check()
         return effects
 
     def _run_many(
@@ -455,8 +455,8 @@ class Statements:
             return self._interrupter.error
         if isinstance(error, StatementFailure):
             failed = error.result
-        elif self.rows.exceeds_max_rowid:
-            failed = ROWID_TOO_HIGH
+        elif self.rows.rejection is not None:
+            failed = self.rows.rejection
         else:
             failed = result_for_error(error, sql, rejection=rejection)
         is_own = rejection is not None or isinstance(error, StatementFailure)
@@ -476,7 +476,7 @@ class Statements:
 
         Call `failure` first.
         """
-        if is_unexpected(error) or self._is_denied or self.rows.exceeds_max_rowid:
+        if is_unexpected(error) or self._is_denied or self.rows.rejection is not None:
             return True
         return isinstance(error, StatementFailure) and error.ran
 

@@ -1,0 +1,56 @@
+"""An FTS5 table must have the same options before and after a restart."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftsql.sql.commands import ErrorCode, Failed, Settings
+from tests.engine.statements.test_view_columns import run_each
+from tests.support.engine import Harness, execute
+
+STORE_RANK = "INSERT INTO log SELECT rank FROM Docs('a')"
+
+
+@pytest.fixture(autouse=True)
+def schema(harness: Harness) -> None:
+    harness.script(
+        "CREATE TABLE log(value)",
+        "CREATE VIRTUAL TABLE Docs USING fts5(body)",
+        "INSERT INTO Docs VALUES ('a b')",
+        "INSERT INTO Docs(Docs, rank) VALUES ('rank', 'bm25(5)')",
+    )
+
+
+@pytest.mark.parametrize("in_transaction", [False, True], ids=["autocommit", "transaction"])
+@pytest.mark.parametrize(
+    "values",
+    [
+        "('RANK', 'bm25(2)')",
+        "('Rank', 'bm25(2)'), ('unknown', 1)",
+        "('RANK', 'bm25(2, ''' || x'ff' || ''')')",
+    ],
+    ids=["uppercase", "later error", "invalid text"],
+)
+def test_rejects_other_spelling_of_option(
+    harness: Harness, values: str, in_transaction: bool
+) -> None:
+    sql = f"INSERT OR FAIL INTO Docs(Docs, rank) VALUES {values}"
+    if in_transaction:
+        transaction = harness.machine.begin_transaction(Settings.FOREIGN_KEYS)
+        failed = execute(transaction, sql)
+        assert transaction.aborted
+    else:
+        failed = harness.sql(sql)
+    assert run_each(harness, STORE_RANK) == []
+    assert isinstance(failed, Failed)
+    assert failed.error_code is ErrorCode.NONDETERMINISTIC
+
+
+def test_allows_uppercase_commands_and_ordinary_tables(harness: Harness) -> None:
+    errors = run_each(
+        harness,
+        "INSERT INTO Docs(Docs) VALUES ('REBUILD')",
+        "CREATE TABLE app_config(k, v)",
+        "INSERT INTO app_config VALUES ('RANK', 1)",
+    )
+    assert errors == []
