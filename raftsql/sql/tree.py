@@ -191,6 +191,9 @@ _REPLACE_INTO: Final = re.compile("(?:INSERT OR )?REPLACE INTO")
 
 _UPDATE_OR: Final = re.compile("UPDATE OR [A-Z]+")
 
+_INVALID_COMPOUND: Final = re.compile("(?:UNION|INTERSECT|EXCEPT) (?!(?:ALL )?(?:SELECT|VALUES))")
+"""A syntax error on which sqlglot can backtrack exponentially without creating any nodes."""
+
 _NAME: Final = re.compile(r"\bn[0-9]+\b")
 
 _PLACEHOLDER: Final = re.compile("n?([0-9]+)")
@@ -203,6 +206,8 @@ def _parse(shape: str) -> Outline | None:
     import sqlglot  # Imported on first use: see `load`.
     from sqlglot import exp
 
+    if _INVALID_COMPOUND.search(shape):
+        return None
     words = shape.split()
     if max(accumulate((item == "(") - (item == ")") for item in words), default=0) > MAX_DEPTH:
         return None

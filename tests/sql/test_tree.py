@@ -5,6 +5,7 @@ from __future__ import annotations
 import multiprocessing
 import random
 import time
+from unittest.mock import patch
 
 import pytest
 
@@ -58,6 +59,13 @@ def test_statements_with_same_shape_share_outline_but_not_result() -> None:
 
 def test_discards_tree_that_lacks_a_name() -> None:
     assert parse("EXPLAIN SELECT random()") is None  # sqlglot keeps the query as a string.
+
+
+@pytest.mark.parametrize("operator", ["UNION", "UNION ALL", "INTERSECT", "EXCEPT"])
+def test_does_not_parse_compound_without_query(operator: str) -> None:
+    with patch("sqlglot.parse") as parser:  # It would take exponential time.
+        assert parse("INSERT INTO t SELECT " + f"({operator} " * 30 + ")" * 30) is None
+    parser.assert_not_called()
 
 
 def test_does_not_parse_long_statement() -> None:
