@@ -12,12 +12,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from enum import IntEnum
 from graphlib import CycleError, TopologicalSorter
 from typing import Final
 
 from raftsql.sql.allowlist import Explanation
 from raftsql.sql.references import tables_in
-from raftsql_common.tokens import OPERATOR, Token, matching_parentheses, word
+from raftsql_common.tokens import OPERATOR, QUOTED, WORD, Token, matching_parentheses, word
 
 MAX_DEPTH: Final = 10_000
 """Maximum depth of a statement, a table definition or a chain of views. One statement can combine
@@ -33,15 +34,27 @@ _MAX_ITEM_DEPTH: Final = 2_000
 """The depth at which SQLite's limit for an expression applies. A longer item, such as a CASE with
 many branches, is wide instead of deep."""
 
+_ROW_DEPTH: Final = 2
+"""The depth of each row in a list that SQLite may compile recursively."""
+
 TOO_DEEP: Final = Explanation(
-    "its subqueries, views or generated columns are nested too deeply",
-    "store intermediate results in a table",
+    "its subqueries, views or generated columns are nested too deeply, or a list of rows with"
+    " expressions is too long",
+    "store intermediate results in a table, or use fewer rows",
 )
 
 TABLE_IN_WINDOW: Final = Explanation(
     "if it reads a view, SQLite could reject its depth on only some nodes",
     "define the window in the OVER clause",
 )
+
+
+class _Content(IntEnum):
+    """The most complex kind of expression between two parentheses."""
+
+    CONSTANTS = 0
+    NAMES = 1
+    WINDOWS = 2
 
 
 @dataclass(slots=True)
@@ -57,6 +70,33 @@ class _Group:
     deepest_item: int = 0
     named: int = 0
     """The total depth of the named groups inside this one, which may all form one chain."""
+    content: _Content = _Content.CONSTANTS
+    is_row: bool = False
+    """Whether the group may be a row of VALUES, or of a list after IN."""
+    rows: int = 0
+    row_content: _Content = _Content.CONSTANTS
+    values_length: int = 0
+    """The total length of the VALUES tokens, which include their leading rows of literals."""
+
+    def recursive_rows(self) -> int:
+        """Return an upper bound of the number of rows that SQLite compiles recursively.
+
+        A list of rows is a compound SELECT without a limit on its terms. SQLite recurses if a row
+        calls a window function, or if VALUES mixes constant rows with other rows.
+        """
+        if self.row_content is _Content.WINDOWS:
+            return self.rows + self.values_length // len(",(1)")
+        return self.rows if self.values_length and self.row_content is _Content.NAMES else 0
+
+    def add(self, inner: _Group) -> None:
+        self.content = max(self.content, inner.content)
+        if inner.is_row:
+            self.rows += 1
+            self.row_content = max(self.row_content, inner.content)
+        if inner.is_named:
+            self.named += inner.depth()
+        else:
+            self.inner = max(self.inner, inner.depth())
 
     def end_item(self) -> None:
         self.deepest_item = max(self.deepest_item, min(self.tokens, _MAX_ITEM_DEPTH) + self.inner)
@@ -64,26 +104,29 @@ class _Group:
 
     def depth(self) -> int:
         self.end_item()
-        return max(self.deepest_item, MIN_QUERY_DEPTH if self.is_query else 0) + self.named
+        own = self.deepest_item + _ROW_DEPTH * self.recursive_rows()
+        return max(own, MIN_QUERY_DEPTH if self.is_query else 0) + self.named
 
 
 def depth_of(tokens: list[Token]) -> int:
     """Return the depth of one statement, without the views and tables that it uses."""
     groups, previous = [_Group()], ""
-    for kind, key, _, _ in tokens:
+    for kind, key, start, end in tokens:
         group = groups[-1]
         group.tokens += 1
         group.is_query |= key in ("SELECT", "VALUES") and (group.is_named or len(groups) == 1)
         if kind is OPERATOR and key == "(":
-            groups.append(_Group(is_named=previous in ("AS", "MATERIALIZED")))
+            is_row = previous in ("VALUES", ",", "(")
+            groups.append(_Group(is_named=previous in ("AS", "MATERIALIZED"), is_row=is_row))
         elif kind is OPERATOR and key == ",":
             group.end_item()
         elif kind is OPERATOR and key == ")" and len(groups) > 1:
             groups.pop()
-            if group.is_named:
-                groups[-1].named += group.depth()
-            else:
-                groups[-1].inner = max(groups[-1].inner, group.depth())
+            groups[-1].add(group)
+        elif kind is QUOTED or (kind is WORD and key != "NULL") or (kind, key) == (OPERATOR, "."):
+            content = _Content.WINDOWS if key == "OVER" else _Content.NAMES
+            group.content = max(group.content, content)
+            group.values_length += end - start if key == "VALUES" else 0
         previous = key
     return groups[0].depth()
 

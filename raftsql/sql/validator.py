@@ -110,7 +110,7 @@ def validate(text: str, mode: Mode) -> tuple[Classification, Deterministic | Pin
     """
     tokens = single_statement(text)
     classification = classify(tokens)
-    if len(tokens) * MIN_QUERY_DEPTH > MAX_DEPTH and depth_of(tokens) > MAX_DEPTH:
+    if len(text) * MIN_QUERY_DEPTH > MAX_DEPTH and depth_of(tokens) > MAX_DEPTH:
         reject(tokens, 0, "this statement", TOO_DEEP)
     if _DATABASE_LIST in text.upper() and _DATABASE_LIST in joined_tables(text):
         reject(tokens, 0, "a NATURAL or USING join with pragma_database_list", _REVEALS_PATH)

@@ -32,6 +32,23 @@ def test_rejects_deep_chain_of_common_table_expressions() -> None:
     assert "nested too deeply" in statement_info(f"WITH {chain} SELECT * FROM a10").message
 
 
+@pytest.mark.parametrize(
+    ("query", "row"),
+    [
+        ("VALUES (1), (1){}", ',("x")'),
+        ("SELECT 1 IN (VALUES (1), (1){}) FROM (SELECT 1 a) s", ",('s'.'a')"),
+        ("VALUES (1), (1), (random()){}", ",(CAST(1 AS INT))"),
+        ("WITH c AS (SELECT 1) VALUES (rank() OVER ()){}", ",(1)"),
+        ("WITH c AS (SELECT 1) VALUES (1){}, (rank() OVER ())", ",(1)"),
+        ("SELECT (1, 1) IN ((rank() OVER (), 1){})", ",(1, 1)"),
+    ],
+)
+def test_rejects_long_list_of_rows_that_sqlite_compiles_recursively(query: str, row: str) -> None:
+    sql = f"INSERT INTO t {query}"
+    assert not statement_info(sql.format(row * 1_000)).message
+    assert "nested too deeply" in statement_info(sql.format(row * 6_000)).message
+
+
 def test_long_statements_are_not_deep() -> None:
     rows, cases = ", ".join(["(1, 2)"] * 5_000), "WHEN 1 THEN 2 " * 5_000
     sql = f"WITH a AS (VALUES {rows}) SELECT CASE column1 {cases} END FROM a"
