@@ -100,6 +100,9 @@ cannot read the hidden column, or call `bm25`, `highlight`, `snippet` or `fts5_g
 a view or trigger. A write must also use `ORDER BY +rank` instead of `ORDER BY rank`, for which FTS5 reads the hidden
 column itself. Queries and the views that they read have no such restrictions.
 
+When you set an FTS5 option such as `rank` or `automerge`, write its name in lowercase. FTS5 stores each spelling
+separately, so a node could otherwise use another value after a restart.
+
 Avoid `secure-delete` on a table with `detail=none`. SQLite itself can corrupt such an index, which then needs a `rebuild`.
 
 If the database has virtual tables, a write cannot call `total_changes()`. Use a separate SELECT.
@@ -208,6 +211,9 @@ def page() -> str:
         "## Virtual tables\n",
         f"CREATE VIRTUAL TABLE accepts these modules: {_names(allowlist.REPLICATED_MODULES)}.\n",
         VIRTUAL,
+        "An `UPDATE` or `DELETE` of a view can't have a subquery in its `WHERE` clause, because the subquery's plan could"
+        " differ between nodes. Write to the view's table, or select the keys with a separate query. For a similar reason, a"
+        " write can't fire a trigger that updates or deletes from a view.\n",
         "These built-in virtual tables are rejected in writes. `carray` and the vector modules are also rejected in queries.\n",
         _table("Module", _reasons(allowlist.LOCAL_MODULES | allowlist.FORBIDDEN_MODULES, "{}")),
         "A table or view can't have the name of a table-valued function, such as `json_each` or `pragma_table_info`.\n",
