@@ -24,7 +24,7 @@ import re
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from itertools import accumulate
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, SupportsIndex
 
 from raftsql.sql.allowlist import CLOCK_WORDS
 from raftsql_common.tokens import (
@@ -56,6 +56,9 @@ MAX_NODES_PER_TOKEN: Final = 3
 """Maximum number of syntax tree nodes that sqlglot may create per token. Discarded nodes are
 counted too, so the limit also restricts backtracking. Without a limit, a chain of joins takes
 exponential time."""
+
+MAX_EXCERPTS: Final = 600
+"""Maximum number of excerpts that sqlglot may take for its errors. An error takes about three."""
 
 MAX_CACHED_SHAPES: Final = 1_024
 
@@ -192,7 +195,7 @@ _REPLACE_INTO: Final = re.compile("(?:INSERT OR )?REPLACE INTO")
 _UPDATE_OR: Final = re.compile("UPDATE OR [A-Z]+")
 
 _INVALID_COMPOUND: Final = re.compile("(?:UNION|INTERSECT|EXCEPT) (?!(?:ALL )?(?:SELECT|VALUES))")
-"""A syntax error on which sqlglot can backtrack exponentially without creating any nodes."""
+"""A syntax error on which sqlglot can backtrack exponentially without any nodes or errors."""
 
 _NAME: Final = re.compile(r"\bn[0-9]+\b")
 
@@ -200,6 +203,22 @@ _PLACEHOLDER: Final = re.compile("n?([0-9]+)")
 
 
 # From a shape to an outline.
+
+
+class _Source(str):
+    """A statement that ends its own parsing once sqlglot has quoted it in too many errors.
+
+    sqlglot catches its errors and backtracks, even after it has exceeded `max_nodes`. The compiled
+    parser can't be subclassed or interrupted, so this is the only way to stop it.
+    """
+
+    excerpts = 0
+
+    def __getitem__(self, key: SupportsIndex | slice) -> str:
+        self.excerpts += 1
+        if self.excerpts > MAX_EXCERPTS:
+            raise RuntimeError("too much backtracking")
+        return super().__getitem__(key)
 
 
 def _parse(shape: str) -> Outline | None:
@@ -212,7 +231,9 @@ def _parse(shape: str) -> Outline | None:
     if max(accumulate((item == "(") - (item == ")") for item in words), default=0) > MAX_DEPTH:
         return None
     try:
-        trees = sqlglot.parse(shape, read="sqlite", max_nodes=MAX_NODES_PER_TOKEN * len(words))
+        dialect = sqlglot.Dialect.get_or_raise("sqlite")
+        parser = dialect.parser(max_nodes=MAX_NODES_PER_TOKEN * len(words))
+        trees = parser.parse(dialect.tokenize(shape), _Source(shape))
     except Exception:  # Besides ParseError, unusual input can cause almost any exception.
         return None
     outline = Outline([], [], [], {}, [])

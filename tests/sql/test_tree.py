@@ -5,7 +5,6 @@ from __future__ import annotations
 import multiprocessing
 import random
 import time
-from unittest.mock import patch
 
 import pytest
 
@@ -61,13 +60,6 @@ def test_discards_tree_that_lacks_a_name() -> None:
     assert parse("EXPLAIN SELECT random()") is None  # sqlglot keeps the query as a string.
 
 
-@pytest.mark.parametrize("operator", ["UNION", "UNION ALL", "INTERSECT", "EXCEPT"])
-def test_does_not_parse_compound_without_query(operator: str) -> None:
-    with patch("sqlglot.parse") as parser:  # It would take exponential time.
-        assert parse("INSERT INTO t SELECT " + f"({operator} " * 30 + ")" * 30) is None
-    parser.assert_not_called()
-
-
 def test_does_not_parse_long_statement() -> None:
     assert parse("UPDATE t SET a = 1" + " + 1" * tree.MAX_TOKENS) is None
     assert parse("INSERT INTO t VALUES (1, ?)" + ", (1, ?)" * tree.MAX_TOKENS) is not None
@@ -121,6 +113,9 @@ a COLLATE | coalesce(int, | (SELECT 1 FROM ( | a JOIN | (SELECT 1 LIMIT | replac
 
 
 def _parse_nested(seeds: range) -> None:
+    for operator in ("UNION", "UNION ALL", "INTERSECT", "EXCEPT"):
+        assert parse("INSERT INTO t SELECT " + f"({operator} " * 30 + ")" * 30) is None
+    assert parse("SELECT a" + "(last LIMIT a" * 30) is None
     for seed in seeds:
         rng = random.Random(seed)
         few = rng.sample(PIECES.replace("\n", "|").strip("|").split("|"), rng.randint(1, 3))
