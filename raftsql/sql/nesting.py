@@ -37,9 +37,14 @@ many branches, is wide instead of deep."""
 _ROW_DEPTH: Final = 2
 """The depth of each row in a list that SQLite may compile recursively."""
 
+_TERM_DEPTH: Final = 4
+"""The depth of each term of a compound SELECT, which takes about 600 bytes of stack."""
+
+_COMPOUND_OPERATORS: Final = ("UNION", "INTERSECT", "EXCEPT")
+
 TOO_DEEP: Final = Explanation(
-    "its subqueries, views or generated columns are nested too deeply, or a list of rows with"
-    " expressions is too long",
+    "its subqueries, views or generated columns are nested too deeply, or a compound SELECT or a"
+    " list of rows is too long",
     "store intermediate results in a table, or use fewer rows",
 )
 
@@ -77,14 +82,18 @@ class _Group:
     row_content: _Content = _Content.CONSTANTS
     values_length: int = 0
     """The total length of the VALUES tokens, which include their leading rows of literals."""
+    compound_operators: int = 0
+    has_values_term: bool = False
+    """Whether VALUES follows a compound operator, which disables SQLite's limit on the terms."""
 
     def recursive_rows(self) -> int:
         """Return an upper bound of the number of rows that SQLite compiles recursively.
 
         A list of rows is a compound SELECT without a limit on its terms. SQLite recurses if a row
-        calls a window function, or if VALUES mixes constant rows with other rows.
+        calls a window function, if VALUES mixes constant rows with other rows, or if the list is
+        part of another compound SELECT.
         """
-        if self.row_content is _Content.WINDOWS:
+        if self.row_content is _Content.WINDOWS or self.has_values_term:
             return self.rows + self.values_length // len(",(1)")
         return self.rows if self.values_length and self.row_content is _Content.NAMES else 0
 
@@ -105,6 +114,7 @@ class _Group:
     def depth(self) -> int:
         self.end_item()
         own = self.deepest_item + _ROW_DEPTH * self.recursive_rows()
+        own += _TERM_DEPTH * self.compound_operators
         return max(own, MIN_QUERY_DEPTH if self.is_query else 0) + self.named
 
 
@@ -127,6 +137,8 @@ def depth_of(tokens: list[Token]) -> int:
             content = _Content.WINDOWS if key == "OVER" else _Content.NAMES
             group.content = max(group.content, content)
             group.values_length += end - start if key == "VALUES" else 0
+            group.compound_operators += key in _COMPOUND_OPERATORS
+            group.has_values_term |= key == "VALUES" and previous in (*_COMPOUND_OPERATORS, "ALL")
         previous = key
     return groups[0].depth()
 

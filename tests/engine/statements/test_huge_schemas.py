@@ -41,12 +41,22 @@ def test_rejects_deep_chain_of_common_table_expressions() -> None:
         ("WITH c AS (SELECT 1) VALUES (rank() OVER ()){}", ",(1)"),
         ("WITH c AS (SELECT 1) VALUES (1){}, (rank() OVER ())", ",(1)"),
         ("SELECT (1, 1) IN ((rank() OVER (), 1){})", ",(1, 1)"),
+        ("VALUES (1){}", " UNION ALL VALUES (1)"),
+        ("WITH c AS (SELECT 1) VALUES (1){} UNION ALL VALUES (1)", ",(1)"),
     ],
 )
 def test_rejects_long_list_of_rows_that_sqlite_compiles_recursively(query: str, row: str) -> None:
     sql = f"INSERT INTO t {query}"
-    assert not statement_info(sql.format(row * 1_000)).message
+    assert not statement_info(sql.format(row * 500)).message
     assert "nested too deeply" in statement_info(sql.format(row * 6_000)).message
+
+
+def test_rejects_deeply_nested_compound_queries() -> None:
+    def compounds(levels: int) -> str:
+        return "SELECT * FROM (" * levels + "t" + (")" + " UNION ALL SELECT 1, 1" * 499) * levels
+
+    assert not statement_info(compounds(2)).message
+    assert "nested too deeply" in statement_info(compounds(10)).message
 
 
 def test_long_statements_are_not_deep() -> None:
