@@ -43,6 +43,7 @@ CONSTANTS = {
     "Length of an error message": "raftsql_common.frames.MAX_ERROR_CHARACTERS",
     "Length of a statement": "raftsql.sql.admission.MAX_STATEMENT_CHARACTERS",
     "Tokens per statement": "raftsql_common.tokens.MAX_TOKENS",
+    "Estimated depth of a statement": "raftsql.sql.nesting.MAX_DEPTH",
     "Length of a script": (
         "raftsql.sql.commands.MAX_STATEMENTS raftsql.session.admission.MAX_SCRIPT_CHARACTERS"
     ),
