@@ -8,13 +8,13 @@ completion callback never runs before `submit` has returned.
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections.abc import Callable
 from functools import partial
 from queue import SimpleQueue
 from typing import Any, NoReturn, TypeVar
 
 from raftsql.engine.errors import DatabaseLocked
+from raftsql.util.threads import start_daemon
 
 T = TypeVar("T")
 
@@ -29,23 +29,26 @@ class SerialExecutor:
         name: str,
         failed: Callable[[BaseException], None],
         after_result: Callable[[], None] = lambda: None,
+        *,
+        stack_bytes: int = 0,
     ) -> None:
         """Create an idle executor.
 
         `after_result` is called in the event loop after each job's completion callback.
+        `stack_bytes` is the size of the thread's stack, or 0 for the system's default.
         """
         self._loop = asyncio.get_running_loop()
         self._name = name
         self._failed = failed
         self._after_result = after_result
+        self._stack_bytes = stack_bytes
         self._start()
 
     def _start(self) -> None:
         self._jobs: SimpleQueue[Job | None] = SimpleQueue()
         self._queued = 0
         self._cancelled = False
-        self._thread = threading.Thread(target=self._work, name=self._name, daemon=True)
-        self._thread.start()
+        self._thread = start_daemon(self._name, self._work, self._stack_bytes)
 
     @property
     def is_idle(self) -> bool:

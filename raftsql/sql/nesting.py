@@ -4,7 +4,9 @@ SQLite's parser limits the depth of each definition. But views, common table exp
 generated columns can refer to each other, and SQLite expands such a chain recursively without a
 limit. A long chain overflows the stack, which crashes the process.
 
-Depth is measured in tokens, because each level of a syntax tree needs at least one token.
+Depth is measured in tokens, because each level of a syntax tree needs at least one token. The
+estimate doesn't cover the expressions that SQLite's planner builds. The writer thread has a large
+stack for those (`replica/write_queue/writer_executor.py`).
 """
 
 from __future__ import annotations

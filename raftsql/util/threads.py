@@ -1,13 +1,45 @@
-"""A thread for blocking work that must not run in the event loop."""
+"""Threads for blocking work that must not run in the event loop."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
+import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
+
+log = logging.getLogger("raftsql.threads")
 
 T = TypeVar("T")
+
+_MIN_STACK_BYTES: Final = 8 << 20
+
+_stack_size_lock: Final = threading.Lock()
+"""Python has one setting for the stack size of all new threads."""
+
+
+def start_daemon(name: str, target: Callable[[], None], stack_bytes: int) -> threading.Thread:
+    """Run `target` in a new daemon thread, and return the thread.
+
+    If `stack_bytes` is 0, the stack has the default size. If the system denies the requested size,
+    log a warning and try half of it. Raises RuntimeError if no thread can be started.
+    """
+    while True:
+        thread = threading.Thread(target=target, name=name, daemon=True)
+        with _stack_size_lock:
+            previous = threading.stack_size()
+            try:
+                threading.stack_size(stack_bytes)
+                thread.start()
+                return thread
+            except (RuntimeError, ValueError):
+                if stack_bytes <= _MIN_STACK_BYTES:
+                    raise
+            finally:
+                threading.stack_size(previous)
+        log.warning("cannot reserve %d MiB of stack for the %s thread", stack_bytes >> 20, name)
+        stack_bytes //= 2
 
 
 class JobThread(ThreadPoolExecutor):

@@ -280,3 +280,25 @@ async def test_no_job_runs_after_first_error(fault: str) -> None:
     await executor.close()
     assert results == []
     assert failures.empty(), "only the first error must be reported"
+
+
+@pytest.mark.parametrize("clause", ["GROUP BY a HAVING", ", t u WHERE t.a = u.a AND"])
+async def test_deep_expression_from_planner_does_not_overflow_stack(
+    tmp_path: Path, clause: str
+) -> None:
+    """SQLite copies the alias for each use, and then links all 360,000 terms into one chain."""
+    terms, uses = (" AND ".join([term] * 300) for term in ("1", "x"))
+    query = f"SELECT ({terms}) AND ({terms}) AS x FROM t {clause} ({uses}) AND ({uses})"
+    async with SingleNode(tmp_path) as solo:
+        await solo.sql("CREATE TABLE t(a)")
+        assert (await solo.sql(f"INSERT INTO t {query}")).error_code is ErrorCode.SQL
+        assert await solo.sql("INSERT INTO t VALUES (1)") == Done(1, 1)
+
+
+async def test_uses_smaller_stack_if_system_denies_requested_size() -> None:
+    executor = SerialExecutor("test", lambda _: None, stack_bytes=1 << 60)
+    done = asyncio.Event()
+    executor.submit(lambda: None, lambda _: done.set(), short=False)
+    await done.wait()
+    await executor.close()
+    assert threading.stack_size() == 0

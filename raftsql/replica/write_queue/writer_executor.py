@@ -17,6 +17,7 @@ from functools import partial
 from time import monotonic
 from typing import Final, TypeVar
 
+from raftsql.engine.statements.interrupt import MAX_MEMORY_BYTES
 from raftsql.replica.executor import SerialExecutor
 from raftsql.sql.cost import MAX_CHEAP_SECONDS
 
@@ -28,6 +29,13 @@ TURN_SECONDS: Final = 0.05
 COOL_DOWN_SECONDS: Final = 10.0
 """Time for which all jobs run in the writer thread after a short job was slow."""
 
+STACK_BYTES: Final = MAX_MEMORY_BYTES
+"""The size of the writer thread's stack. Only the part that has been used occupies memory.
+
+SQLite's planner can turn a short statement into an expression with millions of levels, and walks
+the expression recursively before it rejects it. Each level takes more heap than stack, so the
+statement reaches its memory limit before it can overflow a stack of the same size."""
+
 
 class WriterExecutor(SerialExecutor):
     def __init__(
@@ -37,7 +45,7 @@ class WriterExecutor(SerialExecutor):
         record_duration: Callable[[float], None],
     ) -> None:
         """Create an idle executor. `record_duration` is called at the end of each job."""
-        super().__init__("database", failed, after_result)
+        super().__init__("database", failed, after_result, stack_bytes=STACK_BYTES)
         self._record_duration = record_duration
         self._slow_until = 0.0
         self._seconds_left = TURN_SECONDS
