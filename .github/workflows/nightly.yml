@@ -18,7 +18,7 @@ jobs:
       - run: sudo apt-get update && sudo apt-get install -y nftables
       - run: make .venv/.stamp PYTHON=3.13 && mkdir -p build
       # The fault tests need root to create network namespaces.
-      - run: sudo --preserve-env env "PATH=$PATH" make test-nightly MINUTES=30
+      - run: sudo --preserve-env env "PATH=$PATH" make test-nightly MINUTES=20
       - if: failure()
         run: sudo chown -R "$USER" build
       - if: failure()
