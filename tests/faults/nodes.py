@@ -38,6 +38,8 @@ class FaultyNodes(Nodes):
         self.knobs: dict[int, Knobs] = {}
         self.paused: set[int] = set()
         self.removed: set[int] = set()
+        self._had_disk_errors: set[int] = set()
+        """The nodes whose current process has had a failing disk that is now healed."""
         self.event_log = EventLog()
         self.databases = [MAIN]
         """The databases that exist for the whole run."""
@@ -96,6 +98,7 @@ class FaultyNodes(Nodes):
         if number > 1:
             command += ["--join", ",".join(self.addresses[:number])]
         environment = {**os.environ, **self.network.environment(number)}
+        self._had_disk_errors.discard(number)
         self.event_log.record(number, EventKind.STARTED)
         self.node(number).launch(self.network.wrap(number, command), environment, PROJECT)
 
@@ -174,8 +177,16 @@ class FaultyNodes(Nodes):
     def reset_knobs(self, number: int) -> None:
         """Clear a node's disk and clock faults."""
         knobs = self.knobs[number]
+        if knobs.sync_fails or knobs.full:
+            self._had_disk_errors.add(number)
         knobs.sync_fails = knobs.full = False
         knobs.slow_ms = knobs.wall_ms = knobs.monotonic_ppm = 0
+
+    def restart_after_disk_errors(self) -> None:
+        """Restart the nodes that were still shutting down when their disk was healed."""
+        for number in self._had_disk_errors - self.removed:
+            if not self.is_up(number) and "(injected)" in self.exit_reason(number):
+                self.start(number)
 
     def leader(self, database: str = MAIN) -> int:
         """Return the leader with the highest term among the running nodes, or 0 if there is
@@ -197,6 +208,7 @@ class FaultyNodes(Nodes):
         statuses: list[dict[str, Any]] = []
 
         def have_converged() -> bool:
+            self.restart_after_disk_errors()
             for number in self.members:
                 assert self.is_up(number), f"node {number} has exited: {self.exit_reason(number)}"
             statuses[:] = self.detect_removed()

@@ -258,12 +258,14 @@ class Run:
     ) -> None:
         deadline = self._now() + seconds
         while self._coverage_gaps(nodes, workloads) and self._now() < deadline:
+            nodes.restart_after_disk_errors()
             time.sleep(0.5)
 
     def _lose_directory_and_replace_node(self, nodes: FaultyNodes) -> None:
         """Inject the faults that need a healthy cluster, which the schedule may never have left."""
 
         def inject(fault: str) -> bool:
+            nodes.restart_after_disk_errors()
             nodes.detect_removed()
             *_, injected = self._begin(nodes, ScheduledFault(0.0, fault, 0.0, self.outcome.seed))
             injected.end = self._now()
