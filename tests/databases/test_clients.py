@@ -340,7 +340,9 @@ def accepted_logins(cluster: Databases, database: str, user: str, token: str) ->
                 try:
                     accepted.append(bool(list(method(request, seconds, metadata))))
                 except grpc.RpcError as error:
-                    accepted.append(error.code() is not grpc.StatusCode.UNAUTHENTICATED)
+                    if error.code() is not grpc.StatusCode.UNAUTHENTICATED:
+                        raise
+                    accepted.append(False)
     return accepted
 
 
