@@ -5,8 +5,8 @@ in one of two ways:
 
 * On the leader, the open SQLite transaction usually contains the entries already (`pipeline`), and
   applying them is one COMMIT.
-* Otherwise the entries are replayed and compared with the leader's results (`replay`). Consecutive
-  writes share one SQLite transaction.
+* Otherwise the entries are replayed, and their effects are compared with the leader's (`replay`).
+  Consecutive writes share one SQLite transaction.
 
 A large write arrives as several entries, and takes effect at the last one (`chunks`).
 

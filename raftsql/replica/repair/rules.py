@@ -7,11 +7,11 @@ If an entry fails, the node reopens its database and tries once more. If the ent
 node is *stuck*. Its own data may be the correct data, so it fetches a snapshot only if one of these
 conditions holds:
 
-* A majority of voters has applied the entry. A voter counts only if it executed the entry and got
-  the leader's result. A voter that received the entry's effects in a snapshot doesn't count,
+* A majority of voters has applied the entry. A voter counts only if it executed the entry with the
+  same effects as the leader. A voter that received the effects in a snapshot doesn't count,
   because a faulty leader could otherwise create its own majority.
 * An operator has chosen another node's data. The choice is a KEEP_DATA entry in the log, which only
-  the chosen node can apply. That node replays the earlier entries without comparing their results.
+  the chosen node can apply. That node replays the earlier entries without comparing their effects.
   Every other node gets stuck at the entry or before it, and fetches a snapshot that includes it.
 
 A node is *damaged* if a page checksum fails, or if a verification puts it in the minority. Its data

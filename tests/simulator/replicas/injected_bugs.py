@@ -204,7 +204,7 @@ _on_vote_request = Node._on_vote_request
 _NEVER: Final = property(lambda _: False)
 
 REPAIR_BUGS: dict[str, Patch] = {
-    "a follower does not compare result digests": (apply, "replay", _replays_without_comparing),
+    "a follower does not compare row digests": (apply, "replay", _replays_without_comparing),
     "a stuck node copies from a minority": (Repair, "_follow_majority", _follows_any_node),
     "a node that copied an entry counts toward the majority": (Repair, "status", _counts_copies),
     "a snapshot from the leader overwrites a stuck node": (Repair, "rejects_snapshots", _NEVER),
