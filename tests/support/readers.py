@@ -10,6 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from math import inf
 from pathlib import Path
+from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -26,6 +27,8 @@ from raftsql.replica.reads.worker_pool import ReadView, WorkerPool
 from raftsql.replica.requests import Read
 from raftsql.sql.access import Access
 from raftsql.sql.commands import ErrorCode, Failed, Parameters
+
+T = TypeVar("T")
 
 
 class InProcessWorker:
@@ -82,6 +85,15 @@ def fail(error: BaseException) -> None:
     raise error
 
 
+def with_schema(read: Callable[..., T], *arguments: object) -> T:
+    """Call a method of the replica's `Readers`, and load the schema first if that is necessary."""
+    try:
+        return read(*arguments)
+    except readers.SchemaNotLoaded as stale:
+        stale.load()
+    return read(*arguments)
+
+
 class Readers:
     """Synchronous reads of one database file. A rejected read raises `Rejected`."""
 
@@ -129,7 +141,7 @@ class Readers:
         `Reply`."""
         if not (read.view or read.hold):
             try:
-                (result,) = self.inline.read_inline([read], inf)
+                (result,) = with_schema(self.inline.read_inline, [read], inf)
             except ReadBusy as error:
                 raise Rejected(ErrorCode.OVERLOADED, str(error)) from error
             if result is not None:

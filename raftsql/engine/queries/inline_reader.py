@@ -124,11 +124,6 @@ class InlineReader(Reader):
         """Whether the authorizer has found that the running query is not cheap."""
         self.connection.set_progress_handler(self._budget.spend_steps, CHECK_STEPS)
 
-    def begin(self) -> None:
-        """Open a read view, which all queries use until `end_transaction` is called."""
-        self.end_transaction()  # The last ROLLBACK may have failed for lack of memory.
-        self._pin_schema()
-
     def try_read(
         self,
         sql: str,

@@ -311,6 +311,15 @@ class Reader:
             self.connection.authorizer = self._authorize  # This expires the prepared statements.
             self._view_version = version
 
+    def try_open_view(self) -> bool:
+        """Open a new read view, and return whether `pin_schema` has already loaded its schema.
+
+        If the result is False, the caller must end the transaction without running a query.
+        """
+        self.end_transaction()  # The last ROLLBACK may have failed for lack of memory.
+        self.control("BEGIN")
+        return self.control("PRAGMA schema_version") == self._schema_version
+
     def _reload_sqlite_schema(self) -> None:
         self.control(_SCHEMA_SQL)
 
@@ -345,7 +354,7 @@ class Reader:
         finally:
             self._expired = None
 
-    def _pin_schema(self) -> None:
+    def pin_schema(self) -> None:
         """Open a read view if there is none, and update `_schema` to match it."""
         self.open_view()
         if self._view_version != self._schema_version:
@@ -367,7 +376,7 @@ class Reader:
         statement cache is therefore bypassed. A read view is opened first, so that the schema
         cannot change between the check and the execution.
         """
-        self._pin_schema()
+        self.pin_schema()
         # The authorizer does not report the tables of NATURAL and USING joins.
         joined = {(READS, fold_name(table)) for table in joined_tables(sql)}
         problem = permissions.denial_reason(joined, self._schema.grant_tables)
@@ -426,7 +435,7 @@ class Reader:
 
         An integrity check would otherwise use a stale structure, and report corruption.
         """
-        self._pin_schema()
+        self.pin_schema()
         for name in self._schema.fts5:
             with suppress(Exception):
                 self.control(f"SELECT 1 FROM {quoted(name)} WHERE rowid = 0", can_cache=False)

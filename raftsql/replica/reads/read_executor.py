@@ -18,11 +18,12 @@ from typing import Final
 
 from raftsql.engine.queries.reader import FatalReadError, Page, ReadBusy, ServerCursor
 from raftsql.raft.node import Node
-from raftsql.replica.reads.readers import OpenDatabase
+from raftsql.replica.reads.readers import OpenDatabase, SchemaNotLoaded
 from raftsql.replica.reads.worker_pool import WorkerPool
 from raftsql.replica.reads.worker_process import WorkerProcess
 from raftsql.replica.requests import Read, RequestStage, out_of_time
 from raftsql.sql.commands import Consistency, ErrorCode, Failed, encode
+from raftsql.util.threads import JobThread
 from raftsql.util.time_slices import TimeSlices
 
 MAX_BATCH: Final = 64
@@ -70,6 +71,9 @@ class ReadExecutor:
             fail=fail,
         )
         self._is_stopped = False
+        self._loader = JobThread("read-schema")
+        self._postponed: list[Read] = []
+        """The reads that wait while a thread loads the inline reader's schema."""
 
     def run(self, reads: list[Read], start: int = 0) -> None:
         """Run the reads from position `start`, one batch in each iteration of the event loop."""
@@ -80,11 +84,29 @@ class ReadExecutor:
             for read in reads[start:]:
                 read.reply.rejected(ErrorCode.SHUTTING_DOWN, "the node is shutting down")
             return False
-        start += self._run_batch(reads[start : start + MAX_BATCH])
+        if self._postponed:
+            self._postponed += reads[start:]
+            return False
+        try:
+            start += self._run_batch(reads[start : start + MAX_BATCH])
+        except SchemaNotLoaded as stale:
+            self._postponed = reads[start:]
+            self._loop.run_in_executor(self._loader, stale.load).add_done_callback(self._resume)
+            return False
         if start < len(reads):
             self._loop.call_soon(self.run, reads, start)
         self._wake()
         return False
+
+    def _resume(self, loading: asyncio.Future[None]) -> None:
+        reads, self._postponed = self._postponed, []
+        try:
+            loading.result()
+        except (ReadBusy, FatalReadError) as error:
+            self._reject(reads, error)
+            self._wake()
+        else:
+            self.run(reads)
 
     def _run_batch(self, reads: list[Read]) -> int:
         """Run `reads` until the time slice ends, and return the number of reads started."""

@@ -1,16 +1,20 @@
 """The read connections and worker processes of one database file.
 
 All connections and workers are closed together, because nothing may have the file open while a
-snapshot or a restore replaces it. The writer thread closes them, so a lock protects the
-connections.
+snapshot or a restore replaces it. The writer thread closes them, so locks protect the connections.
+
+The connections serve the event loop. Loading a schema can take seconds, so they never do that
+implicitly. They raise `SchemaNotLoaded` instead, and the caller loads the schema in a thread.
 """
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Generic, Protocol, TypeVar
 
 import apsw
 
@@ -22,6 +26,7 @@ from raftsql.sql.access import Access
 from raftsql.sql.commands import Failed, Parameters
 
 T = TypeVar("T")
+R = TypeVar("R", bound=Reader)
 
 
 class ClientQuery(Protocol):
@@ -31,6 +36,58 @@ class ClientQuery(Protocol):
     parameters: Parameters
     counters: ConnectionCounters
     page_rows: int
+
+
+class SchemaNotLoaded(Exception):
+    """A connection lacks the current schema. Call `load` in a thread, and then try again."""
+
+    def __init__(self, load: Callable[[], None]) -> None:
+        super().__init__()
+        self.load = load
+        """Raises ReadBusy or FatalReadError. Don't use the connection until this has returned."""
+
+
+class _Connection(Generic[R]):
+    """A reader that is opened by the first call of `SchemaNotLoaded.load`."""
+
+    def __init__(self, open_reader: Callable[[], R]) -> None:
+        self._open_reader = open_reader
+        self._reader: R | None = None
+        self._lock = threading.Lock()
+        self._is_closed = False
+
+    @contextmanager
+    def view(self) -> Iterator[R]:
+        """Open a read view for a `with` block. Raises SchemaNotLoaded, or the errors of a read."""
+        with self._lock:
+            self._check_open()
+            if (reader := self._reader) is None:
+                raise SchemaNotLoaded(self._load)
+            try:
+                if not reader.try_open_view():
+                    raise SchemaNotLoaded(self._load)
+                yield reader
+            finally:
+                reader.end_transaction()
+
+    def _load(self) -> None:
+        with self._lock:
+            self._check_open()
+            self._reader = self._reader or self._open_reader()
+            try:
+                self._reader.pin_schema()
+            finally:
+                self._reader.end_transaction()
+
+    def _check_open(self) -> None:
+        if self._is_closed:
+            raise ReadBusy("the database is being replaced or closed")
+
+    def close(self) -> None:
+        with self._lock:
+            self._is_closed = True
+            if self._reader is not None:
+                self._reader.close()
 
 
 class Readers:
@@ -48,15 +105,11 @@ class Readers:
 
         `clock` returns monotonic time in seconds. `access` returns the current users and grants.
         """
-        self._path = path
         self._clock = clock
-        self._vfs = vfs
         self.access = access
         self.fork_server = ForkServer(path)
-        self._lock = threading.Lock()
-        self._inline: InlineReader | None = None
-        self._internal: Reader | None = None
-        self._is_closed = False
+        self._inline = _Connection(partial(InlineReader, path, clock, vfs=vfs))
+        self._internal = _Connection(partial(Reader, path, vfs=vfs))
 
     def read_inline(
         self, queries: Iterable[ClientQuery], until: float
@@ -65,55 +118,38 @@ class Readers:
 
         The result of a query that is too expensive to run inline is None. Once the clock passes
         `until`, the remaining queries are skipped and omitted from the results.
+
+        Raises SchemaNotLoaded, ReadBusy or FatalReadError.
         """
         results: list[Page | Failed | None] = []
-        with self._lock:
-            self._check_open()
-            reader = self._inline = self._inline or InlineReader(
-                self._path, self._clock, vfs=self._vfs
-            )
-            access = self.access()
-            try:
-                reader.begin()
-                for query in queries:
-                    counters, max_rows = query.counters, query.page_rows or MAX_PAGE_ROWS
-                    permissions = access.permissions(counters.user)
-                    results.append(
-                        reader.try_read(
-                            query.sql, query.parameters, counters, permissions, max_rows
-                        )
-                    )
-                    # Some errors end the transaction, and the next query needs its read view.
-                    if self._clock() > until or not reader.connection.in_transaction:
-                        break
-            finally:
-                reader.end_transaction()
+        access = self.access()
+        with self._inline.view() as reader:
+            for query in queries:
+                counters, max_rows = query.counters, query.page_rows or MAX_PAGE_ROWS
+                permissions = access.permissions(counters.user)
+                results.append(
+                    reader.try_read(query.sql, query.parameters, counters, permissions, max_rows)
+                )
+                # Some errors end the transaction, and the next query needs its read view.
+                if self._clock() > until or not reader.connection.in_transaction:
+                    break
         return results
 
     def run_internal(self, job: Callable[[apsw.Connection], T]) -> T | Failed:
-        """Run an internal job on the latest state, and return its result or its SQL error."""
-        with self._lock:
-            self._check_open()
-            reader = self._internal = self._internal or Reader(self._path, vfs=self._vfs)
-            try:
-                reader.control("BEGIN")
-                return reader.run_internal(job)
-            finally:
-                reader.end_transaction()
+        """Run an internal job on the latest state, and return its result or its SQL error.
 
-    def _check_open(self) -> None:
-        if self._is_closed:
-            raise ReadBusy("the database is being replaced or closed")
+        Raises SchemaNotLoaded, ReadBusy or FatalReadError.
+        """
+        with self._internal.view() as reader:
+            return reader.run_internal(job)
 
     def close(self) -> None:
         """Close the connections, kill the workers and wait for them to exit.
 
         This method is thread-safe.
         """
-        with self._lock:
-            self._is_closed = True
-            for reader in filter(None, (self._inline, self._internal)):
-                reader.close()
+        self._inline.close()
+        self._internal.close()
         self.fork_server.close()
 
 

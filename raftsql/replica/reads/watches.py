@@ -31,10 +31,11 @@ from raftsql.engine.changes import (
 )
 from raftsql.engine.queries.reader import FatalReadError, ReadBusy, ReadCancelled
 from raftsql.engine.sqlite import system_tables
-from raftsql.replica.reads.readers import OpenDatabase
+from raftsql.replica.reads.readers import OpenDatabase, SchemaNotLoaded
 from raftsql.replica.replica import Replica
 from raftsql.replica.requests import CommandReply, Reply, Write
 from raftsql.sql.commands import CommandKind, ErrorCode, Failed, encode
+from raftsql.util.threads import JobThread
 from raftsql.util.time_slices import TimeSlices
 
 MAX_POLL_MS: Final = 60_000
@@ -96,6 +97,7 @@ class Watches:
         self._slices = slices
         self._fail = fail
         self._loop = asyncio.get_running_loop()
+        self._loader = JobThread("watch-schema")
         self.waiting: list[Poll] = []
         self._command: _WatchCommand | None = None
         """The WATCH command in flight. A command needs a replication round of its own, so more than
@@ -237,15 +239,36 @@ class Watches:
             try:
                 if not (poll.cancelled or self._respond(poll, cache)):
                     self.waiting.append(poll)
-            except (ReadBusy, ReadCancelled):
-                poll.reply.rejected(ErrorCode.OVERLOADED, "the database is temporarily unavailable")
-            except FatalReadError as error:
-                poll.reply.rejected(ErrorCode.SHUTTING_DOWN, "the node is shutting down")
-                self._fail(error.reason(self._stores.database))
+            except SchemaNotLoaded as stale:
+                self.waiting[:0] = waiting[count:]
+                self._is_due = True
+                self._loop.run_in_executor(self._loader, stale.load).add_done_callback(self._resume)
+                return False
+            except (ReadBusy, ReadCancelled, FatalReadError) as error:
+                self._reject([poll], error)
         if remaining:
             self.waiting[:0] = remaining
             self._serve_soon()
         return False
+
+    def _resume(self, loading: asyncio.Future[None]) -> None:
+        """Continue to serve the polls after a thread has loaded the schema."""
+        self._is_due = False
+        try:
+            loading.result()
+        except (ReadBusy, FatalReadError) as error:
+            waiting, self.waiting = self.waiting, []
+            self._reject(waiting, error)
+        else:
+            self._serve_soon()
+
+    def _reject(self, polls: list[Poll], error: Exception) -> None:
+        error_code, message = ErrorCode.OVERLOADED, "the database is temporarily unavailable"
+        if isinstance(error, FatalReadError):
+            self._fail(error.reason(self._stores.database))
+            error_code, message = ErrorCode.SHUTTING_DOWN, "the node is shutting down"
+        for poll in polls:
+            poll.reply.rejected(error_code, message)
 
     def _respond(self, poll: Poll, cache: ResultCache) -> bool:
         """Respond to `poll` if there are changes or an error. Return whether a response was sent.

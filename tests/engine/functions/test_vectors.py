@@ -118,7 +118,7 @@ def test_only_worker_runs_typed_vector_functions(pair: Pair, worker: apsw.Connec
     sql = "SELECT vec_distance_hamming(vec_bit(x'0f'), vec_quantize_binary('[1,1,1,1,1,1,0,0]'))"
     assert worker.execute(sql).get == 2
     with closing(InlineReader(pair.leader.path, lambda: 0.0)) as inline:
-        inline.begin()
+        inline.pin_schema()
         assert inline.try_read(sql, (), NO_COUNTERS, None, 1) is None
     transaction = pair.leader.machine.begin_transaction(ON)
     pair.run(transaction, "INSERT INTO u VALUES (1)")

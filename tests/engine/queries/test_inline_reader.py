@@ -19,7 +19,7 @@ from raftsql.sql.commands import Failed, Parameters
 from raftsql.sql.cost import MAX_CHEAP_VALUE_BYTES
 from raftsql_common.frames import decode_rows
 from tests.support.engine import Harness
-from tests.support.readers import Outcome
+from tests.support.readers import Outcome, with_schema
 
 
 @pytest.fixture
@@ -38,7 +38,9 @@ def readers(harness: Harness) -> Iterator[Readers]:
 
 
 def read(readers: Readers, sql: str, parameters: Parameters = None) -> Page | Failed | None:
-    (result,) = readers.read_inline([Read(sql, parameters, Outcome(), page_rows=100)], inf)
+    (result,) = with_schema(
+        readers.read_inline, [Read(sql, parameters, Outcome(), page_rows=100)], inf
+    )
     return result
 
 

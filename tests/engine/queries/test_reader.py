@@ -21,7 +21,7 @@ from raftsql.engine.sqlite.connection import STATEMENT_CACHE_SIZE, open_writer
 from raftsql.sql.commands import Column, ErrorCode, Failed
 from raftsql_common.frames import decode_rows
 from tests.support.engine import Harness
-from tests.support.readers import Readers
+from tests.support.readers import Readers, with_schema
 
 
 def open_cursor(count: int, blob: int = 10) -> LocalCursor:
@@ -232,8 +232,9 @@ def test_internal_job_returns_error_for_broken_view(harness: Harness) -> None:
     harness.sql("CREATE TABLE t(a)")
     harness.sql("CREATE VIEW v AS SELECT absent FROM t")
     readers = Readers(harness.path)
-    failed = readers.inline.run_internal(
-        lambda connection: connection.execute("SELECT * FROM v").fetchall()
+    failed = with_schema(
+        readers.inline.run_internal,
+        lambda connection: connection.execute("SELECT * FROM v").fetchall(),
     )
     readers.close()
     assert isinstance(failed, Failed)

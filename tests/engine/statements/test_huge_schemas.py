@@ -372,7 +372,7 @@ def test_event_loop_does_not_analyze_large_schema(harness: Harness) -> None:
     reader = InlineReader(harness.path, lambda: 0.0)
 
     def runs_inline() -> bool:
-        reader.begin()
+        reader.pin_schema()
         result = reader.try_read("SELECT a FROM t", None, ConnectionCounters(), None, 10)
         reader.end_transaction()
         return result is not None

@@ -21,7 +21,7 @@ from raftsql.replica.reads.worker_pool import ReadView
 from raftsql.replica.requests import Read
 from raftsql.sql.commands import Done, Failed, Settings
 from tests.support.engine import Harness, execute
-from tests.support.readers import Outcome, Readers
+from tests.support.readers import Outcome, Readers, with_schema
 
 TABLES = ("a", "b")
 COLUMNS = ("p", "q", "r")
@@ -110,8 +110,10 @@ class Comparison:
 
     def read_together(self) -> None:
         queries = [random_query(self.rng) for _ in range(3)]
-        pages = self.readers.inline.read_inline(
-            [Read(sql, None, Outcome()) for sql in queries], math.inf
+        pages = with_schema(
+            self.readers.inline.read_inline,
+            [Read(sql, None, Outcome()) for sql in queries],
+            math.inf,
         )
         for sql, page in zip(queries, pages, strict=True):
             self.check(sql, read_result(page or self.readers.read(sql)), self.expected(sql))

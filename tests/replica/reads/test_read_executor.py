@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
-from raftsql.engine.queries.reader import FatalReadError
+from raftsql.engine.queries.reader import FatalReadError, ReadBusy, Reader
 from raftsql.replica.reads.read_executor import MAX_BATCH, ReadExecutor
 from raftsql.replica.requests import Read, RequestError
 from raftsql.sql.commands import ErrorCode
 from raftsql.util import time_slices
 from raftsql_common.frames import decode_rows
 from tests.support.running_replica import FutureResponder, running
+from tests.support.waiting import WAIT_TIMEOUT_SECONDS
 
 NUMBERS = "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT {})"
 ENDLESS = "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT i FROM n"
@@ -22,8 +25,36 @@ FOREVER = ENDLESS + " WHERE i < 0"
 
 async def test_cheap_read_runs_inline(tmp_path: Path) -> None:
     async with running(tmp_path / "d") as node:
+        await node.rows("SELECT 1")  # The first read loads the schema.
         _, future = node.ask("SELECT 1")
         assert future.done()
+
+
+async def test_reads_wait_while_thread_loads_schema(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pin_schema, may_load = Reader.pin_schema, threading.Event()
+
+    def pin_schema_slowly(reader: Reader) -> None:
+        assert may_load.wait(WAIT_TIMEOUT_SECONDS), "the event loop is blocked"
+        pin_schema(reader)
+
+    async with running(tmp_path / "d") as node:
+        await node.rows("SELECT 1")
+        await node.write("CREATE TABLE t AS SELECT 7 AS a")
+        monkeypatch.setattr(Reader, "pin_schema", pin_schema_slowly)
+        futures = [node.ask("SELECT a FROM t")[1] for _ in range(3)]
+        await node.write("CREATE TABLE u(b)")
+        assert not any(future.done() for future in futures)
+        may_load.set()
+        assert [decode_rows(page.rows) for page in await asyncio.gather(*futures)] == [[[7]]] * 3
+
+
+async def test_reads_are_rejected_if_schema_cannot_be_loaded(tmp_path: Path) -> None:
+    async with running(tmp_path / "d") as node:
+        with patch.object(Reader, "pin_schema", side_effect=ReadBusy), pytest.raises(RequestError):
+            await node.rows("SELECT 1")
+        assert await node.rows("SELECT 1") == [[1]]
 
 
 async def test_batch_with_one_long_read_completes_all_reads(
@@ -48,6 +79,7 @@ async def test_event_loop_runs_between_batches(
     """
     monkeypatch.setattr(time_slices, "SLICE_SECONDS", 60)
     async with running(tmp_path / "d") as node:
+        await node.rows("SELECT 1")
         replies = [FutureResponder() for _ in range(3 * MAX_BATCH)]
         assert isinstance(node.replica_loop.read_executor, ReadExecutor)
         node.replica_loop.read_executor.run([Read("SELECT 1", None, reply) for reply in replies])
@@ -63,6 +95,7 @@ async def test_large_group_of_reads_does_not_starve_others(
 ) -> None:
     monkeypatch.setattr(time_slices, "SLICE_SECONDS", 1e-9)  # Every read exceeds this.
     async with running(tmp_path / "d") as node:
+        await node.rows("SELECT 1")
         crowd, others = ([FutureResponder() for _ in range(count)] for count in (500, 5))
         for replies in (crowd, others):
             node.replica_loop.read_executor.run(

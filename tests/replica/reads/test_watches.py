@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 import raftsql
 from raftsql.engine.changes import ChangeFilter
+from raftsql.engine.queries.reader import ReadBusy, Reader
 from raftsql.engine.writes import chunks
 from raftsql.replica.reads import watches
 from raftsql.replica.requests import RequestError
@@ -49,6 +52,30 @@ async def test_new_watch_is_retried_while_no_leader_is_known(tmp_path: Path) -> 
         with pytest.raises(RequestError) as raised:
             await begin_watch()
         assert raised.value.error_code is ErrorCode.NOT_LEADER
+
+
+async def test_watch_is_rejected_if_thread_cannot_load_schema(tmp_path: Path) -> None:
+    threads = []
+
+    def fail(_: Reader) -> None:
+        threads.append(threading.current_thread())
+        raise ReadBusy
+
+    async with running(tmp_path / "data") as node:
+        await node.write("CREATE TABLE t(x)")
+
+        def begin_watch() -> asyncio.Future[str]:
+            poll = watches.Poll(
+                reply := AwaitedChanges(), None, ChangeFilter(("t",), ()), 0, 1 << 60
+            )
+            node.replica_loop.watches.take(poll)
+            return reply.future
+
+        with patch.object(Reader, "pin_schema", fail), pytest.raises(RequestError) as raised:
+            await begin_watch()
+        assert raised.value.error_code is ErrorCode.OVERLOADED
+        assert threading.main_thread() not in threads
+        assert await begin_watch()
 
 
 async def test_waiting_watch_counts_as_reader(tmp_path: Path) -> None:
