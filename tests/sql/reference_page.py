@@ -83,7 +83,7 @@ table, view, index or trigger may have such a name, whichever is created or rena
 - An FTS5 table `docs` reserves `docs_config`, `docs_content`, `docs_data`, `docs_docsize` and `docs_idx`.
 - An R-tree or Geopoly table `boxes` reserves `boxes_node`, `boxes_parent` and `boxes_rowid`.
 
-A Geopoly table may not have a `PRIMARY KEY`, because SQLite's integrity check would then report corruption.
+Each argument of an R-tree or Geopoly table must declare one column, and none may be a `PRIMARY KEY`. Otherwise, SQLite could crash or report corruption.
 
 FTS5's `contentless_unindexed` option is rejected if it needs a shadow table, because SQLite doesn't rename that table.
 

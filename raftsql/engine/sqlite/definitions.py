@@ -12,7 +12,7 @@ from itertools import pairwise
 from typing import Final
 from weakref import WeakValueDictionary
 
-from raftsql.engine.sqlite.shadow_tables import Layout, created_layouts
+from raftsql.engine.sqlite.shadow_tables import Layout, created_layouts, module_arguments
 from raftsql.sql.access import fold_name
 from raftsql.sql.allowlist import COUNTER_FUNCTIONS, SUBTYPE_FUNCTIONS
 from raftsql.sql.nesting import depth_of
@@ -83,7 +83,7 @@ class Definition:
     @cached_property
     def shadow_layouts(self) -> dict[str, Layout]:
         """The shadow tables that SQLite creates for a virtual table. See `created_layouts`."""
-        return created_layouts(self.name, self.sql)
+        return created_layouts(self.name, self.module, self.sql)
 
 
 _analyzed: Final[WeakValueDictionary[Row, Definition]] = WeakValueDictionary()
@@ -171,16 +171,7 @@ def _contents(sql: str, tokens: list[Token]) -> Iterator[str]:
 
 def _first_argument(sql: str, tokens: list[Token]) -> Iterator[str]:
     """Yield the first argument of a module, both without quotes and verbatim."""
-    opening = next((i for i, token in enumerate(tokens) if token[:2] == (OPERATOR, "(")), None)
-    argument: list[Token] = []
-    depth = 0
-    for token in [] if opening is None else tokens[opening + 1 : -1]:
-        if depth or token[:2] != _COMMA:
-            argument.append(token)
-            depth += (token[:2] == (OPERATOR, "(")) - (token[:2] == (OPERATOR, ")"))
-        elif argument:  # SQLite skips empty arguments.
-            break
-    if argument:
+    for argument in module_arguments(tokens)[:1]:
         yield fold_name(argument[0].key)
         yield fold_name(sql[argument[0].start : argument[-1].end])
 

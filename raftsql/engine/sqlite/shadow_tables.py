@@ -16,7 +16,7 @@ from typing import Final
 import apsw
 
 from raftsql.sql.access import fold_name
-from raftsql_common.tokens import quoted, tokenize
+from raftsql_common.tokens import OPERATOR, Token, quoted, tokenize
 
 _RTREE_SUFFIXES: Final = ("node", "parent", "rowid")
 
@@ -26,6 +26,12 @@ _SUFFIXES: Final = {
     "RTREE": _RTREE_SUFFIXES,
     "RTREE_I32": _RTREE_SUFFIXES,
 }
+
+_OWN_COLUMNS: Final = {"GEOPOLY": 1, "RTREE": 0, "RTREE_I32": 0}
+"""The modules that declare one column for each argument, and the number of columns that they add.
+
+They paste the arguments into a CREATE TABLE statement, in which an argument can become a comment or
+a constraint. SQLite then reads values for columns that don't exist, which can crash the process."""
 
 _TABLES_SQL: Final = "SELECT name, sql FROM sqlite_schema WHERE rootpage AND sql NOT NULL"
 
@@ -42,7 +48,22 @@ def layout_of(sql: str) -> Layout:
     return [token.key for index, token in enumerate(tokenize(sql)) if index != 2]
 
 
-def created_layouts(table: str, sql: str) -> dict[str, Layout]:
+def module_arguments(tokens: list[Token]) -> list[list[Token]]:
+    """Return the arguments in a CREATE VIRTUAL TABLE. Like SQLite, skip the empty ones."""
+    arguments: list[list[Token]] = [[]]
+    depth = 0
+    for token in tokens:
+        operator = token.key if token.kind is OPERATOR else ""
+        depth -= operator == ")"
+        if depth == 1 and operator == ",":
+            arguments.append([])
+        elif depth > 0:
+            arguments[-1].append(token)
+        depth += operator == "("
+    return list(filter(None, arguments))
+
+
+def created_layouts(table: str, module: str, sql: str) -> dict[str, Layout]:
     """Run one CREATE VIRTUAL TABLE in an empty database, and return its shadow tables by name.
 
     Raises:
@@ -53,6 +74,10 @@ def created_layouts(table: str, sql: str) -> dict[str, Layout]:
         # Geopoly accepts a PRIMARY KEY, and SQLite then tries to read an index that has no pages.
         if empty.execute(f"PRAGMA index_list({quoted(table)})").fetchall():
             raise apsw.SQLError("it cannot have a primary key; remove the constraint")
+        if module in _OWN_COLUMNS:
+            columns = empty.execute(f"PRAGMA table_xinfo({quoted(table)})").fetchall()
+            if len(columns) != _OWN_COLUMNS[module] + len(module_arguments(tokenize(sql))):
+                raise apsw.SQLError("each argument must declare one column; remove the others")
         rows = empty.execute(_TABLES_SQL).fetchall()
         empty.execute(f"DROP TABLE {quoted(table)}")
         # A rename would leave such a table behind too, and adopt any table with the new name.

@@ -314,6 +314,26 @@ def test_rejects_virtual_table_with_primary_key(harness: Any, columns: str) -> N
     assert "cannot have a primary key" in result.message
 
 
+@pytest.mark.parametrize(
+    "module",
+    [
+        'rtree(id, a, b, +--\nc, +d, +"\nz) --")',
+        "rtree_i32(id, a, CONSTRAINT)",
+        "geopoly(a, CHECK (1))",
+    ],
+)
+def test_rejects_argument_that_declares_no_column(harness: Any, module: str) -> None:
+    """An INSERT could crash any node, or the integrity check would report corruption."""
+    result = harness.sql(f"CREATE VIRTUAL TABLE r USING {module}")
+    assert isinstance(result, Failed)
+    assert "must declare one column" in result.message
+
+
+def test_allows_comments_and_types_in_arguments(harness: Any) -> None:
+    arguments = "id, -- The key, (first)\n a, b,, /* , */ +c DECIMAL(5, 2), +'d,'"
+    assert isinstance(harness.sql(f"CREATE VIRTUAL TABLE r USING rtree({arguments})"), Done)
+
+
 def test_definitions_of_shadow_tables_are_unchanged() -> None:
     """If a new SQLite changes these, the rule for shadow tables would reject existing databases."""
     fts5 = {
@@ -328,8 +348,8 @@ def test_definitions_of_shadow_tables_are_unchanged() -> None:
         "parent": "(nodeno INTEGER PRIMARY KEY, parentnode)",
         "rowid": "(rowid INTEGER PRIMARY KEY, nodeno, a0)",
     }
-    for module, tables in ("fts5(a)", fts5), ("rtree(id, a, b, +c)", rtree):
-        assert created_layouts("f", f"CREATE VIRTUAL TABLE f USING {module}") == {
+    for name, arguments, tables in ("FTS5", "a", fts5), ("RTREE", "id, a, b, +c", rtree):
+        assert created_layouts("f", name, f"CREATE VIRTUAL TABLE f USING {name}({arguments})") == {
             f"f_{suffix}": layout_of(f"CREATE TABLE x{columns}")
             for suffix, columns in tables.items()
         }
