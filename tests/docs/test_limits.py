@@ -66,6 +66,10 @@ CONSTANTS = {
     ),
     "Columns and functions used by a write": "raftsql.engine.sqlite.authorizer.MAX_ACTIONS",
     "Memory that SQLite allocates": "raftsql.engine.statements.interrupt.MAX_MEMORY_BYTES",
+    "Size of `sqlite_stat1`": (
+        "raftsql.engine.statements.schema_rules.MAX_STATISTICS_ROWS"
+        " raftsql.engine.statements.schema_rules.MAX_SCHEMA_CHARACTERS"
+    ),
     "Size of the schema": (
         "raftsql.engine.statements.schema_rules.MAX_SCHEMA_CHARACTERS"
         " raftsql.engine.statements.schema_rules.MAX_SCHEMA_TOKENS"

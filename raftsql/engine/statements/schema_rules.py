@@ -28,6 +28,9 @@ MAX_SCHEMA_TOKENS: Final = 1_000_000
 """Maximum total number of tokens in all definitions. Analyzing this many takes about 4 s. A node's
 start, a rollback and a new read worker may all need that analysis, and can't interrupt it."""
 
+MAX_STATISTICS_ROWS: Final = 100_000
+"""Maximum number of rows in `sqlite_stat1`, which SQLite reads whenever it loads the schema."""
+
 MAX_SHOWN_CHARACTERS: Final = 80
 """Maximum length of a name in an error message."""
 
@@ -226,9 +229,19 @@ def _excessive_size(connection: apsw.Connection, schema: Schema) -> Iterator[Vio
     elif not 0 <= used <= MAX_SCHEMA_BYTES:  # SQLite's 32-bit count can overflow.
         problem = f"it needs more than {MAX_SCHEMA_BYTES >> 20} MiB of memory"
         yield Violation("", _TOO_LARGE.format(problem))
+    elif "sqlite_stat1" in schema.kinds and _has_large_statistics(connection):
+        limits = f"{MAX_STATISTICS_ROWS} rows or {MAX_SCHEMA_CHARACTERS} bytes"
+        yield Violation("", f"sqlite_stat1 cannot have more than {limits}; delete some rows")
     for each in schema.objects:
         if each.token_count > MAX_TOKENS:  # ALTER TABLE can extend a definition.
             yield _violation(_TOO_LONG, each.name)
+
+
+def _has_large_statistics(connection: apsw.Connection) -> bool:
+    sizes = " + ".join(f"total(octet_length({column}))" for column in ("tbl", "idx", "stat"))
+    sql = f"SELECT count(*) > ? OR {sizes} > ? FROM main.sqlite_stat1"
+    limits = MAX_STATISTICS_ROWS, MAX_SCHEMA_CHARACTERS
+    return bool(connection.execute(sql, limits, can_cache=False).get)
 
 
 def _excessive_depth(schema: Schema) -> Iterator[Violation]:

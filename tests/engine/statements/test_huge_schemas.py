@@ -238,6 +238,25 @@ def test_text_of_definitions_does_not_add_up(
     assert "schema is too large" in harness.sql(f"CREATE TABLE b{columns}").message
 
 
+@pytest.mark.parametrize("stat", ["'1' FROM (VALUES (1), (2))", "zeroblob(50000)"])
+@pytest.mark.parametrize("in_trigger", [False, True], ids=["statement", "trigger"])
+def test_statistics_do_not_add_up(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, stat: str, in_trigger: bool
+) -> None:
+    monkeypatch.setattr(schema_rules, "MAX_STATISTICS_ROWS", 2)
+    monkeypatch.setattr(schema_rules, "MAX_SCHEMA_CHARACTERS", 50_000)
+    sql = f"INSERT INTO sqlite_stat1 SELECT 't', NULL, {stat}"
+    created = harness.script(
+        "CREATE TABLE t(a)",
+        "ANALYZE",
+        "INSERT INTO sqlite_stat1 VALUES ('t', NULL, '5')",
+        f"CREATE TRIGGER grow AFTER INSERT ON t BEGIN {sql}; END",
+    )
+    assert isinstance(created, Done)
+    failed = harness.sql("INSERT INTO t VALUES (1)" if in_trigger else sql)
+    assert "sqlite_stat1 cannot have more" in failed.message
+
+
 def test_tokens_of_definitions_do_not_add_up(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
