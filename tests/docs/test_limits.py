@@ -70,6 +70,7 @@ CONSTANTS = {
         "raftsql.engine.statements.schema_rules.MAX_STATISTICS_ROWS"
         " raftsql.engine.statements.schema_rules.MAX_SCHEMA_CHARACTERS"
     ),
+    "Value of an FTS5 option": "raftsql.engine.statements.changed_rows.MAX_OPTION_LENGTH",
     "Size of the schema": (
         "raftsql.engine.statements.schema_rules.MAX_SCHEMA_CHARACTERS"
         " raftsql.engine.statements.schema_rules.MAX_SCHEMA_TOKENS"

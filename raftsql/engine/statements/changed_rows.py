@@ -8,6 +8,7 @@ The hook has three jobs:
   rowids with a random number generator that a log entry cannot seed.
 * It detects an FTS5 option whose name is not lowercase. FTS5 stores each spelling in its own row.
   A connection uses the value that was set last, but after a restart, the one that sorts last.
+  It also detects a value that is too long.
 
 The digest doesn't cover everything, and `raftsql verify` compares the rest:
 
@@ -42,6 +43,9 @@ MAX_DIGESTED_ROWS: Final = 10_000
 MAX_DIGESTED_BYTES: Final = 4 << 20
 """The size of the digested values after which a request's rows are only counted."""
 
+MAX_OPTION_LENGTH: Final = 4_096
+"""Maximum length of an FTS5 option's value, which every connection keeps in memory."""
+
 ROWID_TOO_HIGH: Final = Failed(
     ErrorCode.NONDETERMINISTIC,
     apsw.SQLITE_FULL,
@@ -52,8 +56,8 @@ ROWID_TOO_HIGH: Final = Failed(
 _INVALID_OPTION: Final = Failed(
     ErrorCode.NONDETERMINISTIC,
     0,
-    "an FTS5 option must have a lowercase name, such as 'rank', and a value that is valid UTF-8;"
-    " otherwise, nodes could use different values",
+    "an FTS5 option must have a lowercase name, such as 'rank', and a value that is valid UTF-8"
+    f" with at most {MAX_OPTION_LENGTH} characters",
 )
 
 
@@ -76,7 +80,7 @@ def _is_valid_option(change: apsw.PreUpdate) -> bool:
         row = new_values(change)
     except UnicodeDecodeError:  # APSW can't report the name without the value.
         return False
-    return row is None or str(row[0]).islower()
+    return row is None or (str(row[0]).islower() and len(str(row[1])) <= MAX_OPTION_LENGTH)
 
 
 class ChangedRows:

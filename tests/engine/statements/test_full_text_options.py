@@ -28,12 +28,11 @@ def schema(harness: Harness) -> None:
         "('RANK', 'bm25(2)')",
         "('Rank', 'bm25(2)'), ('unknown', 1)",
         "('RANK', 'bm25(2, ''' || x'ff' || ''')')",
+        "('rank', 'bm25(' || printf('%.5000c', '1') || ')')",
     ],
-    ids=["uppercase", "later error", "invalid text"],
+    ids=["uppercase", "later error", "invalid text", "long value"],
 )
-def test_rejects_other_spelling_of_option(
-    harness: Harness, values: str, in_transaction: bool
-) -> None:
+def test_rejects_invalid_option(harness: Harness, values: str, in_transaction: bool) -> None:
     sql = f"INSERT OR FAIL INTO Docs(Docs, rank) VALUES {values}"
     if in_transaction:
         transaction = harness.machine.begin_transaction(Settings.FOREIGN_KEYS)
