@@ -46,7 +46,6 @@ def measure_cost(runner: Runner, shrink: int) -> None:
 def _start(runner: Runner, names: list[str], *flags: str) -> tuple[Cluster, Cell]:
     """Return a new cluster with these databases, and the times that creating them took."""
     runner.stop_clusters()
-    flags = (*flags, "--local-reads-group=")  # Local reads need ten read indexes per second.
     cluster: Cluster = runner.cluster(runner.systems[RAFTSQL], flags=flags)
     creation = _cell(runner, "create", "s")
     for name in names:

@@ -11,7 +11,7 @@ import shutil
 import statistics
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -77,7 +77,6 @@ class Runner:
         self._networks, self._output, self._turns = networks, output, turns
         self._started = time.monotonic()
         self._pool = Pool()
-        self._stack = ExitStack()
         self._clusters: dict[type[Cluster], Cluster] = {}
         self._loaded: set[tuple[Cluster, str]] = set()
 
@@ -90,16 +89,17 @@ class Runner:
         """Return a system's cluster. If it is not running, start it with the given options."""
         if system.cluster not in self._clusters:
             directory = Path(tempfile.mkdtemp(prefix=f"{system.name}-", dir=self.directory))
-            self._stack.callback(shutil.rmtree, directory)
-            cluster = system.cluster(directory, **options)
-            self._stack.callback(cluster.stop)
-            self._clusters[system.cluster] = cluster
+            self._clusters[system.cluster] = cluster = system.cluster(directory, **options)
             cluster.start()
         return self._clusters[system.cluster]
 
-    def stop_clusters(self) -> None:
-        self._clusters.clear()
-        self._stack.close()
+    def stop_clusters(self, keep: Collection[type[Cluster]] = ()) -> None:
+        """Stop the clusters and delete their data, except for the kinds in `keep`."""
+        with ExitStack() as stack:
+            for kind in self._clusters.keys() - keep:
+                cluster = self._clusters.pop(kind)
+                stack.callback(shutil.rmtree, cluster.directory)
+                stack.callback(cluster.stop)
 
     def measure(self, scenario: Scenario, set_up: Callable[[System], None] | None = None) -> None:
         """Measure a scenario. By default, `set_up` starts a cluster and loads the data."""
@@ -132,6 +132,7 @@ class Runner:
     ) -> None:
         """Set up each installed system, then let the systems take turns on each network."""
         systems = [self.systems[each] for each in system_names if each in self.systems]
+        self.stop_clusters(keep=[system.cluster for system in systems])
         errors = {}
         for system in systems:
             with recording_failure(outcome := Cell(name, "", system.name, self.run)):

@@ -163,6 +163,8 @@ class Client(ABC):
     library: ClassVar[str]
     """The name and version of the client library."""
     generated_key: ClassVar = "INTEGER PRIMARY KEY"
+    orm_key: ClassVar = "INTEGER PRIMARY KEY AUTOINCREMENT"
+    """The type of the primary keys that Django creates."""
     retried = 0
     """The number of transactions that were retried, and of local reads that went to the cluster."""
 

@@ -32,12 +32,12 @@ class Cluster(base.Cluster):
 
     @classmethod
     def describe(cls) -> tuple[str, str]:
-        return f"raftsql {raftsql.__version__}", "3 voters, `--local-reads-group`"
+        return f"raftsql {raftsql.__version__}", "3 voters, with `--local-reads-group` for local reads"
 
     def command(self, node: int) -> list[str]:
         return [
             *PROGRAM, "serve", f"--data-dir={self.data(node)}",
-            f"--listen={HOST}:{self.ports[node]}", f"--local-reads-group={os.getgid()}",
+            f"--listen={HOST}:{self.ports[node]}",
             *([f"--join={HOST}:{self.ports[0]}"] if node else []),
             *(["--learner"] if node in self._learners else []), *self._flags,
         ]  # fmt: skip
@@ -52,6 +52,13 @@ class Cluster(base.Cluster):
             if status["role"] == "leader" and voters == len(self.ports) - len(self._learners):
                 return port if all(each["ready"] for each in statuses.values()) else None
         return None
+
+
+class LocalCluster(Cluster):
+    """Local reads make every follower apply each write at once, so they get their own cluster."""
+
+    def command(self, node: int) -> list[str]:
+        return [*super().command(node), f"--local-reads-group={os.getgid()}"]
 
 
 class Client(base.Client):
@@ -122,5 +129,5 @@ SYSTEMS = [
     System(results.RAFTSQL, Cluster, Client, AsyncClient),
     System(results.CONCURRENT, Cluster, Client, options={"isolation_level": "CONCURRENT"}),
     System(results.QUORUM, Cluster, Client, options={"consistency": "quorum"}),
-    System(results.LOCAL, Cluster, LocalClient),
+    System(results.LOCAL, LocalCluster, LocalClient),
 ]

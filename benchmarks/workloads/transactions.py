@@ -7,13 +7,14 @@ from dataclasses import dataclass
 from functools import partial
 from random import Random
 
-from benchmarks.systems.base import Client
+from benchmarks.systems.base import Client, Rows
 from benchmarks.workloads.base import Operation, Workload, create, fill, text
 from benchmarks.workloads.records import FIELD_BYTES, Insert
 
 TELLERS_PER_BRANCH = 10
 LOCAL_ACCOUNT_FRACTION = 0.85
 ITEMS_PER_ORDER = 3
+APPLICATION_SECONDS = 0.002
 SLOW_TRANSACTION_SECONDS = 0.2
 
 
@@ -67,7 +68,10 @@ class TpcB(Workload):
 
 @dataclass
 class Order(Workload):
-    """A typical ORM transaction: load a customer, then insert an order and its items."""
+    """A typical ORM transaction: load a customer, insert an order and its items, and total it.
+
+    The client pauses between statements, as an application does.
+    """
 
     customers: int
 
@@ -78,11 +82,12 @@ class Order(Workload):
     )
 
     def set_up(self, client: Client) -> None:
+        key = f"id {client.orm_key}"
         create(
             client,
             "CREATE TABLE shop_customer (id INTEGER PRIMARY KEY, name TEXT)",
-            "CREATE TABLE shop_order (id {key}, customer_id INT, total INT)",
-            "CREATE TABLE shop_item (id {key}, order_id BIGINT, price INT)",
+            f"CREATE TABLE shop_order ({key}, customer_id INT REFERENCES shop_customer, total INT)",
+            f"CREATE TABLE shop_item ({key}, order_id BIGINT REFERENCES shop_order, price INT)",
             "CREATE INDEX shop_order_by_customer ON shop_order (customer_id)",
             "CREATE INDEX shop_item_by_order ON shop_item (order_id)",
         )
@@ -94,13 +99,18 @@ class Order(Workload):
             prices = [rng.randint(100, 10_000) for _ in range(ITEMS_PER_ORDER)]
             client.transaction(partial(place_order, rng.randrange(self.customers), prices))
 
+        def execute_later(sql: str, *values: object) -> Rows:
+            time.sleep(APPLICATION_SECONDS)
+            return client.execute(sql, *values)
+
         def place_order(customer: int, prices: list[int]) -> None:
             client.execute("SELECT id, name FROM shop_customer WHERE id = ? LIMIT 21", customer)
-            sql = "INSERT INTO shop_order (customer_id, total) VALUES (?, ?) RETURNING id"
-            ((order,),) = client.execute(sql, customer, sum(prices))
+            sql = "INSERT INTO shop_order (customer_id, total) VALUES (?, 0) RETURNING id"
+            ((order,),) = execute_later(sql, customer)
             for price in prices:
                 sql = "INSERT INTO shop_item (order_id, price) VALUES (?, ?) RETURNING id"
-                client.execute(sql, order, price)
+                execute_later(sql, order, price)
+            execute_later("UPDATE shop_order SET total = ? WHERE id = ?", sum(prices), order)
 
         return run
 
