@@ -463,6 +463,8 @@ class Statements:
         # An error before or after a statement's steps may come from a check that replays skip.
         self._is_denied = self.has_effect and (is_own or running is None)
         if running and running.changes_schema and self.connection.in_transaction:
+            # OR FAIL would keep rows in `sqlite_stat1` that `check_schema` has not seen.
+            self._is_denied |= running.changes_rows
             # After a failed ALTER TABLE, SQLite still has the altered schema.
             try:
                 self.state.load()

@@ -257,6 +257,13 @@ def test_statistics_do_not_add_up(
     assert "sqlite_stat1 cannot have more" in failed.message
 
 
+def test_failed_statement_keeps_no_statistics(harness: Harness) -> None:
+    harness.script("CREATE TABLE t(a)", "ANALYZE")
+    sql = "INSERT OR FAIL INTO sqlite_stat1(rowid, tbl) VALUES (1, 't'), (1, 't')"
+    assert "UNIQUE constraint failed" in harness.sql(sql).message
+    assert harness.rows("SELECT * FROM sqlite_stat1") == []
+
+
 def test_tokens_of_definitions_do_not_add_up(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
