@@ -32,7 +32,10 @@ class Cluster(base.Cluster):
 
     @classmethod
     def describe(cls) -> tuple[str, str]:
-        return f"raftsql {raftsql.__version__}", "3 voters, with `--local-reads-group` for local reads"
+        return (
+            f"raftsql {raftsql.__version__}",
+            "3 voters, with `--local-reads-group` for local reads",
+        )
 
     def command(self, node: int) -> list[str]:
         return [

@@ -4,7 +4,8 @@ The event loop sends Raft's heartbeats, and SQLite can be interrupted only betwe
 virtual machine. A read or a write is therefore cheap only if it meets three conditions:
 
 1. Compiling it is cheap. Views, common table expressions, subqueries and generated columns are
-   substituted into each other, so a few hundred characters can expand to billions of terms.
+   substituted into each other, so a few hundred characters can expand to billions of terms. The
+   query planner compares each term with each index.
 2. Each step is cheap. The statement uses no virtual table, calls only `CHEAP_FUNCTIONS`, and
    handles no value above `MAX_CHEAP_VALUE_BYTES`.
 3. It finishes within a budget of `MAX_CHEAP_STEPS`, and within a time limit.
@@ -13,8 +14,8 @@ Only running a statement can show that it meets all three. The event loop theref
 statement, and abandons it at the first violation. The statement then runs again elsewhere.
 
 The read connection (`engine/queries/inline_reader.py`) compiles new queries itself, so it checks
-their text first. The writer (`engine/statements/budget.py`) has compiled each statement in its
-thread before, so it checks the bytecode.
+their text and their tables first. The writer (`engine/statements/budget.py`) has compiled each
+statement in its thread before, so it checks the bytecode and the time that compiling took.
 """
 
 from __future__ import annotations
@@ -43,6 +44,12 @@ reached when the operating system briefly pauses the process."""
 
 MAX_CHEAP_INSTRUCTIONS: Final = 1_000
 """Maximum length of a statement's bytecode."""
+
+MAX_CHEAP_COMPILE_SECONDS: Final = 0.01
+"""Maximum CPU time for compiling a cheap write. SQLite may compile it again at any run."""
+
+MAX_CHEAP_INDEX_TOKENS: Final = 500
+"""Maximum total size of the index definitions of each table in a cheap query."""
 
 MAX_CHEAP_CHARACTERS: Final = 8_192
 
@@ -142,11 +149,11 @@ def has_small_constants(sql: str) -> bool:
     return len(sql) <= MAX_CHEAP_VALUE_BYTES
 
 
-def has_cheap_text(sql: str, computed_tables: Set[str]) -> bool:
+def has_cheap_text(sql: str, expensive_tables: Set[str]) -> bool:
     """Return whether a query is provably cheap to prepare.
 
-    `computed_tables` has the uppercase names of the views, virtual tables and tables with
-    generated columns.
+    `expensive_tables` has the uppercase names of the views, virtual tables, tables with generated
+    columns, and tables whose indexes exceed `MAX_CHEAP_INDEX_TOKENS`.
     """
     if len(sql) > MAX_CHEAP_CHARACTERS:
         return False
@@ -158,7 +165,7 @@ def has_cheap_text(sql: str, computed_tables: Set[str]) -> bool:
     names = {ascii_upper(token.key) for token in tokens}  # Even a string can name a table.
     return (
         _COMPLEX.isdisjoint(syntax)
-        and names.isdisjoint(computed_tables)
+        and names.isdisjoint(expensive_tables)
         and syntax.count("*") <= MAX_CHEAP_STARS
         and syntax.count("BETWEEN") + syntax.count("CASE") <= MAX_CHEAP_COPIES
         and _max_sort_terms(clause_syntax) <= MAX_CHEAP_COPIES

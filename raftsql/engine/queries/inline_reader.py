@@ -118,7 +118,7 @@ class InlineReader(Reader):
         self._checked_texts: dict[str, bool] = {}
         """A cache of whether each recent query is cheap, keyed by SQL. The results are valid only
         for the current schema."""
-        self._computed_tables: set[str] = set()
+        self._expensive_tables: set[str] = set()
         self._has_large_schema = False
         self._is_expensive = False
         """Whether the authorizer has found that the running query is not cheap."""
@@ -153,7 +153,7 @@ class InlineReader(Reader):
     def _has_cheap_text(self, sql: str) -> bool:
         is_cheap = self._checked_texts.get(sql)
         if is_cheap is None:
-            is_cheap = has_cheap_text(sql, self._computed_tables)
+            is_cheap = has_cheap_text(sql, self._expensive_tables)
             if len(self._checked_texts) >= STATEMENT_CACHE_SIZE:
                 self._checked_texts.clear()
             if len(sql) <= MAX_CHEAP_CHARACTERS:
@@ -178,7 +178,8 @@ class InlineReader(Reader):
             rows = self.control(OBJECTS_SQL, can_cache=False)
         self._has_large_schema = sum(len(sql) for *_, sql in rows) > MAX_SCHEMA_CHARACTERS
         self._schema = Schema(() if self._has_large_schema else rows)
-        self._computed_tables = set(map(ascii_upper, self._schema.computed))
+        expensive = self._schema.computed | self._schema.heavily_indexed
+        self._expensive_tables = set(map(ascii_upper, expensive))
         self._checked_texts.clear()
 
     def _authorize(

@@ -6,6 +6,7 @@ can take minutes for deeply nested views.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable
 from functools import cached_property
 from typing import Any, Final
@@ -17,7 +18,7 @@ from raftsql.engine.sqlite.shadow_tables import reserved_names
 from raftsql.sql.access import CATALOG_TABLES, fold_name
 from raftsql.sql.allowlist import INTERNAL_PREFIX
 from raftsql.sql.classify import alter_action_index
-from raftsql.sql.cost import has_small_constants
+from raftsql.sql.cost import MAX_CHEAP_INDEX_TOKENS, has_small_constants
 from raftsql_common.tokens import ascii_upper, quoted, tokenize, word
 
 _ROWID_NAMES: Final = ("rowid", "_rowid_", "oid")
@@ -136,6 +137,14 @@ class Schema:
         """
         generated = {fold_name(each.name) for each in self.objects if each.has_generated_columns}
         return generated.union(self.virtual, self.views)
+
+    @cached_property
+    def heavily_indexed(self) -> set[str]:
+        """The tables whose indexes are so many or so large that planning a query may be slow."""
+        sizes: Counter[str] = Counter()
+        for each in self.objects:
+            sizes[each.table] += each.index_tokens
+        return {table for table, size in sizes.items() if size > MAX_CHEAP_INDEX_TOKENS}
 
     @cached_property
     def grant_tables(self) -> dict[str, str]:

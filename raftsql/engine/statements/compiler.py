@@ -10,6 +10,7 @@ Only the leader uses this module. A replay doesn't check or cache anything.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -32,7 +33,12 @@ from raftsql.sql.classify import (
     without_leading_blank,
 )
 from raftsql.sql.commands import Column, Effects, ErrorCode, Failed, Parameters
-from raftsql.sql.cost import has_cheap_steps, has_small_constants, needs_budget
+from raftsql.sql.cost import (
+    MAX_CHEAP_COMPILE_SECONDS,
+    has_cheap_steps,
+    has_small_constants,
+    needs_budget,
+)
 from raftsql_common.tokens import tokenize
 
 MAX_CACHED_STATEMENTS: Final = 4_096
@@ -99,6 +105,8 @@ class CompiledStatement:
     a PRAGMA or a call to a counter function does."""
     allowed_users: set[int] = field(default_factory=set)
     """The IDs of the users who have already passed the permission check for this statement."""
+    compile_seconds: float = 0.0
+    """The CPU time that compiling took."""
     is_examined: bool = False
     """Whether `Compiler.examine` has run. Until then, `is_cheap` is not known."""
     has_cheap_steps: bool = False
@@ -197,12 +205,14 @@ class Compiler:
         """
         compiled: list[CompiledStatement] = []
         apsw.memory_high_water(reset=True)
-        memory_before = apsw.memory_used()
+        memory_before, started = apsw.memory_used(), time.thread_time()
 
         def trace(cursor: apsw.Cursor, text: str, _: object) -> bool:
             if not compiled:  # APSW calls again when the caller resets the cursor.
                 is_large = apsw.memory_high_water() - memory_before > MAX_CACHED_PROGRAM_BYTES
+                seconds = time.thread_time() - started
                 compiled.append(self._inspect(cursor, sql, text))
+                compiled[0].compile_seconds = seconds
                 if is_large:
                     compiled[0].effects = replace(compiled[0].effects, is_large=True)
                 before_first_step(compiled[0])
@@ -350,11 +360,15 @@ class Compiler:
             return
         if not effects.changes_rows and leading_word(sql) != "SELECT":
             return
+        started = time.thread_time()
         try:
             program = self._query(
                 f"EXPLAIN {without_leading_blank(sql)}", parameters, can_cache=False
             )
         except SQL_ERRORS:  # This is only an optimization, so it must never fail the statement.
+            return
+        # Either measurement can include other work, such as Python's garbage collection.
+        if min(statement.compile_seconds, time.thread_time() - started) > MAX_CHEAP_COMPILE_SECONDS:
             return
         statement.needs_budget = needs_budget(program)
         allows_budget = has_small_constants(sql) and self._authorizer.schema.has_small_constants

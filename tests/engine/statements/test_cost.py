@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
+from types import SimpleNamespace
+
 import pytest
 
 from raftsql.engine.sqlite.authorizer import Authorizer
+from raftsql.engine.statements import compiler
 from raftsql.sql.commands import Done, Settings
 from raftsql.sql.cost import MAX_CHEAP_INSTRUCTIONS
 from tests.support.engine import Harness
@@ -82,6 +86,16 @@ def test_statement_is_cheap_only_if_its_steps_are_cheap(harness: Harness, sql: s
     assert all(isinstance(harness.sql(sql), Done) for _ in range(2))
     assert is_cheap(sql, Settings.FOREIGN_KEYS) is (sql in CHEAP)
     assert not is_cheap(sql, Settings(0)), "other settings may give other bytecode"
+
+
+def test_statement_that_compiles_slowly_is_not_cheap(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The event loop would compile it again after it has left SQLite's statement cache."""
+    harness.script(*SCHEMA)
+    monkeypatch.setattr(compiler, "time", SimpleNamespace(thread_time=itertools.count().__next__))
+    assert all(isinstance(harness.sql(CHEAP[0]), Done) for _ in range(2))
+    assert not harness.machine.pipeline.is_cheap_statement(CHEAP[0], Settings.FOREIGN_KEYS)
 
 
 def test_check_of_deferred_keys_keeps_statements_prepared(

@@ -393,6 +393,29 @@ def test_vocabulary_allows_views_with_similar_names(harness: Harness) -> None:
     assert isinstance(result, Done)
 
 
+@pytest.mark.parametrize(
+    ("constraints", "indexes", "runs_inline"),
+    [
+        (", UNIQUE (a)" * 20, ["(a)"] * 20, True),
+        (", UNIQUE (a)" * 100, [], False),
+        (f", PRIMARY KEY (a{', a' * 300})", [], False),
+        ("", ["(a)"] * 100, False),
+        ("", [f"(a) WHERE a{' OR a' * 300}"], False),
+    ],
+    ids=["few", "many constraints", "wide key", "many indexes", "long condition"],
+)
+def test_event_loop_does_not_plan_query_of_heavily_indexed_table(
+    harness: Harness, constraints: str, indexes: list[str], runs_inline: bool
+) -> None:
+    created = [f"CREATE INDEX i{number} ON t{each}" for number, each in enumerate(indexes)]
+    assert isinstance(harness.script(f"CREATE TABLE T(a{constraints})", *created), Done)
+    reader = InlineReader(harness.path, lambda: 0.0)
+    reader.pin_schema()
+    result = reader.try_read("SELECT a FROM t", None, ConnectionCounters(), None, 10)
+    reader.close()
+    assert (result is not None) is runs_inline
+
+
 def test_event_loop_does_not_analyze_large_schema(harness: Harness) -> None:
     harness.sql("CREATE TABLE t(a)")
     reader = InlineReader(harness.path, lambda: 0.0)
