@@ -36,7 +36,7 @@ from raftsql.engine.sqlite.schema import (
     rowid_name,
     tables_with_prefix,
 )
-from raftsql.engine.statements.changed_rows import max_rowid
+from raftsql.engine.statements.changed_rows import MAX_ROWID, MAX_SEQUENCE_ROWID
 from raftsql.engine.statements.headers import header_of
 from raftsql.engine.statements.schema_rules import MAX_SHOWN_CHARACTERS, violations
 from raftsql.engine.transactions.ordinary import DONE
@@ -315,11 +315,13 @@ def _rowid_problems(connection: apsw.Connection) -> Iterator[RestoreProblem]:
     """Find tables that contain the largest rowid, after which SQLite assigns rowids at random."""
     for name in tables_with_prefix(connection, ""):
         number = rowid_name(connection, name)
+        # SQLite adds rows to `sqlite_sequence` after the highest one that a client may write.
+        limit = MAX_SEQUENCE_ROWID * 3 // 2 if name == "sqlite_sequence" else MAX_ROWID
         highest = f"SELECT 1 FROM main.{quoted(name)} WHERE {number} > ?"
-        if number is not None and connection.execute(highest, (max_rowid(name),)).fetchall():
+        if number is not None and connection.execute(highest, (limit,)).fetchall():
             yield RestoreProblem(
                 f"table {_truncate(name)}",
-                f"it contains a rowid above {max_rowid(name)}, so SQLite could assign rowids at"
+                f"it contains a rowid above {limit}, so SQLite could assign rowids at"
                 " random; change that rowid",
             )
 

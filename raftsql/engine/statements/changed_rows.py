@@ -61,11 +61,6 @@ _INVALID_OPTION: Final = Failed(
 )
 
 
-def max_rowid(table: str) -> int:
-    """Return the largest rowid that a table may contain."""
-    return MAX_SEQUENCE_ROWID if table == "sqlite_sequence" else MAX_ROWID
-
-
 def new_values(change: apsw.PreUpdate) -> tuple[apsw.SQLiteValue, ...] | None:
     """Return `change.new`, without the limit on SQLite's memory.
 
@@ -125,7 +120,8 @@ class ChangedRows:
 
     def _on_change(self, change: apsw.PreUpdate) -> None:
         table, rowid = change.table_name, change.rowid_new
-        if rowid > MAX_SEQUENCE_ROWID and rowid > max_rowid(table) and change.op != "DELETE":
+        highest = MAX_SEQUENCE_ROWID if table == "sqlite_sequence" else MAX_ROWID
+        if rowid > highest and change.op != "DELETE":
             self.rejection = ROWID_TOO_HIGH
         if table not in self._tables:
             if table in self._option_tables and not _is_valid_option(change):

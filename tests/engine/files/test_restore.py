@@ -483,6 +483,8 @@ FAILING_COLUMN = "UPDATE fine SET b = 'text'; ALTER TABLE fine ADD name TEXT AS 
         "CREATE TABLE t(a CHECK (a IS NULL OR rtreedepth(a)))",
         "CREATE TABLE t(a CHECK (json_quote(a) = '{}')); INSERT INTO t VALUES (json('{}'))",
         "CREATE VIEW v AS SELECT median(b) FROM fine",
+        "CREATE TABLE t(a INTEGER PRIMARY KEY AUTOINCREMENT);"
+        " INSERT INTO sqlite_sequence(rowid) VALUES (1 << 62); INSERT INTO t DEFAULT VALUES",
         "CREATE VIRTUAL TABLE f USING fts5(a, content=''); INSERT INTO f VALUES ('a'), ('b');"
         " INSERT INTO f(f, rowid, a) VALUES ('delete', 1, 'other')",
         "CREATE VIRTUAL TABLE f USING fts5(a, detail=none); INSERT INTO f VALUES ('x');"
