@@ -13,6 +13,7 @@ from raftsql.engine.sqlite.shadow_tables import layout_of, reserved_names
 from raftsql.engine.statements.subtypes import INDEXES_SUBTYPE, find_subtype_index
 from raftsql.sql.access import CATALOG_TABLES, fold_name
 from raftsql.sql.allowlist import TABLE_FUNCTIONS, table_rejection
+from raftsql.sql.classify import leading_word
 from raftsql.sql.nesting import MAX_DEPTH, TOO_DEEP, find_deep_view
 from raftsql.sql.random_names import find_dependency, find_dependency_of_view, random_columns
 from raftsql_common.tokens import MAX_TOKENS, ascii_upper, quoted, tokenize
@@ -98,6 +99,8 @@ _HAS_RANDOM_NAME: Final = (
     " than five times, which differs between nodes; give the columns distinct names with AS"
 )
 
+_NULL_DEFAULT: Final = "cannot add a NOT NULL column to {} with a default that evaluates to NULL"
+
 
 class Violation(NamedTuple):
     """A rule that a schema violates."""
@@ -143,6 +146,27 @@ def change_violations(
     yield from violations(connection, schema, on_step)  # These rules make it safe to compile views.
     yield from _uses_of_random_names(before, schema, on_step)
     yield from _random_columns(connection, sql, before, schema, on_step)
+    if leading_word(sql) == "ALTER":
+        yield from _null_defaults(connection, before, schema)
+
+
+def _null_defaults(
+    connection: apsw.Connection, before: Schema, schema: Schema
+) -> Iterator[Violation]:
+    """Find an added column whose default violates NOT NULL, so that a restore would fail.
+
+    SQLite rejects only a literal NULL. All rows have the same default, so one row is enough.
+    """
+    for each in set(schema.objects).difference(before.objects):
+        if each.kind != "table":
+            continue
+        table = quoted(each.name)
+        columns = connection.execute(f"PRAGMA table_info({table})", can_cache=False).fetchall()
+        _, name, _, is_not_null, default, _ = columns[-1]
+        if is_not_null and default is not None:
+            first = f"SELECT typeof({quoted(str(name))}) FROM main.{table} LIMIT 1"
+            if connection.execute(first, can_cache=False).get == "null":
+                yield _violation(_NULL_DEFAULT, each.name)
 
 
 def _unstable_views(schema: Schema) -> Iterator[Violation]:

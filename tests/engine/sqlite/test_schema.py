@@ -195,6 +195,15 @@ def test_executemany_near_limit_gets_no_random_rowids(harness: Harness, below: i
     assert harness.rows("SELECT max(a), count(*) FROM t") == [(MAX_ROWID - below, 1)]
 
 
+@pytest.mark.parametrize("default", ["-NULL", "CAST(NULL AS INT)"])
+def test_added_column_cannot_violate_not_null(harness: Harness, default: str) -> None:
+    """The integrity check of a restore would reject the table."""
+    harness.script("CREATE TABLE t(a)", "INSERT INTO t VALUES (1)")
+    add = "ALTER TABLE t ADD b NOT NULL DEFAULT ({})"
+    assert "NOT NULL" in harness.sql(add.format(default)).message
+    assert isinstance(harness.sql(add.format("-1")), Done)
+
+
 def test_sqlite_sequence_gets_no_random_rowids(harness: Harness) -> None:
     """SQLite adds rows to that table without calling any hook."""
     harness.sql("CREATE TABLE t(a INTEGER PRIMARY KEY AUTOINCREMENT)")
