@@ -13,7 +13,7 @@ from tests.docs.markdown import ROOT
 
 UNITS = {"KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
 ROW = re.compile(r"^\| (?P<what>[^|]+) \| (?P<bound>[^|]*\d[^|]*) \|.*\|$", re.MULTILINE)
-NUMBER = re.compile(r"(?P<number>\d[\d,]*\d|\d)(?: (?P<unit>KiB|MiB|GiB|s)\b)?")
+NUMBER = re.compile(r"(?P<number>\d[\d,]*\d|\d)(?: (?P<unit>KiB|MiB|GiB|ms|s)\b)?")
 ROWS = list(ROW.finditer((ROOT / "docs/reference/limits.md").read_text(encoding="utf-8")))
 
 SETTINGS = "raftsql.server.settings.ServeSettings"
@@ -222,8 +222,10 @@ def constants_of(row: re.Match[str]) -> list[str]:
     return CONSTANTS[max(prefixes, key=len)].split()
 
 
-def number(match: re.Match[str], name: str) -> int:
+def number(match: re.Match[str], name: str) -> float:
     value = int(match["number"].replace(",", "")) * UNITS.get(match["unit"] or "", 1)
+    if match["unit"] == "ms" and name.endswith("_SECONDS"):
+        return value / 1000
     return value * 1000 if match["unit"] == "s" and "_MS" in name.upper() else value
 
 
