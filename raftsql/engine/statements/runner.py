@@ -48,6 +48,7 @@ from raftsql.engine.statements.foreign_keys import ForeignKeys
 from raftsql.engine.statements.headers import decode_large
 from raftsql.engine.statements.interrupt import Check, Interrupter
 from raftsql.engine.statements.like import WriterLike
+from raftsql.engine.statements.schema_rules import has_large_statistics
 from raftsql.engine.statements.schema_state import SchemaState
 from raftsql.sql.commands import (
     ZERO_COUNTERS,
@@ -463,11 +464,12 @@ class Statements:
         # An error before or after a statement's steps may come from a check that replays skip.
         self._is_denied = self.has_effect and (is_own or running is None)
         if running and running.changes_schema and self.connection.in_transaction:
-            # OR FAIL would keep rows in `sqlite_stat1` that `check_schema` has not seen.
-            self._is_denied |= running.changes_rows
             # After a failed ALTER TABLE, SQLite still has the altered schema.
             try:
                 self.state.load()
+                # FAIL keeps the rows that a statement has changed, and `check_schema` has not run.
+                with self._authorizer.disabled():
+                    self._is_denied |= has_large_statistics(self.connection, self.schema)
             except apsw.Error as load_error:
                 stop_if_local(load_error)
                 self._is_denied = self.had_unexpected_error = True

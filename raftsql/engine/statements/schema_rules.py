@@ -253,7 +253,7 @@ def _excessive_size(connection: apsw.Connection, schema: Schema) -> Iterator[Vio
     elif not 0 <= used <= MAX_SCHEMA_BYTES:  # SQLite's 32-bit count can overflow.
         problem = f"it needs more than {MAX_SCHEMA_BYTES >> 20} MiB of memory"
         yield Violation("", _TOO_LARGE.format(problem))
-    elif "sqlite_stat1" in schema.kinds and _has_large_statistics(connection):
+    elif has_large_statistics(connection, schema):
         limits = f"{MAX_STATISTICS_ROWS} rows or {MAX_SCHEMA_CHARACTERS} bytes"
         yield Violation("", f"sqlite_stat1 cannot have more than {limits}; delete some rows")
     for each in schema.objects:
@@ -261,7 +261,10 @@ def _excessive_size(connection: apsw.Connection, schema: Schema) -> Iterator[Vio
             yield _violation(_TOO_LONG, each.name)
 
 
-def _has_large_statistics(connection: apsw.Connection) -> bool:
+def has_large_statistics(connection: apsw.Connection, schema: Schema) -> bool:
+    """Return whether `sqlite_stat1` exceeds its limits."""
+    if "sqlite_stat1" not in schema.kinds:
+        return False
     sizes = " + ".join(f"total(octet_length({column}))" for column in ("tbl", "idx", "stat"))
     sql = f"SELECT count(*) > ? OR {sizes} > ? FROM main.sqlite_stat1"
     limits = MAX_STATISTICS_ROWS, MAX_SCHEMA_CHARACTERS
