@@ -57,8 +57,6 @@ CATALOG_TABLES: Final = frozenset(
 ALL_TABLES: Final = ""
 """The key that represents all tables in `User.readable_since`."""
 
-_FOLD: Final = {letter: letter + 32 for letter in range(ord("A"), ord("Z") + 1)}
-
 
 def share_left(own: int, total: int, limit: int) -> int:
     """Return how much more a user may take of a resource that all users share.
@@ -74,7 +72,9 @@ def share_left(own: int, total: int, limit: int) -> int:
 
 def fold_name(name: str) -> str:
     """Return a name in lowercase, as SQLite compares names. Only ASCII letters are converted."""
-    return name.translate(_FOLD)
+    if name.isascii():
+        return name.lower()
+    return name.encode(errors="surrogatepass").lower().decode(errors="surrogatepass")
 
 
 class User(msgspec.Struct, array_like=True, frozen=True):

@@ -103,7 +103,7 @@ def test_cte_names_and_catalog_need_no_grant() -> None:
 
 
 def test_only_ascii_letters_are_case_folded() -> None:
-    assert access.fold_name("Été") == "Été"
+    assert access.fold_name("ÉTÉ\ud800") == "ÉtÉ\ud800"
     assert access.fold_name("TABLE") == "table"
 
 

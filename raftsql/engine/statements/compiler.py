@@ -233,6 +233,12 @@ class Compiler:
         """Compile and check a statement without running it."""
         if sql in self.cache:
             return self.cache[sql]
+        statement = self._compile_only(sql)
+        if statement.effects.is_query:
+            self.remember(sql, statement)
+        return statement
+
+    def _compile_only(self, sql: str) -> CompiledStatement:
         compiled: list[CompiledStatement] = []
 
         def stop(statement: CompiledStatement) -> None:
@@ -241,8 +247,6 @@ class Compiler:
 
         with suppress(apsw.ExecTraceAbort):
             self.compile(sql, apsw._null_bindings, stop)  # type: ignore[attr-defined] # As apsw.ext.
-        if compiled[0].effects.is_query:
-            self.remember(sql, compiled[0])
         return compiled[0]
 
     def _restrict_quoted_strings(self, sql: str) -> None:
@@ -360,20 +364,25 @@ class Compiler:
             return
         if not effects.changes_rows and leading_word(sql) != "SELECT":
             return
-        started = time.thread_time()
         try:
+            if not self._compiles_quickly(sql, statement):
+                return
             program = self._query(
                 f"EXPLAIN {without_leading_blank(sql)}", parameters, can_cache=False
             )
-        except SQL_ERRORS:  # This is only an optimization, so it must never fail the statement.
-            return
-        # Either measurement can include other work, such as Python's garbage collection.
-        if min(statement.compile_seconds, time.thread_time() - started) > MAX_CHEAP_COMPILE_SECONDS:
+        except (*SQL_ERRORS, StatementFailure):  # An optimization must never fail the statement.
             return
         statement.needs_budget = needs_budget(program)
         allows_budget = has_small_constants(sql) and self._authorizer.schema.has_small_constants
         if allows_budget or not statement.needs_budget:
             statement.has_cheap_steps = has_cheap_steps(program)
+
+    def _compiles_quickly(self, sql: str, statement: CompiledStatement) -> bool:
+        # A measurement can include other work, such as garbage collection, so repeat a slow one.
+        return (
+            statement.compile_seconds <= MAX_CHEAP_COMPILE_SECONDS
+            or self._compile_only(sql).compile_seconds <= MAX_CHEAP_COMPILE_SECONDS
+        )
 
 
 def may_clear_table(sql: str) -> bool:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 from types import SimpleNamespace
 
 import pytest
@@ -88,14 +87,21 @@ def test_statement_is_cheap_only_if_its_steps_are_cheap(harness: Harness, sql: s
     assert not is_cheap(sql, Settings(0)), "other settings may give other bytecode"
 
 
+@pytest.mark.parametrize("only_once", [False, True])
 def test_statement_that_compiles_slowly_is_not_cheap(
-    harness: Harness, monkeypatch: pytest.MonkeyPatch
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, only_once: bool
 ) -> None:
     """The event loop would compile it again after it has left SQLite's statement cache."""
     harness.script(*SCHEMA)
-    monkeypatch.setattr(compiler, "time", SimpleNamespace(thread_time=itertools.count().__next__))
-    assert all(isinstance(harness.sql(CHEAP[0]), Done) for _ in range(2))
-    assert not harness.machine.pipeline.is_cheap_statement(CHEAP[0], Settings.FOREIGN_KEYS)
+    observed: list[object] = []  # Each action that the authorizer observes takes one second.
+    monkeypatch.setattr(Authorizer, "_observe", lambda *action: observed.append(action))
+    monkeypatch.setattr(compiler, "time", SimpleNamespace(thread_time=observed.__len__))
+    assert isinstance(harness.sql(CHEAP[0]), Done)
+    if only_once:
+        monkeypatch.setattr(compiler, "time", SimpleNamespace(thread_time=lambda: 0))
+    assert isinstance(harness.sql(CHEAP[0]), Done)
+    is_cheap = harness.machine.pipeline.is_cheap_statement(CHEAP[0], Settings.FOREIGN_KEYS)
+    assert is_cheap is only_once
 
 
 def test_check_of_deferred_keys_keeps_statements_prepared(
