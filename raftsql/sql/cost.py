@@ -48,13 +48,12 @@ MAX_CHEAP_INSTRUCTIONS: Final = 1_000
 MAX_CHEAP_COMPILE_SECONDS: Final = 0.01
 """Maximum CPU time for compiling a cheap write. SQLite may compile it again at any run."""
 
-MAX_CHEAP_INDEX_TOKENS: Final = 500
-"""Maximum total size of the index definitions of each table in a cheap query."""
-
 MAX_CHEAP_CHARACTERS: Final = 8_192
+"""Maximum length of a cheap query. The same limit applies to the definition of each of its tables,
+together with the table's indexes. Everything that the compiler reads is therefore small."""
 
 MAX_CHEAP_TOKENS: Final = 1_000
-"""Maximum number of tokens in a cheap query."""
+"""Like `MAX_CHEAP_CHARACTERS`, but for the number of tokens."""
 
 MAX_CHEAP_COPIES: Final = 8
 """Maximum number of BETWEEN and CASE expressions in a cheap query. SQLite copies the operand of
@@ -153,7 +152,7 @@ def has_cheap_text(sql: str, expensive_tables: Set[str]) -> bool:
     """Return whether a query is provably cheap to prepare.
 
     `expensive_tables` has the uppercase names of the views, virtual tables, tables with generated
-    columns, and tables whose indexes exceed `MAX_CHEAP_INDEX_TOKENS`.
+    columns, and tables with large definitions.
     """
     if len(sql) > MAX_CHEAP_CHARACTERS:
         return False
@@ -165,6 +164,8 @@ def has_cheap_text(sql: str, expensive_tables: Set[str]) -> bool:
     names = {ascii_upper(token.key) for token in tokens}  # Even a string can name a table.
     return (
         _COMPLEX.isdisjoint(syntax)
+        and not _has_table_operand(tokens)
+        and not _has_nested_join(clause_syntax)
         and names.isdisjoint(expensive_tables)
         and syntax.count("*") <= MAX_CHEAP_STARS
         and syntax.count("BETWEEN") + syntax.count("CASE") <= MAX_CHEAP_COPIES
@@ -177,6 +178,18 @@ def has_cheap_text(sql: str, expensive_tables: Set[str]) -> bool:
 
 def _syntax(tokens: list[Token]) -> list[str]:
     return [token.key for token in tokens if token.kind in (WORD, OPERATOR)]
+
+
+def _has_table_operand(tokens: list[Token]) -> bool:
+    """Return whether a query uses `x IN t`, which is short for `x IN (SELECT * FROM t)`."""
+    pairs = pairwise(tokens)
+    return any(left[:2] == (WORD, "IN") and right[:2] != (OPERATOR, "(") for left, right in pairs)
+
+
+def _has_nested_join(clause_syntax: list[str]) -> bool:
+    """Return whether a query may have a join in parentheses, which SQLite makes a subquery."""
+    pairs = pairwise(takewhile("WHERE".__ne__, clause_syntax))
+    return any(left in ("FROM", "JOIN", ",") and right == "(" for left, right in pairs)
 
 
 def _split(tokens: list[Token]) -> tuple[list[Token], list[Token]]:

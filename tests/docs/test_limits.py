@@ -86,7 +86,9 @@ CONSTANTS = {
         "raftsql.sql.cost.MAX_CHEAP_CHARACTERS raftsql.sql.cost.MAX_CHEAP_TOKENS "
         "raftsql.sql.cost.MAX_CHEAP_TABLES"
     ),
-    "Indexes of a table in a cheap read": "raftsql.sql.cost.MAX_CHEAP_INDEX_TOKENS",
+    "Definition of a table in a cheap read": (
+        "raftsql.sql.cost.MAX_CHEAP_CHARACTERS raftsql.sql.cost.MAX_CHEAP_TOKENS"
+    ),
     "Time to compile a cheap write": "raftsql.sql.cost.MAX_CHEAP_COMPILE_SECONDS",
     "Size of a schema that allows cheap": (
         "raftsql.engine.queries.inline_reader.MAX_SCHEMA_CHARACTERS"

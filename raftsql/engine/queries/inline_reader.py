@@ -178,7 +178,7 @@ class InlineReader(Reader):
             rows = self.control(OBJECTS_SQL, can_cache=False)
         self._has_large_schema = sum(len(sql) for *_, sql in rows) > MAX_SCHEMA_CHARACTERS
         self._schema = Schema(() if self._has_large_schema else rows)
-        expensive = self._schema.computed | self._schema.heavily_indexed
+        expensive = self._schema.computed | self._schema.large_tables
         self._expensive_tables = set(map(ascii_upper, expensive))
         self._checked_texts.clear()
 

@@ -32,9 +32,6 @@ Row = tuple[str, str, str, str]
 _NO_ARGUMENTS: Final = [["(", following] for following in (")", "*", "ALL", "DISTINCT", "ORDER")]
 """The token sequences that can follow the name of a function that is called without arguments."""
 
-_INDEX_TOKENS: Final = 8
-"""The number of tokens in the shortest CREATE INDEX statement."""
-
 _COMMA: Final = (OPERATOR, ",")
 
 
@@ -50,8 +47,6 @@ class Definition:
         """The uppercase name of a virtual table's module."""
         self.kind = "virtual" if self.module else kind
         self.token_count = len(tokens)
-        self.index_tokens = len(tokens) if kind == "index" else sum(_constraint_sizes(tokens))
-        """The size of an index, or of the indexes that a table's constraints create."""
         self.depth = depth_of(tokens)
         has_queries = kind in ("view", "trigger")
         self.reads = set(map(fold_name, tables_in(tokens) if has_queries else ()))
@@ -115,16 +110,6 @@ def _generated(tokens: list[Token]) -> list[list[Token]]:
             expressions.append(tokens[opening : closing + 1])
             end = closing
     return expressions
-
-
-def _constraint_sizes(tokens: list[Token]) -> Iterator[int]:
-    """Yield about the size of a CREATE INDEX for each UNIQUE or PRIMARY KEY constraint."""
-    keywords = {"UNIQUE": 1, "PRIMARY": 2}
-    ends = [
-        at + keywords[key] for at in range(len(tokens)) if (key := word(tokens, at)) in keywords
-    ]
-    closing = matching_parentheses(tokens) if ends else {}
-    return (_INDEX_TOKENS + closing.get(end, end) - end for end in ends)
 
 
 def _after(tokens: list[Token], keyword: str) -> Iterator[str]:

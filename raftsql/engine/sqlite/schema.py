@@ -18,7 +18,7 @@ from raftsql.engine.sqlite.shadow_tables import reserved_names
 from raftsql.sql.access import CATALOG_TABLES, fold_name
 from raftsql.sql.allowlist import INTERNAL_PREFIX
 from raftsql.sql.classify import alter_action_index
-from raftsql.sql.cost import MAX_CHEAP_INDEX_TOKENS, has_small_constants
+from raftsql.sql.cost import MAX_CHEAP_CHARACTERS, MAX_CHEAP_TOKENS, has_small_constants
 from raftsql_common.tokens import ascii_upper, quoted, tokenize, word
 
 _ROWID_NAMES: Final = ("rowid", "_rowid_", "oid")
@@ -139,12 +139,19 @@ class Schema:
         return generated.union(self.virtual, self.views)
 
     @cached_property
-    def heavily_indexed(self) -> set[str]:
-        """The tables whose indexes are so many or so large that planning a query may be slow."""
-        sizes: Counter[str] = Counter()
+    def large_tables(self) -> set[str]:
+        """The tables whose definitions, with their indexes, are too large for a cheap query."""
+        characters: Counter[str] = Counter()
+        tokens: Counter[str] = Counter()
         for each in self.objects:
-            sizes[each.table] += each.index_tokens
-        return {table for table, size in sizes.items() if size > MAX_CHEAP_INDEX_TOKENS}
+            if each.kind in ("table", "index"):
+                characters[each.table] += len(each.sql)
+                tokens[each.table] += each.token_count
+        return {
+            table
+            for table in tokens
+            if characters[table] > MAX_CHEAP_CHARACTERS or tokens[table] > MAX_CHEAP_TOKENS
+        }
 
     @cached_property
     def grant_tables(self) -> dict[str, str]:

@@ -257,10 +257,24 @@ def test_statistics_do_not_add_up(
     assert "sqlite_stat1 cannot have more" in failed.message
 
 
-def test_failed_statement_keeps_no_statistics(harness: Harness) -> None:
-    harness.script("CREATE TABLE t(a)", "ANALYZE")
-    sql = "INSERT OR FAIL INTO sqlite_stat1(rowid, tbl) VALUES (1, 't'), (1, 't')"
-    assert "UNIQUE constraint failed" in harness.sql(sql).message
+@pytest.mark.parametrize(
+    "sql", ["INSERT OR FAIL INTO sqlite_stat1(rowid) VALUES (7), (8), (8)", "DROP TABLE parent"]
+)
+def test_failed_statement_cannot_keep_too_many_statistics(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, sql: str
+) -> None:
+    monkeypatch.setattr(schema_rules, "MAX_STATISTICS_ROWS", 1)
+    harness.script(
+        "CREATE TABLE parent(id PRIMARY KEY)",
+        "CREATE TABLE child(id REFERENCES parent ON DELETE CASCADE)",
+        "ANALYZE",
+        "INSERT INTO parent VALUES (1)",
+        "INSERT INTO child VALUES (1)",
+        "CREATE TRIGGER grow AFTER DELETE ON child BEGIN"
+        " INSERT INTO sqlite_stat1(tbl) VALUES ('a'), ('b'); SELECT RAISE(FAIL, 'stop'); END",
+    )
+    failed = harness.sql(sql, settings=Settings.FOREIGN_KEYS | Settings.EXPLICIT_FOREIGN_KEYS)
+    assert failed.code & 0xFF == apsw.SQLITE_CONSTRAINT
     assert harness.rows("SELECT * FROM sqlite_stat1") == []
 
 
@@ -394,21 +408,21 @@ def test_vocabulary_allows_views_with_similar_names(harness: Harness) -> None:
 
 
 @pytest.mark.parametrize(
-    ("constraints", "indexes", "runs_inline"),
+    ("columns", "indexes", "runs_inline"),
     [
         (", UNIQUE (a)" * 20, ["(a)"] * 20, True),
-        (", UNIQUE (a)" * 100, [], False),
-        (f", PRIMARY KEY (a{', a' * 300})", [], False),
-        ("", ["(a)"] * 100, False),
-        ("", [f"(a) WHERE a{' OR a' * 300}"], False),
+        (", UNIQUE (a)" * 200, [], False),
+        (f", {'b' * 9_000}", [], False),
+        ("", ["(a)"] * 130, False),
+        ("", [f"(a) WHERE a{' OR a' * 500}"], False),
     ],
-    ids=["few", "many constraints", "wide key", "many indexes", "long condition"],
+    ids=["small", "many constraints", "long name", "many indexes", "long condition"],
 )
-def test_event_loop_does_not_plan_query_of_heavily_indexed_table(
-    harness: Harness, constraints: str, indexes: list[str], runs_inline: bool
+def test_event_loop_does_not_plan_query_of_large_table(
+    harness: Harness, columns: str, indexes: list[str], runs_inline: bool
 ) -> None:
     created = [f"CREATE INDEX i{number} ON t{each}" for number, each in enumerate(indexes)]
-    assert isinstance(harness.script(f"CREATE TABLE T(a{constraints})", *created), Done)
+    assert isinstance(harness.script(f"CREATE TABLE T(a{columns})", *created), Done)
     reader = InlineReader(harness.path, lambda: 0.0)
     reader.pin_schema()
     result = reader.try_read("SELECT a FROM t", None, ConnectionCounters(), None, 10)
