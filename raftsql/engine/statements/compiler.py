@@ -10,7 +10,6 @@ Only the leader uses this module. A replay doesn't check or cache anything.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -126,11 +125,16 @@ class Compiler:
     """Compiles statements for the current user of one connection."""
 
     def __init__(
-        self, connection: apsw.Connection, authorizer: Authorizer, query: InternalQuery
+        self,
+        connection: apsw.Connection,
+        authorizer: Authorizer,
+        query: InternalQuery,
+        cpu_clock: Callable[[], float],
     ) -> None:
         self._connection = connection
         self._authorizer = authorizer
         self._query = query
+        self._cpu_clock = cpu_clock
         self.cache: dict[str, CompiledStatement] = {}
         self._cached_characters = 0
         self._access = NO_USERS
@@ -205,12 +209,12 @@ class Compiler:
         """
         compiled: list[CompiledStatement] = []
         apsw.memory_high_water(reset=True)
-        memory_before, started = apsw.memory_used(), time.thread_time()
+        memory_before, started = apsw.memory_used(), self._cpu_clock()
 
         def trace(cursor: apsw.Cursor, text: str, _: object) -> bool:
             if not compiled:  # APSW calls again when the caller resets the cursor.
                 is_large = apsw.memory_high_water() - memory_before > MAX_CACHED_PROGRAM_BYTES
-                seconds = time.thread_time() - started
+                seconds = self._cpu_clock() - started
                 compiled.append(self._inspect(cursor, sql, text))
                 compiled[0].compile_seconds = seconds
                 if is_large:

@@ -19,7 +19,7 @@ statement's result. The caller owns the SQLite transaction and rolls back.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from operator import length_hint
 from typing import Any, Final
 
@@ -139,6 +139,7 @@ class Statements:
         authorizer: Authorizer,
         interrupter: Interrupter,
         pinned: PinnedEnvironment,
+        cpu_clock: Callable[[], float],
     ) -> None:
         self.connection = connection
         self._authorizer = authorizer
@@ -148,7 +149,7 @@ class Statements:
         self.cursor = connection.cursor()
         self.budget = StatementBudget(connection, interrupter)
         self.rows = ChangedRows(connection)
-        self.compiler = Compiler(connection, authorizer, self.execute_internal)
+        self.compiler = Compiler(connection, authorizer, self.execute_internal, cpu_clock)
         self.counters = ClientCounters(connection, authorizer)
         self.foreign_keys = ForeignKeys(connection, self.execute_internal)
         self.state = SchemaState(connection, authorizer, interrupter, self.execute_internal)

@@ -98,6 +98,8 @@ class Writer:
         self.wait_for_lock: Callable[[int], bool] = lambda tries: False
         """The busy handler. SQLite calls the handler while another process has locked the database.
         The handler receives the number of failed attempts, and returns whether to try again."""
+        self.cpu_clock: Callable[[], float] = lambda: 0.0
+        """Returns the calling thread's CPU time in seconds, to detect slow compiling."""
         self._connect()
         self.applied, self.clock_ms = system_tables.position(self.connection)
         self.membership = system_tables.get_fact(self.connection, system_tables.MEMBERSHIP) or b""
@@ -112,7 +114,11 @@ class Writer:
         self.connection.set_busy_handler(self._on_busy)
         system_tables.create(self.connection)
         self.statements = Statements(
-            self.connection, self.authorizer, self.interrupter, self.pinned
+            self.connection,
+            self.authorizer,
+            self.interrupter,
+            self.pinned,
+            lambda: self.cpu_clock(),
         )
         self.pinned.report_to(self.connection, self.interrupter, PROGRESS_STEPS)
         self.access = system_tables.access(self.connection)

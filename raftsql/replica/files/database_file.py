@@ -45,6 +45,7 @@ def open_machine(path: Path) -> StateMachine:
     machine = StateMachine.open(path)
     _check_wal_link(machine)
     machine.wait_for_lock = _wait_for_lock
+    machine.cpu_clock = time.thread_time
     return machine
 
 

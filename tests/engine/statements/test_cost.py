@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
-
 import pytest
 
 from raftsql.engine.sqlite.authorizer import Authorizer
-from raftsql.engine.statements import compiler
 from raftsql.sql.commands import Done, Settings
 from raftsql.sql.cost import MAX_CHEAP_INSTRUCTIONS
 from tests.support.engine import Harness
@@ -95,10 +92,10 @@ def test_statement_that_compiles_slowly_is_not_cheap(
     harness.script(*SCHEMA)
     observed: list[object] = []  # Each action that the authorizer observes takes one second.
     monkeypatch.setattr(Authorizer, "_observe", lambda *action: observed.append(action))
-    monkeypatch.setattr(compiler, "time", SimpleNamespace(thread_time=observed.__len__))
+    harness.machine.cpu_clock = lambda: len(observed)
     assert isinstance(harness.sql(CHEAP[0]), Done)
     if only_once:
-        monkeypatch.setattr(compiler, "time", SimpleNamespace(thread_time=lambda: 0))
+        harness.machine.cpu_clock = lambda: 0
     assert isinstance(harness.sql(CHEAP[0]), Done)
     is_cheap = harness.machine.pipeline.is_cheap_statement(CHEAP[0], Settings.FOREIGN_KEYS)
     assert is_cheap is only_once

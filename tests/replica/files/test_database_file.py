@@ -49,3 +49,8 @@ async def test_commit_waits_for_write_lock_outside_event_loop(
             await until(lambda: "database is locked" in caplog.text)
         assert isinstance(await committed.future, Done)
         assert await node.rows("SELECT x FROM t") == [[1]]
+
+
+def test_node_measures_time_to_compile_statements(tmp_path: Path) -> None:
+    with closing(database_file.open_machine(tmp_path / "data.db")) as machine:
+        assert machine.statements.compiler.describe("SELECT 1").compile_seconds > 0
