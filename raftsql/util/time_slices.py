@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from time import perf_counter
-from typing import Final
+from typing import Final, TypeVar
+
+T = TypeVar("T")
 
 SLICE_SECONDS: Final = 0.005
 """The length of a time slice. After running steps for this long, the event loop runs its other
@@ -43,6 +45,24 @@ class TimeSlices:
         if not self._is_active:
             self._is_active = True
             self._run_slice()
+
+    async def for_each(self, items: Iterable[T], action: Callable[[T], None]) -> None:
+        """Call `action` for each item, one per step. Cancelling skips the remaining items."""
+        remaining, done = iter(items), asyncio.get_running_loop().create_future()
+
+        def step() -> bool:
+            if done.cancelled():
+                return False
+            try:
+                action(next(remaining))
+            except StopIteration:
+                done.set_result(None)
+            except Exception as error:
+                done.set_exception(error)
+            return not done.done()
+
+        self.run(step)
+        await done
 
     def _run_slice(self) -> None:
         ready, began, used = self._ready, perf_counter() - self._used_seconds, 0.0

@@ -3,8 +3,8 @@
 All connections and workers are closed together, because nothing may have the file open while a
 snapshot or a restore replaces it. The writer thread closes them, so locks protect the connections.
 
-The connections serve the event loop. Loading a schema can take seconds, so they never do that
-implicitly. They raise `SchemaNotLoaded` instead, and the caller loads the schema in a thread.
+The connection for inline reads serves the event loop. Loading a schema can take seconds, so it
+never does that implicitly. It raises `SchemaNotLoaded` instead, and the caller uses a thread.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class SchemaNotLoaded(Exception):
 
 
 class _Connection(Generic[R]):
-    """A reader that is opened by the first call of `SchemaNotLoaded.load`."""
+    """A reader that is opened by the first call of `loaded_view`."""
 
     def __init__(self, open_reader: Callable[[], R]) -> None:
         self._open_reader = open_reader
@@ -70,14 +70,21 @@ class _Connection(Generic[R]):
             finally:
                 reader.end_transaction()
 
-    def _load(self) -> None:
+    @contextmanager
+    def loaded_view(self) -> Iterator[R]:
+        """Like `view`, but load the schema if necessary. Don't call this in the event loop."""
         with self._lock:
             self._check_open()
-            self._reader = self._reader or self._open_reader()
+            reader = self._reader = self._reader or self._open_reader()
             try:
-                self._reader.pin_schema()
+                reader.pin_schema()
+                yield reader
             finally:
-                self._reader.end_transaction()
+                reader.end_transaction()
+
+    def _load(self) -> None:
+        with self.loaded_view():
+            pass
 
     def _check_open(self) -> None:
         if self._is_closed:
@@ -138,9 +145,9 @@ class Readers:
     def run_internal(self, job: Callable[[apsw.Connection], T]) -> T | Failed:
         """Run an internal job on the latest state, and return its result or its SQL error.
 
-        Raises SchemaNotLoaded, ReadBusy or FatalReadError.
+        Don't call this method in the event loop. Raises ReadBusy or FatalReadError.
         """
-        with self._internal.view() as reader:
+        with self._internal.loaded_view() as reader:
             return reader.run_internal(job)
 
     def close(self) -> None:

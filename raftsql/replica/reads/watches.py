@@ -5,7 +5,8 @@ The node buffers nothing for a client, so a slow client costs no memory. If the 
 behind that its changes have expired, it receives an error. Any node that has applied an entry can
 serve its changes.
 
-Polls are served in time slices, so many watchers delay other work but never block it.
+A thread scans the changes, because one transaction can have hundreds of thousands. Responses are
+sent in time slices, so many watchers delay other work but never block it.
 """
 
 from __future__ import annotations
@@ -13,8 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from time import perf_counter
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 import apsw
 import msgspec
@@ -31,7 +31,7 @@ from raftsql.engine.changes import (
 )
 from raftsql.engine.queries.reader import FatalReadError, ReadBusy, ReadCancelled
 from raftsql.engine.sqlite import system_tables
-from raftsql.replica.reads.readers import OpenDatabase, SchemaNotLoaded
+from raftsql.replica.reads.readers import OpenDatabase
 from raftsql.replica.replica import Replica
 from raftsql.replica.requests import CommandReply, Reply, Write
 from raftsql.sql.commands import CommandKind, ErrorCode, Failed, encode
@@ -43,11 +43,25 @@ MAX_POLL_MS: Final = 60_000
 
 NO_CHANGES: Final = encode([])
 
-ResultCache = dict[tuple[int, ChangeFilter, int, bool], tuple[int, bytes | Failed]]
-"""The query results that identical polls share during one time slice.
+_SHUTTING_DOWN: Final = "the node is shutting down"
 
-The key is the start index, the filter, the user and `Poll.is_new`.
-"""
+_UNAVAILABLE: Final = "the database is temporarily unavailable"
+
+
+class _Scan(NamedTuple):
+    """The fields of a poll that determine its response. Identical polls share one scan."""
+
+    history: str
+    since: int
+    wanted: ChangeFilter
+    user: int
+    is_new: bool
+
+
+class _Found(NamedTuple):
+    upto: int
+    """The log index of the last entry that was scanned."""
+    commits: bytes
 
 
 class PollReply(Reply, Protocol):
@@ -96,17 +110,17 @@ class Watches:
         self._replica = replica
         self._slices = slices
         self._fail = fail
-        self._loop = asyncio.get_running_loop()
-        self._loader = JobThread("watch-schema")
-        self.waiting: list[Poll] = []
+        self._scanner = JobThread("watches")
+        self._serving: asyncio.Task[None] | None = None
+        self.waiting: dict[Poll, None] = {}
+        """The polls that have not been answered, as an ordered set."""
         self._command: _WatchCommand | None = None
         """The WATCH command in flight. A command needs a replication round of its own, so more than
         one would let watchers delay writers without bound."""
         self._next_command: _WatchCommand | None = None
         """The command for the polls that arrived after `_command` was queued."""
         self._served = 0
-        """The index of the newest entry with changes when `_serve` last ran."""
-        self._is_due = False
+        """The index of the newest entry with changes when `_serve` last checked the polls."""
 
     @property
     def _watched(self) -> Watched:
@@ -188,7 +202,7 @@ class Watches:
             found = parse_position(poll.since)
             assert found is not None, "the position must have been validated"
             poll.history, poll.index = found
-        self.waiting.append(poll)
+        self.waiting[poll] = None
         self._replica.node.expect_readers()
         self._serve_soon()
 
@@ -204,118 +218,71 @@ class Watches:
                 command.polls = [poll for poll in command.polls if not poll.cancelled]
         if self.waiting:
             self._replica.node.expect_readers()
-        waiting, self.waiting = self.waiting, []
-        for poll in waiting:
-            if poll.cancelled:
-                continue
-            # After a suspension, the client's next poll is forwarded to the leader.
-            if poll.deadline_ms <= now_ms or self._replica.suspended:
+        # After a suspension, the client's next poll is forwarded to the leader.
+        for poll in list(self.waiting):
+            is_over = poll.cancelled or poll.deadline_ms <= now_ms or self._replica.suspended
+            if is_over and self._remove(poll):
                 poll.reply.changes(f"{poll.history}-{poll.index}", NO_CHANGES)
-            else:
-                self.waiting.append(poll)
 
     def stop(self) -> None:
         """Reject all polls for shutdown, so that their clients move to other nodes."""
-        waiting, self.waiting = self.waiting, []
-        for poll in waiting:
-            poll.reply.rejected(ErrorCode.SHUTTING_DOWN, "the node is shutting down")
+        if self._serving is not None:
+            self._serving.cancel()
+            self._serving = None
+        self._reject(list(self.waiting), ErrorCode.SHUTTING_DOWN, _SHUTTING_DOWN)
 
-    def _serve_soon(self) -> None:
-        if not self._is_due:
-            self._is_due = True
-            self._loop.call_soon(self._slices.run, self._serve)
+    def _remove(self, poll: Poll) -> bool:
+        """Remove a poll from `waiting`, and return whether its client still needs a response."""
+        if poll not in self.waiting:
+            return False
+        del self.waiting[poll]
+        return not poll.cancelled
 
-    def _serve(self) -> bool:
-        """Respond to the polls that have matching changes, until the time slice ends."""
-        self._is_due = False
-        self._served = self._stores.machine.newest_change
-        waiting, self.waiting = self.waiting, []
-        cache: ResultCache = {}
-        remaining: list[Poll] = []
-        for count, poll in enumerate(waiting):
-            if cache and perf_counter() > self._slices.deadline:
-                remaining = waiting[count:]
-                break
-            try:
-                if not (poll.cancelled or self._respond(poll, cache)):
-                    self.waiting.append(poll)
-            except SchemaNotLoaded as stale:
-                self.waiting[:0] = waiting[count:]
-                self._is_due = True
-                self._loop.run_in_executor(self._loader, stale.load).add_done_callback(self._resume)
-                return False
-            except (ReadBusy, ReadCancelled, FatalReadError) as error:
-                self._reject([poll], error)
-        if remaining:
-            self.waiting[:0] = remaining
-            self._serve_soon()
-        return False
-
-    def _resume(self, loading: asyncio.Future[None]) -> None:
-        """Continue to serve the polls after a thread has loaded the schema."""
-        self._is_due = False
-        try:
-            loading.result()
-        except (ReadBusy, FatalReadError) as error:
-            waiting, self.waiting = self.waiting, []
-            self._reject(waiting, error)
-        else:
-            self._serve_soon()
-
-    def _reject(self, polls: list[Poll], error: Exception) -> None:
-        error_code, message = ErrorCode.OVERLOADED, "the database is temporarily unavailable"
-        if isinstance(error, FatalReadError):
-            self._fail(error.reason(self._stores.database))
-            error_code, message = ErrorCode.SHUTTING_DOWN, "the node is shutting down"
-        for poll in polls:
+    def _reject(self, polls: list[Poll], error_code: ErrorCode, message: str) -> None:
+        for poll in filter(self._remove, polls):
             poll.reply.rejected(error_code, message)
 
-    def _respond(self, poll: Poll, cache: ResultCache) -> bool:
-        """Respond to `poll` if there are changes or an error. Return whether a response was sent.
+    def _serve_soon(self) -> None:
+        if self._serving is None or self._serving.done():
+            self._serving = asyncio.create_task(self._serve())
 
-        Identical polls share one query through `cache`.
-        """
-        failed = self._position_error(poll)
-        if failed is None and not poll.is_new and poll.index >= self._served:
-            return False
-        key = poll.index, poll.wanted, poll.user, poll.is_new
-        if failed is None and key not in cache:
-            found = self._stores.readers.run_internal(partial(self._find, poll))
-            cache[key] = (0, found) if isinstance(found, Failed) else found
-        upto, result = (0, failed) if failed is not None else cache[key]
-        if isinstance(result, Failed):
-            poll.reply.result(encode(result), 0)
-            return True
-        poll.index, poll.is_new = upto, False
-        if result != NO_CHANGES or poll.since is None:
-            poll.reply.changes(f"{poll.history}-{upto}", result)
-            return True
-        if upto < self._served:
-            self._serve_soon()  # There are more changes to scan.
-        return False
+    async def _serve(self) -> None:
+        """Respond to the polls that have matching changes, until all others are up to date."""
+        while scans := self._due_scans():
+            for scan, polls in scans.items():
+                job = partial(self._stores.readers.run_internal, partial(_find, scan))
+                try:
+                    found = await self._scanner.run(job)
+                except (ReadBusy, ReadCancelled):
+                    self._reject(polls, ErrorCode.OVERLOADED, _UNAVAILABLE)
+                except FatalReadError as error:
+                    self._fail(error.reason(self._stores.database))
+                    self._reject(polls, ErrorCode.SHUTTING_DOWN, _SHUTTING_DOWN)
+                else:
+                    await self._slices.for_each(polls, partial(self._respond, found))
 
-    def _find(self, poll: Poll, connection: apsw.Connection) -> tuple[int, bytes | Failed]:
-        """Scan for the changes that match `poll`.
+    def _due_scans(self) -> dict[_Scan, list[Poll]]:
+        """Group the polls that may have changes. Respond to those whose position is invalid."""
+        self._served = self._stores.machine.newest_change
+        scans: dict[_Scan, list[Poll]] = {}
+        for poll in list(self.waiting):
+            if failed := self._position_error(poll):
+                self._respond(failed, poll)
+            elif not poll.cancelled and (poll.is_new or poll.index < self._served):
+                scan = _Scan(poll.history, poll.index, poll.wanted, poll.user, poll.is_new)
+                scans.setdefault(scan, []).append(poll)
+        return scans
 
-        Return the last index scanned, together with either the encoded changes or an error.
-        """
-        access = system_tables.access(connection)  # From the same read view as the changes.
-        failed = permission_error(access, poll.user, poll.index, poll.wanted)
-        if failed is not None:
-            return 0, failed
-        found = changes_since(connection, poll.index, poll.wanted, access.permissions(poll.user))
+    def _respond(self, found: _Found | Failed, poll: Poll) -> None:
+        """Respond to `poll` if there are changes or an error."""
+        found = self._position_error(poll) or found  # A restore may have finished during the scan.
         if isinstance(found, Failed):
-            return 0, found
-        if not found.commits and poll.is_new:
-            failed = filter_error(connection, poll.wanted)
-            if failed is not None:
-                return 0, failed
-        return found.upto, encode(
-            [
-                (f"{poll.history}-{index}", clock_ms, changes)
-                for index, clock_ms, changes in found.commits
-            ]
-        )
+            if self._remove(poll):
+                poll.reply.result(encode(found), 0)
+            return
+        poll.index, poll.is_new = found.upto, False
+        if (found.commits != NO_CHANGES or poll.since is None) and self._remove(poll):
+            poll.reply.changes(f"{poll.history}-{found.upto}", found.commits)
 
     def _position_error(self, poll: Poll) -> Failed | None:
         """Return an error if the feed can't continue from the poll's position."""
@@ -335,3 +302,17 @@ class Watches:
                 f"position {poll.since} is ahead of the log, so the cluster has lost recent writes"
             )
         return None
+
+
+def _find(scan: _Scan, connection: apsw.Connection) -> _Found | Failed:
+    """Return the encoded changes that match `scan`, or an error."""
+    access = system_tables.access(connection)  # From the same read view as the changes.
+    if failed := permission_error(access, scan.user, scan.since, scan.wanted):
+        return failed
+    found = changes_since(connection, scan.since, scan.wanted, access.permissions(scan.user))
+    if isinstance(found, Failed):
+        return found
+    if not found.commits and scan.is_new and (failed := filter_error(connection, scan.wanted)):
+        return failed
+    commits = [(f"{scan.history}-{index}", *rest) for index, *rest in found.commits]
+    return _Found(found.upto, encode(commits))

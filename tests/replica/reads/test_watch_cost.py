@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 from unittest.mock import Mock
 
 import apsw
 import pytest
 
-from raftsql.engine.changes import ChangeFilter, filter_error
+from raftsql.engine.changes import ChangeFilter, changes_since, filter_error
+from raftsql.replica.reads import watches
 from raftsql.replica.reads.watches import Poll
 from raftsql.sql.access import Access, User
 from raftsql.sql.commands import ErrorCode, Failed, decode_result
@@ -49,6 +52,31 @@ async def test_event_loop_runs_between_slow_polls(
             take(Poll(Mock(changes=respond), position, wanted, 0, 2**62))
         await until(lambda: len(events) == 6)
         assert events == ["response", "other work"] * 3
+
+
+async def test_polls_can_expire_during_slow_scan(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    started, may_finish = threading.Event(), threading.Event()
+
+    def scan(*arguments: Any) -> object:
+        assert threading.current_thread() is not threading.main_thread()
+        started.set()
+        may_finish.wait(30)
+        return changes_since(*arguments)
+
+    monkeypatch.setattr(watches, "changes_since", scan)
+    async with running(tmp_path / "d") as node:
+        await node.write("CREATE TABLE t(a)")
+        feed, expiring, patient = node.replica_loop.watches, Mock(), Mock()
+        feed.take(Poll(expiring, None, ChangeFilter((), ()), 0, 2**61))
+        feed.take(Poll(patient, None, ChangeFilter((), ()), 0, 2**62))
+        await until(started.is_set)
+        feed.expire(2**61)
+        assert (expiring.changes.call_count, patient.changes.call_count) == (1, 0)
+        may_finish.set()
+        await until(lambda: patient.changes.called)
+        assert len(expiring.mock_calls) == len(patient.mock_calls) == 1
 
 
 async def test_new_watches_share_log_entries(tmp_path: Path) -> None:

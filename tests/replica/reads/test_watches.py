@@ -54,7 +54,7 @@ async def test_new_watch_is_retried_while_no_leader_is_known(tmp_path: Path) -> 
         assert raised.value.error_code is ErrorCode.NOT_LEADER
 
 
-async def test_watch_is_rejected_if_thread_cannot_load_schema(tmp_path: Path) -> None:
+async def test_watch_is_rejected_if_thread_cannot_read_database(tmp_path: Path) -> None:
     threads = []
 
     def fail(_: Reader) -> None:
