@@ -225,8 +225,7 @@ class ConcurrentTransaction:
         self._size += _size_of(statement)
         if self._partial is not None:
             self._partial.add(step)
-        state = writer.statements.state
-        if state.needs_reload or state.wrote_virtual:
+        if writer.rollback_loads_schema:
             writer.interrupter.is_overdue = None  # The statement can no longer be abandoned.
             return self.keep_lock(check) or result
         return result

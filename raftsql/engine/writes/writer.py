@@ -230,6 +230,12 @@ class Writer:
         )
 
     @property
+    def rollback_loads_schema(self) -> bool:
+        """Whether a rollback would load the schema again, which is too slow for the event loop."""
+        state = self.statements.state
+        return state.needs_reload or state.wrote_virtual or self.statements.like.is_replaced
+
+    @property
     def must_roll_back(self) -> bool:
         """Whether the last statement has left the SQLite transaction unusable.
 

@@ -306,6 +306,15 @@ def test_falls_back_to_write_lock(node: ReplicaHarness, kind: str) -> None:
     assert node.replica.scheduler.concurrency.fallbacks == 1
 
 
+def test_case_sensitive_like_keeps_write_lock(node: ReplicaHarness) -> None:
+    """Evicting the transaction would reopen the connection in the event loop."""
+    settings = Settings.FOREIGN_KEYS | Settings.CASE_SENSITIVE_LIKE
+    client = Client(node, node.replica.scheduler.begin(settings, mode=Mode.CONCURRENT))
+    assert client.execute("DELETE FROM t WHERE y LIKE 'x'").done
+    assert node.replica.scheduler.concurrency.fallbacks == 1
+    assert client.commit().done
+
+
 def test_history_limit_counts_memory_of_decoded_parameters(node: ReplicaHarness) -> None:
     many = Many("DELETE FROM t WHERE x = ?", [[0]] * (MAX_HISTORY_BYTES // 50))
     client, reply = started(node), RecordingReply()
