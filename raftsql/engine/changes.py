@@ -12,7 +12,7 @@ rollbacks to virtual tables, so the recorder also registers itself as an empty v
 from __future__ import annotations
 
 import re
-from itertools import groupby
+from itertools import groupby, pairwise
 from operator import itemgetter
 from typing import Any, Final, NamedTuple, cast
 
@@ -73,6 +73,9 @@ _INSERT: Final = "INSERT INTO sqlite_raftsql_history VALUES (?, ?, ?)"
 the oldest log index from which a client can resume."""
 
 _DELETE: Final = "DELETE FROM sqlite_raftsql_history"
+
+_MAX_DROPPED_ROWS: Final = 4_096
+"""Maximum number of expired rows that one DELETE removes."""
 
 _VIRTUAL_COLUMN: Final = 2
 """The value of `hidden` in table_xinfo for a VIRTUAL generated column."""
@@ -225,7 +228,7 @@ def changes_since(
             "the changes after this position are no longer available (changes are retained for up"
             f" to {RETENTION_MS // 60_000} minutes and {MAX_RETAINED_BYTES >> 20} MiB)"
         )
-    tables = frozenset(map(fold_name, wanted.tables))
+    tables, columns = frozenset(map(fold_name, wanted.tables)), frozenset(wanted.columns)
     is_visible: dict[str, bool] = {}
     page = ChangePage(since, [])
     size = 0
@@ -244,7 +247,7 @@ def changes_since(
                 if page.commits:
                     return page
                 return changes_lost(f"{table}, entry {index}: {msgspec.msgpack.decode(old)}")
-            projected = _project(change, wanted.columns) if wanted.columns else change
+            projected = _project(change, columns) if columns else change
             if projected is not None:
                 selected.append(projected)
         page = page._replace(upto=index)
@@ -263,13 +266,13 @@ def _is_visible(table: str, tables: frozenset[str], permissions: Permissions | N
     )
 
 
-def _project(change: Any, columns: tuple[str, ...]) -> Any:
+def _project(change: Any, columns: frozenset[str]) -> Any:
     """Restrict `change` to `columns`. Return None if no column in `columns` has changed."""
     kind, table, *packed = change
     if kind == "schema":
         return change
     old, new = (
-        row and {name: row[name] for name in columns if name in row}
+        row and {name: value for name, value in row.items() if name in columns}
         for row in map(_decode_row, packed)
     )
     return None if old == new else (kind, table, old, new)
@@ -501,19 +504,30 @@ class Recorder:
             self._retained_bytes += len(changes)
         self.newest, clock_ms = index, records[-1].clock_ms
         self._records.clear()
-        if self._retained_bytes > MAX_RETAINED_BYTES or clock_ms - self._oldest_ms > RETENTION_MS:
+        if self._exceeds_retention(self._retained_bytes, clock_ms):
             self._drop_oldest(clock_ms)
+
+    def saves_cheaply(self, clock_ms: int) -> bool:
+        """Return whether `save` won't have to drop old changes, of which there may be millions."""
+        return not self._exceeds_retention(self._retained_bytes + self.waiting_bytes, clock_ms)
+
+    def _exceeds_retention(self, size: int, clock_ms: int) -> bool:
+        return size > MAX_RETAINED_BYTES or clock_ms - self._oldest_ms > RETENTION_MS
 
     def _drop_oldest(self, clock_ms: int) -> None:
         """Delete the changes that exceed the retention limits. One row is kept to mark the oldest
         position from which a client can resume."""
         oldest = "SELECT log_index, clock_ms, length(content) FROM sqlite_raftsql_history"
-        while len(rows := self._query(f"{oldest} ORDER BY log_index LIMIT 2")) > 1:
-            (first, _, size), (_, self._oldest_ms, _) = rows
-            if (
-                self._retained_bytes <= MAX_RETAINED_BYTES
-                and clock_ms - self._oldest_ms <= RETENTION_MS
-            ):
+        oldest += " ORDER BY log_index LIMIT ?"
+        limit = 2  # Usually one row is dropped, but after a long pause there can be millions.
+        while True:
+            last, rows = None, self._query(oldest, [limit])
+            for (index, _, size), (_, self._oldest_ms, _) in pairwise(rows):
+                if not self._exceeds_retention(self._retained_bytes, clock_ms):
+                    break
+                last = index
+                self._retained_bytes -= size
+            if last is None:
                 return
-            self._query(f"{_DELETE} WHERE log_index = ?", [first])
-            self._retained_bytes -= size
+            self._query(f"{_DELETE} WHERE log_index <= ?", [last])
+            limit = min(2 * limit, _MAX_DROPPED_ROWS)

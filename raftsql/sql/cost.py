@@ -33,7 +33,9 @@ MAX_CHEAP_VALUE_BYTES: Final = 32 << 10
 """Maximum size of a parameter, a column, an intermediate value or a written row."""
 
 MAX_CHEAP_STATEMENTS: Final = 256
-"""Maximum number of cheap statements that run in the event loop as one job of the writer."""
+"""Maximum number of cheap statements that run in the event loop as one job of the writer. The
+job may have to compile each of them again, so a statement that compiles slowly counts as several.
+That number is the statement's weight."""
 
 MAX_CHEAP_BYTES: Final = 64 << 10
 """Maximum total size in bytes of the SQL and parameters of such a job."""

@@ -146,6 +146,21 @@ def test_drops_oldest_changes_at_retention_limits(
     assert list(retained(harness.path)) == [max(history), len(harness.log.entries)]
 
 
+@pytest.mark.parametrize("limit", [None, "age", "size"])
+def test_commit_that_drops_changes_is_not_cheap(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, limit: str | None
+) -> None:
+    sql = "INSERT INTO t(b) VALUES (1)"
+    for _ in range(20):
+        harness.sql(sql)
+    if limit == "age":
+        harness.log.clock_ms += changes.RETENTION_MS + 1
+    elif limit == "size":
+        monkeypatch.setattr(changes, "MAX_RETAINED_BYTES", 100)
+    entry = harness.log.sql(sql, on=harness.machine)
+    assert harness.machine.pipeline.commits_cheaply([entry]) is (limit is None)
+
+
 def test_recording_stops_after_watch_expires(harness: Harness) -> None:
     harness.apply(harness.log.append(CommandKind.EXPIRE_SESSIONS, 0))
     history = harness.machine.watched.history

@@ -52,7 +52,7 @@ def cheap_statements(monkeypatch: pytest.MonkeyPatch) -> None:
     """
     monkeypatch.setattr(
         Pipeline,
-        "is_cheap_statement",
-        lambda self, sql, settings: not sql.startswith(("WITH", "CREATE", "SAVEPOINT")),
+        "weight",
+        lambda self, sql, settings: None if sql.startswith(("WITH", "CREATE", "SAVEPOINT")) else 1,
     )
     monkeypatch.setattr(Pipeline, "within_budget", lambda self, job, now_ms: job())

@@ -34,6 +34,8 @@ from raftsql.sql.classify import (
 from raftsql.sql.commands import Column, Effects, ErrorCode, Failed, Parameters
 from raftsql.sql.cost import (
     MAX_CHEAP_COMPILE_SECONDS,
+    MAX_CHEAP_SECONDS,
+    MAX_CHEAP_STATEMENTS,
     has_cheap_steps,
     has_small_constants,
     needs_budget,
@@ -119,6 +121,11 @@ class CompiledStatement:
     def is_cheap(self) -> bool:
         """Whether the event loop may try to run the statement. See `raftsql.sql.cost`."""
         return self.has_cheap_steps and not self.penalty_runs
+
+    @property
+    def weight(self) -> int:
+        """The statement's share of `MAX_CHEAP_STATEMENTS`, which includes compiling it again."""
+        return 1 + int(self.compile_seconds / MAX_CHEAP_SECONDS * MAX_CHEAP_STATEMENTS)
 
 
 class Compiler:
@@ -382,11 +389,10 @@ class Compiler:
             statement.has_cheap_steps = has_cheap_steps(program)
 
     def _compiles_quickly(self, sql: str, statement: CompiledStatement) -> bool:
-        # A measurement can include other work, such as garbage collection, so repeat a slow one.
-        return (
-            statement.compile_seconds <= MAX_CHEAP_COMPILE_SECONDS
-            or self._compile_only(sql).compile_seconds <= MAX_CHEAP_COMPILE_SECONDS
-        )
+        if statement.weight > 1:  # The time may include other work, such as garbage collection.
+            again = self._compile_only(sql).compile_seconds
+            statement.compile_seconds = min(statement.compile_seconds, again)
+        return statement.compile_seconds <= MAX_CHEAP_COMPILE_SECONDS
 
 
 def may_clear_table(sql: str) -> bool:

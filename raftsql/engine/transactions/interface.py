@@ -31,10 +31,11 @@ class ReplayCost(Enum):
 
 def cost_of(pipeline: Pipeline, texts: Sequence[str], settings: Settings) -> ReplayCost:
     """Return the cost of running the statements in `texts` again."""
-    if len(texts) > MAX_CHEAP_STATEMENTS or not all(
-        pipeline.is_cheap_statement(sql, settings) for sql in texts
-    ):
-        return ReplayCost.UNLIMITED
+    total = 0
+    for sql in texts:
+        weight = pipeline.weight(sql, settings)
+        if weight is None or (total := total + weight) > MAX_CHEAP_STATEMENTS:
+            return ReplayCost.UNLIMITED
     return ReplayCost.CHEAP
 
 

@@ -96,7 +96,8 @@ class OpenTransaction:
         """The client's counters after its last statement."""
         self.logged = RequestLog(writer.path.parent)
         """The statements that followers have to replay."""
-        self._all_cheap = True
+        self._weight: int | None = 0
+        """The total weight of the logged statements, or None if one of them is not cheap."""
         self._clock_ms = writer.clock_ms
         self.aborted = False
         """Whether an error has rolled back the transaction. If so, `roll_back` is the only valid
@@ -121,9 +122,9 @@ class OpenTransaction:
     @property
     def is_cheap(self) -> bool:
         """Whether the transaction's statements may be replayed in the event loop."""
-        logged = self.logged
-        is_small = len(logged) <= MAX_CHEAP_STATEMENTS and logged.size <= MAX_CHEAP_BYTES
-        return self._all_cheap and is_small and not logged.chunk_count
+        if self._weight is None or self._weight > MAX_CHEAP_STATEMENTS:
+            return False
+        return self.logged.size <= MAX_CHEAP_BYTES and not self.logged.chunk_count
 
     @property
     def keeps_lock(self) -> bool:
@@ -223,7 +224,7 @@ class OpenTransaction:
                 self.roll_back()
                 return replace(failed, ended=True)
             self._writer.use_settings(settings)
-        self._current_settings, self._all_cheap = settings, False
+        self._current_settings, self._weight = settings, None
         return None
 
     def _release_savepoint(self) -> None:
@@ -252,11 +253,11 @@ class OpenTransaction:
         if not statements.has_effect:
             return None
         if isinstance(statement, Batch):
-            work, body, is_cheap = Work.MANY, statement.body, False
+            work, body, weight = Work.MANY, statement.body, None
         else:
             work, body = Work.EXECUTE, encode(statement)
-            is_cheap = self._pipeline.is_cheap_statement(statement.sql, self.settings)
-        self._all_cheap &= is_cheap
+            weight = self._pipeline.weight(statement.sql, self.settings)
+        self._weight = None if weight is None or self._weight is None else self._weight + weight
         return self.logged.append(statements.logged(work, body, failed=isinstance(result, Failed)))
 
     def find_changed_read(
@@ -324,15 +325,15 @@ class OpenTransaction:
             clock_ms = max(self._clock_ms, writer.clock_ms, clock_ms)
             if stored := pipeline.session_result(request):
                 self.roll_back()
-                body, result, count, chunks = WriteBody([], result=stored), stored, None, None
+                body, result, weight, chunks = WriteBody([], result=stored), stored, None, None
             else:
                 self._release_savepoint()
                 pipeline.transaction = None
                 body = WriteBody(self.logged.inline, DONE, True, writer.build)
                 result = DONE
-                count = len(self.logged) if self.is_cheap else None
+                weight = self._weight if self.is_cheap else None
                 chunks = self.logged if self.logged.chunk_count else None
-            self._command = pipeline.append(request, body, result, clock_ms, count, chunks)
+            self._command = pipeline.append(request, body, result, clock_ms, weight, chunks)
             return self._command
 
     def roll_back(self) -> None:

@@ -81,9 +81,9 @@ class Executed(Struct, eq=False):
 
     payload: bytes
     result: bytes
-    cheap_statements: int | None
-    """The number of statements in the command, or None if any statement is not cheap enough for the
-    event loop (see `raftsql.sql.cost`)."""
+    weight: int | None
+    """The total weight of the command's statements, or None if any statement is not cheap enough
+    for the event loop (see `raftsql.sql.cost`)."""
     chunks: RequestLog | None = None
     """The statements of a large write, or None. The caller must propose the chunks before the
     command's payload."""
@@ -197,22 +197,22 @@ class Pipeline:
                 return self.append(write, WriteBody([], result=stored), stored, clock_ms, 0)
             writer.start_write(write.settings)
             writer.pinned.set(clock_ms, seed)
-            is_cheap = self.is_cheap_request(write)
+            weight = self._request_weight(write)
             request = AutocommitWrite(write.work, write.body, write.statement)
-            result, is_kept = self._run(request, write.counters, check, is_cheap=is_cheap)
+            result, is_kept = self._run(request, write.counters, check, is_cheap=bool(weight))
             if result is ABANDONED:
                 return None
-            packed, count = encode(result), 1 if is_cheap else None
+            packed = encode(result)
             if not (is_kept and writer.statements.has_effect):
                 if not self.executed:
                     self.open()  # There is nothing to replay, so later writes may join.
-                return self.append(write, WriteBody([], storable(packed)), packed, clock_ms, count)
+                return self.append(write, WriteBody([], storable(packed)), packed, clock_ms, weight)
             failed = isinstance(result, Failed)
             logged = writer.statements.logged(write.work, request.body, failed=failed)
             if needs_chunks(request.body):
                 return self._append_large(write, logged, packed)
             body = WriteBody([logged], storable(packed), build=writer.build)
-            return self.append(write, body, packed, clock_ms, count)
+            return self.append(write, body, packed, clock_ms, weight)
 
     def _append_large(self, write: WriteRequest, logged: LoggedRequest, result: bytes) -> Executed:
         """Add the command of an autocommit write that is too large for one log entry."""
@@ -295,7 +295,7 @@ class Pipeline:
         body: WriteBody,
         result: bytes,
         clock_ms: int,
-        cheap_statements: int | None,
+        weight: int | None,
         chunks: RequestLog | None = None,
     ) -> Executed:
         """Create the command for a finished write, add it to `executed`, and return it.
@@ -321,7 +321,7 @@ class Pipeline:
             if session and (body.requests or self.session_result(write) is None):
                 writer.sessions.record(index, session, sequence, acknowledged, body.result)
         self._result_bytes = len(result) + (self._result_bytes if self.executed else 0)
-        self.executed.append(Executed(payload, result, cheap_statements, chunks))
+        self.executed.append(Executed(payload, result, weight, chunks))
         return self.executed[-1]
 
     def open(self, check: Check = no_limit) -> None:
@@ -434,28 +434,21 @@ class Pipeline:
             return False
         if self._spent_seconds > MAX_CHEAP_SECONDS:
             return False
-        count = size = 0
+        weight = size = 0
         for command in self.executed:
-            if command.cheap_statements is None:
+            if command.weight is None:
                 return False
-            count += command.cheap_statements
+            weight += command.weight
             size += len(command.payload)
         transaction = self.transaction
         if transaction is not None and not transaction.is_cheap:
             return False
-        return count <= MAX_CHEAP_STATEMENTS and size <= MAX_CHEAP_BYTES
+        return weight <= MAX_CHEAP_STATEMENTS and size <= MAX_CHEAP_BYTES
 
     @property
     def can_redo(self) -> bool:
-        """Whether the uncommitted work may be put at risk in `within_budget`.
-
-        Rolling back a changed schema or virtual table reloads the schema, which can be slow.
-        """
-        statements = self.writer.statements
-        state = statements.state
-        if state.needs_reload or state.wrote_virtual or statements.like.is_replaced:
-            return False
-        return self._spent_seconds <= MAX_REDONE_SECONDS
+        """Whether the uncommitted work may be put at risk in `within_budget`."""
+        return self._spent_seconds <= MAX_REDONE_SECONDS and not self.writer.rollback_loads_schema
 
     def fits_budget(self, sql: str, settings: int) -> bool:
         """Return whether a cheap statement is certain to stay within its budget."""
@@ -466,19 +459,25 @@ class Pipeline:
 
     def is_cheap_request(self, write: WriteRequest) -> bool:
         """Return whether a request is one cheap statement."""
+        return self._request_weight(write) is not None
+
+    def _request_weight(self, write: WriteRequest) -> int | None:
         if write.work is not Work.EXECUTE or len(write.body) > MAX_CHEAP_BYTES:
-            return False
+            return None
         try:
             statement = write.statement or decode_statement(write.body)
-            return self.is_cheap_statement(statement.sql, write.settings)
         except msgspec.MsgspecError:
-            return False
+            return None
+        return self.weight(statement.sql, write.settings)
 
     def is_cheap_statement(self, sql: str, settings: int) -> bool:
-        """Return whether `sql` is known to be cheap from an earlier run with the same
-        `settings`."""
+        """Return whether an earlier run with the same `settings` has shown `sql` to be cheap."""
+        return self.weight(sql, settings) is not None
+
+    def weight(self, sql: str, settings: int) -> int | None:
+        """Return the weight of a cheap statement, or None if it is not known to be cheap."""
         compiled = self.compiled(sql, settings)
-        return compiled is not None and compiled.is_cheap
+        return compiled.weight if compiled is not None and compiled.is_cheap else None
 
     def compiled(self, sql: str, settings: int) -> CompiledStatement | None:
         """Return the cached properties of a statement, if it has run with the same settings.
@@ -498,4 +497,7 @@ class Pipeline:
 
     def commits_cheaply(self, entries: Sequence[Entry]) -> bool:
         """Return whether applying `entries` only requires a COMMIT of cheap statements."""
+        recorder = self.writer.recorder
+        if recorder is not None and not recorder.saves_cheaply(self.writer.clock_ms):
+            return False
         return len(entries) == len(self.executed) and self._holds(entries) and self.is_cheap

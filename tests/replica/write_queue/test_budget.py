@@ -240,3 +240,26 @@ def test_batch_exceeds_budget_on_top_of_unreplicated_commit(leader: ReplicaHarne
     assert commit.done
     assert [reply.done.last_insert_rowid for reply in replies] == [2, 3]
     assert leader.rows("SELECT n FROM log") == [[0], [65_536], [0]]
+
+
+@pytest.mark.parametrize(("count", "expected"), [(3, (3, 0)), (12, (0, 12))])
+def test_commit_does_not_compile_many_slow_statements_in_event_loop(
+    node: ReplicaHarness, calls: Calls, count: int, expected: tuple[int, int]
+) -> None:
+    node.io.machine.statements.compiler.cache[UPDATE].compile_seconds = MAX_CHEAP_SECONDS / 10
+    client = node.begin(concurrent=True)
+    for _ in range(count):
+        assert client.execute(UPDATE).done
+    node.wrote(LOG)
+    assert calls.during(lambda: client.commit().done) == expected
+
+
+def test_transaction_with_many_slow_statements_is_not_replayed_in_event_loop(
+    node: ReplicaHarness,
+) -> None:
+    node.io.machine.statements.compiler.cache[LOG].compile_seconds = MAX_CHEAP_SECONDS / 10
+    client, is_cheap = node.begin(), []
+    for _ in range(12):
+        assert client.execute(LOG).done
+        is_cheap.append(node.io.machine.pipeline.is_cheap)
+    assert (is_cheap[0], is_cheap[-1]) == (True, False)

@@ -170,7 +170,7 @@ def test_batch_takes_write_that_has_just_stopped_being_cheap(
     """The writer thread can evict a statement from the cache at any time."""
     commit_in_flight(leader)
     lock, reply = leader.replica.lock, leader.write(INSERT)
-    monkeypatch.setattr(Pipeline, "is_cheap_statement", lambda *_: lock.holder is None)
+    monkeypatch.setattr(Pipeline, "weight", lambda *_: 1 if lock.holder is None else None)
     leader.settle()
     assert reply.done.last_insert_rowid == 2
 
