@@ -218,10 +218,11 @@ class Watches:
                 command.polls = [poll for poll in command.polls if not poll.cancelled]
         if self.waiting:
             self._replica.node.expect_readers()
-        # After a suspension, the client's next poll is forwarded to the leader.
         for poll in list(self.waiting):
-            is_over = poll.cancelled or poll.deadline_ms <= now_ms or self._replica.suspended
-            if is_over and self._remove(poll):
+            # A poll is scanned at least once, or a client with a short wait might never advance.
+            is_over = poll.cancelled or (poll.deadline_ms <= now_ms and not poll.is_new)
+            # After a suspension, the client's next poll is forwarded to the leader.
+            if (is_over or self._replica.suspended) and self._remove(poll):
                 poll.reply.changes(f"{poll.history}-{poll.index}", NO_CHANGES)
 
     def stop(self) -> None:

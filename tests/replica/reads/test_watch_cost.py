@@ -54,7 +54,7 @@ async def test_event_loop_runs_between_slow_polls(
         assert events == ["response", "other work"] * 3
 
 
-async def test_polls_can_expire_during_slow_scan(
+async def test_new_poll_waits_for_slow_scan_in_thread(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     started, may_finish = threading.Event(), threading.Event()
@@ -68,15 +68,17 @@ async def test_polls_can_expire_during_slow_scan(
     monkeypatch.setattr(watches, "changes_since", scan)
     async with running(tmp_path / "d") as node:
         await node.write("CREATE TABLE t(a)")
-        feed, expiring, patient = node.replica_loop.watches, Mock(), Mock()
-        feed.take(Poll(expiring, None, ChangeFilter((), ()), 0, 2**61))
-        feed.take(Poll(patient, None, ChangeFilter((), ()), 0, 2**62))
+        feed, reply, cancelled = node.replica_loop.watches, Mock(), Mock()
+        polls = [Poll(each, None, ChangeFilter((), ()), 0, 0) for each in (cancelled, reply)]
+        for poll in polls:
+            feed.take(poll)
         await until(started.is_set)
-        feed.expire(2**61)
-        assert (expiring.changes.call_count, patient.changes.call_count) == (1, 0)
+        polls[0].cancelled = True
+        feed.expire(1)
+        assert list(feed.waiting) == polls[1:]
         may_finish.set()
-        await until(lambda: patient.changes.called)
-        assert len(expiring.mock_calls) == len(patient.mock_calls) == 1
+        await until(lambda: reply.changes.called)
+        assert (len(cancelled.mock_calls), len(reply.mock_calls)) == (0, 1)
 
 
 async def test_new_watches_share_log_entries(tmp_path: Path) -> None:
