@@ -95,8 +95,8 @@ _PATTERN: Final = re.compile(
         )
         {_LETTER}* )
     | ( \?[0-9]*
-      | [$@:\#](?:::)*{_LETTER} (?: {_LETTER} | :: )*+ (?: \([^)\t-\r\ ]*\)? )?
-      | [$@:\#](?:::)* )
+      | [$@:\#](?:::)*+{_LETTER} (?: {_LETTER} | :: )*+ (?: \([^)\t-\r\ ]*\)? )?
+      | [$@:\#](?:::)*+ )
     | ( ; )
     | ( ['"`\[].*\Z | . )
     | \Z
@@ -169,10 +169,9 @@ _new: Final = tuple.__new__
 
 def ascii_upper(name: str) -> str:
     """Convert a name to uppercase as SQLite does, which changes only the letters a to z."""
-    return name.upper() if name.isascii() else name.translate(_UPPERCASE)
-
-
-_UPPERCASE: Final = {letter: letter - 32 for letter in range(ord("a"), ord("z") + 1)}
+    if name.isascii():
+        return name.upper()
+    return name.encode(errors="surrogatepass").upper().decode(errors="surrogatepass")
 
 
 def _normalize(kind: TokenKind | None, text: str) -> tuple[TokenKind, str]:

@@ -21,7 +21,6 @@ in the event loop, unless the method's documentation says otherwise.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -32,7 +31,6 @@ from raftsql.raft.messages import NO_NODE
 from raftsql.replica.cluster_clock import TOLERANCE_MS as CLOCK_TOLERANCE_MS
 from raftsql.replica.files.background_jobs import JobCancelled, NoChecksum
 from raftsql.replica.files.compaction import LogLimits
-from raftsql.replica.files.disk_space import frees_space
 from raftsql.replica.files.file_store import FileStore, IncrementalSync, PartialFile, free, shrink
 from raftsql.replica.files.install import FetchedSnapshot, FileMissing
 from raftsql.replica.files.shared_database import SharedDatabase, stop_sharing
@@ -61,7 +59,7 @@ from raftsql.replica.requests import (
 )
 from raftsql.replica.transport import Release, Transport
 from raftsql.replica.write_queue.transactions import ClientTransaction, Mode, TransactionRequest
-from raftsql.sql.commands import Batch, CommandKind, Failed, Settings, Statement
+from raftsql.sql.commands import CommandKind, Failed, Settings
 from raftsql.sql.timeouts import TimeoutPolicy
 from raftsql.storage.datadir import DataDir
 from raftsql.storage.files import Files
@@ -74,7 +72,7 @@ __all__ = [
     "PartialFile", "Poll", "Preemption", "RaftGroup", "Read", "Release", "RepairStatus", "Report",
     "RequestError", "RequestStage", "RaftSnapshot", "StatementLimits", "StoppedDatabase",
     "TransactionRequest", "Transport", "Write", "WriteLockHolder", "bootstrap_branch", "free",
-    "frees_space", "shrink",
+    "shrink",
 ]  # fmt: skip
 
 
@@ -225,9 +223,9 @@ class Database:
         """Return whether only the leader can serve a poll that starts after position `since`."""
         return not self._replica.leads and self._loop.watches.needs_leader(since)
 
-    def disk_rejection(self, statements: Sequence[Statement | Batch]) -> Failed | None:
-        """Return an error if the cluster has too little disk space to start these statements."""
-        return self._loop.disk_space.rejection(statements)
+    def disk_rejection(self) -> Failed | None:
+        """Return an error if the cluster has too little disk space for a write that frees none."""
+        return self._loop.disk_space.rejection()
 
     # Requests from the node itself. These need no `flush`.
 

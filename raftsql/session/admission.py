@@ -53,6 +53,8 @@ class AdmittedRequest(Struct):
     """Whether a statement may read connection state such as last_insert_rowid()."""
     values: int
     """The number of decoded parameters, rows and statements."""
+    frees_space: bool
+    """Whether all statements are DELETE, DROP or VACUUM, which may use the disk's reserve."""
 
 
 MAX_BODY_BYTES = 64 << 20
@@ -138,12 +140,15 @@ class Admission:
             )
         if info.kind is StatementKind.REJECTED:
             return rejection_error(info)
-        return AdmittedRequest(info.kind, work, body, statements, info, info.uses_counters, values)
+        frees_space = not statements or info.word in _FREEING_WORDS
+        return AdmittedRequest(
+            info.kind, work, body, statements, info, info.uses_counters, values, frees_space
+        )
 
     def _script(self, script: list[Statement]) -> AdmittedRequest | Failed:
         """Split a script into statements. Drop BEGIN and COMMIT, because a script is atomic."""
         statements: list[Statement] = []
-        kind, uses_counters = StatementKind.WRITE, False
+        kind, uses_counters, frees_space = StatementKind.WRITE, False, True
         check_length(sum(len(source.sql) for source in script), MAX_SCRIPT_CHARACTERS, "script")
         for source in script:
             for number, part in enumerate(split(source.sql)):
@@ -173,10 +178,15 @@ class Admission:
                         "several scripts"
                     )
                 uses_counters = uses_counters or info.uses_counters
+                frees_space = frees_space and info.word in _FREEING_WORDS
         body, empty = encode(statements), self.cache.get("")
         values = sum(1 + len(statement.parameters or ()) for statement in statements)
-        return AdmittedRequest(kind, Work.SCRIPT, body, statements, empty, uses_counters, values)
+        return AdmittedRequest(
+            kind, Work.SCRIPT, body, statements, empty, uses_counters, values, frees_space
+        )
 
+
+_FREEING_WORDS = "DELETE", "DROP", "VACUUM"
 
 _NEVER_MANY = StatementKind.READ, StatementKind.TRANSACTION
 

@@ -20,7 +20,6 @@ from raftsql.replica.database import (
     Read,
     StatementLimits,
     Write,
-    frees_space,
 )
 from raftsql.session.admission import AdmittedRequest, settings_of, sql_error
 from raftsql.session.forwarding import Forwardable
@@ -28,7 +27,7 @@ from raftsql.session.identity import StreamIdentity
 from raftsql.session.metrics import READ, WRITE, Kind
 from raftsql.session.open_requests import OpenRequests, Responder
 from raftsql.sql.admission import InvalidValue
-from raftsql.sql.classify import FixedSetting, StatementKind, leading_word
+from raftsql.sql.classify import FixedSetting, StatementKind
 from raftsql.sql.commands import (
     ZERO_COUNTERS,
     Batch,
@@ -112,7 +111,7 @@ class Autocommit:
         if is_fenced or state.has_result(run.session, run.sequence):
             self._repeat_result(run)
             return
-        if disk_full := self._database.disk_rejection(admitted.statements):
+        if not admitted.frees_space and (disk_full := self._database.disk_rejection()):
             requests.respond(run.id, disk_full)
             return
         if not identity.is_anonymous:
@@ -127,7 +126,7 @@ class Autocommit:
             kind, body, reply, settings, run.session, run.sequence,
             run.acknowledged, requests.deadline_ms(run.timeout_ms), admitted.work,
             counters_of(run) if uses_counters else ZERO_COUNTERS,
-            StatementLimits(identity.timeouts(run).statement_ms, frees_space(admitted.statements)),
+            StatementLimits(identity.timeouts(run).statement_ms, admitted.frees_space),
             statement=_decoded_body(admitted),
         )  # fmt: skip
         requests.track(run.id, write, WRITE)
@@ -252,6 +251,6 @@ def _command_kind(admitted: AdmittedRequest) -> CommandKind:
     is_vacuum = (
         admitted.kind is StatementKind.MAINTENANCE
         and admitted.work is Work.EXECUTE
-        and leading_word(admitted.statements[0].sql) == "VACUUM"
+        and admitted.info.word == "VACUUM"
     )
     return CommandKind.VACUUM if is_vacuum else CommandKind.WRITE

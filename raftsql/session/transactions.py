@@ -29,7 +29,6 @@ from raftsql.replica.database import (
     StatementLimits,
     TransactionRequest,
     Write,
-    frees_space,
 )
 from raftsql.session.admission import AdmittedRequest, settings_of, sql_error
 from raftsql.session.autocommit import NOTHING, counters_of, read_of, setting_result
@@ -200,9 +199,8 @@ class StreamTransactions:
     ) -> None:
         identity, requests, control = self._identity, self._requests, admitted.info.control
         reads, is_control = admitted.kind is StatementKind.READ, control is not Control.NONE
-        if not (reads or is_control) and (
-            disk_full := self._database.disk_rejection(admitted.statements)
-        ):
+        may_use_reserve = reads or is_control or admitted.frees_space
+        if not may_use_reserve and (disk_full := self._database.disk_rejection()):
             requests.respond(run.id, disk_full)
             return
         denial = "" if reads or identity.is_anonymous else identity.write_denial(run)
@@ -214,7 +212,6 @@ class StreamTransactions:
             raise InvalidValue(denial)
         transaction.timeouts = identity.timeouts(run)
         statements = [] if control is Control.BEGIN else admitted.statements
-        may_use_reserve = reads or is_control or frees_space(statements)
         step = TransactionRequest(
             statements, len(run.body),
             Responder(requests, run.id), requests.deadline_ms(run.timeout_ms),

@@ -52,6 +52,8 @@ class StatementInfo(NamedTuple):
     """Whether the statement may call changes(), total_changes() or last_insert_rowid()."""
     trimmed: str = ""
     """The SQL to run instead of `text`, or "" if `text` can run as it is. See `_trimmed`."""
+    word: str = ""
+    """The first word in uppercase. Finding it after many comments would block the event loop."""
 
 
 _COUNTERS: Final = re.compile("changes|last_insert_rowid", re.IGNORECASE)
@@ -91,6 +93,7 @@ def statement_info(text: str, mode: Mode = Mode.PINNED) -> StatementInfo:
         message,
         uses_counters,
         "" if classification.kind is StatementKind.REJECTED else _trimmed(text),
+        leading_word(text),
     )
 
 

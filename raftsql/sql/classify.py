@@ -455,22 +455,28 @@ def _pragma(tokens: list[Token]) -> Classification:
 
 # Shortcuts that do not tokenize the whole text.
 
-_BLANK: Final = re.compile(r"(?:[\s\ufeff]+|--[^\n]*(?:\n|\Z)|/\*.*?(?:\*/|\Z)|;)*", re.DOTALL)
+# One match holds the GIL, so it covers a limited number of comments.
+_BLANK: Final = re.compile(r"(?:[\s\ufeff;]++|--[^\n]*+|/\*.*?(?:\*/|\Z)){1,1000}+", re.DOTALL)
 
 _WORD: Final = re.compile(r"[A-Za-z]*")
 
 
 def leading_word(sql: str) -> str:
     """Return the first word of a statement in uppercase."""
-    blank = _BLANK.match(sql)
-    match = _WORD.match(sql, blank.end() if blank else 0)
+    match = _WORD.match(sql, _end_of_blank(sql))
     return match.group().upper() if match else ""
 
 
 def without_leading_blank(sql: str) -> str:
     """Remove the whitespace, comments and semicolons that SQLite skips before a statement."""
-    blank = _BLANK.match(sql)
-    return sql[blank.end() :] if blank else sql
+    return sql[_end_of_blank(sql) :]
+
+
+def _end_of_blank(sql: str) -> int:
+    end = 0
+    while blank := _BLANK.match(sql, end):
+        end = blank.end()
+    return end
 
 
 def may_create_index(sql: str) -> bool:

@@ -184,3 +184,8 @@ def test_line_and_column_are_one_based() -> None:
     assert line_and_column("ab\ncd", 0) == (1, 1)
     assert line_and_column("ab\ncd", 2) == (1, 3)
     assert line_and_column("ab\ncd", 3) == (2, 1)
+
+
+@pytest.mark.parametrize("blank", ["--\n", "/**/", "; ", "/*;*/ -- /*\n"])
+def test_finds_leading_word_after_many_comments(blank: str) -> None:
+    assert leading_word(blank * 2_500 + "delete FROM t") == "DELETE"

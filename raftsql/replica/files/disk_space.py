@@ -18,15 +18,13 @@ from __future__ import annotations
 import logging
 import shutil
 import time
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
 from raftsql.engine.errors import disk_full
 from raftsql.engine.statements.interrupt import DiskCheck
 from raftsql.raft.node import Node
-from raftsql.sql.classify import leading_word
-from raftsql.sql.commands import Batch, Failed, Statement
+from raftsql.sql.commands import Failed
 
 log = logging.getLogger("raftsql.replica")
 
@@ -78,9 +76,9 @@ class DiskSpace:
         self._node.low_on_disk = is_low
         self.cluster_is_low = self._node.disks_are_full
 
-    def rejection(self, statements: Sequence[Statement | Batch]) -> Failed | None:
-        """Return an error if there is too little disk space to start these statements."""
-        if not self.cluster_is_low or frees_space(statements):
+    def rejection(self) -> Failed | None:
+        """Return an error if there is too little disk space for a write that frees none."""
+        if not self.cluster_is_low:
             return None
         return disk_full(
             f"too many nodes have less than their reserve of {self.reserve_bytes >> 20} MiB free",
@@ -109,11 +107,6 @@ class DiskSpace:
             )
 
         return check
-
-
-def frees_space(statements: Sequence[Statement | Batch]) -> bool:
-    """Return whether all statements are DELETE, DROP or VACUUM, which may use the reserve."""
-    return all(leading_word(each.sql) in ("DELETE", "DROP", "VACUUM") for each in statements)
 
 
 def wal_file_bytes(database: Path) -> int:
