@@ -50,9 +50,11 @@ class StatementBudget:
         if not statement.has_cheap_steps:
             self.require_no_limit()
         is_overdue = self._interrupter.is_overdue
-        if is_overdue is None or not statement.needs_budget:
+        if is_overdue is None:
             return _NO_LIMITS
-        return self._limits(statement, is_overdue)
+        if is_overdue():  # Even a statement without loops is slow if it meets a huge index key.
+            raise OverBudget
+        return self._limits(statement, is_overdue) if statement.needs_budget else _NO_LIMITS
 
     @contextmanager
     def _limits(

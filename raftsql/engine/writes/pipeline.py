@@ -451,7 +451,7 @@ class Pipeline:
         return self._spent_seconds <= MAX_REDONE_SECONDS and not self.writer.rollback_loads_schema
 
     def fits_budget(self, sql: str, settings: int) -> bool:
-        """Return whether a cheap statement is certain to stay within its budget."""
+        """Return whether a cheap statement is certain to stay within its budget on its own."""
         compiled = self.writer.statements.compiler.cache.get(sql)
         if compiled is None or settings >> USER_SHIFT not in compiled.allowed_users:
             return False  # The statement would be compiled again.

@@ -263,3 +263,21 @@ def test_transaction_with_many_slow_statements_is_not_replayed_in_event_loop(
         assert client.execute(LOG).done
         is_cheap.append(node.io.machine.pipeline.is_cheap)
     assert (is_cheap[0], is_cheap[-1]) == (True, False)
+
+
+def test_time_limit_covers_statements_that_need_no_budget(node: ReplicaHarness) -> None:
+    client, machine = node.begin(concurrent=True), node.io.machine
+    for _ in range(3):
+        assert client.execute(LOG).done
+    node.wrote(LOG)
+    runs: list[bool] = []
+
+    def run_slowly(_: object, sql: str, __: object) -> bool:
+        if sql.startswith("INSERT INTO log"):
+            runs.append(machine.interrupter.is_overdue is not None)
+            node.io.now += TOO_SLOW_MS
+        return True
+
+    machine.connection.exec_trace = run_slowly
+    assert client.commit().done
+    assert runs == [True, False, False, False], "only one statement runs under the budget"
