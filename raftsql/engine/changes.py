@@ -346,9 +346,9 @@ class Recorder:
         """The tables whose changes could not be recorded for the current entry."""
         self._marks: dict[int, _Mark] = {}
         """The saved state for each open savepoint or statement, keyed by SQLite's level."""
-        ((self._retained_bytes, self.newest),) = self._query(
-            "SELECT coalesce(sum(length(content)), 0), coalesce(max(log_index), 0)"
-            " FROM sqlite_raftsql_history"
+        ((self._retained_bytes, self.newest, self._newest_ms),) = self._query(
+            "SELECT coalesce(sum(length(content)), 0), coalesce(max(log_index), 0),"
+            " coalesce(max(clock_ms), 0) FROM sqlite_raftsql_history"
         )
         self._oldest_ms = 0
         """The timestamp of the oldest available changes, or 0 if it has not been read yet."""
@@ -500,12 +500,15 @@ class Recorder:
             )
             if len(changes) > 2 * MAX_ENTRY_BYTES:
                 changes = encode([(_ALL_LOST, "", None, None)])
-            self._query(_INSERT, [index, records[-1].clock_ms, changes])
+            # A concurrent transaction has an older clock. If timestamps could decrease, the rows
+            # that expire would depend on the batches.
+            self._newest_ms = max(self._newest_ms, records[-1].clock_ms)
+            self._query(_INSERT, [index, self._newest_ms, changes])
             self._retained_bytes += len(changes)
-        self.newest, clock_ms = index, records[-1].clock_ms
+        self.newest = index
         self._records.clear()
-        if self._exceeds_retention(self._retained_bytes, clock_ms):
-            self._drop_oldest(clock_ms)
+        if self._exceeds_retention(self._retained_bytes, self._newest_ms):
+            self._drop_oldest(self._newest_ms)
 
     def saves_cheaply(self, clock_ms: int) -> bool:
         """Return whether `save` won't have to drop old changes, of which there may be millions."""

@@ -12,9 +12,11 @@ import pytest
 
 from raftsql.engine import changes
 from raftsql.engine.apply import StateMachine
-from raftsql.sql.commands import CommandKind, Done, Failed, Settings, Statement
+from raftsql.engine.transactions.concurrent import ConcurrencyStats, ConcurrentTransaction
+from raftsql.raft.messages import EntryKind
+from raftsql.sql.commands import ZERO_COUNTERS, CommandKind, Done, Failed, Settings, Statement
 from tests.engine.transactions.test_transaction import Pair
-from tests.support.engine import Harness, rows
+from tests.support.engine import Harness, execute, request, rows
 
 ON = Settings.FOREIGN_KEYS
 
@@ -144,6 +146,25 @@ def test_drops_oldest_changes_at_retention_limits(
     harness.log.clock_ms += changes.RETENTION_MS + 1
     harness.sql("INSERT INTO t(a) VALUES ('late')")
     assert list(retained(harness.path)) == [max(history), len(harness.log.entries)]
+
+
+def test_concurrent_transaction_does_not_make_expiry_depend_on_batches(
+    harness: Harness, tmp_path: Path
+) -> None:
+    log, pipeline = harness.log, harness.machine.pipeline
+    harness.sql("INSERT INTO t(a) VALUES (1)")
+    expiry_ms = log.clock_ms + changes.RETENTION_MS
+    transaction = ConcurrentTransaction(pipeline, ON, ZERO_COUNTERS, None, ConcurrencyStats())
+    assert isinstance(execute(transaction, "INSERT INTO t(a) VALUES (2)", clock_ms=expiry_ms), Done)
+    log.clock_ms = expiry_ms + 100
+    harness.sql("INSERT INTO t(a) VALUES (3)")
+    command = transaction.commit(request(settings=ON), clock_ms=log.clock_ms, check=lambda: None)
+    harness.apply(log.plain(EntryKind.COMMAND, command.payload))
+    follower = Harness(tmp_path / "follower.db")
+    follower.batch(*log.entries[:-2])
+    follower.batch(*log.entries[-2:])
+    assert retained(follower.path) == retained(harness.path)
+    follower.machine.close()
 
 
 @pytest.mark.parametrize("limit", [None, "age", "size"])
