@@ -12,6 +12,7 @@ from raftsql.engine.sqlite.schema import Schema
 from raftsql.engine.sqlite.shadow_tables import layout_of, reserved_names
 from raftsql.engine.statements.subtypes import INDEXES_SUBTYPE, find_subtype_index
 from raftsql.sql.access import CATALOG_TABLES, fold_name
+from raftsql.sql.admission import statement_info
 from raftsql.sql.allowlist import TABLE_FUNCTIONS, table_rejection
 from raftsql.sql.classify import leading_word
 from raftsql.sql.nesting import MAX_DEPTH, TOO_DEEP, find_deep_view
@@ -148,6 +149,20 @@ def change_violations(
     yield from _random_columns(connection, sql, before, schema, on_step)
     if leading_word(sql) == "ALTER":
         yield from _null_defaults(connection, before, schema)
+        yield from _invalid_rewrites(before, schema, on_step)
+
+
+def _invalid_rewrites(
+    before: Schema, schema: Schema, on_step: Callable[[], None]
+) -> Iterator[Violation]:
+    """Validate the definitions that ALTER TABLE has rewritten, as a restore would."""
+    unchanged = set(before.objects)
+    for each in schema.objects:
+        if each not in unchanged:
+            on_step()
+            if message := statement_info(each.sql).message:
+                name = each.name[:MAX_SHOWN_CHARACTERS]
+                yield Violation(name, f"this change would make {name} invalid: {message}")
 
 
 def _null_defaults(

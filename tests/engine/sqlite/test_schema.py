@@ -225,3 +225,10 @@ def test_full_text_tables_are_recognized_by_their_module() -> None:
 def test_generated_expressions_do_not_overlap() -> None:
     sql = "CREATE TABLE t(a AS (AS (AS (1))), b AS (2))"
     assert generated_expressions(sql) == ["(AS (AS (1)))", "(2)"]
+
+
+def test_rejects_rename_that_would_make_backups_unrestorable(harness: Harness) -> None:
+    view = "CREATE VIEW v AS SELECT a FROM t, (SELECT name FROM sqlite_schema)"
+    assert isinstance(harness.script("CREATE TABLE t(a)", view), Done)
+    assert "rootpage is not allowed" in harness.sql("ALTER TABLE t RENAME a TO rootpage").message
+    assert isinstance(harness.sql("ALTER TABLE t RENAME a TO b"), Done)
