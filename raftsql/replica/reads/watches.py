@@ -251,6 +251,8 @@ class Watches:
         """Respond to the polls that have matching changes, until all others are up to date."""
         while scans := self._due_scans():
             for scan, polls in scans.items():
+                if all(poll.cancelled or poll not in self.waiting for poll in polls):
+                    continue
                 job = partial(self._stores.readers.run_internal, partial(_find, scan))
                 try:
                     found = await self._scanner.run(job)

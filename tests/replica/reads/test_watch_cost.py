@@ -54,13 +54,15 @@ async def test_event_loop_runs_between_slow_polls(
         assert events == ["response", "other work"] * 3
 
 
-async def test_new_poll_waits_for_slow_scan_in_thread(
+async def test_new_polls_wait_for_slow_scan_unless_cancelled(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     started, may_finish = threading.Event(), threading.Event()
+    scanned: list[tuple[str, ...]] = []
 
     def scan(*arguments: Any) -> object:
         assert threading.current_thread() is not threading.main_thread()
+        scanned.append(arguments[2].tables)
         started.set()
         may_finish.wait(30)
         return changes_since(*arguments)
@@ -68,17 +70,23 @@ async def test_new_poll_waits_for_slow_scan_in_thread(
     monkeypatch.setattr(watches, "changes_since", scan)
     async with running(tmp_path / "d") as node:
         await node.write("CREATE TABLE t(a)")
-        feed, reply, cancelled = node.replica_loop.watches, Mock(), Mock()
-        polls = [Poll(each, None, ChangeFilter((), ()), 0, 0) for each in (cancelled, reply)]
-        for poll in polls:
+        feed, replies = node.replica_loop.watches, [Mock(), Mock(), Mock(), Mock()]
+        filters = [(), (), ("cancelled",), ("t",)]
+        polls = [
+            Poll(reply, None, ChangeFilter(tables, ()), 0, 0)
+            for reply, tables in zip(replies, filters, strict=True)
+        ]
+        feed.take(Poll(Mock(), None, ChangeFilter((), ()), 0, 0, cancelled=True))
+        for poll in polls:  # These share the next WATCH command.
             feed.take(poll)
         await until(started.is_set)
-        polls[0].cancelled = True
+        polls[0].cancelled = polls[2].cancelled = True
         feed.expire(1)
-        assert list(feed.waiting) == polls[1:]
+        assert list(feed.waiting) == polls[1::2]
         may_finish.set()
-        await until(lambda: reply.changes.called)
-        assert (len(cancelled.mock_calls), len(reply.mock_calls)) == (0, 1)
+        await until(lambda: not feed.waiting)
+        assert [len(reply.mock_calls) for reply in replies] == [0, 1, 0, 1]
+        assert scanned == [(), ("t",)]
 
 
 async def test_new_watches_share_log_entries(tmp_path: Path) -> None:
