@@ -12,6 +12,7 @@ from raftsql.sql.classify import (
     Rejected,
     StatementKind,
     classify,
+    leading_word,
     line_and_column,
     rejection_message,
 )
