@@ -57,8 +57,11 @@ class Token(NamedTuple):
 
 # The pattern matches at every position: first whitespace and comments, then one token or the end of
 # the input. A match therefore never starts inside a comment. The alternatives are in SQLite's
-# order: for example, a word may begin with x, but x'00' is a blob.
-_SPACE: Final = r"(?: [ \t\n\f\r][ \t\n\v\f\r]* | \ufeff | --[^\n]* | /\*(?=.)(?:.*?\*/|.*\Z) )*+"
+# order: for example, a word may begin with x, but x'00' is a blob. One match holds the GIL, so it
+# covers a limited number of comments. If more follow, the match has no token.
+_ONE_SPACE: Final = r"(?: [ \t\n\f\r][ \t\n\v\f\r]* | \ufeff | --[^\n]* | /\*(?=.)(?:.*?\*/|.*\Z) )"
+
+_SPACE: Final = rf"{_ONE_SPACE}{{0,1000}}+"
 
 # Letters are defined as the complement of this set, because Python takes ten times longer to
 # compile a range that extends to U+10FFFF.
@@ -84,7 +87,8 @@ _PATTERN: Final = re.compile(
     rf"""
     {_SPACE}
     (?:
-      ( [xX]'[^']*'? )
+      (?= {_ONE_SPACE} )
+    | ( [xX]'[^']*'? )
     | ( (?i:values)(?!{_LETTER}) ) (?: {_SPACE} {_ROW} )?
     | ( [^.$0-9{_OTHERS}]{_LETTER}* )
     | ( ->>? | \|\| | << | >> | <> | <= | >= | == | != | [-+*/%&|~<>=,()] | \.(?![0-9]) )
@@ -146,10 +150,13 @@ def tokenize(text: str) -> list[Token]:
     return list(iter_tokens(text))
 
 
-def iter_tokens(text: str) -> Iterator[Token]:
-    """Yield the tokens that `tokenize` returns, without holding all of them in memory."""
-    end = 0
-    while (match := _PATTERN.match(text, end)) and (group := match.lastindex):
+def iter_tokens(text: str, position: int = 0) -> Iterator[Token]:
+    """Yield the tokens from `position` on, without holding all of them in memory."""
+    end = position
+    while end < len(text) and (match := _PATTERN.match(text, end)):
+        if not (group := match.lastindex):
+            end = match.end()
+            continue
         start, end = match.start(group), match.end()
         if group == _VALUES_GROUP and end > match.end(group):
             while rows := _MORE_ROWS.match(text, end):
@@ -204,9 +211,8 @@ def split(script: str) -> Iterator[ScriptStatement]:
     A comment before the semicolon is kept, because SQLite stores it in the schema.
     """
     for tokens in statements(iter_tokens(script)):
-        start, end = tokens[0].start, len(script)
-        if (following := _PATTERN.match(script, tokens[-1].end)) and following.lastindex:
-            end = following.start(following.lastindex)
+        following = next(iter_tokens(script, tokens[-1].end), None)
+        start, end = tokens[0].start, len(script) if following is None else following.start
         yield ScriptStatement(script[start:end], start, end)
 
 

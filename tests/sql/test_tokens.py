@@ -272,3 +272,11 @@ def test_values_token_spans_rows_of_several_matches() -> None:
         len(rows),
         [",", "(", "RANDOM"],
     )
+
+
+@pytest.mark.parametrize("count", [499, 500, 1_000, 2_500])
+@pytest.mark.parametrize("space", ["--'\n", "/*'*/", " \ufeff"])
+def test_skips_any_number_of_comments(space: str, count: int) -> None:
+    sql = (space * count).join(["", "VALUES", "(", "a", ")", ""])
+    assert [token.key for token in tokenize(sql)] == ["VALUES", "(", "A", ")"]
+    assert [each.text for each in split(f"{sql}; b")] == [sql[len(space) * count :], "b"]
