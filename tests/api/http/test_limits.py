@@ -363,10 +363,10 @@ async def test_long_sql_is_not_tokenized_on_the_event_loop(
     sql = f"SELECT :a, '{'x' * 20_000};'"
     threads, iter_tokens = set[threading.Thread](), tokens.iter_tokens
 
-    def recording(text: str) -> Any:
+    def recording(text: str, position: int = 0) -> Any:
         if len(text) >= len(sql):
             threads.add(threading.current_thread())
-        return iter_tokens(text)
+        return iter_tokens(text, position)
 
     monkeypatch.setattr(tokens, "iter_tokens", recording)
     query = {"sql": sql, "params": {"a": 1}}
