@@ -149,20 +149,21 @@ def change_violations(
     yield from _random_columns(connection, sql, before, schema, on_step)
     if leading_word(sql) == "ALTER":
         yield from _null_defaults(connection, before, schema)
-        yield from _invalid_rewrites(before, schema, on_step)
+    yield from _invalid_rewrites(sql, before, schema, on_step)
 
 
 def _invalid_rewrites(
-    before: Schema, schema: Schema, on_step: Callable[[], None]
+    sql: str, before: Schema, schema: Schema, on_step: Callable[[], None]
 ) -> Iterator[Violation]:
-    """Validate the definitions that ALTER TABLE has rewritten, as a restore would."""
+    """Validate the definitions that SQLite has generated or rewritten, as a restore would."""
     unchanged = set(before.objects)
     for each in schema.objects:
-        if each not in unchanged:
-            on_step()
-            if message := statement_info(each.sql).message:
-                name = each.name[:MAX_SHOWN_CHARACTERS]
-                yield Violation(name, f"this change would make {name} invalid: {message}")
+        if each in unchanged or each.sql == sql or each.name.startswith("sqlite_"):
+            continue
+        on_step()
+        if message := statement_info(each.sql).message:
+            name = each.name[:MAX_SHOWN_CHARACTERS]
+            yield Violation(name, f"the stored definition of {name} would be invalid: {message}")
 
 
 def _null_defaults(

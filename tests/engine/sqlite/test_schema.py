@@ -232,3 +232,8 @@ def test_rejects_rename_that_would_make_backups_unrestorable(harness: Harness) -
     assert isinstance(harness.script("CREATE TABLE t(a)", view), Done)
     assert "rootpage is not allowed" in harness.sql("ALTER TABLE t RENAME a TO rootpage").message
     assert isinstance(harness.sql("ALTER TABLE t RENAME a TO b"), Done)
+
+
+def test_rejects_generated_definition_that_cannot_be_restored(harness: Harness) -> None:
+    failed = harness.sql("CREATE TABLE t AS SELECT 1 AS 'sqlite_raftsql_ x'")
+    assert "stored definition of t" in failed.message
