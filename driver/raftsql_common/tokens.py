@@ -99,7 +99,7 @@ _PATTERN: Final = re.compile(
         )
         {_LETTER}* )
     | ( \?[0-9]*
-      | [$@:\#](?:::)*+{_LETTER} (?: {_LETTER} | :: )*+ (?: \([^)\t-\r\ ]*\)? )?
+      | [$@:\#](?:::)*+{_LETTER} (?: {_LETTER}++ | :: )*+ (?: \([^)\t-\r\ ]*\)? )?
       | [$@:\#](?:::)*+ )
     | ( ; )
     | ( ['"`\[].*\Z | . )
@@ -128,13 +128,21 @@ _KINDS: Final = (
 
 _VALID_FORMS: Final = {
     TokenKind.NUMBER: re.compile(
-        r"0[xX][0-9a-fA-F][0-9a-fA-F_]*|"
-        r"(?:[0-9][0-9_]*(?:\.[0-9_]*)?|\.[0-9][0-9_]*)(?:[eE][+-]?[0-9][0-9_]*)?"
+        r"0[xX][0-9a-fA-F][0-9a-fA-F_]*+|"
+        r"(?:[0-9][0-9_]*+(?:\.[0-9_]*+)?|\.[0-9][0-9_]*+)(?:[eE][+-]?[0-9][0-9_]*+)?"
     ),
-    TokenKind.BLOB: re.compile(r"[xX]'(?:[0-9a-fA-F]{2})*'"),
+    TokenKind.BLOB: re.compile(r"[xX]'(?:[0-9a-fA-F][0-9a-fA-F])*+'"),
 }
 """Patterns for valid number and blob literals. `_PATTERN` deliberately matches malformed literals
 too, so that a malformed literal becomes a single illegal token."""
+
+MAX_STATEMENT_CHARACTERS: Final = 4 << 20
+"""Maximum length of a statement in characters. Validating a statement of this length takes about a
+second."""
+
+_WINDOW: Final = MAX_STATEMENT_CHARACTERS + 8
+"""Maximum number of characters that one match may read, which limits how long it holds the GIL. A
+match that fits in a statement is unaffected, because no pattern looks far ahead."""
 
 MAX_TOKENS: Final = 250_000
 """Maximum number of tokens in a statement. Validating this many takes 70 MB and about a second."""
@@ -153,13 +161,16 @@ def tokenize(text: str) -> list[Token]:
 def iter_tokens(text: str, position: int = 0) -> Iterator[Token]:
     """Yield the tokens from `position` on, without holding all of them in memory."""
     end = position
-    while end < len(text) and (match := _PATTERN.match(text, end)):
+    while end < len(text) and (match := _PATTERN.match(text, end, end + _WINDOW)):
+        if match.end() - end > MAX_STATEMENT_CHARACTERS:  # The window may have cut the match.
+            yield Token(TokenKind.ILLEGAL, text[end:], end, len(text))
+            return
         if not (group := match.lastindex):
             end = match.end()
             continue
         start, end = match.start(group), match.end()
         if group == _VALUES_GROUP and end > match.end(group):
-            while rows := _MORE_ROWS.match(text, end):
+            while rows := _MORE_ROWS.match(text, end, end + _WINDOW):
                 end = rows.end()
         key = match[group]
         kind = _KINDS[group]

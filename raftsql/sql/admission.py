@@ -33,7 +33,7 @@ from raftsql.sql.commands import (
     decode_statement,
 )
 from raftsql.sql.validator import validate
-from raftsql_common.tokens import SEMICOLON, Control, tokenize
+from raftsql_common.tokens import MAX_STATEMENT_CHARACTERS, SEMICOLON, Control, tokenize
 
 
 class StatementInfo(NamedTuple):
@@ -69,10 +69,6 @@ MAX_CACHED_CHARACTERS: Final = 8 * 1024 * 1024
 
 MAX_CACHED_STATEMENT_LENGTH: Final = 64 * 1024
 """Maximum length of a cached statement. Longer statements are rarely sent twice."""
-
-MAX_STATEMENT_CHARACTERS: Final = 4 << 20
-"""Maximum length of a statement in characters. Validating a statement of this length takes about a
-second."""
 
 
 def statement_info(text: str, mode: Mode = Mode.PINNED) -> StatementInfo:

@@ -17,6 +17,7 @@ from blake3 import blake3
 
 from raftsql_common import platform
 from raftsql_common.exact_rows import exact_rows
+from raftsql_common.tokens import MAX_STATEMENT_CHARACTERS
 from raftsql_driver.errors import OperationalError
 from raftsql_shell.output import CommandError, Progress
 from raftsql_shell.statements import literal, quote_name, terminated
@@ -185,8 +186,6 @@ MAX_INSERT_ROWS: Final = 200
 INSERT_CHARACTERS: Final = 1 << 20
 """Target length of an INSERT statement in characters. The value is a quarter of the maximum length
 that a node accepts."""
-MAX_STATEMENT_CHARACTERS: Final = 4 << 20
-"""Maximum length of a statement that a node accepts."""
 TRANSACTION_CHARACTERS: Final = 8 << 20
 """Number of characters after which the dump commits and starts a new transaction."""
 _SCHEMA: Final = (

@@ -41,7 +41,7 @@ CONSTANTS = {
     "WAL restarts that a reader": "raftsql.replica.local_reads.MAX_BLOCKED_RESTARTS",
     "Size of a string": "raftsql.sql.admission.MAX_LENGTH",
     "Length of an error message": "raftsql_common.frames.MAX_ERROR_CHARACTERS",
-    "Length of a statement": "raftsql.sql.admission.MAX_STATEMENT_CHARACTERS",
+    "Length of a statement": "raftsql_common.tokens.MAX_STATEMENT_CHARACTERS",
     "Tokens per statement": "raftsql_common.tokens.MAX_TOKENS",
     "Estimated depth of a statement": "raftsql.sql.nesting.MAX_DEPTH",
     "Length of a script": (

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from raftsql.sql.admission import MAX_STATEMENT_CHARACTERS
 from raftsql_common.frames import MAX_TRANSACTION_BYTES
+from raftsql_common.tokens import MAX_STATEMENT_CHARACTERS
 from raftsql_shell import backup
 from tests.shell.conftest import CapturingShell
 from tests.shell.fake import ShellServer

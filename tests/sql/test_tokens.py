@@ -280,3 +280,15 @@ def test_skips_any_number_of_comments(space: str, count: int) -> None:
     sql = (space * count).join(["", "VALUES", "(", "a", ")", ""])
     assert [token.key for token in tokenize(sql)] == ["VALUES", "(", "A", ")"]
     assert [each.text for each in split(f"{sql}; b")] == [sql[len(space) * count :], "b"]
+
+
+@pytest.mark.parametrize(("opening", "closing"), [("'", "'"), ("--", "\n"), ("/*", "*/")])
+def test_token_or_comment_that_fits_in_no_statement_makes_rest_illegal(
+    opening: str, closing: str
+) -> None:
+    def script(length: int) -> str:
+        return f"a;{opening}{';' * length}{closing};b"
+
+    assert tokenize(script(tokens.MAX_STATEMENT_CHARACTERS - 10))[-1].key == "B"
+    too_long = tokenize(script(tokens.MAX_STATEMENT_CHARACTERS + 10))
+    assert [token.kind for token in too_long] == [W, TokenKind.SEMICOLON, X]
