@@ -235,7 +235,8 @@ def page() -> str:
         "## Strict mode\n",
         "A cluster in strict mode also rejects writes that use pinned functions, and writes whose result depends"
         " on row order without an ORDER BY. If the validator cannot parse a write, it rejects any LIMIT and any"
-        " pinned or order-dependent function in that write.\n",
+        " pinned or order-dependent function in that write. A restore applies these rules to the file's"
+        " definitions, so some backups can be restored only in pinned mode.\n",
         _table("Statement", _rejections(STRICT, Mode.STRICT)),
         TAIL,
     ]
