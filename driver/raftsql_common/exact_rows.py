@@ -46,8 +46,11 @@ def exact_rows(
             yield row
             count += 1
         return
-    tagged = ", ".join(map(_TAGGED.format, columns))
-    for row in execute(f"SELECT {tagged} FROM {source} LIMIT -1 OFFSET {count}"):
+    # The expression repeats its column, so long names could exceed the limit on a query's length.
+    aliased = ", ".join(f"{column} AS c{number}" for number, column in enumerate(columns))
+    tagged = ", ".join(_TAGGED.format(f"c{number}") for number in range(len(columns)))
+    query = f"SELECT {tagged} FROM (SELECT {aliased} FROM {source}) LIMIT -1 OFFSET {count}"
+    for row in execute(query):
         yield tuple(map(_untagged, row))
 
 
