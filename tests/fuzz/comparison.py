@@ -320,6 +320,10 @@ class Comparison:
             difference = checksum.compare(*map(checksum.compute, sides))
             # FTS5 stores a segment number in _docsize, which depends on the time of each flush.
             tables = [name for name in difference.tables if not name.endswith("_docsize")]
+            if "sqlite_stat1" in tables:  # Its order depends on when the schema was last loaded.
+                actual, expected = (_rows(side, "sqlite_stat1") for side in sides)
+                if sorted(actual, key=repr) == sorted(expected, key=repr):
+                    tables.remove("sqlite_stat1")
             if difference.schema or tables:
                 table = "sqlite_schema" if difference.schema else tables[0]
                 actual, expected = (_rows(side, table) for side in sides)

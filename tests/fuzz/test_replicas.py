@@ -54,6 +54,16 @@ def test_failed_update_of_virtual_table_keeps_rows_only_with_or_fail(update: str
     )
 
 
+def test_statistics_may_be_in_other_order_than_in_plain_sqlite() -> None:
+    setup = (
+        "CREATE TABLE t0(a PRIMARY KEY)",
+        "CREATE VIRTUAL TABLE t3 USING fts5(a)",
+        "CREATE VIEW t15 AS SELECT * FROM t3",
+        "INSERT INTO t3 VALUES (5)",
+    )
+    run_steps([*map(Execute, setup), Begin(), Execute("DROP TABLE t0"), Execute("ANALYZE")])
+
+
 @pytest.mark.parametrize("comment", ["/* documented */", "-- removed\n"])
 def test_script_keeps_closed_comment_before_semicolon(comment: str) -> None:
     run_steps([CREATE, Script([f"ALTER TABLE t ADD COLUMN c {comment};"])])
