@@ -171,7 +171,7 @@ def test_invalid_utf8_is_compared_by_bytes(tmp_path: Path) -> None:
 def test_reads_invalid_utf8_from_column_with_huge_name(tmp_path: Path) -> None:
     change = f"CREATE TABLE t({'é' * 2_200_000}); INSERT INTO t VALUES (CAST(x'ff' AS TEXT))"
     database(tmp_path / "a", change).close()
-    assert checksum.checksum_file(tmp_path / "a").total
+    assert compute_checksum(open_connection(tmp_path / "a", ConnectionKind.SERVICE)).total
 
 
 def test_ignores_system_tables(tmp_path: Path) -> None:
