@@ -68,7 +68,9 @@ class SchemaState:
         """Whether a statement that changes the schema has started in the transaction."""
         self.has_savepoints = False
         """Whether a client has used savepoints in the transaction."""
-        self.load()
+        # Opening the connection has parsed the schema without the added functions. SQLite didn't
+        # know that they are deterministic, and would choose other plans than after a reload.
+        self._reload()
 
     def load(self) -> None:
         """Read the schema from the database, and make SQLite compile every statement again."""
