@@ -14,6 +14,7 @@ on every node. Such an error fails the statement, which is rolled back and never
 from __future__ import annotations
 
 from pathlib import Path
+from traceback import walk_tb
 from typing import Final
 
 import apsw
@@ -201,6 +202,20 @@ def is_unexpected(error: Exception) -> bool:
     if isinstance(error, BINDING_ERRORS) or not isinstance(error, apsw.Error):
         return False
     return code_of(error) & 0xFF not in DETERMINISTIC_CODES
+
+
+_FUNCTION_FRAMES: Final = ("user-defined-", "window-function-")
+"""The prefixes of the frames that APSW adds to the traceback of an error in a SQL function."""
+
+
+def is_from_python_function(error: Exception) -> bool:
+    """Return whether a statement has failed in a SQL function that is implemented in Python.
+
+    APSW fails all other callbacks while such an exception is pending. The change feed then misses
+    the statement's rollback, and a call of the progress handler rolls back the whole transaction.
+    """
+    frames = walk_tb(error.__traceback__)
+    return any(frame.f_code.co_name.startswith(_FUNCTION_FRAMES) for frame, _ in frames)
 
 
 FOREIGN_KEY_FAILED: Final = Failed(

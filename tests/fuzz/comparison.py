@@ -258,7 +258,9 @@ class Comparison:
         if isinstance(request, ExecuteMany):
             expected.rows = []
         _compare(request, actual, expected)
-        if expected.code & 0xFF not in ABORTING_CODES:
+        if isinstance(request, ExecuteMany) and expected.failed_in_added_function:
+            assert has_ended, f"the transaction has survived an error in a function: {actual}"
+        elif expected.code & 0xFF not in ABORTING_CODES:
             assert has_ended != reference.connection.in_transaction, (
                 f"the transaction has ended on one side only: {actual}"
             )

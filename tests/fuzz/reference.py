@@ -20,6 +20,7 @@ from typing import Any, Final
 
 import apsw
 
+from raftsql.engine.errors import is_from_python_function
 from raftsql.engine.functions.registry import FunctionHost, integer_of
 from raftsql.engine.functions.seeded_random import SeededRandom
 from raftsql.engine.sqlite.connection import ClockVFS, ConnectionKind, open_connection
@@ -52,6 +53,7 @@ class Outcome:
     rows: list[list[Any]] = field(default_factory=list)
     is_local: bool = False
     """Whether the rows may differ between connections that see the same data."""
+    failed_in_added_function: bool = False
 
 
 def image_of(path: Path) -> bytes:
@@ -210,7 +212,10 @@ class Reference:
         except (apsw.BindingsError, TypeError) as error:
             return Outcome(apsw.SQLITE_MISUSE, str(error))
         except (apsw.Error, UnicodeDecodeError) as error:
-            return Outcome(getattr(error, "extendedresult", apsw.SQLITE_ERROR), str(error))
+            code = getattr(error, "extendedresult", apsw.SQLITE_ERROR)
+            return Outcome(
+                code, str(error), failed_in_added_function=is_from_python_function(error)
+            )
         finally:
             self.connection.exec_trace = None
             self.connection.set_progress_handler(None)

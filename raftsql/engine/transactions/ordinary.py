@@ -11,12 +11,14 @@ back an evictable transaction between two statements (see `concurrent`).
 from __future__ import annotations
 
 from collections.abc import Sequence
+from enum import Enum, auto
 from typing import Final
 
 import apsw
 from msgspec import Raw
 from msgspec.structs import replace
 
+from raftsql.engine.errors import is_from_python_function
 from raftsql.engine.statements.interrupt import ABANDONED, Check, no_limit
 from raftsql.engine.statements.runner import COMMAND_ERRORS
 from raftsql.engine.transactions.interface import ReplayCost
@@ -72,6 +74,17 @@ def conflict(sql: str) -> Failed:
         " run_transaction() from Connection, raftsql.sqlalchemy or raftsql.django"
     )
     return Failed(ErrorCode.SERIALIZATION, 0, message, ended=True)
+
+
+class _Outcome(Enum):
+    """What a transaction does with a statement that has run."""
+
+    LOG = auto()
+    """Keep the statement, whose success or failure a replay reproduces."""
+    OMIT = auto()
+    """Undo the failed statement by replaying the transaction without it."""
+    ABORT = auto()
+    """Roll the transaction back."""
 
 
 class OpenTransaction:
@@ -190,16 +203,16 @@ class OpenTransaction:
                 self._release_savepoint()
             writer.pinned.set(self._clock_ms, seed)
             writer.interrupter.start(check)
-            result, must_abort = self._run(statement)
+            result, outcome = self._run(statement)
             if interrupted := writer.interrupter.finish():
-                result, must_abort = interrupted, True
-            if not must_abort and (failed := self._log(statement, result)):
-                result, must_abort = failed, True
-            if isinstance(result, Failed) and must_abort:
+                result, outcome = interrupted, _Outcome.ABORT
+            if outcome is _Outcome.LOG and (failed := self._log(statement, result)):
+                result, outcome = failed, _Outcome.ABORT
+            if isinstance(result, Failed) and outcome is _Outcome.ABORT:
                 self._pipeline.unwind()  # The statement may have changed rows.
                 self.roll_back()
                 return result if result is ABANDONED else replace(result, ended=True)
-            if writer.must_roll_back:
+            if outcome is _Outcome.OMIT or writer.must_roll_back:
                 self._pipeline.unwind()  # The next statement replays the transaction.
             return result
 
@@ -232,17 +245,26 @@ class OpenTransaction:
             self._has_savepoint = False
             self._writer.statements.execute_internal("RELEASE raftsql")
 
-    def _run(self, statement: Statement | Batch) -> tuple[Done | Failed, bool]:
-        """Return the result of a statement, and whether its error aborts the transaction."""
+    def _run(self, statement: Statement | Batch) -> tuple[Done | Failed, _Outcome]:
         statements, sql = self._writer.statements, statement.sql
         result: Done | Failed
         try:
-            result, must_abort = statements.run_in_transaction(statement, self.counters), False
+            result, outcome = statements.run_in_transaction(statement, self.counters), _Outcome.LOG
         except COMMAND_ERRORS as error:
             result = statements.failure(error, sql)
-            must_abort = statements.must_undo(error) or not self._writer.connection.in_transaction
+            outcome = self._outcome_of(error, statement)
         self.counters = statements.counters.current
-        return result, must_abort
+        return result, outcome
+
+    def _outcome_of(self, error: Exception, statement: Statement | Batch) -> _Outcome:
+        statements = self._writer.statements
+        if statements.must_undo(error):
+            return _Outcome.ABORT
+        if statements.has_effect and is_from_python_function(error):
+            # A batch would lose its earlier rows, and an evictable transaction is never replayed.
+            can_omit = isinstance(statement, Statement) and not self.is_evictable
+            return _Outcome.OMIT if can_omit else _Outcome.ABORT
+        return _Outcome.LOG if self._writer.connection.in_transaction else _Outcome.ABORT
 
     def _log(self, statement: Statement | Batch, result: Done | Failed) -> Failed | None:
         """Record a statement for the followers to replay, unless it is a query or never started.

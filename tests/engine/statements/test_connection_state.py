@@ -8,7 +8,19 @@ from pathlib import Path
 import pytest
 
 from raftsql.engine.transactions.concurrent import ConcurrencyStats, ConcurrentTransaction
-from raftsql.sql.commands import ZERO_COUNTERS, Done, Failed, Settings, Statement
+from raftsql.engine.transactions.ordinary import OpenTransaction
+from raftsql.sql.commands import (
+    ZERO_COUNTERS,
+    Batch,
+    CommandKind,
+    Done,
+    Failed,
+    Many,
+    Settings,
+    Statement,
+    encode,
+)
+from tests.engine.statements.test_view_columns import run_each
 from tests.support.engine import Harness, dump, execute
 
 ANALYZED = (
@@ -111,3 +123,76 @@ def test_unusable_full_text_table_does_not_block_other_writes(harness: Harness) 
     harness.sql("ALTER TABLE docs RENAME TO body")
     assert isinstance(harness.sql("INSERT INTO body VALUES ('text')"), Failed)
     assert isinstance(harness.sql("INSERT INTO t SELECT value FROM json_each('[1]')"), Done)
+
+
+def test_new_connection_plans_like_one_that_has_reloaded_its_schema(harness: Harness) -> None:
+    errors = run_each(
+        harness,
+        "CREATE TABLE t(a TEXT, b, c, d)",
+        "CREATE INDEX covering ON t(b, c) WHERE a = reverse('x')",
+        "CREATE INDEX other ON t(b, d) WHERE a = reverse('x')",
+        "INSERT INTO t VALUES ('x', 1, 1, 2), ('x', 1, 2, 1)",
+        "CREATE TABLE copy(c)",
+        "INSERT INTO copy SELECT c FROM t WHERE a = reverse('x') AND b = 1",
+    )
+    assert errors == []
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        "json('(')",
+        "'a' REGEXP '('",
+        "vec_length('(')",
+        "var_pop('a') OVER ()",
+        "md5(CAST(x'ff' AS TEXT))",
+        "any_value(CAST(x'ff' AS TEXT))",
+    ],
+)
+def test_error_in_function_leaves_no_rows_or_recorded_changes(
+    harness: Harness, tmp_path: Path, call: str
+) -> None:
+    harness.sql("CREATE TABLE t(a)")
+    harness.apply(harness.log.append(CommandKind.WATCH, None))
+    transaction = harness.machine.begin_transaction(Settings.FOREIGN_KEYS)
+    execute(transaction, "INSERT INTO t VALUES ('kept')")
+    assert not execute(transaction, f"INSERT INTO t SELECT 'undone' UNION ALL SELECT {call}").ended
+    harness.commit(transaction)
+    assert harness.rows("SELECT * FROM t") == [("kept",)]
+    history = str(harness.rows("SELECT content FROM sqlite_raftsql_history"))
+    assert "kept" in history
+    assert "undone" not in history
+    assert_follower_agrees(harness, tmp_path)
+
+
+def test_error_in_function_does_not_depend_on_progress_handler(
+    harness: Harness, tmp_path: Path
+) -> None:
+    harness.script(
+        "CREATE TABLE t(id INTEGER PRIMARY KEY, x)",
+        "INSERT INTO t VALUES (1, '(')",
+        "CREATE VIEW v AS SELECT id, 'a' REGEXP x AS a FROM t",
+        "CREATE VIRTUAL TABLE f USING fts5(a, content=v, content_rowid=id)",
+    )
+    query = "SELECT a FROM f WHERE rowid = 1"
+    write = f"INSERT INTO t(x) {query}"
+    transaction = harness.machine.begin_transaction(Settings.FOREIGN_KEYS)
+    # FTS5's cached query calls the handler in its 100th run, which would be a write in a replay.
+    for sql in [write] * 96 + [query] * 8 + [write] * 20:
+        assert not execute(transaction, sql).ended
+    execute(transaction, "UPDATE t SET x = 'a'")  # Makes the view readable for the comparison.
+    harness.commit(transaction)
+    assert_follower_agrees(harness, tmp_path)
+
+
+@pytest.mark.parametrize("is_batch", [True, False], ids=["executemany", "concurrent"])
+def test_error_in_function_aborts_transaction_that_cannot_omit_it(
+    harness: Harness, is_batch: bool
+) -> None:
+    harness.sql("CREATE TABLE t(a)")
+    transaction = OpenTransaction(
+        harness.machine.pipeline, Settings.FOREIGN_KEYS, ZERO_COUNTERS, is_evictable=not is_batch
+    )
+    many = Many("INSERT INTO t VALUES ('a' REGEXP ?)", [["a"], ["("]])
+    statement = Batch(many, encode(many)) if is_batch else Statement(many.sql, ["("])
+    assert execute(transaction, statement).ended
