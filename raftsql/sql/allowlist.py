@@ -26,7 +26,7 @@ ADDED_FUNCTIONS: Final = {
     "LIBSQL_VECTOR_IDX": -1,
 }
 """The scalar functions that raftsql adds (`raftsql.engine.functions.registry`), and their argument
-counts. A count of -1 allows any number."""
+counts. A count of -1 means that the number varies."""
 
 ADDED_AGGREGATES: Final = words(
     "any_value bit_and bit_or bit_xor stddev_pop stddev_samp var_pop var_samp"

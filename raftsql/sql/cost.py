@@ -142,14 +142,6 @@ def needs_budget(program: Sequence[Any]) -> bool:
     return is_long or any(opcode in _VARIABLE_OPCODES for _, opcode, *_ in program)
 
 
-def has_small_constants(sql: str) -> bool:
-    """Return whether every constant in a statement or a definition is within the limit on values.
-
-    SQLite silently replaces a larger blob constant with NULL, so the budget would change results.
-    """
-    return len(sql) <= MAX_CHEAP_VALUE_BYTES
-
-
 def has_cheap_text(sql: str, expensive_tables: Set[str]) -> bool:
     """Return whether a query is provably cheap to prepare.
 

@@ -42,6 +42,10 @@ from raftsql.sql.allowlist import (
 
 MAX_DATE_LENGTH: Final = 100
 
+MAX_ARGUMENTS: Final = 8
+"""Maximum number of arguments of an added function. APSW copies every argument, which SQLite's
+memory limit doesn't cover, so no function may be registered as variadic."""
+
 Value = None | int | float | str | bytes
 
 T = TypeVar("T")
@@ -138,9 +142,9 @@ class FunctionHost:
             flags = apsw.SQLITE_INNOCUOUS
             if name not in UNSTABLE_FUNCTIONS:
                 flags |= apsw.SQLITE_DETERMINISTIC
-            connection.create_scalar_function(
-                name.lower(), self._wrap(name.lower()), count, flags=flags
-            )
+            function = self._wrap(name.lower())
+            for arguments in [count] if count >= 0 else range(MAX_ARGUMENTS + 1):
+                connection.create_scalar_function(name.lower(), function, arguments, flags=flags)
         for name in ADDED_AGGREGATES:
             add: Callable[..., None] = connection.create_window_function
             if name in PLAIN_AGGREGATES:
@@ -157,7 +161,8 @@ class FunctionHost:
             connection.create_scalar_function(name, partial(call, name), count, flags=flags)
         for name in TYPED_VECTOR_FUNCTIONS:
             stub = partial(reject_call, name, TYPED_VECTOR)
-            connection.create_scalar_function(name.lower(), stub, flags=flags)
+            for arguments in (1, 2):
+                connection.create_scalar_function(name.lower(), stub, arguments, flags=flags)
 
     def _wrap(self, name: str) -> Callable[..., Any]:
         function: Callable[..., Any] = getattr(self._functions, name)
@@ -182,8 +187,8 @@ def disable_functions(connection: apsw.Connection, reasons: Mapping[str, Explana
     """
     for name, explanation in reasons.items():
         stub = partial(reject_call, name, explanation)
-        # SQLite prefers a function with a fixed number of arguments.
-        for arguments in (-1, 0, 1, 2):
+        connection.create_scalar_function(name.lower(), None)  # This removes a variadic function.
+        for arguments in (0, 1, 2):
             connection.create_scalar_function(
                 name.lower(), stub, arguments, flags=apsw.SQLITE_DIRECTONLY
             )

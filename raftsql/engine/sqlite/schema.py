@@ -18,7 +18,7 @@ from raftsql.engine.sqlite.shadow_tables import reserved_names
 from raftsql.sql.access import CATALOG_TABLES, fold_name
 from raftsql.sql.allowlist import INTERNAL_PREFIX
 from raftsql.sql.classify import alter_action_index
-from raftsql.sql.cost import MAX_CHEAP_CHARACTERS, MAX_CHEAP_TOKENS, has_small_constants
+from raftsql.sql.cost import MAX_CHEAP_CHARACTERS, MAX_CHEAP_TOKENS
 from raftsql_common.tokens import ascii_upper, quoted, tokenize, word
 
 _ROWID_NAMES: Final = ("rowid", "_rowid_", "oid")
@@ -78,8 +78,8 @@ class Schema:
         """Whether an index or a generated column evaluates LIKE."""
         self.uses_counters = any(each.uses_counters for each in self.objects)
         """Whether a definition may call changes(), total_changes() or last_insert_rowid()."""
-        self.has_small_constants = all(has_small_constants(each.sql) for each in self.objects)
-        """Whether the constants in all definitions are small enough for a cheap statement."""
+        self.max_definition_length = max((len(each.sql) for each in self.objects), default=0)
+        """The length of the longest definition, which bounds the constants in the schema."""
 
     def _of_kind(self, kind: str) -> dict[str, Definition]:
         return {fold_name(each.name): each for each in self.objects if each.kind == kind}

@@ -100,6 +100,8 @@ class ChangedRows:
         self._sum = 0
         """The sum of the rows' checksums, which doesn't depend on the order of the changes."""
         self._spare_bytes = MAX_DIGESTED_BYTES
+        self.has_set_option = False
+        """Whether the request has set an FTS5 option, which stays in memory after a rollback."""
         self.rejection: Failed | None = None
         """The request's error, if it has written a row that is not allowed."""
 
@@ -124,8 +126,10 @@ class ChangedRows:
         if rowid > highest and change.op != "DELETE":
             self.rejection = ROWID_TOO_HIGH
         if table not in self._tables:
-            if table in self._option_tables and not _is_valid_option(change):
-                self.rejection = _INVALID_OPTION
+            if table in self._option_tables:
+                self.has_set_option = True
+                if not _is_valid_option(change):
+                    self.rejection = _INVALID_OPTION
             return
         self.count += 1
         if self.count > MAX_DIGESTED_ROWS or self._spare_bytes < 0:

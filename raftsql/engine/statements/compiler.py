@@ -36,8 +36,8 @@ from raftsql.sql.cost import (
     MAX_CHEAP_COMPILE_SECONDS,
     MAX_CHEAP_SECONDS,
     MAX_CHEAP_STATEMENTS,
+    MAX_CHEAP_VALUE_BYTES,
     has_cheap_steps,
-    has_small_constants,
     needs_budget,
 )
 from raftsql_common.tokens import tokenize
@@ -384,8 +384,9 @@ class Compiler:
         except (*SQL_ERRORS, StatementFailure):  # An optimization must never fail the statement.
             return
         statement.needs_budget = needs_budget(program)
-        allows_budget = has_small_constants(sql) and self._authorizer.schema.has_small_constants
-        if allows_budget or not statement.needs_budget:
+        # Under a budget, SQLite would silently replace a longer blob constant with NULL.
+        longest = max(len(sql), self._authorizer.schema.max_definition_length)
+        if longest <= MAX_CHEAP_VALUE_BYTES or not statement.needs_budget:
             statement.has_cheap_steps = has_cheap_steps(program)
 
     def _compiles_quickly(self, sql: str, statement: CompiledStatement) -> bool:

@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from operator import length_hint
 from typing import Any, Final
 
@@ -74,6 +75,9 @@ COMMAND_ERRORS: Final = (*SQL_ERRORS, StatementFailure)
 MAX_ROWS_BYTES: Final = 8 * 1024 * 1024
 """Maximum size of the rows and column names in one result, which is sent in one message."""
 
+MAX_REPEATED_BYTES: Final = 256 * 1024 * 1024
+"""Maximum size of a query's row if every column were to repeat the largest constant."""
+
 NO_COUNT: Final = -1
 """The `rowcount` of a statement that is not an INSERT, UPDATE or DELETE, as in Python's sqlite3."""
 
@@ -91,6 +95,14 @@ READ_RESULT_TOO_LARGE: Final = Failed(
     apsw.SQLITE_TOOBIG,
     f"result too large: a query in a write transaction can return at most {MAX_ROWS_BYTES} bytes of"
     " rows; use LIMIT to read them in batches, or read them before the first write",
+)
+
+_TOO_MANY_COLUMNS: Final = Failed(
+    ErrorCode.SQL,
+    apsw.SQLITE_TOOBIG,
+    "too many columns for a query in a write transaction: their number, multiplied by the length of"
+    f" the longest parameter, statement or schema definition, exceeds {MAX_REPEATED_BYTES}; select"
+    " fewer columns",
 )
 
 
@@ -254,6 +266,7 @@ class Statements:
 
     def query(self, sql: str, parameters: Parameters, statement: CompiledStatement) -> apsw.Cursor:
         """Start a query that `Compiler.describe` has checked."""
+        self._check_width(sql, parameters, statement)
         self._authorizer.run(is_query=True)
         return self.connection.execute(sql, parameters, can_cache=not statement.effects.is_large)
 
@@ -299,7 +312,8 @@ class Statements:
             clears_table = may_clear_table(sql) and self.compiler.describe(sql).effects.clears_table
             self.rows.observe(not clears_table)
             with self.foreign_keys.settings_for(sql):
-                cursor, statement = self.compiler.compile(sql, parameters, self._start_new)
+                start = partial(self._start_new, sql, parameters)
+                cursor, statement = self.compiler.compile(sql, parameters, start)
             result.fetch(cursor, statement)
         else:
             if self.state.needs_flush and cached.needs_budget:
@@ -307,6 +321,7 @@ class Statements:
             statement, budget = cached, self.budget.limit(cached)
             if not cached.is_examined:
                 self.compiler.examine(sql, parameters, cached)
+            self._check_width(sql, parameters, cached)
             self._start(cached)
             with budget:
                 result.fetch(self.cursor.execute(sql, parameters), cached)
@@ -319,7 +334,21 @@ class Statements:
             result.changes += self.counters.changes
         return statement
 
-    def _start_new(self, statement: CompiledStatement) -> None:
+    def _check_width(self, sql: str, parameters: Parameters, statement: CompiledStatement) -> None:
+        """Raise StatementFailure if fetching one row of a query could take too much memory.
+
+        Columns can share a parameter or a literal, so SQLite's memory limit counts it only once.
+        APSW copies it for each column. The rows of RETURNING are records, whose size is limited.
+        """
+        if statement.effects.is_query and statement.columns:
+            values = parameters.values() if isinstance(parameters, dict) else parameters or ()
+            lengths = [len(value) for value in values if isinstance(value, str | bytes)]
+            longest = max(len(sql), self.schema.max_definition_length, *lengths)
+            if longest * len(statement.columns) > MAX_REPEATED_BYTES:
+                raise StatementFailure(_TOO_MANY_COLUMNS, ran=False)
+
+    def _start_new(self, sql: str, parameters: Parameters, statement: CompiledStatement) -> None:
+        self._check_width(sql, parameters, statement)
         if self._authorizer.dropped is not None and not statement.explains:
             with self._authorizer.disabled():
                 self.foreign_keys.check_drop(self._authorizer.dropped)
@@ -482,6 +511,8 @@ class Statements:
         Call `failure` first.
         """
         if is_unexpected(error) or self._is_denied or self.rows.rejection is not None:
+            return True
+        if self.has_effect and self.rows.has_set_option:
             return True
         return isinstance(error, StatementFailure) and error.ran
 

@@ -53,3 +53,11 @@ def test_allows_uppercase_commands_and_ordinary_tables(harness: Harness) -> None
         "INSERT INTO app_config VALUES ('RANK', 1)",
     )
     assert errors == []
+
+
+def test_write_that_fails_after_setting_option_aborts_transaction(harness: Harness) -> None:
+    transaction = harness.machine.begin_transaction(Settings.FOREIGN_KEYS)
+    insert = "INSERT INTO Docs(Docs, rank) VALUES"
+    execute(transaction, f"{insert} ('rank', 'bm25(2)')")
+    assert not execute(transaction, f"{insert} ('unknown', 1)").ended
+    assert execute(transaction, f"{insert} ('rank', 'bm25(9)'), ('unknown', 1)").ended

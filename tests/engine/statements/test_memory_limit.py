@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+import tracemalloc
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -94,3 +95,31 @@ def parse_vectors_at_each_limit(directory: str) -> None:
 def test_sqlite_vec_does_not_crash_on_text_that_exceeds_limit(tmp_path: Path) -> None:
     program = f"import {__name__} as test; test.parse_vectors_at_each_limit({str(tmp_path)!r})"
     subprocess.run([sys.executable, "-c", program], check=True, cwd=Path(__file__).parents[3])
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "SELECT {repeated} FROM (SELECT ? AS x)",
+        "SELECT {repeated} FROM (SELECT '{text}' AS x, ?)",
+        "SELECT {repeated} FROM constant, (SELECT ?)",
+        "INSERT INTO lengths SELECT libsql_vector_idx('[1]', {repeated}) FROM (SELECT ? AS x)",
+        "SELECT vec_bit({repeated}) FROM (SELECT ? AS x)",
+        "SELECT sqlite_version({repeated}) FROM (SELECT ? AS x)",
+    ],
+)
+def test_repeated_constant_is_not_copied_beyond_limit(pair: Pair, sql: str) -> None:
+    text, count = "a" * 300_000, 999
+    transaction = pair.leader.machine.begin_transaction(Settings.FOREIGN_KEYS)
+    if "constant" in sql:
+        pair.run(transaction, f"CREATE VIEW constant AS SELECT '{text}' AS x")
+    parameter = text if "? AS x" in sql else ""
+    sql = sql.format(repeated=", ".join("x" * count), text=text)
+    tracemalloc.start()
+    try:
+        result = pair.run(transaction, sql, [parameter])
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert not isinstance(result, Done)
+    assert peak < len(text) * count / 10
