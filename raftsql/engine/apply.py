@@ -35,6 +35,7 @@ from raftsql.engine.errors import (
     Diverged,
     StateMachineStopped,
     fatal_error_for,
+    is_repairable,
 )
 from raftsql.engine.files.snapshot import check_all_pages, check_last_page
 from raftsql.engine.files.vacuum import remove_copy, vacuum
@@ -52,6 +53,7 @@ from raftsql.engine.transactions.ordinary import DONE, OpenTransaction
 from raftsql.engine.writes.chunks import StagedChunks, is_chunk
 from raftsql.engine.writes.pipeline import Pipeline
 from raftsql.engine.writes.replay import replay
+from raftsql.engine.writes.sessions import WriteSessions
 from raftsql.engine.writes.writer import Writer
 from raftsql.raft.messages import NO_NODE, Entry, NodeId, Position
 from raftsql.sql.access import InvalidAccessChange, decode_change
@@ -257,6 +259,27 @@ class StateMachine(Writer):
         self.kept_index = entry.index
         return DONE
 
+    def _replay_alone(self, entry: Entry, body: WriteBody, staged: StagedChunks | None) -> bytes:
+        """Replay a write as the only one in the open transaction, and commit.
+
+        On the node whose data an operator has chosen to keep, a write that fails is discarded.
+        That includes a failure at COMMIT, which would otherwise make a repair impossible.
+        """
+        header, compare = header_of(entry.payload), self._compares(entry)
+        try:
+            result = replay(self, entry.index, header, body, staged=staged, compare_rows=compare)
+            self.commit(entry)
+        except (Diverged, apsw.Error) as error:
+            if compare or not is_repairable(error) or self.applied.index == entry.index:
+                raise
+            self.roll_back()
+            # A rollback doesn't undo what `commit` has done to the recorder and the sessions.
+            self.reconnect()
+            self.sessions = WriteSessions(self.connection)
+            self._begin_after(staged)
+            return self._discard_write(entry)
+        return result
+
     def _discard_write(self, entry: Entry) -> bytes:
         """Commit the open transaction without the write in `entry`, which fails on this data."""
         header = header_of(entry.payload)
@@ -287,19 +310,7 @@ class StateMachine(Writer):
             if staged.membership is None and (results := self.pipeline.commit([entry])):
                 return results[0]
             self._begin_after(staged)
-            header, compare = header_of(entry.payload), self._compares(entry)
-            try:
-                result = replay(
-                    self, entry.index, header, body.write, staged=staged, compare_rows=compare
-                )
-            except Diverged:
-                if compare:
-                    raise
-                self.roll_back()
-                self._begin_after(staged)
-                return self._discard_write(entry)
-            self.commit(entry)
-            return result
+            return self._replay_alone(entry, body.write, staged)
 
     def _discard_chunks(self) -> None:
         """Discard the staged chunks, if any, of a large write that will never be completed."""
@@ -309,10 +320,10 @@ class StateMachine(Writer):
             self._begin_after(staged)
             self.commit(staged.last)
 
-    def _begin_after(self, staged: StagedChunks) -> None:
+    def _begin_after(self, staged: StagedChunks | None) -> None:
         self.pipeline.discard()
         self.begin()
-        if staged.membership is not None:
+        if staged is not None and staged.membership is not None:
             self.set_membership(staged.membership)
 
     def _replay(self, entries: Sequence[Entry]) -> list[bytes | None]:
@@ -332,18 +343,17 @@ class StateMachine(Writer):
             body = decode_write(memoryview(entry.payload)[HEADER_BYTES:])
             if self.statements.state.wrote_virtual and _needs_idle_virtual_tables(body):
                 break
-            compare = self._compares(entry)
+            if not self._compares(entry):
+                if results:
+                    break
+                return [self._replay_alone(entry, body, None)]
             try:
-                results.append(replay(self, index, header, body, compare_rows=compare))
+                results.append(replay(self, index, header, body))
             except Diverged:
                 self.roll_back()
-                earlier = self._replay(entries[: len(results)]) if results else []
-                if compare:
-                    raise
-                if earlier:
-                    return earlier  # The caller then reaches this entry again.
-                self.begin()
-                return [self._discard_write(entry)]
+                if results:
+                    self._replay(entries[: len(results)])
+                raise
             if self.must_commit or (body.interactive and self.statements.state.wrote_virtual):
                 break
         self.commit(entries[len(results) - 1])

@@ -414,6 +414,23 @@ def test_chosen_node_discards_only_the_write_that_fails(
     ]
 
 
+def test_chosen_node_discards_write_that_fails_at_commit(
+    harness: Harness, follower: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    corrupt(follower, LOSE_ROW)
+    harness.apply(opening := harness.log.open_session(b"nonce"))
+    session = opening.index
+    for sequence, table in enumerate(("other", "child", "other"), 1):
+        harness.sql(f"INSERT INTO {table} VALUES (2)", session=session, sequence=sequence)
+    monkeypatch.setattr(Statements, "deferred_key_error", lambda _: None)
+    results = keep_data(harness, follower)[1:]
+    assert [result == NOT_APPLIED for result in results] == [False, True, False]
+    assert follower.rows("SELECT count(*) FROM other") == [(2,)]
+    assert follower.machine.sessions.lookup(session, 2, 0) == NOT_APPLIED
+    follower.reopen()
+    assert follower.machine.sessions.lookup(session, 2, 0) == NOT_APPLIED
+
+
 @pytest.mark.parametrize("code", [apsw.SQLITE_FULL, apsw.SQLITE_NOMEM])
 def test_follower_without_space_or_memory_stops_but_has_not_diverged(
     harness: Harness, follower: Harness, monkeypatch: pytest.MonkeyPatch, code: int
