@@ -11,10 +11,12 @@ NULL.
 
 from __future__ import annotations
 
+import codecs
 import hashlib
 import math
 import operator
 import re
+import weakref
 from collections.abc import Callable, Mapping
 from datetime import date, datetime, time, timedelta
 from functools import cache, partial
@@ -45,6 +47,12 @@ MAX_DATE_LENGTH: Final = 100
 MAX_ARGUMENTS: Final = 8
 """Maximum number of arguments of an added function. APSW copies every argument, which SQLite's
 memory limit doesn't cover, so no function may be registered as variadic."""
+
+MAX_RETAINED_LENGTH: Final = 2 * MAX_LENGTH
+"""Maximum total length of the values that a connection's `any_value` aggregates hold at a time."""
+
+DECODE_BYTES: Final = 1 << 20
+"""The size of the pieces in which a BLOB is decoded. Invalid UTF-8 is slow, and holds the GIL."""
 
 Value = None | int | float | str | bytes
 
@@ -87,6 +95,11 @@ twenty digits already overflow."""
 def _size(text: str) -> int:
     """Return the length of a string in UTF-8 bytes."""
     return len(text if text.isascii() else text.encode())
+
+
+def _name_of(value: Value) -> str:
+    """Convert a value that should be a short name. Converting a huge BLOB would take seconds."""
+    return str(value[: MAX_DATE_LENGTH + 1] if isinstance(value, str | bytes) else value)
 
 
 def _error(message: str) -> apsw.Error:
@@ -211,6 +224,7 @@ class Functions:
 
     def __init__(self, host: FunctionHost) -> None:
         self._host = host
+        self._retained_length = 0
 
     # Vectors
 
@@ -288,7 +302,10 @@ class Functions:
             case str():
                 return value
             case bytes():
-                return value.decode("utf-8", "replace")
+                pieces = (
+                    value[at : at + DECODE_BYTES] for at in range(0, len(value), DECODE_BYTES)
+                )
+                return "".join(codecs.iterdecode(pieces, "utf-8", "replace"))
             case _:
                 return str(value)
 
@@ -311,14 +328,22 @@ class Functions:
         words = self._host.draw()
         return UUID(int=words.word() << 64 | words.word(), version=4).hex
 
-    bit_and = _aggregate(lambda: Fold(operator.and_, integer_of))
-    bit_or = _aggregate(lambda: Fold(operator.or_, integer_of))
-    bit_xor = _aggregate(lambda: Fold(operator.xor, integer_of))
-    any_value = _aggregate(lambda: Fold(lambda first, _: first, lambda value: value))
+    bit_and = _aggregate(lambda: Fold(operator.and_))
+    bit_or = _aggregate(lambda: Fold(operator.or_))
+    bit_xor = _aggregate(lambda: Fold(operator.xor))
     var_pop = _aggregate(lambda: Variance(is_sample=False, root=False))
     var_samp = _aggregate(lambda: Variance(is_sample=True, root=False))
     stddev_pop = _aggregate(lambda: Variance(is_sample=False, root=True))
     stddev_samp = _aggregate(lambda: Variance(is_sample=True, root=True))
+
+    def any_value(self) -> FirstValue:
+        return FirstValue(self._retain)
+
+    def _retain(self, length: int) -> None:
+        """Count a value that SQLite's memory limit doesn't cover. A negative length frees one."""
+        if self._retained_length + length > MAX_RETAINED_LENGTH:
+            raise with_code(apsw.TooBigError("too much data in any_value()"), apsw.SQLITE_TOOBIG)
+        self._retained_length += length
 
     # Dates and times
 
@@ -380,7 +405,7 @@ class Functions:
         """Apply an arithmetic operator to dates, or to durations in microseconds."""
         if operator is None or left is None or right is None:
             return None
-        sign = str(operator).strip()
+        sign = _name_of(operator).strip()
         if sign in ("+", "-"):
             return _shifted(sign, left, right)
         if not (isinstance(left, int | float) and isinstance(right, int | float)):
@@ -397,8 +422,8 @@ class Functions:
         parsed = _datetime_of(when)
         if parsed is None or (zone is None and stored is None):
             return parsed
-        origin = str(stored or "UTC")
-        target = str(zone or origin)
+        origin = _name_of(stored or "UTC")
+        target = _name_of(zone or origin)
         if len(target) > MAX_DATE_LENGTH:
             _zone(target)  # No zone has such a long name, so this raises the error.
         if target == origin:
@@ -471,19 +496,34 @@ class Variance:
 
 
 class Fold:
-    """An aggregate that combines all non-NULL values. The result is NULL if there are none."""
+    """An aggregate that combines all non-NULL values as integers. Without any, it returns NULL."""
 
-    def __init__(
-        self, combine: Callable[[Any, Any], Value], read: Callable[[Value], Value]
-    ) -> None:
+    def __init__(self, combine: Callable[[int, int], int]) -> None:
         self._combine = combine
-        self._read = read
-        self._value: Value = None
+        self._value: int | None = None
 
     def step(self, value: Value) -> None:
         if value is not None:
-            parsed = self._read(value)
+            parsed = integer_of(value)
             self._value = parsed if self._value is None else self._combine(self._value, parsed)
+
+    def final(self) -> Value:
+        return self._value
+
+
+class FirstValue:
+    """The aggregate behind `any_value`, which returns the first value that is not NULL."""
+
+    def __init__(self, retain: Callable[[int], None]) -> None:
+        self._retain = retain
+        self._value: Value = None
+
+    def step(self, value: Value) -> None:
+        if self._value is None:
+            if isinstance(value, str | bytes):
+                self._retain(len(value))
+                weakref.finalize(self, self._retain, -len(value))  # An error skips `final`.
+            self._value = value
 
     def final(self) -> Value:
         return self._value
@@ -566,7 +606,7 @@ def _lookup(table: dict[str, T], name: Value) -> T:
     parsed = table.get(name) if isinstance(name, str) else None
     if parsed is None:
         choices = ", ".join(table)
-        raise _error(f"invalid date or time part: {str(name)[:100]!r}; use one of {choices}")
+        raise _error(f"invalid date or time part: {_name_of(name)[:100]!r}; use one of {choices}")
     return parsed
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import math
 import statistics
+import tracemalloc
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import islice, product
@@ -15,6 +16,7 @@ from uuid import UUID
 import apsw
 import pytest
 
+from raftsql.engine.functions import registry
 from raftsql.engine.functions.registry import Functions, add_functions
 from raftsql.engine.queries.reader import NO_COUNTERS, PageLimits, ReadCancelled, Reader
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
@@ -312,3 +314,39 @@ def test_deadline_is_checked_between_searches(tmp_path: Path) -> None:
     with pytest.raises(ReadCancelled):
         reader.first("SELECT ?1 REGEXP ?1", ["a"], NO_COUNTERS, PageLimits(expired=lambda: True))
     reader.close()
+
+
+def test_any_value_limits_only_the_values_that_it_holds_at_a_time(
+    connection: apsw.Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(registry, "MAX_RETAINED_LENGTH", 5)
+    with pytest.raises(apsw.TooBigError):
+        scalar(connection, "any_value('abc') || any_value('def')")
+    groups = "SELECT any_value('abc') FROM json_each('[1, 2, 3]') GROUP BY value"
+    assert connection.execute(groups).fetchall() == [("abc",)] * 3
+
+
+def test_decodes_character_that_spans_two_pieces(connection: apsw.Connection) -> None:
+    text = "a" * (registry.DECODE_BYTES - 1) + "€"
+    assert scalar(connection, "repeat(?, 1)", text.encode() + b"\xe2") == f"{text}\ufffd"
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        "django_format_dtdelta(?, 1, 1)",
+        "django_date_extract(?, '2020-01-01')",
+        "django_datetime_cast_date('2020-01-01', ?, NULL)",
+        "django_datetime_cast_date('2020-01-01', NULL, ?)",
+    ],
+)
+def test_huge_blob_is_not_converted_to_a_name(connection: apsw.Connection, call: str) -> None:
+    blob = bytes(4_000_000)
+    tracemalloc.start()
+    try:
+        with pytest.raises(apsw.SQLError):
+            scalar(connection, call, blob)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < 3 * len(blob)
