@@ -50,7 +50,7 @@ class ForeignKeys:
         if error := cascade_error(query, table):
             raise StatementFailure(error, ran=False)
 
-    def deferred_error(self, *, schema_may_defer: bool) -> Failed | None:
+    def deferred_error(self, *, may_have_deferred: bool) -> Failed | None:
         """Return the error that COMMIT would raise now because of deferred foreign keys.
 
         SQLite keeps a count of the unresolved violations. If a statement inserts the missing parent
@@ -61,7 +61,7 @@ class ForeignKeys:
         violations, _ = self._connection.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)
         if violations:
             return FOREIGN_KEY_FAILED
-        if schema_may_defer or self.defers_all:
+        if may_have_deferred or self.defers_all:
             # This PRAGMA takes effect when it is compiled. Running it would also expire every
             # prepared statement.
             self._query("EXPLAIN PRAGMA defer_foreign_keys = OFF", can_cache=False)

@@ -434,8 +434,11 @@ class Statements:
 
     def deferred_key_error(self) -> Failed | None:
         """Return the error that COMMIT would raise now because of deferred foreign keys."""
-        may_defer = self.schema.defers or self.state.needs_reload
-        return self.foreign_keys.deferred_error(schema_may_defer=may_defer)
+        # ROLLBACK TO restores SQLite's count of violations, even if deferral is off by then.
+        may_have_deferred = (
+            self.schema.defers or self.state.needs_reload or self.state.has_savepoints
+        )
+        return self.foreign_keys.deferred_error(may_have_deferred=may_have_deferred)
 
     def commit_error(self, check: Check) -> Failed | None:
         """Return the error that COMMIT or the next schema reload would raise, if any.
