@@ -208,12 +208,14 @@ _FUNCTION_FRAMES: Final = ("user-defined-", "window-function-")
 """The prefixes of the frames that APSW adds to the traceback of an error in a SQL function."""
 
 
-def is_from_python_function(error: Exception) -> bool:
-    """Return whether a statement has failed in a SQL function that is implemented in Python.
+def is_from_callback(error: Exception) -> bool:
+    """Return whether a statement has failed in a Python callback, such as an added function.
 
     APSW fails all other callbacks while such an exception is pending. The change feed then misses
     the statement's rollback, and a call of the progress handler rolls back the whole transaction.
     """
+    if isinstance(error, UnicodeDecodeError):  # APSW couldn't convert a callback's argument.
+        return True
     frames = walk_tb(error.__traceback__)
     return any(frame.f_code.co_name.startswith(_FUNCTION_FRAMES) for frame, _ in frames)
 

@@ -258,7 +258,7 @@ class Comparison:
         if isinstance(request, ExecuteMany):
             expected.rows = []
         _compare(request, actual, expected)
-        if isinstance(request, ExecuteMany) and expected.failed_in_added_function:
+        if isinstance(request, ExecuteMany) and expected.failed_in_callback:
             assert has_ended, f"the transaction has survived an error in a function: {actual}"
         elif expected.code & 0xFF not in ABORTING_CODES:
             assert has_ended != reference.connection.in_transaction, (

@@ -20,7 +20,7 @@ from typing import Any, Final
 
 import apsw
 
-from raftsql.engine.errors import is_from_python_function
+from raftsql.engine.errors import is_from_callback
 from raftsql.engine.functions.registry import FunctionHost, integer_of
 from raftsql.engine.functions.seeded_random import SeededRandom
 from raftsql.engine.sqlite.connection import ClockVFS, ConnectionKind, open_connection
@@ -53,7 +53,7 @@ class Outcome:
     rows: list[list[Any]] = field(default_factory=list)
     is_local: bool = False
     """Whether the rows may differ between connections that see the same data."""
-    failed_in_added_function: bool = False
+    failed_in_callback: bool = False
 
 
 def image_of(path: Path) -> bytes:
@@ -213,9 +213,7 @@ class Reference:
             return Outcome(apsw.SQLITE_MISUSE, str(error))
         except (apsw.Error, UnicodeDecodeError) as error:
             code = getattr(error, "extendedresult", apsw.SQLITE_ERROR)
-            return Outcome(
-                code, str(error), failed_in_added_function=is_from_python_function(error)
-            )
+            return Outcome(code, str(error), failed_in_callback=is_from_callback(error))
         finally:
             self.connection.exec_trace = None
             self.connection.set_progress_handler(None)

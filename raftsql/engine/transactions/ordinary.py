@@ -18,7 +18,7 @@ import apsw
 from msgspec import Raw
 from msgspec.structs import replace
 
-from raftsql.engine.errors import is_from_python_function
+from raftsql.engine.errors import is_from_callback
 from raftsql.engine.statements.interrupt import ABANDONED, Check, no_limit
 from raftsql.engine.statements.runner import COMMAND_ERRORS
 from raftsql.engine.transactions.interface import ReplayCost
@@ -260,7 +260,7 @@ class OpenTransaction:
         statements = self._writer.statements
         if statements.must_undo(error):
             return _Outcome.ABORT
-        if statements.has_effect and is_from_python_function(error):
+        if statements.has_effect and is_from_callback(error):
             # A batch would lose its earlier rows, and an evictable transaction is never replayed.
             can_omit = isinstance(statement, Statement) and not self.is_evictable
             return _Outcome.OMIT if can_omit else _Outcome.ABORT

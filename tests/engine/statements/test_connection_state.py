@@ -147,6 +147,7 @@ def test_new_connection_plans_like_one_that_has_reloaded_its_schema(harness: Har
         "var_pop('a') OVER ()",
         "md5(CAST(x'ff' AS TEXT))",
         "any_value(CAST(x'ff' AS TEXT))",
+        "name FROM pragma_table_info(CAST(x'ff' AS TEXT))",
     ],
 )
 def test_error_in_function_leaves_no_rows_or_recorded_changes(
@@ -196,3 +197,18 @@ def test_error_in_function_aborts_transaction_that_cannot_omit_it(
     many = Many("INSERT INTO t VALUES ('a' REGEXP ?)", [["a"], ["("]])
     statement = Batch(many, encode(many)) if is_batch else Statement(many.sql, ["("])
     assert execute(transaction, statement).ended
+
+
+def test_commits_after_savepoint_restores_negative_count_of_violations(
+    harness: Harness, tmp_path: Path
+) -> None:
+    harness.script("CREATE TABLE p(id INTEGER PRIMARY KEY)", "CREATE TABLE c(p REFERENCES p)")
+    harness.sql("INSERT INTO c VALUES (1)", settings=Settings(0))
+    deferred = Settings.FOREIGN_KEYS | Settings.DEFER_FOREIGN_KEYS
+    transaction = harness.machine.begin_transaction(deferred)
+    for sql in ("INSERT INTO c VALUES (1)", "INSERT INTO p VALUES (1)", "SAVEPOINT s"):
+        execute(transaction, sql)
+    transaction.change_settings(Settings.FOREIGN_KEYS)
+    execute(transaction, "ROLLBACK TO s")
+    assert isinstance(harness.commit(transaction), Done)
+    assert_follower_agrees(harness, tmp_path)
