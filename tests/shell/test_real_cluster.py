@@ -90,9 +90,12 @@ def test_check_shows_validation_result_from_cluster(node: Node) -> None:
 
 
 def start_endless_query(terminal: Terminal, node: Node) -> None:
-    terminal.type(f"{endless_query.ENDLESS};").see("FROM c;")
+    # Starting the first worker would make the node look busy. The first result shows that the shell
+    # has left the prompt, where Ctrl-C would only clear the line.
+    endless_query.assert_read_worker_is_free(node.url)
+    terminal.type(f"SELECT 6 * 7 AS x; {endless_query.ENDLESS};").see("FROM c;")
+    terminal.type("\r").see("│ 42 │")
     busy = node.cpu_seconds() + endless_query.BUSY_CPU_SECONDS
-    terminal.type("\r")
     wait_until(lambda: node.cpu_seconds() > busy, "the query to start")
 
 
