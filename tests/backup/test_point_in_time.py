@@ -99,6 +99,7 @@ def test_restores_lost_cluster_from_encrypted_archive(tmp_path: Path) -> None:
         assert table_checksums(nodes) == lost
 
 
+@pytest.mark.nightly
 def test_unavailable_archive_does_not_block_writes(tmp_path: Path) -> None:
     with archiving_cluster(tmp_path, 1) as nodes:
         connection = nodes.connect()

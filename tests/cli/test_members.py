@@ -76,6 +76,7 @@ def test_identical_command_lines_bootstrap_and_restart_one_cluster(cluster: Clus
     assert rows(nodes[2].url, "SELECT count(*) FROM t") == [(0,)]
 
 
+@pytest.mark.nightly
 def test_emptied_bootstrap_node_reports_foreign_cluster(
     cluster: Cluster,
 ) -> None:

@@ -206,6 +206,7 @@ def test_rejects_file_as_data_directory(tmp_path: Path) -> None:
     assert result.stderr.count("\n") == 1
 
 
+@pytest.mark.nightly
 def test_does_not_bootstrap_again_if_first_data_directory_is_lost(
     start: Start, tmp_path: Path
 ) -> None:

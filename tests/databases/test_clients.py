@@ -226,6 +226,7 @@ def test_status_lists_the_databases(cluster: Databases) -> None:
     wait_until(lambda: ["shop", "healthy"] in rows(), "a healthy database")
 
 
+@pytest.mark.nightly
 def test_restores_a_point_in_time_while_another_database_serves(cluster, tmp_path) -> None:
     key = ("--archive-key-file", cluster.directory / "archive-key")
     admin, written = cluster.admin("shop"), []

@@ -74,6 +74,7 @@ def test_established_connections_bypass_the_hosts(cluster: Cluster) -> None:
         assert orders.execute("DELETE FROM t").rowcount == 2
 
 
+@pytest.mark.nightly
 def test_node_without_directory_rejoins_as_new_learner(cluster: Cluster) -> None:
     _, two, _ = start_with_orders(cluster)
     kill(two)

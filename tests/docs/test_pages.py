@@ -90,12 +90,13 @@ def parts(block: Block) -> Iterator[Block]:
 def _page_params() -> list[Any]:
     """Return the pages as test parameters.
 
-    The README is a smoke test. Pages that start their own clusters are marked as slow.
+    The README is a smoke test. Pages that start their own clusters are marked as slow. The
+    pages about operations run nightly, because other tests cover the same commands.
     """
     slow = [name for name, setup in SETUP.items() if setup in STARTS_OWN_NODES]
-    marks = dict.fromkeys(
-        [*slow, "docs/operations/security.md", "docs/guides/recipes.md"], pytest.mark.slow
-    )
+    marks = dict.fromkeys([*slow, "docs/guides/recipes.md"], pytest.mark.slow)
+    operations = [name for name in map(name_of, pages()) if name.startswith("docs/operations/")]
+    marks |= dict.fromkeys(operations, pytest.mark.nightly)
     marks["README.md"] = pytest.mark.smoke
     return [pytest.param(page, marks=marks.get(name_of(page), ())) for page in pages()]
 

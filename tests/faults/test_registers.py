@@ -180,6 +180,7 @@ def test_checks_large_history_with_indeterminate_operations() -> None:
     assert violations(random_history(1, 10_000)) == []
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", sample(range(20)))
 def test_detects_single_wrong_result_with_short_witness(seed: int) -> None:
     operations = random_history(seed, 300)

@@ -42,6 +42,7 @@ def test_round_passes(tmp_path: Path) -> None:
     run_round(tmp_path, SEED, lambda _: None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bug", BUGS)
 def test_detects_injected_bug(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bug: str) -> None:
     inject, failure = BUGS[bug]

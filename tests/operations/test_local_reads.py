@@ -112,6 +112,7 @@ def test_node_stops_long_query_that_blocks_wal_restart(cluster):
     assert "repair" not in node.output()
 
 
+@pytest.mark.nightly
 def test_node_evicts_stuck_reader(cluster):
     node = cluster.bootstrap(*LOCAL_READS)
     started, released = threading.Event(), threading.Event()

@@ -369,6 +369,7 @@ class WithLearners(AdminCluster):
         return [*super().command(number), *(["--learner"] if number > 1 else [])]
 
 
+@pytest.mark.nightly
 def test_only_voter_is_a_majority_for_its_learners(tmp_path: Path) -> None:
     with WithLearners(tmp_path / "nodes", 1) as nodes, closing(nodes.connect()) as connection:
         connection.execute("CREATE TABLE t AS SELECT 1 AS x")
@@ -381,6 +382,7 @@ def test_only_voter_is_a_majority_for_its_learners(tmp_path: Path) -> None:
         assert nodes.verify()["equal"]
 
 
+@pytest.mark.nightly
 def test_periodic_verification_repairs_edited_node(tmp_path: Path) -> None:
     with FaultyCluster(tmp_path, 3, "--verify-interval-seconds", "2") as nodes:
         edited = nodes.follower()

@@ -44,6 +44,7 @@ def test_reports_table_and_node_of_modified_row(
         assert nodes.verify()["equal"]
 
 
+@pytest.mark.nightly
 def test_diverged_node_can_be_replaced(tmp_path: Path) -> None:
     with AdminCluster(tmp_path / "nodes", 3) as nodes:
         load(nodes.connect())

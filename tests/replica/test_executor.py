@@ -282,6 +282,7 @@ async def test_no_job_runs_after_first_error(fault: str) -> None:
     assert failures.empty(), "only the first error must be reported"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("clause", ["GROUP BY a HAVING", ", t u WHERE t.a = u.a AND"])
 async def test_deep_expression_from_planner_does_not_overflow_stack(
     tmp_path: Path, clause: str

@@ -304,6 +304,7 @@ CHUNKS = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(suppress_health_check=list(HealthCheck), max_examples=150)
 @given(st.sampled_from([b"", PREAMBLE, greeting()]), st.lists(CHUNKS, max_size=4))
 async def test_arbitrary_input_causes_no_internal_error_and_leaks_nothing(

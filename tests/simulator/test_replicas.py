@@ -13,7 +13,7 @@ from raftsql.replica.write_queue.lock import Turn
 from raftsql.replica.write_queue.transactions import ClientTransaction
 from tests.simulator.replicas.injected_bugs import BUGS, find_bug
 from tests.simulator.replicas.simulation import simulate
-from tests.support.marks import sample
+from tests.support.marks import nightly, sample
 
 pytestmark = pytest.mark.timeout(600)  # Simulations are slow on a busy machine.
 
@@ -67,6 +67,7 @@ def test_guarantees_hold_and_clients_make_progress_for_many_seeds() -> None:
     }
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_repairs_corrupted_node_without_violating_guarantees() -> None:
     """The corrupted node may be a follower or the leader.
@@ -82,7 +83,7 @@ def test_repairs_corrupted_node_without_violating_guarantees() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", BUGS)
+@pytest.mark.parametrize("name", [*list(BUGS)[:3], *nightly(*list(BUGS)[3:])])
 def test_detects_injected_bug(name: str) -> None:
     assert find_bug(name) is not None
 

@@ -36,7 +36,7 @@ QUICK_BUGS = [
 """Injected bugs that the first few seeds detect. `make mutants` checks all bugs."""
 
 
-@pytest.mark.parametrize("start", [*sample(FIRST_SEEDS[:4]), *nightly(*FIRST_SEEDS[4:])])
+@pytest.mark.parametrize("start", [*sample(FIRST_SEEDS[:2]), *nightly(*FIRST_SEEDS[2:])])
 def test_invariants_hold_under_random_faults(start: int) -> None:
     outcomes = [simulate(seed) for seed in range(start, start + SEEDS_PER_TEST)]
     assert [f"seed {o.seed}: {o.failure}" for o in outcomes if o.failure] == []
@@ -87,6 +87,7 @@ def test_history_does_not_depend_on_hash_seed() -> None:
     assert len(outputs) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", QUICK_BUGS)
 def test_detects_injected_bug(name: str) -> None:
     assert find_bug(name, start=1, max_seeds=40).seed is not None

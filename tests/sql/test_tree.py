@@ -81,6 +81,7 @@ def test_strict_mode_rejects_what_it_cannot_verify(value: str) -> None:
     assert isinstance(statement_info(text, Mode.STRICT).validation, Rejected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", Mode)
 @pytest.mark.parametrize(
     "text",

@@ -45,6 +45,7 @@ def is_idle(host: NodeServer) -> bool:
     return all(stream.is_idle for stream in host.clients.streams)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["cancel", "deadline"])
 async def test_abandoned_query_releases_its_cursor(host: NodeServer, stub: Any, how: str) -> None:
     await stub.Execute(ExecuteRequest(sql="SELECT 1"))

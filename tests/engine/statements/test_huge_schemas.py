@@ -65,6 +65,7 @@ def test_long_statements_are_not_deep() -> None:
     assert statement_info(sql).message == ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", ["sqlite_schema", "v10"], ids=["chain", "cycle"])
 def test_rejects_deep_chain_of_views(harness: Harness, first: str) -> None:
     views = [f"CREATE VIEW v{n + 1} AS {nested(f'v{n}' if n else first)}" for n in range(10)]
@@ -220,6 +221,7 @@ def test_compiled_full_text_contents_do_not_add_up(
     assert "too complex" in harness.script(*tables[1:]).message
 
 
+@pytest.mark.slow
 def test_definitions_do_not_add_up_in_memory(harness: Harness) -> None:
     """SQLite copies a window's definition for each window that extends it."""
     windows = ", ".join(f"w{n} AS (w)" for n in range(200))

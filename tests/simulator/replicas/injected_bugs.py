@@ -271,12 +271,12 @@ KNOWN_SEEDS: dict[str, int] = {
     "a COMMIT is acknowledged before a majority has it": 42,
     "a new leader executes before it has applied its log": 7,
     "a write is acknowledged before it is committed": 5,
-    "a transaction's reads are not validated against a batch in flight": 5,
+    "a transaction's reads are not validated against a batch in flight": 7,
     "the chunks of a deposed leader are applied": 6,
     "a node that copied an entry counts toward the majority": 12,
     "a snapshot from the leader overwrites a stuck node": 3,
-    "a stuck node with a longer log never campaigns": 8,
-    "a stuck leader keeps its leadership": 8,
+    "a stuck node with a longer log never campaigns": 10,
+    "a stuck leader keeps its leadership": 10,
 }
 """A seed that is known to detect each of these bugs. `find_bug` tries the known seed first."""
 

@@ -22,6 +22,7 @@ def role(page: Browser, number: int) -> str:
     return page.text(f"tr[data-node='{number}'] .role")
 
 
+@pytest.mark.nightly
 def test_shows_members_with_live_values(browser: Browser, nodes: Consoles) -> None:
     page = browser.open(nodes.pages[1])
     leader = nodes.number(nodes.leader())
@@ -57,6 +58,7 @@ def cluster(nodes: Consoles) -> Consoles:
             nodes.restart(index)
 
 
+@pytest.mark.nightly
 def test_shows_leader_failure_and_new_leader(browser: Browser, cluster: Consoles) -> None:
     old, watched = cluster.leader(), cluster.follower()
     page = browser.open(cluster.pages[watched])
@@ -99,6 +101,7 @@ def test_reports_lost_connection_and_reconnects(browser: Browser, cluster: Conso
     page.rows([["not lost"]])
 
 
+@pytest.mark.nightly
 def test_every_action_asks_for_confirmation(browser: Browser, nodes: Consoles) -> None:
     page = browser.open(nodes.pages[0])
     page.see("is the leader in term")
