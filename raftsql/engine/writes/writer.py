@@ -335,6 +335,7 @@ class Writer:
     def roll_back(self) -> None:
         """Roll back the transaction if it is still open, and restore the state in memory."""
         self.authorizer.mode = AuthorizerMode.INTERNAL
+        self.sessions.undo()
         if self.connection.in_transaction and self.connection.is_interrupted:
             # SQLite interrupts every statement, even ROLLBACK, until no statement is active. An
             # R-tree keeps a statement active until the transaction ends.
@@ -343,7 +344,6 @@ class Writer:
             self.connection.execute("ROLLBACK")
         self.statements.state.after_undo()
         self.statements.state.end_transaction()
-        self.sessions.undo()
         self.clock_ms, self.membership, access, self.watched = self._committed
         if access is not self.access:
             self.access = access

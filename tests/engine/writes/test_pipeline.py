@@ -440,3 +440,26 @@ def test_any_pipeline_has_the_same_effect_as_its_log(
         _act(cluster, action, {"session": SESSION * (number % 2), "sequence": 1 + number // 3})
     cluster.check()
     cluster.close()
+
+
+def test_interrupted_query_spares_earlier_write_of_a_session(harness: Harness) -> None:
+    """Unlike an interrupted write, the query leaves SQLite's transaction open."""
+    machine, log = harness.machine, harness.log
+    harness.sql("CREATE TABLE kept(a)")
+    harness.apply(opening := log.open_session(b"nonce"))
+    earlier = log.sql("INSERT INTO kept VALUES (1)", on=machine, session=opening.index, sequence=1)
+    timeouts: list[Failed] = []
+
+    def time_out() -> None:
+        timeouts.append(TIMED_OUT)
+        machine.enforce_limits()
+
+    machine.connection.create_scalar_function("pi", time_out, 0)
+    script = request([Statement("SELECT count(pi()) FROM json_each('[1, 2]')")])
+    command = machine.pipeline.execute(
+        script, clock_ms=0, seed=0, check=lambda: next(iter(timeouts), None)
+    )
+    assert command is not None
+    results = harness.batch(earlier, log.plain(EntryKind.COMMAND, command.payload))
+    assert results == [Done(1, 1), TIMED_OUT]
+    assert harness.rows("SELECT * FROM kept") == [(1,)]
