@@ -179,9 +179,10 @@ class RowidReservations:
         insert = reservation.insert
         if reservation.is_contested and (self._counter(insert) or 0) >= reservation.first:
             return False
-        sql = f"SELECT 1 FROM {quoted(insert.table)} WHERE {insert.rowid} BETWEEN ? AND ? LIMIT 1"
-        bounds = [reservation.first, reservation.last]
-        return not self._writer.statements.execute_internal(sql, bounds)
+        # With outdated statistics, SQLite would scan the whole table for a range of rowids.
+        sql = f"SELECT 1 FROM {quoted(insert.table)} WHERE {insert.rowid} = ?"
+        rowids = range(reservation.first, reservation.last + 1)
+        return not any(self._writer.statements.execute_internal(sql, [rowid]) for rowid in rowids)
 
     def avoid(self, statement: Statement | Batch) -> Statement | Batch:
         """Rewrite a statement of an ordinary write, so that its rows skip the reserved rowids.

@@ -51,3 +51,23 @@ def test_cache_limit_includes_templates(tmp_path: Path, monkeypatch: pytest.Monk
     assert reserved.rewritten_sql(INSERT.sql) is not None
     reserved.reserve(Statement("INSERT INTO t VALUES (1)"))
     assert reserved.rewritten_sql(INSERT.sql) is None
+
+
+@pytest.mark.parametrize("statistics", ["'i', '1 1 sz=2'", "'i', '0 0'"])
+def test_reservation_does_not_scan_table_with_outdated_statistics(
+    harness: Harness, statistics: str
+) -> None:
+    harness.script(
+        "CREATE TABLE t(a, b TEXT)",
+        "CREATE INDEX i ON t(a)",
+        "ANALYZE",
+        f"INSERT INTO sqlite_stat1 VALUES ('t', {statistics})",
+    )
+    harness.many("INSERT INTO t(a) VALUES (?)", [[1]] * 1_000)
+    harness.machine.start_write(Settings.FOREIGN_KEYS)
+    steps: list[None] = []
+    harness.machine.connection.set_progress_handler(lambda: steps.append(None) or False, 1)
+    reserved = harness.machine.pipeline.reservations
+    rewritten = reserved.reserve(Statement("INSERT INTO t(a) VALUES (1), (2)"))
+    assert reserved.is_free(rewritten.reservation)
+    assert len(steps) < 1_000
