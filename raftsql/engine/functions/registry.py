@@ -44,7 +44,7 @@ from raftsql.sql.allowlist import (
 
 MAX_DATE_LENGTH: Final = 100
 
-MAX_ARGUMENTS: Final = 8
+MAX_ARGUMENTS: Final = 4
 """Maximum number of arguments of an added function. APSW copies every argument, which SQLite's
 memory limit doesn't cover, so no function may be registered as variadic."""
 
