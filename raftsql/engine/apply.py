@@ -270,7 +270,8 @@ class StateMachine(Writer):
             result = replay(self, entry.index, header, body, staged=staged, compare_rows=compare)
             self.commit(entry)
         except (Diverged, apsw.Error) as error:
-            if compare or not is_repairable(error) or self.applied.index == entry.index:
+            has_committed = self.applied.index == entry.index
+            if compare or has_committed or not is_repairable(error):
                 raise
             self.roll_back()
             # A rollback doesn't undo what `commit` has done to the recorder and the sessions.

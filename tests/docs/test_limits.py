@@ -58,6 +58,8 @@ CONSTANTS = {
         "raftsql.engine.transactions.read_set.MAX_COMPARED_BYTES"
     ),
     "Size of a `RETURNING` result": "raftsql.engine.statements.runner.MAX_ROWS_BYTES",
+    "Number of columns of such a query": "raftsql.engine.statements.runner.MAX_REPEATED_BYTES",
+    "Total length of the values": "raftsql.engine.functions.registry.MAX_RETAINED_LENGTH",
     "Size of an `executemany` chunk": (
         "raftsql_driver.sql.conversion.MAX_CHUNK_ROWS raftsql_driver.sql.conversion.MAX_CHUNK_BYTES"
     ),

@@ -101,8 +101,8 @@ _TOO_MANY_COLUMNS: Final = Failed(
     ErrorCode.SQL,
     apsw.SQLITE_TOOBIG,
     "too many columns for a query in a write transaction: their number, multiplied by the length of"
-    f" the longest parameter, statement or schema definition, exceeds {MAX_REPEATED_BYTES}; select"
-    " fewer columns",
+    f" the longest parameter, statement or schema definition, exceeds {MAX_REPEATED_BYTES} bytes;"
+    " select fewer columns",
 )
 
 
@@ -514,8 +514,6 @@ class Statements:
         Call `failure` first.
         """
         if is_unexpected(error) or self._is_denied or self.rows.rejection is not None:
-            return True
-        if self.has_effect and self.rows.has_set_option:
             return True
         return isinstance(error, StatementFailure) and error.ran
 

@@ -260,10 +260,10 @@ class OpenTransaction:
         statements = self._writer.statements
         if statements.must_undo(error):
             return _Outcome.ABORT
-        if statements.has_effect and is_from_callback(error):
-            # A batch would lose its earlier rows, and an evictable transaction is never replayed.
-            can_omit = isinstance(statement, Statement) and not self.is_evictable
-            return _Outcome.OMIT if can_omit else _Outcome.ABORT
+        if statements.has_effect and (statements.rows.has_set_option or is_from_callback(error)):
+            # A batch or OR FAIL keeps earlier rows, and an evictable transaction is never replayed.
+            may_keep_rows = isinstance(statement, Batch) or isinstance(error, apsw.ConstraintError)
+            return _Outcome.ABORT if may_keep_rows or self.is_evictable else _Outcome.OMIT
         return _Outcome.LOG if self._writer.connection.in_transaction else _Outcome.ABORT
 
     def _log(self, statement: Statement | Batch, result: Done | Failed) -> Failed | None:

@@ -335,7 +335,7 @@ class Writer:
     def roll_back(self) -> None:
         """Roll back the transaction if it is still open, and restore the state in memory."""
         self.authorizer.mode = AuthorizerMode.INTERNAL
-        self.sessions.undo()
+        self.sessions.undo()  # `reconnect` requires that no records are unsaved.
         if self.connection.in_transaction and self.connection.is_interrupted:
             # SQLite interrupts every statement, even ROLLBACK, until no statement is active. An
             # R-tree keeps a statement active until the transaction ends.

@@ -55,9 +55,17 @@ def test_allows_uppercase_commands_and_ordinary_tables(harness: Harness) -> None
     assert errors == []
 
 
-def test_write_that_fails_after_setting_option_aborts_transaction(harness: Harness) -> None:
+def test_query_does_not_decide_which_rolled_back_rank_stays_in_memory(harness: Harness) -> None:
+    harness.script("CREATE VIRTUAL TABLE f USING fts5(a)", "INSERT INTO f VALUES ('x'), ('y')")
     transaction = harness.machine.begin_transaction(Settings.FOREIGN_KEYS)
-    insert = "INSERT INTO Docs(Docs, rank) VALUES"
-    execute(transaction, f"{insert} ('rank', 'bm25(2)')")
-    assert not execute(transaction, f"{insert} ('unknown', 1)").ended
-    assert execute(transaction, f"{insert} ('rank', 'bm25(9)'), ('unknown', 1)").ended
+    for sql in (
+        "SAVEPOINT s",
+        "INSERT INTO f(f, rank) VALUES ('rank', 'bm25(2)')",
+        "INSERT INTO f(f, rank) VALUES ('rank', 'bm25(9)'), ('unknown', 1)",
+        "SELECT rank FROM f('x')",
+        "ROLLBACK TO s",
+        "INSERT INTO log SELECT rank FROM f('x')",
+    ):
+        execute(transaction, sql)
+    harness.commit(transaction)
+    assert run_each(harness) == []
