@@ -91,7 +91,7 @@ def _page_params() -> list[Any]:
     """Return the pages as test parameters.
 
     The README is a smoke test. Pages that start their own clusters are marked as slow. The
-    pages about operations run nightly, because other tests cover the same commands.
+    pages about operations run nightly, because they take minutes in total.
     """
     slow = [name for name, setup in SETUP.items() if setup in STARTS_OWN_NODES]
     marks = dict.fromkeys([*slow, "docs/guides/recipes.md"], pytest.mark.slow)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
+import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
@@ -70,6 +71,13 @@ def test_uses_adapters_and_converters_of_sqlite3(
     assert connection.execute("SELECT '2/3' AS \"a [ratio]\"").fetchone() == (Fraction(2, 3),)
 
 
+# Python 3.13 deprecates these positional arguments, and Python 3.15 rejects them.
+@pytest.mark.filterwarnings("ignore:Passing more than 1 positional argument:DeprecationWarning")
+@pytest.mark.parametrize(
+    "connect",
+    ["sqlite3", "redirected"] if sys.version_info < (3, 15) else ["redirected"],
+    indirect=True,
+)
 def test_accepts_positional_arguments(connect: Connect) -> None:
     connection = connect(5.0, 0, None, False, sqlite3.Connection, 10, False)
     connection.execute("CREATE TABLE t(a)")
