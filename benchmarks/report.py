@@ -163,7 +163,7 @@ def summary(results: Results) -> str:
     if not rows or (setup := _setup(results, SUMMARY)) is None:
         return NOT_MEASURED
     comparison = table(["Workload", *systems], rows)
-    return f"{comparison}\n\n{setup[1]} The network had a simulated round trip of 1 ms."
+    return f"{comparison}\n\n{setup[1]} The network added 1 ms to each round trip."
 
 
 def targets(results: Results) -> str:
