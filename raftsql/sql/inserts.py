@@ -93,9 +93,9 @@ class InsertTemplate:
     _slots: list[_Slot]
     _parameter_count: int
     """The length of a list of values for the original statement."""
-    _order: list[int]
+    _order: list[int | None]
     """The source of each parameter value in the rewritten `sql`. Each item is an index into the
-    original parameter values followed by the rowids."""
+    original parameter values followed by the rowids, or None for an unused position."""
 
     @property
     def row_count(self) -> int:
@@ -125,7 +125,7 @@ class InsertTemplate:
             return {**parameters, **rowids}
         values: list[Value] = list(parameters) if isinstance(parameters, list) else []
         values += range(first_rowid, first_rowid + self.row_count)
-        return [values[index] for index in self._order]
+        return [None if index is None else values[index] for index in self._order]
 
 
 def _is_explicit(slot: _Slot, parameters: Parameters) -> bool:
@@ -164,7 +164,7 @@ def insert_template(sql: str, table: RowidTable) -> InsertTemplate | None:
         parameters[place.start] = marker, count + n
     rewritten = [parameters[offset] for offset in sorted(parameters)]
     new_indexes = _parameter_indexes([name for name, _ in rewritten])
-    order = [0] * (max(new_indexes) + 1)  # Numbered parameters may leave positions unused.
+    order: list[int | None] = [None] * (max(new_indexes) + 1)
     for new_index, (_, index) in zip(new_indexes, rewritten, strict=True):
         order[new_index] = index
     return InsertTemplate(_apply(sql, edits), slots, count, order)

@@ -71,3 +71,11 @@ def test_reservation_does_not_scan_table_with_outdated_statistics(
     rewritten = reserved.reserve(Statement("INSERT INTO t(a) VALUES (1), (2)"))
     assert reserved.is_free(rewritten.reservation)
     assert len(steps) < 1_000
+
+
+def test_rewrite_copies_no_value_to_unused_parameters(harness: Harness) -> None:
+    harness.sql("CREATE TABLE t(a)")
+    harness.machine.start_write(Settings.FOREIGN_KEYS)
+    insert = Statement("INSERT INTO t VALUES (?3)", ["large", None, "used"])
+    rewritten = harness.machine.pipeline.reservations.reserve(insert)
+    assert rewritten.statement.parameters == [None, None, "used", 1]
