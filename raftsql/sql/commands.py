@@ -181,6 +181,11 @@ class Effects(msgspec.Struct, array_like=True, frozen=True):
     """The views that the statement or its triggers may insert into."""
 
     @property
+    def view_bytes(self) -> int:
+        """The size of `views` in the log, which is unrelated to the statement's length."""
+        return len(encode(self.views)) if self.views else 0
+
+    @property
     def is_repeatable(self) -> bool:
         """Whether the statement can run several times in a row without any work in between."""
         needs_work = self.uses_counters or self.changes_schema or self.clears_table

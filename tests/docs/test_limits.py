@@ -59,6 +59,7 @@ CONSTANTS = {
     ),
     "Size of a `RETURNING` result": "raftsql.engine.statements.runner.MAX_ROWS_BYTES",
     "Number of columns of such a query": "raftsql.engine.statements.runner.MAX_REPEATED_BYTES",
+    "Names of the views": "raftsql.engine.statements.runner.MAX_VIEW_BYTES",
     "Total length of the values": "raftsql.engine.functions.registry.MAX_RETAINED_LENGTH",
     "Size of an `executemany` chunk": (
         "raftsql_driver.sql.conversion.MAX_CHUNK_ROWS raftsql_driver.sql.conversion.MAX_CHUNK_BYTES"

@@ -69,7 +69,7 @@ follow. The body is kept apart, because it may be too large to copy."""
 _NO_BODY: Final = Raw(encode(None))
 
 _FIELDS_BYTES: Final = 48
-"""An estimate of the size of a `LoggedRequest` without its body."""
+"""An estimate of the size of a `LoggedRequest` without its body and its views."""
 
 
 def needs_chunks(body: bytes) -> bool:
@@ -105,6 +105,7 @@ class RequestLog:
         """
         before = self.size
         self.size += _FIELDS_BYTES + len(request.body)
+        self.size += sum(effects.view_bytes for effects in request.effects)
         self._count += 1
         self.inline.append(request)
         if self.size <= CHUNK_BYTES:

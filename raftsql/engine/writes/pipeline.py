@@ -59,8 +59,8 @@ MAX_REDONE_SECONDS: Final = 1.0
 """Maximum duration of the uncommitted work that a statement may roll back by exceeding its budget.
 On top of more work, a statement that could exceed its budget runs in the writer thread."""
 
-MAX_RESULT_BYTES: Final = 16 << 20
-"""Maximum total size of the results of uncommitted writes. Above this size, new writes wait."""
+MAX_EXECUTED_BYTES: Final = 16 << 20
+"""Maximum total size of the uncommitted commands and their results. Above it, new writes wait."""
 
 
 class WriteRequest(Protocol):
@@ -120,7 +120,7 @@ class Pipeline:
         self.is_open = False
         """Whether a SQLite transaction is open that contains `executed` and `transaction`."""
         self.reservations = RowidReservations(writer)
-        self._result_bytes = 0
+        self._executed_bytes = 0
         self.unwound_results: dict[int, bytes] = {}
         """The results of this leader's committed commands that have to be replayed, by log index.
         The log doesn't contain large results."""
@@ -145,7 +145,7 @@ class Pipeline:
     @property
     def is_full(self) -> bool:
         """Whether the executed commands must be applied before any further work."""
-        return self.writer.must_commit or self._result_bytes > MAX_RESULT_BYTES
+        return self.writer.must_commit or self._executed_bytes > MAX_EXECUTED_BYTES
 
     def spent(self, seconds: float) -> None:
         """Record the duration of a job that has just used the writer connection."""
@@ -320,7 +320,8 @@ class Pipeline:
                 writer.recorder.set_index(index)
             if session and (body.requests or self.session_result(write) is None):
                 writer.sessions.record(index, session, sequence, acknowledged, body.result)
-        self._result_bytes = len(result) + (self._result_bytes if self.executed else 0)
+        earlier_bytes = self._executed_bytes if self.executed else 0
+        self._executed_bytes = earlier_bytes + len(payload) + len(result)
         self.executed.append(Executed(payload, result, weight, chunks))
         return self.executed[-1]
 

@@ -255,3 +255,25 @@ def test_replays_long_insert_into_unused_view(harness: Harness) -> None:
     insert = "INSERT INTO v VALUES (1)"
     long_insert = insert + ", (1 IN (1, 2, 3))" * 1_100
     assert run_each(harness, LOG, view, ON_INSERT, insert, long_insert) == []
+
+
+def test_names_of_views_count_toward_size_of_write(harness: Harness) -> None:
+    name, insert = "v" * 200_000, "INSERT INTO log VALUES (1)"
+    harness.script(
+        LOG,
+        f"CREATE VIEW {name} AS SELECT 1",
+        f"CREATE TRIGGER a INSTEAD OF INSERT ON {name} BEGIN SELECT 1; END",
+        f"CREATE TRIGGER b AFTER INSERT ON log BEGIN INSERT INTO {name} VALUES (1); END",
+    )
+    assert harness.script(*[insert] * 11).code == apsw.SQLITE_TOOBIG
+    assert harness.rows("SELECT * FROM log") == []
+
+    transaction = harness.machine.begin_transaction(Settings.FOREIGN_KEYS)
+    for _ in range(11):
+        assert isinstance(execute(transaction, insert), Done)
+    assert transaction.logged.chunk_count > 1
+    transaction.roll_back()
+
+    for _ in range(9):
+        harness.log.script(*[insert] * 10, on=harness.machine)
+    assert harness.machine.pipeline.is_full
