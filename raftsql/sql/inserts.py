@@ -101,6 +101,11 @@ class InsertTemplate:
     def row_count(self) -> int:
         return len(self._slots)
 
+    @property
+    def size(self) -> int:
+        """The length of the SQL plus the number of parameters, which `?30000` makes much larger."""
+        return len(self.sql) + len(self._order)
+
     def source(self, parameters: Parameters) -> RowidSource:
         """Return whether the original statement uses generated or explicit rowids when it is
         executed with `parameters`."""

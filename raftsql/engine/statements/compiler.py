@@ -31,7 +31,7 @@ from raftsql.sql.classify import (
     leading_word,
     without_leading_blank,
 )
-from raftsql.sql.commands import Column, Effects, ErrorCode, Failed, Parameters
+from raftsql.sql.commands import Column, Effects, ErrorCode, Failed, Parameters, size_of_columns
 from raftsql.sql.cost import (
     MAX_CHEAP_COMPILE_SECONDS,
     MAX_CHEAP_SECONDS,
@@ -45,7 +45,7 @@ from raftsql_common.tokens import tokenize
 MAX_CACHED_STATEMENTS: Final = 4_096
 
 MAX_CACHED_CHARACTERS: Final = 16 << 20
-"""Maximum total length of the cached statements."""
+"""Maximum total length of the cached statements and the names of their columns and tables."""
 
 MAX_CACHED_PROGRAM_BYTES: Final = 2 << 20
 """Maximum memory that compiling a statement may need if nodes are to cache the statement.
@@ -195,7 +195,8 @@ class Compiler:
             or self._cached_characters > MAX_CACHED_CHARACTERS
         ):
             self.clear_cache()
-        self._cached_characters += len(sql)
+        self._cached_characters += len(sql) + size_of_columns(statement.columns or [])
+        self._cached_characters += sum(len(table) for _, table in statement.uses)
         self.cache[sql] = statement
 
     def clear_cache(self) -> None:

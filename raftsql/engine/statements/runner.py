@@ -402,6 +402,7 @@ class Statements:
         for parameters in rows:
             statement = run(sql, parameters, result)
             run = self._run_row  # Preparing LIKE flushes virtual tables, which a replay does once.
+            del self._effects[1:]  # Only the first row's effects are logged.
             if not keep_rows:
                 result.discard_rows()
             can_repeat = statement.effects.is_repeatable and statement.columns is None

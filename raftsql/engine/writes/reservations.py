@@ -336,7 +336,7 @@ class RowidReservations:
             insert = self._inserts[sql] = _analyze_insert(statements, sql, compiled)
             self._cached_characters += len(sql)
             if insert is not None and insert.template is not None:
-                self._cached_characters += len(insert.template.sql) + len(insert.rowid)
+                self._cached_characters += insert.template.size + len(insert.rowid)
         return self._inserts[sql]
 
 

@@ -13,7 +13,7 @@ from unittest.mock import patch
 import apsw
 import pytest
 
-from raftsql.engine.statements import changed_rows, interrupt
+from raftsql.engine.statements import changed_rows, compiler, interrupt
 from raftsql.sql.commands import CommandKind, Done, Settings
 from tests.engine.transactions.test_transaction import Pair
 from tests.support.engine import Harness, execute
@@ -123,3 +123,15 @@ def test_repeated_constant_is_not_copied_beyond_limit(pair: Pair, sql: str) -> N
         tracemalloc.stop()
     assert not isinstance(result, Done)
     assert peak < len(text) * count / 10
+
+
+@pytest.mark.parametrize(
+    ("table", "column"), [("t" * 1_000, "c"), ("t", "c" * 1_000)], ids=["table", "column"]
+)
+def test_cache_limit_includes_names(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, table: str, column: str
+) -> None:
+    monkeypatch.setattr(compiler, "MAX_CACHED_CHARACTERS", 1_000)
+    harness.script(f"CREATE TABLE {table}({column})", f"CREATE VIEW v AS SELECT * FROM {table}")
+    harness.script("SELECT * FROM v", "SELECT 1", "SELECT 2")
+    assert list(harness.machine.statements.compiler.cache) == ["SELECT 1", "SELECT 2"]

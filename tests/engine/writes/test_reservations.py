@@ -79,3 +79,14 @@ def test_rewrite_copies_no_value_to_unused_parameters(harness: Harness) -> None:
     insert = Statement("INSERT INTO t VALUES (?3)", ["large", None, "used"])
     rewritten = harness.machine.pipeline.reservations.reserve(insert)
     assert rewritten.statement.parameters == [None, None, "used", 1]
+
+
+def test_cache_limit_includes_parameters(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reservations, "MAX_CACHED_CHARACTERS", 1_000)
+    harness.sql("CREATE TABLE t(a)")
+    harness.machine.start_write(Settings.FOREIGN_KEYS)
+    reserved, sql = harness.machine.pipeline.reservations, "INSERT INTO t VALUES (?1000)"
+    reserved.reserve(Statement(sql))
+    assert reserved.rewritten_sql(sql) is not None
+    reserved.reserve(INSERT)
+    assert reserved.rewritten_sql(sql) is None
