@@ -47,6 +47,9 @@ MAX_CACHED_STATEMENTS: Final = 4_096
 MAX_CACHED_CHARACTERS: Final = 16 << 20
 """Maximum total length of the cached statements and the names of their columns and tables."""
 
+_NAME_COST: Final = 100
+"""The number of characters to add for the objects that hold a column's or a table's name."""
+
 MAX_CACHED_PROGRAM_BYTES: Final = 2 << 20
 """Maximum memory that compiling a statement may need if nodes are to cache the statement.
 
@@ -195,8 +198,9 @@ class Compiler:
             or self._cached_characters > MAX_CACHED_CHARACTERS
         ):
             self.clear_cache()
-        self._cached_characters += len(sql) + size_of_columns(statement.columns or [])
-        self._cached_characters += sum(len(table) for _, table in statement.uses)
+        columns = statement.columns or []
+        self._cached_characters += len(sql) + size_of_columns(columns) + _NAME_COST * len(columns)
+        self._cached_characters += sum(len(table) + _NAME_COST for _, table in statement.uses)
         self.cache[sql] = statement
 
     def clear_cache(self) -> None:

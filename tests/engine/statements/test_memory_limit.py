@@ -126,7 +126,9 @@ def test_repeated_constant_is_not_copied_beyond_limit(pair: Pair, sql: str) -> N
 
 
 @pytest.mark.parametrize(
-    ("table", "column"), [("t" * 1_000, "c"), ("t", "c" * 1_000)], ids=["table", "column"]
+    ("table", "column"),
+    [("t" * 1_000, "c"), ("t", "c" * 1_000), ("t", ", ".join("abcdefghij"))],
+    ids=["table", "column", "short columns"],
 )
 def test_cache_limit_includes_names(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, table: str, column: str
