@@ -16,11 +16,16 @@ T = TypeVar("T")
 
 _lock: Final = threading.Lock()
 
+is_set = False
+"""Whether there is a limit. Only the writer changes it, so no other code may rely on this."""
+
 
 def set_limit(max_bytes: int) -> None:
     """Limit SQLite's memory. A value of 0 removes the limit."""
+    global is_set
     with _lock:
         apsw.hard_heap_limit(max_bytes)
+        is_set = max_bytes > 0
 
 
 def without_limit(call: Callable[[], T]) -> T:
