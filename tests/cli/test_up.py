@@ -285,6 +285,7 @@ def test_enables_sql_over_http_and_local_reads(start: Start, tmp_path: Path) -> 
         assert stop(process, signal.SIGTERM) == 0
 
 
+@pytest.mark.nightly
 def test_restarts_cluster_with_users(start: Start, tmp_path: Path) -> None:
     port = three_free_ports()
     process, url = start(tmp_path, port, "--nodes", "1")

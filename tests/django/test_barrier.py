@@ -20,7 +20,7 @@ from django.db import connections, transaction
 from raftsql.django import ReadBarrierMiddleware, read_barrier, run_transaction
 from tests.support.nodes import NO_ELECTIONS
 
-pytestmark = [pytest.mark.e2e, pytest.mark.smoke]
+pytestmark = pytest.mark.e2e
 
 
 @pytest.fixture(scope="module")
@@ -47,6 +47,7 @@ def read(database: Any) -> tuple[int, bool]:
         return cursor.fetchone()[0], cursor.is_local
 
 
+@pytest.mark.smoke
 def test_request_sees_earlier_writes_and_its_own(local, nodes):
     def view(request):
         before = read(local)

@@ -40,6 +40,7 @@ def is_serving(page: str) -> bool:
         return False
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("signum", [*nightly(signal.SIGINT), signal.SIGTERM])
 def test_signal_stops_example_and_its_nodes(start: Start, signum: signal.Signals) -> None:
     process = start("settings", "--changes", "100000")
@@ -68,6 +69,7 @@ def test_example_runs_to_completion(
     assert expected in output
 
 
+@pytest.mark.nightly
 def test_web_example_serves_until_interrupted(start: Start) -> None:
     port = free_port()
     process = start("web", "--port", str(port))

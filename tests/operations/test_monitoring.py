@@ -14,7 +14,7 @@ from tests.support.admin_cluster import AdminCluster
 from tests.support.nodes import STABLE_LEADER
 from tests.support.ports import free_ports
 
-pytestmark = [pytest.mark.e2e, pytest.mark.smoke]
+pytestmark = pytest.mark.e2e
 
 
 class HttpCluster(AdminCluster):
@@ -54,6 +54,7 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpCluster]:
         yield cluster
 
 
+@pytest.mark.smoke
 def test_nodes_report_readiness_and_same_leader(nodes: HttpCluster) -> None:
     for number in (1, 2, 3):
         nodes.wait_until(lambda n=number: nodes.get(n, "/readyz")[0] == 200, "readiness")  # type: ignore[misc]
@@ -64,6 +65,7 @@ def test_nodes_report_readiness_and_same_leader(nodes: HttpCluster) -> None:
         nodes.wait_until(lambda n=number: nodes.metric(n, "raft_leader_id") == leader, "the leader")  # type: ignore[misc]
 
 
+@pytest.mark.smoke
 def test_metrics_count_client_statements(nodes: HttpCluster) -> None:
     leader = nodes.leader()
     with nodes.connect() as connection:
@@ -96,6 +98,7 @@ def test_node_without_majority_is_live_but_not_ready(nodes: HttpCluster) -> None
     )
 
 
+@pytest.mark.nightly
 def test_concurrent_scrapes_cause_no_election(nodes: HttpCluster) -> None:
     leader = nodes.leader()
     before = nodes.metric(leader, "raft_leader_changes_total")

@@ -320,6 +320,7 @@ def test_stuck_node_forwards_watches(tmp_path: Path) -> None:
             assert next(filter(None, watch))
 
 
+@pytest.mark.nightly
 def test_stuck_node_follows_changes_to_users_and_remembers_them(tmp_path: Path) -> None:
     with FaultyCluster(tmp_path, 2) as nodes:
         leader, stuck = nodes.roles()

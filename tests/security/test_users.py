@@ -12,7 +12,7 @@ from raftsql_proto import users_pb2
 from raftsql_shell.output import CommandError
 from tests.support.secure_cluster import PASSWORDS, Secured
 
-pytestmark = [pytest.mark.e2e, pytest.mark.smoke]
+pytestmark = pytest.mark.e2e
 
 FORBIDDEN_FOR_ANN = [
     "SELECT * FROM secrets",
@@ -82,6 +82,7 @@ def test_rejects_every_access_without_permission(traps: Secured, sql: str) -> No
     assert contents(traps) == before
 
 
+@pytest.mark.smoke
 def test_allows_access_with_permission(traps: Secured) -> None:
     with traps.connect("ann") as ann:
         assert ann.execute("SELECT price FROM prices").fetchall() == [(7,)]
@@ -106,6 +107,7 @@ def test_cached_statement_is_authorized_for_each_user(traps: Secured) -> None:
         root.execute("DELETE FROM secrets WHERE what = 'by root'")
 
 
+@pytest.mark.smoke
 def test_revoke_takes_effect_immediately(traps: Secured) -> None:
     with traps.connect("ann") as ann:
         ann.execute("SELECT * FROM prices").fetchall()
@@ -127,6 +129,7 @@ def test_open_transaction_does_not_block_revoke(traps: Secured) -> None:
         assert root.execute("SELECT * FROM orders WHERE what = 'held'").fetchall() == []
 
 
+@pytest.mark.smoke
 def test_roles_apply_to_all_tables(secured: Secured) -> None:
     secured.change("rita", add=users_pb2.AddUser(password="rita's own word", role="ROLE_READ"))
     with secured.connect("rita", "rita's own word") as rita:

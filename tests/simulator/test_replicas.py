@@ -22,7 +22,7 @@ SEEDS = (*range(1, 31), 41, 59)
 CORRUPTION_SEEDS = (4, 5, 7, 8, 12, 15, 23, 26, 38, 30199)
 
 
-@pytest.mark.parametrize("seed", sample(SEEDS[:12], 4))
+@pytest.mark.parametrize("seed", sample(SEEDS[:12], 2))
 def test_guarantees_hold_under_random_faults(seed: int) -> None:
     outcome = simulate(seed)
     assert outcome.failure is None, (

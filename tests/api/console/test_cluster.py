@@ -187,6 +187,7 @@ async def test_serves_state_and_stale_reads_without_majority(nodes: Consoles) ->
     await asyncio.gather(task, return_exceptions=True)
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 async def test_streams_large_result_in_limited_memory(nodes: Consoles) -> None:
     leader = nodes.leader()

@@ -16,7 +16,7 @@ import raftsql
 from tests.support.nodes import PROGRAM, Cluster, Nodes
 from tests.support.nodes import raftsql as program
 
-pytestmark = [pytest.mark.e2e, pytest.mark.smoke]
+pytestmark = pytest.mark.e2e
 
 PERSON = "CREATE TABLE person(id INTEGER PRIMARY KEY, name, age)"
 
@@ -32,6 +32,7 @@ def row(number: int, name: Any, age: Any = None) -> dict[str, Any]:
     return {"id": number, "name": name, "age": age}
 
 
+@pytest.mark.smoke
 def test_delivers_later_changes_grouped_by_transaction(connection: raftsql.Connection) -> None:
     connection.execute("INSERT INTO person VALUES (1, 'ann', 30)")
     watch = connection.watch("Person")
@@ -140,6 +141,7 @@ def test_oversized_transaction_raises_changes_lost(
     assert connection.execute("SELECT count(*) FROM person").fetchall() == [(200_000,)]
 
 
+@pytest.mark.smoke
 async def test_async_watch(connection: raftsql.Connection, nodes: Nodes) -> None:
     async with raftsql.connect_async(nodes.url) as listener:
         watch = listener.watch("person")
@@ -150,6 +152,7 @@ async def test_async_watch(connection: raftsql.Connection, nodes: Nodes) -> None
         assert await following == [("insert", "person", None, row(1, None))]
 
 
+@pytest.mark.smoke
 def test_watch_command_prints_one_line_per_transaction(
     connection: raftsql.Connection, nodes: Nodes
 ) -> None:
