@@ -35,7 +35,7 @@ from raftsql.engine.statements.compiler import Tables
 from raftsql.engine.statements.interrupt import ABANDONED, Check
 from raftsql.engine.transactions.interface import ReplayCost, cost_of
 from raftsql.engine.transactions.ordinary import ABORTED, OpenTransaction, conflict
-from raftsql.engine.transactions.read_set import ReadSet, size_of
+from raftsql.engine.transactions.read_set import OBJECT_BYTES, ReadSet, size_of
 from raftsql.engine.writes.pipeline import Executed, Pipeline, WriteRequest
 from raftsql.engine.writes.reservations import Reservation, packed_form
 from raftsql.raft.messages import Entry
@@ -61,8 +61,6 @@ MAX_HISTORY_BYTES: Final = 256 << 10
 """Maximum size in bytes of the SQL and parameters that a concurrent transaction records for replay,
 including its reads from the read view."""
 
-_OBJECT_BYTES: Final = 32
-"""Estimated memory overhead of one decoded row or parameter."""
 
 SCHEMA_CHANGED: Final = Failed(
     ErrorCode.SERIALIZATION,
@@ -225,7 +223,8 @@ class ConcurrentTransaction:
         self._size += _size_of(statement)
         if self._partial is not None:
             self._partial.add(step)
-        if writer.rollback_loads_schema:
+        # Adding the rowids can make a statement much larger than `_is_too_long` has assumed.
+        if writer.rollback_loads_schema or self._size > MAX_HISTORY_BYTES:
             writer.interrupter.is_overdue = None  # The statement can no longer be abandoned.
             return self.keep_lock(check) or result
         return result
@@ -453,4 +452,4 @@ def _size_of(statement: Statement | Batch) -> int:
     """Estimate the memory that a statement occupies, including its decoded parameters."""
     rows = statement.many.rows if isinstance(statement, Batch) else [statement.parameters]
     objects = sum(1 + len(row or ()) for row in rows)
-    return len(packed_form(statement)) + objects * _OBJECT_BYTES
+    return len(packed_form(statement)) + objects * OBJECT_BYTES

@@ -144,11 +144,17 @@ class ReadSet:
 
 _BINDING_CODES: Final = frozenset({apsw.SQLITE_RANGE, apsw.SQLITE_MISUSE})
 
+OBJECT_BYTES: Final = 32
+"""Estimated memory overhead of one decoded row or parameter."""
+
 
 def size_of(sql: str, parameters: Parameters) -> int:
-    """Return the length of a statement's SQL and parameters. Numbers count as 0."""
-    values = parameters.values() if isinstance(parameters, dict) else parameters or ()
-    return len(sql) + sum(len(value) for value in values if isinstance(value, str | bytes))
+    """Estimate the memory for a statement's SQL, its parameters and their names."""
+    items = (
+        [*parameters, *parameters.values()] if isinstance(parameters, dict) else parameters or []
+    )
+    lengths = sum(len(item) for item in items if isinstance(item, str | bytes))
+    return len(sql) + lengths + OBJECT_BYTES * len(items)
 
 
 # Tables written since the read view.

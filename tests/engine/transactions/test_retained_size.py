@@ -1,0 +1,44 @@
+"""A transaction that doesn't hold the write lock retains only a limited amount of data."""
+
+from __future__ import annotations
+
+import apsw
+import pytest
+
+from raftsql.engine.transactions import concurrent, read_set
+from raftsql.engine.transactions.concurrent import ConcurrencyStats, ConcurrentTransaction
+from raftsql.sql.commands import (
+    ZERO_COUNTERS,
+    Batch,
+    ErrorCode,
+    Failed,
+    Many,
+    Parameters,
+    Settings,
+    encode,
+)
+from tests.support.engine import Harness, execute
+
+
+@pytest.mark.parametrize("parameters", [[0.5] * 100, {"a" * 1_000: None}], ids=["numbers", "name"])
+def test_all_parameters_count_toward_limit_of_read_set(
+    monkeypatch: pytest.MonkeyPatch, parameters: Parameters
+) -> None:
+    monkeypatch.setattr(read_set, "MAX_RECORDED_BYTES", 1_000)
+    reads, result = read_set.ReadSet(set()), Failed(ErrorCode.SQL, apsw.SQLITE_ERROR, "error")
+    assert reads.add("SELECT ?", [0.5], result) is not None
+    assert reads.add("SELECT ?", parameters, result) is None
+
+
+@pytest.mark.parametrize(("rows", "keeps_lock"), [(1, False), (50, True)])
+def test_added_rowids_count_toward_limit_of_concurrent_transaction(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, rows: int, keeps_lock: bool
+) -> None:
+    monkeypatch.setattr(concurrent, "MAX_HISTORY_BYTES", 6_000)
+    harness.sql("CREATE TABLE t(a)")
+    transaction = ConcurrentTransaction(
+        harness.machine.pipeline, Settings.FOREIGN_KEYS, ZERO_COUNTERS, None, ConcurrencyStats()
+    )
+    many = Many("INSERT INTO t VALUES (:a), (:a), (:a)", [{"a": None}] * rows)
+    assert execute(transaction, Batch(many, encode(many))).changes == 3 * rows
+    assert transaction.keeps_lock is keeps_lock
