@@ -306,7 +306,8 @@ class RowidReservations:
 
         If the result is unknown, return MAX_ROWID, above which nothing can be reserved.
         """
-        sql = f"SELECT max({insert.rowid}) FROM {quoted(insert.table)}"
+        # Edited statistics could otherwise make SQLite scan an index.
+        sql = f"SELECT max({insert.rowid}) FROM {quoted(insert.table)} NOT INDEXED"
         try:
             ((highest,),) = self._writer.statements.execute_internal(sql)
         except apsw.CorruptError:  # No checksum has failed, so only the INSERT should fail.

@@ -53,7 +53,14 @@ def test_cache_limit_includes_templates(tmp_path: Path, monkeypatch: pytest.Monk
     assert reserved.rewritten_sql(INSERT.sql) is None
 
 
-@pytest.mark.parametrize("statistics", ["'i', '1 1 sz=2'", "'i', '0 0'"])
+@pytest.mark.parametrize(
+    "statistics",
+    [
+        "('t', 'i', '1 1 sz=2')",
+        "('t', 'i', '0 0')",
+        "('t', 'i', '1 1 sz=2'), ('t', NULL, '2 sz=30000')",
+    ],
+)
 def test_reservation_does_not_scan_table_with_outdated_statistics(
     harness: Harness, statistics: str
 ) -> None:
@@ -61,7 +68,7 @@ def test_reservation_does_not_scan_table_with_outdated_statistics(
         "CREATE TABLE t(a, b TEXT)",
         "CREATE INDEX i ON t(a)",
         "ANALYZE",
-        f"INSERT INTO sqlite_stat1 VALUES ('t', {statistics})",
+        f"INSERT INTO sqlite_stat1 VALUES {statistics}",
     )
     harness.many("INSERT INTO t(a) VALUES (?)", [[1]] * 1_000)
     harness.machine.start_write(Settings.FOREIGN_KEYS)
