@@ -201,6 +201,10 @@ class ConcurrentTransaction:
             return None
         sql, (statement, reservation, explicit_table) = statement.sql, rewritten
         if reservation is not None:
+            if self._is_too_long(statement):  # The rowids can make it much larger.
+                self._pipeline.reservations.cancel(reservation)
+                writer.statements.budget.require_no_limit()  # `replay_cost` didn't foresee this.
+                return None
             self._reservations.append(reservation)
 
         self._clock_ms = max(self._clock_ms, writer.clock_ms, clock_ms)
@@ -223,8 +227,7 @@ class ConcurrentTransaction:
         self._size += _size_of(statement)
         if self._partial is not None:
             self._partial.add(step)
-        # Adding the rowids can make a statement much larger than `_is_too_long` has assumed.
-        if writer.rollback_loads_schema or self._size > MAX_HISTORY_BYTES:
+        if writer.rollback_loads_schema:
             writer.interrupter.is_overdue = None  # The statement can no longer be abandoned.
             return self.keep_lock(check) or result
         return result

@@ -5,6 +5,7 @@ from __future__ import annotations
 import apsw
 import pytest
 
+from raftsql.engine.errors import OverBudget
 from raftsql.engine.transactions import concurrent, read_set
 from raftsql.engine.transactions.concurrent import ConcurrencyStats, ConcurrentTransaction
 from raftsql.sql.commands import (
@@ -42,3 +43,23 @@ def test_added_rowids_count_toward_limit_of_concurrent_transaction(
     many = Many("INSERT INTO t VALUES (:a), (:a), (:a)", [{"a": None}] * rows)
     assert execute(transaction, Batch(many, encode(many))).changes == 3 * rows
     assert transaction.keeps_lock is keeps_lock
+
+
+def test_falls_back_to_write_lock_only_without_budget(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The fallback repeats all earlier statements, which must not happen in the event loop."""
+    harness.sql("CREATE TABLE t(a)")
+    pipeline, insert = harness.machine.pipeline, f"INSERT INTO t VALUES (1){', (1)' * 39}"
+    transaction = ConcurrentTransaction(
+        pipeline, Settings.FOREIGN_KEYS, ZERO_COUNTERS, None, ConcurrencyStats()
+    )
+    # The limit fits two rewritten statements and the original text of a third.
+    monkeypatch.setattr(concurrent, "MAX_HISTORY_BYTES", 4_500)
+    execute(transaction, insert)
+    execute(transaction, insert)
+    result = pipeline.within_budget(lambda: execute(transaction, insert), lambda: 0)
+    assert isinstance(result, OverBudget)
+    assert not transaction.keeps_lock
+    assert execute(transaction, insert).last_insert_rowid == 120
+    assert transaction.keeps_lock
