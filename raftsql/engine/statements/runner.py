@@ -313,6 +313,8 @@ class Statements:
 
     def _run(self, sql: str, parameters: Parameters, result: _Result) -> CompiledStatement:
         """Check and run a statement once, and add its changes and rows to `result`."""
+        if sql not in self.compiler.cache:  # Undoing a replacement of LIKE is not cheap either.
+            self.budget.require_no_limit()
         self.like.prepare(sql, self.schema)
         return self._run_row(sql, parameters, result)
 

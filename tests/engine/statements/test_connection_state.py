@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from raftsql.engine.errors import OverBudget
 from raftsql.engine.transactions.concurrent import ConcurrencyStats, ConcurrentTransaction
 from raftsql.engine.transactions.ordinary import OpenTransaction
 from raftsql.sql.commands import (
@@ -212,3 +213,16 @@ def test_commits_after_savepoint_restores_negative_count_of_violations(
     execute(transaction, "ROLLBACK TO s")
     assert isinstance(harness.commit(transaction), Done)
     assert_follower_agrees(harness, tmp_path)
+
+
+def test_rewritten_insert_does_not_reconnect_under_budget(harness: Harness) -> None:
+    harness.sql('CREATE TABLE t("like")')
+    machine, connection = harness.machine, harness.machine.connection
+    transaction = ConcurrentTransaction(
+        machine.pipeline, Settings.CASE_SENSITIVE_LIKE, ZERO_COUNTERS, None, ConcurrencyStats()
+    )
+    result = machine.pipeline.within_budget(
+        lambda: execute(transaction, "INSERT INTO t VALUES (1)"), lambda: 0
+    )
+    assert isinstance(result, OverBudget)
+    assert machine.connection is connection
