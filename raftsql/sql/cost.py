@@ -120,17 +120,18 @@ def has_cheap_steps(program: Sequence[Any]) -> bool:
     if len(program) > MAX_CHEAP_INSTRUCTIONS:
         return False
     stored, read, deletes = set(), set(), 0
-    for _, opcode, cursor, _, _, operand, *_ in program:
+    for _, opcode, p1, _, _, operand, *_ in program:
         if opcode in _SLOW_OPCODES:
             return False
         if opcode in _CALLS and ascii_upper(operand.partition("(")[0]) not in CHEAP_FUNCTIONS:
             return False
-        if len(operand or "") > MAX_CHEAP_CHARACTERS // 2:  # The limit could cut an error message.
+        length = p1 if opcode == "Blob" else len(operand or "")  # EXPLAIN cuts a blob at a NUL.
+        if length > MAX_CHEAP_CHARACTERS // 2:  # The limit could cut an error message.
             return False
         if opcode in ("OpenRead", "OpenWrite", "ReopenIdx"):
-            stored.add(cursor)
+            stored.add(p1)
         elif opcode == "Column":
-            read.add(cursor)
+            read.add(p1)
         elif opcode == "Delete":  # SQLite also uses Delete for an update or a replacement.
             deletes += 1
     return len(stored & read) <= MAX_CHEAP_TABLES and deletes <= _DELETES_PER_ROW

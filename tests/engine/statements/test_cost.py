@@ -112,3 +112,12 @@ def test_check_of_deferred_keys_keeps_statements_prepared(
     monkeypatch.setattr(Authorizer, "_observe", lambda _, *action: actions.append(action))
     assert isinstance(harness.sql(sql), Done)
     assert not actions
+
+
+@pytest.mark.parametrize(("size", "is_cheap"), [(10, True), (10_000, False)])
+def test_insert_of_large_default_is_not_cheap(harness: Harness, size: int, is_cheap: bool) -> None:
+    harness.sql(f"CREATE TABLE blobs(a DEFAULT x'{'00' * size}')")
+    sql = "INSERT INTO blobs DEFAULT VALUES"
+    for _ in range(2):
+        harness.sql(sql)
+    assert harness.machine.pipeline.is_cheap_statement(sql, Settings.FOREIGN_KEYS) is is_cheap
