@@ -238,7 +238,12 @@ class ConcurrentTransaction:
 
         If a result has changed, roll the transaction back and return the conflict.
         """
-        return None if self.keeps_lock else self._ensure_attempt(None, check)
+        if self.keeps_lock:
+            return None
+        if failed := self._ensure_attempt(None, check):
+            return failed
+        # A repeated read can replace LIKE, and an eviction must be cheap.
+        return self.keep_lock(check) if self._writer.rollback_loads_schema else None
 
     def change_settings(self, settings: Settings, check: Check) -> Failed | None:
         """Apply `settings` to subsequent statements.
@@ -261,7 +266,7 @@ class ConcurrentTransaction:
         """
         if self.keeps_lock:
             return None
-        if failed := self.validate(check):
+        if failed := self._ensure_attempt(None, check):
             return failed
         self._open_attempt.keep_lock(check)
         self.keeps_lock = True

@@ -315,6 +315,24 @@ def test_case_sensitive_like_keeps_write_lock(node: ReplicaHarness) -> None:
     assert client.commit().done
 
 
+def test_repeated_read_with_case_sensitive_like_keeps_write_lock(node: ReplicaHarness) -> None:
+    settings = Settings.FOREIGN_KEYS | Settings.CASE_SENSITIVE_LIKE
+    client, other = (
+        Client(node, node.replica.scheduler.begin(settings, mode=Mode.CONCURRENT)) for _ in range(2)
+    )
+    update = "UPDATE t SET x = x + 1 WHERE x = 1 OR x = 2"
+    client.select("SELECT 'a' LIKE 'b' FROM other")
+    assert other.execute(update).done  # A known statement doesn't repeat the read before it runs.
+    assert other.execute("INSERT INTO t VALUES (3, 0)").done
+    assert other.commit().done
+    assert "UNIQUE" in client.execute(update).results[0].message
+    blocked = node.write("DELETE FROM other")
+    node.settle()
+    assert blocked.response_count == 0
+    assert client.commit().done
+    assert blocked.done
+
+
 def test_history_limit_counts_memory_of_decoded_parameters(node: ReplicaHarness) -> None:
     many = Many("DELETE FROM t WHERE x = ?", [[0]] * (MAX_HISTORY_BYTES // 50))
     client, reply = started(node), RecordingReply()
