@@ -42,6 +42,7 @@ CHEAP = [
     "UPDATE t SET n = 1 WHERE id = 1 RETURNING n",
     # The budget stops these statements if they visit too many rows.
     "UPDATE t SET n = 1 WHERE id IN (1, 2, 3)",
+    "UPDATE t SET n = 1 WHERE id = 1 AND n IN (SELECT parent FROM child)",
     "UPDATE t SET name = name || name",
     "DELETE FROM indexed_parent WHERE id = 1",
     "INSERT INTO scanned_parent DEFAULT VALUES",
