@@ -438,6 +438,8 @@ def _pragma(tokens: list[Token]) -> Classification:
         change = SettingChange(SETTING_PRAGMAS[name], enabled)
         return Classification(StatementKind.SETTING, setting=change)
     if name in WRITE_PRAGMAS:
+        if ascii_upper(tokens[1].key) == "TEMP":
+            reject(tokens, 1, "the temp schema", _TEMPORARY)
         return Classification(StatementKind.WRITE)
     if name in IGNORED_PRAGMAS or name.lower() in TIMEOUT_PRAGMAS:
         return _no_effect(name, IGNORED_PRAGMAS.get(name, {}))

@@ -377,6 +377,7 @@ REJECTED = {
     "CREATE TEMPORARY TABLE x(a)": "temporary objects",
     "CREATE/**/TEMP VIEW x AS SELECT 1": "temporary objects",
     "CREATE TEMP TRIGGER g AFTER INSERT ON t BEGIN SELECT 1; END": "temporary objects",
+    "PRAGMA temp.user_version = 5": "temporary objects",
     "CREATE TABLE temp.x(a)": "temporary objects",
     'CREATE TABLE IF NOT EXISTS "temp".x(a)': "temporary objects",
     "CREATE VIEW temp.x AS SELECT 1": "temporary objects",
