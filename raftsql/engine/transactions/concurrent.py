@@ -281,7 +281,7 @@ class ConcurrentTransaction:
         """
         if self.aborted:
             return ABORTED
-        if failed := self.validate(check):
+        if not self.keeps_lock and (failed := self._ensure_attempt(None, check)):
             return failed
         command = self._open_attempt.commit(request, clock_ms=clock_ms, check=check)
         if isinstance(command, Executed):

@@ -333,6 +333,18 @@ def test_repeated_read_with_case_sensitive_like_keeps_write_lock(node: ReplicaHa
     assert blocked.done
 
 
+def test_repeating_reads_at_commit_is_not_a_fallback(node: ReplicaHarness) -> None:
+    settings = Settings.FOREIGN_KEYS | Settings.CASE_SENSITIVE_LIKE
+    client, other = (
+        Client(node, node.replica.scheduler.begin(settings, mode=Mode.CONCURRENT)) for _ in range(2)
+    )
+    client.select("SELECT 'a' LIKE 'b' FROM other")
+    for each in (other, client):
+        assert each.execute("UPDATE t SET y = 1 WHERE x = 1").done
+        assert each.commit().done
+    assert node.replica.scheduler.concurrency.fallbacks == 0
+
+
 def test_history_limit_counts_memory_of_decoded_parameters(node: ReplicaHarness) -> None:
     many = Many("DELETE FROM t WHERE x = ?", [[0]] * (MAX_HISTORY_BYTES // 50))
     client, reply = started(node), RecordingReply()
