@@ -66,12 +66,13 @@ def auth_message(user: str, client_nonce: bytes, server_nonce: bytes) -> bytes:
 def prove(password: str, salt: bytes, cost: int, block: int, message: bytes) -> tuple[bytes, bytes]:
     """Return the proof for a password, and the signature that the node must return.
 
-    The computation takes about 0.1 seconds. Raises ValueError if `cost` is below `MIN_COST`.
+    The computation takes about 0.1 seconds. Raises ValueError if `cost` is below `MIN_COST`, or if
+    `block` is below `BLOCK`.
     """
-    if cost < MIN_COST:
+    if cost < MIN_COST or block < BLOCK:
         raise ValueError(
-            f"the node requested a scrypt cost that would reveal the password: 2^{cost}"
-            f" (the minimum is 2^{MIN_COST})"
+            f"the node requested a scrypt cost that would reveal the password: N=2^{cost},"
+            f" r={block} (the minimum is N=2^{MIN_COST}, r={BLOCK})"
         )
     client_key, server_key = _keys(password, salt, cost, block)
     proof = _xor(client_key, _mac(_hash(client_key), message))

@@ -509,9 +509,13 @@ async def test_challenge_expires(env: AuthEnv) -> None:
         env.authenticator.prove("ann", challenge.nonce, b"", b"", LOCAL_PEER)
 
 
-def test_client_rejects_challenge_with_weak_cost() -> None:
+@pytest.mark.parametrize(("cost", "block"), [(1, 8), (15, 1)])
+def test_client_rejects_challenge_with_weak_cost(
+    cost: int, block: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(scram, "BLOCK", 8)  # The tests run with a lower value.
     with pytest.raises(ValueError, match="would reveal the password"):
-        scram.prove(PASSWORD, b"salt", 1, 8, b"message")
+        scram.prove(PASSWORD, b"salt", cost, block, b"message")
 
 
 async def test_one_address_cannot_fill_password_queue(env: AuthEnv) -> None:
