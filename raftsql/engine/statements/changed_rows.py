@@ -65,7 +65,7 @@ def new_values(change: apsw.PreUpdate) -> tuple[apsw.SQLiteValue, ...] | None:
     """Return `change.new`, without the limit on SQLite's memory.
 
     SQLite expands a trailing zeroblob() in the record that it is about to store, and crashes if
-    that fails. The size of a row bounds the extra memory. A replay has no limit to lift.
+    that fails. The size of a row bounds the extra memory.
     """
     return heap_limit.without_limit(lambda: change.new) if heap_limit.is_set else change.new
 

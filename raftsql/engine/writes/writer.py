@@ -224,7 +224,7 @@ class Writer:
         return (
             statements.state.needs_reload  # See `SchemaState.end_transaction`.
             or statements.state.has_savepoints  # The next client could use those savepoints.
-            or statements.like.is_replaced
+            or self.ends_with_reload
             or self.sessions.unsaved_bytes > MAX_UNSAVED_BYTES
             or (recorder is not None and recorder.waiting_bytes > MAX_UNSAVED_BYTES)
         )
@@ -233,7 +233,12 @@ class Writer:
     def rollback_loads_schema(self) -> bool:
         """Whether a rollback would load the schema again, which is too slow for the event loop."""
         state = self.statements.state
-        return state.needs_reload or state.wrote_virtual or self.statements.like.is_replaced
+        return state.needs_reload or state.wrote_virtual or self.ends_with_reload
+
+    @property
+    def ends_with_reload(self) -> bool:
+        """Whether COMMIT and ROLLBACK will load the schema again, even if nothing was written."""
+        return self.statements.like.is_replaced or self.statements.state.memory.is_bloated
 
     @property
     def must_roll_back(self) -> bool:
