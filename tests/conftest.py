@@ -1,11 +1,12 @@
 """Process-wide setup and shared fixtures. See tests/README.md."""
 
+import fcntl
 import gc
 import os
 import signal
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -13,6 +14,7 @@ from tempfile import TemporaryDirectory
 import pytest
 from hypothesis import HealthCheck, settings
 
+from raftsql.storage import journal
 from raftsql_common import scram
 from tests.support import nodes as real_nodes
 from tests.support.admin_cluster import AdminCluster
@@ -37,8 +39,11 @@ if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
 gc.disable()
 
 # Hashing a password takes 0.1 s by default, and the tests log in as the same few users repeatedly.
-scram.COST = scram.MIN_COST
+scram.COST, scram.BLOCK = scram.MIN_COST, 1
 scram._keys = cache(scram._keys)
+
+# Preallocating a full segment on tmpfs takes longer than most tests. Real nodes use the default.
+journal.SEGMENT_BYTES = 1 << 20
 
 # The engine requires the process's time zone to be UTC.
 os.environ["TZ"] = "UTC"
@@ -76,6 +81,18 @@ def pytest_configure(config: pytest.Config) -> None:
         os.environ["TMPDIR"] = directory.name
         config.add_cleanup(directory.cleanup)
     config.add_cleanup(real_nodes.fork_server.close)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(
+    collector: pytest.Collector,
+) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
+    """Let one worker at a time import a test module, so that only the first one compiles it."""
+    if not isinstance(collector, pytest.Module):
+        return (yield)
+    with collector.path.open("rb") as source:
+        fcntl.flock(source, fcntl.LOCK_EX)
+        return (yield)
 
 
 def pytest_collection_finish() -> None:

@@ -74,7 +74,7 @@ class Journal:
         directory: Path,
         files: Files,
         *,
-        segment_bytes: int = SEGMENT_BYTES,
+        segment_bytes: int | None = None,
         must_exist: bool = False,
     ) -> Journal:
         """Open and recover the journal in `directory`, or create a new journal.
@@ -82,7 +82,7 @@ class Journal:
         Raise `CorruptJournal` if the journal is corrupted. If `must_exist` is set and there is no
         journal, raise `JournalLost`.
         """
-        journal = cls(directory, files, segment_bytes)
+        journal = cls(directory, files, segment_bytes or SEGMENT_BYTES)
         try:
             files.make_directory(directory)
             recovered = recover(files, directory)

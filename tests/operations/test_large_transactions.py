@@ -38,7 +38,6 @@ def local_summary(nodes: AdminCluster, number: int) -> Any:
         return connection.execute(sql, consistency="stale").fetchone()
 
 
-@pytest.mark.smoke
 def test_large_transaction_reaches_all_nodes_despite_follower_crash(
     own_nodes: AdminCluster,
 ) -> None:
@@ -81,6 +80,7 @@ def test_rollback_discards_large_transaction(nodes: AdminCluster) -> None:
         assert local_summary(nodes, nodes.leader()) == (10, 45, 10)
 
 
+@pytest.mark.smoke
 def test_autocommit_executemany_is_atomic_and_keeps_counters(nodes: AdminCluster) -> None:
     with raftsql.connect(nodes.url, autocommit=True, timeout=60) as connection:
         connection.execute("CREATE TABLE t(a INTEGER PRIMARY KEY, b)")
