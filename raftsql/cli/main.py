@@ -13,7 +13,7 @@ import os
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, NoReturn
 
 from raftsql_common import platform
 
@@ -202,6 +202,12 @@ def _print_version() -> None:
     print(f"raftsql {raftsql.__version__}")
 
 
+class _Parser(argparse.ArgumentParser):
+    def error(self, message: str) -> NoReturn:
+        """Report a mistake in one line, without the usage text."""
+        self.exit(2, f"{self.prog}: {message}; see `{self.prog} --help`\n")
+
+
 def _command(arguments: list[str]) -> int:
     name, *rest = arguments
     if platform.IS_WINDOWS and name in _SERVER_COMMANDS:
@@ -211,7 +217,7 @@ def _command(arguments: list[str]) -> int:
             file=sys.stderr,
         )
         return 2
-    parser = argparse.ArgumentParser(f"raftsql {name}", description=COMMANDS[name])
+    parser = _Parser(f"raftsql {name}", description=COMMANDS[name])
     match name:
         case "serve":
             return _serve(parser, rest)

@@ -120,6 +120,14 @@ def test_suggests_command_for_typo(
     assert f"raftsql://{typo}/" in stderr
 
 
+@pytest.mark.parametrize("command", ["user", "database", "cert"])
+def test_mistyped_action_gets_one_line(command: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        main([command, "lsit"])
+    (stderr,) = capsys.readouterr().err.splitlines()
+    assert f"raftsql {command} --help" in stderr
+
+
 @pytest.mark.parametrize(
     ("word", "hint"), [("dump", "backup --sql"), ("init", "raftsql up"), ("add-node", "--help")]
 )
@@ -172,8 +180,8 @@ def test_user_subcommand_prints_its_own_usage(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     with pytest.raises(SystemExit):
-        main(["user", "passwd"])
-    usage = capsys.readouterr().err
+        main(["user", "passwd", "--help"])
+    usage = capsys.readouterr().out
     assert usage.startswith("usage: raftsql user passwd [-h] [--url URL] name\n")
     assert "grant" not in usage
 
