@@ -280,12 +280,16 @@ def _nodes(text: Any) -> tuple[str, ...]:
 
 def _node(text: str) -> str:
     match = _HOST.match(text.strip())
-    if match is None:
+    if match is None or not _has_valid_labels(match[1] or match[2]):
         raise ProgrammingError(f"invalid address: {text!r}; expected host:port or [ipv6]:port")
     port = int(match[3] or PORT)
     if not 0 < port < 65536:
         raise ProgrammingError(f"invalid port in address: {text!r}; expected 1 to 65535")
     return f"[{match[1]}]:{port}" if match[1] else f"{match[2]}:{port}"
+
+
+def _has_valid_labels(host: str) -> bool:
+    return all(0 < len(label) < 64 for label in host.removesuffix(".").split("."))
 
 
 def _seconds(value: Any) -> float:

@@ -104,6 +104,7 @@ def test_default_url_comes_from_environment(monkeypatch: pytest.MonkeyPatch) -> 
         ("raftql://a:1/", "use raftsql://"),
         ("raftsql://a:x/", "host:port"),
         ("raftsql://a:0/", "1 to 65535"),
+        ("raftsql://a..b/", "invalid address"),
         ("raftsql://a:70000/", "1 to 65535"),
         ("raftsql://a b:1/", "host:port"),
         ("raftsql://::1:5/", "[ipv6]:port"),
