@@ -39,7 +39,8 @@ if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
 gc.disable()
 
 # Hashing a password takes 0.1 s by default, and the tests log in as the same few users repeatedly.
-scram.COST, scram.BLOCK = scram.MIN_COST, 1
+scram.COST = scram.MIN_COST
+scram.BLOCK = scram.MIN_BLOCK = 1
 scram._keys = cache(scram._keys)
 
 # Preallocating a full segment on tmpfs takes longer than most tests. Real nodes use the default.

@@ -25,6 +25,9 @@ MIN_COST: Final = 14
 """Minimum scrypt cost that a client accepts. With a lower cost, a fake node could use the client's
 proof to guess the password by brute force."""
 
+MIN_BLOCK: Final = 8
+"""Like `MIN_COST`, but for the block size."""
+
 MAX_MEMORY_BYTES: Final = 256 << 20
 
 MAX_PASSWORD_BYTES: Final = 1024
@@ -67,12 +70,12 @@ def prove(password: str, salt: bytes, cost: int, block: int, message: bytes) -> 
     """Return the proof for a password, and the signature that the node must return.
 
     The computation takes about 0.1 seconds. Raises ValueError if `cost` is below `MIN_COST`, or if
-    `block` is below `BLOCK`.
+    `block` is below `MIN_BLOCK`.
     """
-    if cost < MIN_COST or block < BLOCK:
+    if cost < MIN_COST or block < MIN_BLOCK:
         raise ValueError(
             f"the node requested a scrypt cost that would reveal the password: N=2^{cost},"
-            f" r={block} (the minimum is N=2^{MIN_COST}, r={BLOCK})"
+            f" r={block} (the minimum is N=2^{MIN_COST}, r={MIN_BLOCK})"
         )
     client_key, server_key = _keys(password, salt, cost, block)
     proof = _xor(client_key, _mac(_hash(client_key), message))

@@ -513,7 +513,7 @@ async def test_challenge_expires(env: AuthEnv) -> None:
 def test_client_rejects_challenge_with_weak_cost(
     cost: int, block: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(scram, "BLOCK", 8)  # The tests run with a lower value.
+    monkeypatch.setattr(scram, "MIN_BLOCK", 8)  # The tests run with a lower value.
     with pytest.raises(ValueError, match="would reveal the password"):
         scram.prove(PASSWORD, b"salt", cost, block, b"message")
 
