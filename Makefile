@@ -94,10 +94,10 @@ clean: ## Remove the virtual environment, the built site and the caches
 # The markers divide the tests into three disjoint sets, so every test belongs to exactly one.
 IS_FAST := (smoke or not (e2e or slow))
 # The tests sync thousands of small files, so they use tmpfs if it is large and memory is plentiful.
-TMPFS := $(shell grep -s ' /dev/shm ' /proc/mounts | grep -qv noexec && \
+TMPFS = $(shell grep -s ' /dev/shm ' /proc/mounts | grep -qv noexec && \
 	awk '/^MemAvailable/ {exit $$2 < 16e6}' /proc/meminfo && \
 	df -Pk /dev/shm | awk 'NR == 2 && $$4 > 12e6 {print "/dev/shm"}')
-PYTEST := TMPDIR="$(or $(TMPDIR),$(TMPFS),/tmp)" $(BIN)/python -m pytest -q
+PYTEST = TMPDIR="$(or $(TMPDIR),$(TMPFS),/tmp)" $(BIN)/python -m pytest -q
 PARALLEL := --numprocesses auto --dist worksteal
 NIGHTLY := test-long test-random test-sqlalchemy test-django simulate simulate-replicas mutants \
 	fuzz exactly-once faults faults-databases faults-mutants soak

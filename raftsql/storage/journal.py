@@ -80,7 +80,8 @@ class Journal:
         """Open and recover the journal in `directory`, or create a new journal.
 
         Raise `CorruptJournal` if the journal is corrupted. If `must_exist` is set and there is no
-        journal, raise `JournalLost`.
+        journal, raise `JournalLost`. `segment_bytes` defaults to `SEGMENT_BYTES`, which tests
+        may lower.
         """
         journal = cls(directory, files, segment_bytes or SEGMENT_BYTES)
         try:

@@ -14,8 +14,10 @@ from pathlib import Path
 
 import pytest
 
+import raftsql
 from raftsql.cli.main import main
 from tests.driver.fake import FakeServer
+from tests.support.nodes import Cluster
 from tests.support.ports import free_port
 
 WRITE = "import sqlite3; sqlite3.connect('app.db').execute('CREATE TABLE t(a)')"
@@ -68,6 +70,17 @@ def test_rejects_python_that_ignores_the_environment(options: str) -> None:
     script.chmod(0o755)
     for command in ([sys.executable, *options.split(), "script"], ["./script"]):
         assert main(["run", "--sqlite", f"app.db={URL}", "--", *command]) == 2
+
+
+@pytest.mark.e2e
+@pytest.mark.smoke
+def test_redirects_program_to_real_node(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster.start_nodes(1)
+    monkeypatch.setenv("RAFTSQL_URL", cluster.url)
+    subprocess.run(command_line("app.db", sys.executable, "-c", WRITE), check=True)
+    with closing(raftsql.connect(cluster.url)) as connection:
+        assert connection.execute("SELECT * FROM t").fetchall() == []
+    assert not Path("app.db").exists()
 
 
 @pytest.mark.e2e
