@@ -125,8 +125,9 @@ def has_cheap_steps(program: Sequence[Any]) -> bool:
             return False
         if opcode in _CALLS and ascii_upper(operand.partition("(")[0]) not in CHEAP_FUNCTIONS:
             return False
-        # EXPLAIN cuts a blob at its first NUL. A Blob without an operand is a Bloom filter.
-        length = p1 if opcode == "Blob" and operand is not None else len(operand or "")
+        if opcode == "Blob" and operand is None and p1 <= MAX_CHEAP_VALUE_BYTES:
+            continue  # A small Bloom filter.
+        length = p1 if opcode == "Blob" else len(operand or "")  # EXPLAIN cuts a blob at a NUL.
         if length > MAX_CHEAP_CHARACTERS // 2:  # The limit could cut an error message.
             return False
         if opcode in ("OpenRead", "OpenWrite", "ReopenIdx"):

@@ -122,3 +122,16 @@ def test_insert_of_large_default_is_not_cheap(harness: Harness, size: int, is_ch
     for _ in range(2):
         harness.sql(sql)
     assert harness.machine.pipeline.is_cheap_statement(sql, Settings.FOREIGN_KEYS) is is_cheap
+
+
+def test_join_with_large_bloom_filter_is_not_cheap(harness: Harness) -> None:
+    harness.script(
+        "CREATE TABLE big(i INTEGER PRIMARY KEY)",
+        "CREATE TABLE small(i INTEGER PRIMARY KEY)",
+        "ANALYZE",
+        "INSERT INTO sqlite_stat1 VALUES ('big', NULL, '9000000000'), ('small', NULL, '11000000')",
+    )
+    sql = "INSERT INTO big SELECT 1 FROM big CROSS JOIN small ON small.i = +big.i AND small.i"
+    for _ in range(2):
+        assert harness.sql(sql).changes == 0
+    assert not harness.machine.pipeline.is_cheap_statement(sql, Settings.FOREIGN_KEYS)
