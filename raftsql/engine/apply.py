@@ -268,6 +268,7 @@ class StateMachine(Writer):
         header, compare = header_of(entry.payload), self._compares(entry)
         try:
             result = replay(self, entry.index, header, body, staged=staged, compare_rows=compare)
+            self.interrupter.kept_memory.measure()
             self.commit(entry)
         except (Diverged, apsw.Error) as error:
             has_committed = self.applied.index == entry.index
@@ -355,6 +356,7 @@ class StateMachine(Writer):
                 if results:
                     self._replay(entries[: len(results)])
                 raise
+            self.interrupter.kept_memory.measure()  # A logged write has no limit.
             if self.must_commit or (body.interactive and self.statements.state.wrote_virtual):
                 break
         self.commit(entries[len(results) - 1])

@@ -79,7 +79,10 @@ CONSTANTS = {
         " raftsql.engine.statements.schema_rules.MAX_SCHEMA_TOKENS"
         " raftsql.engine.statements.schema_rules.MAX_SCHEMA_BYTES"
     ),
-    "Memory of the parsed schema": "raftsql.engine.statements.schema_memory.MAX_EXPANDED_BYTES",
+    "Memory that SQLite keeps": (
+        "raftsql.engine.statements.kept_memory.MAX_KEPT_BYTES"
+        " raftsql.engine.statements.kept_memory.BLOATED_BYTES"
+    ),
     "Memory for compiling the external": "raftsql.engine.statements.schema_state.MAX_CONTENT_BYTES",
     "Dimensions of a vector": "raftsql.engine.functions.vectors.MAX_DIMENSIONS",
     "Largest rowid": (

@@ -42,6 +42,7 @@ class StatementBudget:
         """Raise OverBudget if there is a budget. Call this before work that may not be cheap."""
         if self._interrupter.is_overdue is not None:
             raise OverBudget
+        self._interrupter.is_expensive = True
 
     def limit(self, statement: CompiledStatement) -> AbstractContextManager[None]:
         """Return a context in which to run `statement`. The context may raise OverBudget."""

@@ -23,7 +23,6 @@ from raftsql.engine.sqlite.authorizer import Authorizer
 from raftsql.engine.sqlite.connection import InternalQuery, hide_local_details
 from raftsql.engine.sqlite.schema import added_column_query, defines_indexable_expression
 from raftsql.engine.statements.cursor_ids import check_cursor_ids
-from raftsql.engine.statements.schema_memory import SchemaMemory
 from raftsql.engine.statements.view_estimates import view_rejection
 from raftsql.sql.access import NO_USERS, WRITES, Access, Use
 from raftsql.sql.classify import (
@@ -140,13 +139,11 @@ class Compiler:
         connection: apsw.Connection,
         authorizer: Authorizer,
         query: InternalQuery,
-        schema_memory: SchemaMemory,
         cpu_clock: Callable[[], float],
     ) -> None:
         self._connection = connection
         self._authorizer = authorizer
         self._query = query
-        self._schema_memory = schema_memory
         self._cpu_clock = cpu_clock
         self.cache: dict[str, CompiledStatement] = {}
         self._cached_characters = 0
@@ -222,7 +219,6 @@ class Compiler:
 
         APSW compiles and starts a statement in one call, so the checks run in its exec tracer.
         """
-        self._schema_memory.check()
         compiled: list[CompiledStatement] = []
         apsw.memory_high_water(reset=True)
         memory_before, started = apsw.memory_used(), self._cpu_clock()
@@ -247,7 +243,6 @@ class Compiler:
         finally:
             self._authorizer.compiling = False
             self._connection.config(apsw.SQLITE_DBCONFIG_DQS_DDL, 1)
-            self._schema_memory.measure()
         return cursor, compiled[0]
 
     def describe(self, sql: str) -> CompiledStatement:

@@ -17,6 +17,7 @@ import apsw
 
 from raftsql.engine import heap_limit
 from raftsql.engine.errors import Interrupted
+from raftsql.engine.statements.kept_memory import KeptMemory
 from raftsql.sql.commands import ErrorCode, Failed
 
 Check = Callable[[], Failed | None]
@@ -63,6 +64,10 @@ class Interrupter:
         """The error with which the running statement was interrupted."""
         self.is_shutting_down = False
         """Set by any thread to interrupt the running statement and all later ones."""
+        self.kept_memory = KeptMemory()
+        self.is_expensive = False
+        """Whether the client's request has done work that is not cheap. Only such a request is
+        measured, so that a job in the event loop never has to reopen the connection."""
         self._interrupts = False
         self._memory_limit = 0
         self._lock = threading.Lock()
@@ -147,4 +152,8 @@ class Interrupter:
         self.limit_memory()
         if self.is_shutting_down:
             raise Interrupted
+        if self.is_expensive:
+            self.is_expensive = False
+            excess = self.kept_memory.measure()
+            return error or excess
         return error

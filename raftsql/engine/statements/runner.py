@@ -171,12 +171,10 @@ class Statements:
         self.cursor = connection.cursor()
         self.budget = StatementBudget(connection, interrupter)
         self.rows = ChangedRows(connection)
+        self.compiler = Compiler(connection, authorizer, self.execute_internal, cpu_clock)
         self.counters = ClientCounters(connection, authorizer)
         self.foreign_keys = ForeignKeys(connection, self.execute_internal)
         self.state = SchemaState(connection, authorizer, interrupter, self.execute_internal)
-        self.compiler = Compiler(
-            connection, authorizer, self.execute_internal, self.state.memory, cpu_clock
-        )
         self.like = WriterLike(self.execute_internal, self.state.flush)
         self.state.listeners += self.compiler.clear_cache, lambda: self.rows.use_schema(self.schema)
         self.rows.use_schema(self.schema)
@@ -278,8 +276,14 @@ class Statements:
         done = self._done(statement, result, self.connection.last_insert_rowid())
         return replace(done, columns=None, rows=None)
 
+    def describe(self, sql: str) -> CompiledStatement:
+        """Compile and check a statement without running it. This may raise OverBudget."""
+        if sql not in self.compiler.cache:
+            self.budget.require_no_limit()
+        return self.compiler.describe(sql)
+
     def query(self, sql: str, parameters: Parameters, statement: CompiledStatement) -> apsw.Cursor:
-        """Start a query that `Compiler.describe` has checked."""
+        """Start a query that `describe` has checked."""
         self._check_width(sql, parameters, statement)
         self._authorizer.run(is_query=True)
         return self.connection.execute(sql, parameters, can_cache=not statement.effects.is_large)

@@ -23,7 +23,6 @@ from raftsql.engine.sqlite.authorizer import Authorizer
 from raftsql.engine.sqlite.connection import InternalQuery
 from raftsql.engine.sqlite.schema import OBJECTS_SQL, Schema
 from raftsql.engine.statements.interrupt import Interrupter
-from raftsql.engine.statements.schema_memory import SchemaMemory
 from raftsql.engine.statements.schema_rules import change_violations, hidden_functions
 from raftsql.sql.commands import Effects, ErrorCode, Failed
 from raftsql_common.tokens import quoted
@@ -51,7 +50,6 @@ class SchemaState:
         self._authorizer = authorizer
         self._interrupter = interrupter
         self._query = query
-        self.memory = SchemaMemory(connection)
         self.listeners: list[Callable[[], None]] = []
         """Callbacks that run after the schema is loaded."""
         self.needs_reload = False
@@ -197,7 +195,7 @@ class SchemaState:
         """
         self.needs_flush = self.wrote_virtual = self.has_savepoints = False
         self._has_changed_schema = False
-        if not (self.needs_reload or self.memory.is_bloated):
+        if not self.needs_reload:
             return
         self.needs_reload = self.has_local_estimates = False
         self._reload()
@@ -205,7 +203,6 @@ class SchemaState:
     def _reload(self) -> None:
         """Make SQLite parse the stored schema again. Virtual tables must have no buffered rows."""
         self._query("PRAGMA writable_schema = RESET")
-        self.memory.reset()
         self.load()
 
     def flush(self) -> None:

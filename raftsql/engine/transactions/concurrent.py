@@ -281,6 +281,7 @@ class ConcurrentTransaction:
         """
         if self.aborted:
             return ABORTED
+        # `validate` could fall back, which is pointless for a transaction that is about to end.
         if not self.keeps_lock and (failed := self._ensure_attempt(None, check)):
             return failed
         command = self._open_attempt.commit(request, clock_ms=clock_ms, check=check)

@@ -367,7 +367,7 @@ class OpenTransaction:
         self.logged.close()
         if pipeline.transaction is self:
             self.aborted, pipeline.transaction = True, None
-            if self._writer.ends_with_reload:
+            if self._writer.must_reconnect:
                 pipeline.unwind()
             elif self._has_savepoint and pipeline.is_open:
                 with self._writer.guard:

@@ -220,7 +220,7 @@ def find_changed_read(
             continue  # A query plan contains no table data.
         try:
             statements.like.prepare(read.sql, statements.schema)
-            cached = statements.compiler.describe(read.sql)
+            cached = statements.describe(read.sql)
             if read.is_comparable and not cached.is_examined:
                 statements.compiler.examine(read.sql, read.parameters, cached)
             if not _may_read(cached, read.sql, written, statements):

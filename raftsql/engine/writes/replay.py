@@ -121,7 +121,6 @@ def replay_requests(
             problem = statements.failure(error, "").message
         finally:
             writer.authorizer.mode = mode
-        statements.state.memory.measure()
         if writer.interrupter.finish() or is_incomplete:
             raise Diverged("the replay of an open transaction was stopped")
         if problem is not None and not (request.failed and writer.connection.in_transaction):

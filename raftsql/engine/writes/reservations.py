@@ -331,7 +331,7 @@ class RowidReservations:
             if leading_word(sql) not in ("INSERT", "REPLACE", "WITH"):
                 return None
             try:
-                compiled = statements.compiler.describe(sql)
+                compiled = statements.describe(sql)
             except COMMAND_ERRORS:
                 return None  # Executing the original statement reports the error.
             insert = self._inserts[sql] = _analyze_insert(statements, sql, compiled)

@@ -136,6 +136,7 @@ class Writer:
             self.recorder = Recorder(self.statements, self.pinned)
         self.cluster = system_tables.cluster_state(self.connection)
         self.metadata = system_tables.metadata(self.connection)
+        self.interrupter.kept_memory.reset()
 
     def _on_busy(self, tries: int) -> bool:
         if self.interrupter.is_shutting_down:
@@ -156,6 +157,7 @@ class Writer:
         old = self.connection
         self._connect()
         old.close()
+        self.interrupter.kept_memory.reset()
         self.sessions.move(self.connection)
 
     @contextmanager
@@ -224,7 +226,7 @@ class Writer:
         return (
             statements.state.needs_reload  # See `SchemaState.end_transaction`.
             or statements.state.has_savepoints  # The next client could use those savepoints.
-            or self.ends_with_reload
+            or self.must_reconnect
             or self.sessions.unsaved_bytes > MAX_UNSAVED_BYTES
             or (recorder is not None and recorder.waiting_bytes > MAX_UNSAVED_BYTES)
         )
@@ -233,12 +235,15 @@ class Writer:
     def rollback_loads_schema(self) -> bool:
         """Whether a rollback would load the schema again, which is too slow for the event loop."""
         state = self.statements.state
-        return state.needs_reload or state.wrote_virtual or self.ends_with_reload
+        return state.needs_reload or state.wrote_virtual or self.must_reconnect
 
     @property
-    def ends_with_reload(self) -> bool:
-        """Whether COMMIT and ROLLBACK will load the schema again, even if nothing was written."""
-        return self.statements.like.is_replaced or self.statements.state.memory.is_bloated
+    def must_reconnect(self) -> bool:
+        """Whether the connection must be reopened when the transaction ends.
+
+        Even a query can make that necessary. See `like.py` and `kept_memory.py`.
+        """
+        return self.statements.like.is_replaced or self.interrupter.kept_memory.is_bloated
 
     @property
     def must_roll_back(self) -> bool:
@@ -319,13 +324,9 @@ class Writer:
         self.applied = Position(index=last.index, term=last.term)
         self._committed = (self.clock_ms, self.membership, self.access, self.watched)
         self.statements.state.end_transaction()
-        if bool(self.watched.until_ms) != (self.recorder is not None):
-            self.reconnect()  # The recorder's hook and virtual table belong to a connection.
-        self._restore_like()
-
-    def _restore_like(self) -> None:
-        if self.statements.like.is_replaced:
-            self.reconnect()  # See `raftsql.engine.statements.like`.
+        # The recorder's hook and virtual table belong to a connection.
+        if self.must_reconnect or bool(self.watched.until_ms) != (self.recorder is not None):
+            self.reconnect()
 
     def _invalidate_readers(self) -> None:
         """Make readers reload the schema. SQLite does not notify them of new ANALYZE statistics."""
@@ -353,4 +354,5 @@ class Writer:
         if access is not self.access:
             self.access = access
             self.statements.compiler.set_access(access)
-        self._restore_like()
+        if self.must_reconnect:
+            self.reconnect()

@@ -1,27 +1,29 @@
-"""What SQLite caches for views and foreign keys must not add up on any node."""
+"""What SQLite caches for views, foreign keys and virtual tables must not add up on any node."""
 
 from __future__ import annotations
 
+import gc
 from pathlib import Path
 
 import apsw
 import pytest
 
-from raftsql.engine.statements import schema_memory
-from raftsql.sql.commands import Done
-from tests.support.engine import Harness
+from raftsql.engine.statements import kept_memory
+from raftsql.engine.transactions.ordinary import OpenTransaction
+from raftsql.sql.commands import ZERO_COUNTERS, Done, Settings, Statement
+from tests.support.engine import Harness, execute
 
 LIMIT = 1 << 20
-NUMBERS = range(8)
+NUMBERS = range(10)
 WRITES = ["INSERT INTO t SELECT 1 FROM v{}", "DELETE FROM parent{} WHERE a = 1"]
 """Each of these writes adds about half of `LIMIT` to the schema."""
 
 
 @pytest.fixture(autouse=True)
 def expanding_schema(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(schema_memory, "BLOATED_BYTES", LIMIT)
-    monkeypatch.setattr(schema_memory, "MAX_EXPANDED_BYTES", 2 * LIMIT)
-    monkeypatch.setattr(schema_memory, "TOLERANCE_BYTES", LIMIT // 8)
+    gc.collect()  # Closing the connections of earlier tests would hide the growth.
+    monkeypatch.setattr(kept_memory, "BLOATED_BYTES", LIMIT)
+    monkeypatch.setattr(kept_memory, "MAX_KEPT_BYTES", 3 * LIMIT)
     long, columns = "x" * 10_000, ", ".join(f"a AS a{n}" for n in range(50))
     schema = [f"CREATE TABLE t(a {long})"]
     for n in NUMBERS:
@@ -44,14 +46,14 @@ def test_every_node_frees_memory_between_writes(harness: Harness, tmp_path: Path
         assert isinstance(harness.sql(sql.format(n)), Done)
     follower = Harness(tmp_path / "follower")
     follower.batch(*harness.log.entries)
-    assert schema_bytes(harness) <= LIMIT
-    assert schema_bytes(follower) <= LIMIT
+    assert schema_bytes(harness) <= 2 * LIMIT
+    assert schema_bytes(follower) <= 2 * LIMIT
 
 
 def test_frees_memory_after_invalid_writes(harness: Harness) -> None:
     for n in NUMBERS:
         assert "no such column" in harness.sql(f"INSERT INTO t SELECT missing FROM v{n}").message
-    assert schema_bytes(harness) <= LIMIT
+    assert schema_bytes(harness) <= 2 * LIMIT
 
 
 @pytest.mark.parametrize("sql", WRITES)
@@ -60,3 +62,25 @@ def test_limits_memory_of_one_transaction(harness: Harness, sql: str) -> None:
     assert "split the transaction" in failed.message
     assert harness.rows("SELECT * FROM t") == []
     assert isinstance(harness.sql(sql.format(0)), Done)
+
+
+def test_limits_memory_that_cached_query_keeps(harness: Harness) -> None:
+    transaction = OpenTransaction(harness.machine.pipeline, Settings(0), ZERO_COUNTERS)
+    for n in NUMBERS:
+        result = execute(transaction, Statement("SELECT 1 FROM pragma_table_info(?)", [f"v{n}"]))
+        if transaction.aborted:
+            break
+    assert "split the transaction" in result.message
+    assert schema_bytes(harness) <= LIMIT
+
+
+def test_limits_rows_that_full_text_table_buffers(harness: Harness) -> None:
+    harness.sql("CREATE VIRTUAL TABLE words USING fts5(a, content='')")
+    harness.sql("INSERT INTO words(words, rank) VALUES ('hashsize', 2000000000)")
+    transaction = OpenTransaction(harness.machine.pipeline, Settings(0), ZERO_COUNTERS)
+    for n in NUMBERS:
+        text = " ".join(f"{n}x{word:01000}" for word in range(500))
+        result = execute(transaction, Statement("INSERT INTO words VALUES (?)", [text]))
+        if transaction.aborted:
+            break
+    assert "split the transaction" in result.message
