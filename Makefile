@@ -113,10 +113,11 @@ test-slow: $(STAMP) ## Run the part of test-full that is not in test
 test-nightly: ## Run everything that is not in test-full, which takes hours
 	$(MAKE) --keep-going $(NIGHTLY)
 
-# The flood tests run one at a time, because they assert that no election happens.
+# The flood tests run one at a time, because they assert that no election happens. So do the
+# quickstarts, whose compilers use every core.
 test-long: $(STAMP) ## Run the tests that are marked nightly (needs an idle machine and the network)
-	$(PYTEST) -m nightly -k floods
-	$(PYTEST) $(PARALLEL) -m nightly -k "not floods"
+	$(PYTEST) -m nightly -k "floods or quickstarts"
+	$(PYTEST) $(PARALLEL) -m nightly -k "not (floods or quickstarts)"
 
 test-random: $(STAMP) ## Run the property tests with new random examples
 	$(PYTEST) $(PARALLEL) -m hypothesis --hypothesis-profile random
