@@ -183,7 +183,7 @@ def page() -> str:
         "## Statements\n",
         "raftsql adds two things to SQLite's syntax: [`BEGIN CONCURRENT`](../concepts/transactions.md#concurrent-transactions) and [`SELECT … FOR UPDATE`](../concepts/transactions.md#lost-updates). It rejects the following statements:\n",
         _table("Statement", _rejections(STATEMENTS)),
-        "`EXPLAIN CREATE INDEX` is rejected in scripts and write transactions, because compiling it changes later query plans.\n",
+        "`EXPLAIN` of `CREATE INDEX`, `DROP TABLE` or `DROP VIEW` is rejected in scripts and write transactions, because compiling these statements affects later ones.\n",
         "## Functions\n",
         "These functions are rejected in all statements:\n",
         _table("Function", _reasons(allowlist.FORBIDDEN_FUNCTIONS, "{}()")),

@@ -71,6 +71,8 @@ DENY: Final = apsw.SQLITE_DENY
 
 IGNORE: Final = apsw.SQLITE_IGNORE
 
+_TABLE_DROPS: Final = apsw.SQLITE_DROP_TABLE, apsw.SQLITE_DROP_VIEW, apsw.SQLITE_DROP_VTABLE
+
 _PRAGMAS_WITH_ARGUMENT: Final = SCHEMA_PRAGMAS | WRITE_PRAGMAS
 
 
@@ -154,8 +156,9 @@ class Authorizer:
         """The reason to reject the statement unless it is a query."""
         self.changes_schema = False
         """Whether the statement changes the schema or the query planner's statistics."""
-        self.indexes_table = False
-        """Whether the statement creates an index on an existing table, and hasn't started yet."""
+        self.has_touched_schema = False
+        """Whether compiling the statement has changed the schema in memory, and the statement
+        hasn't started yet. See `SchemaState.has_local_changes`."""
         self.restructures = False
         """Whether the statement is an ALTER or DROP, for which SQLite reads and writes the
         schema."""
@@ -178,7 +181,7 @@ class Authorizer:
         """Prepare for the first step of a statement that has been compiled and checked."""
         if not self.compiling:  # The observations belong to another statement.
             self.restructures = False
-        self.compiling = self.indexes_table = False
+        self.compiling = self.has_touched_schema = False
         self.runs_query, self.rejection = is_query, None
 
     @contextmanager
@@ -242,8 +245,9 @@ class Authorizer:
             self.row_changes.add((action, name))
             if action != apsw.SQLITE_INSERT and name in self.schema.views:
                 self.scanned_views[source and fold_name(source)] = name
-        if action == apsw.SQLITE_CREATE_INDEX and self.compiling and second in self.schema.kinds:
-            self.indexes_table = True
+        indexes_table = action == apsw.SQLITE_CREATE_INDEX and second in self.schema.kinds
+        if self.compiling and (indexes_table or action in _TABLE_DROPS):
+            self.has_touched_schema = True
         if action in _RESTRUCTURING:
             self.restructures = True
         if action in _SCHEMA or (changes_rows and name.startswith("sqlite_stat")):

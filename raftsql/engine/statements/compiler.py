@@ -67,9 +67,9 @@ _SEVERAL_STATEMENTS: Final = Failed(
     "a request can contain only one statement; send several statements as a script",
 )
 
-_EXPLAINS_INDEX: Final = (
-    "EXPLAIN CREATE INDEX is not allowed in a script or a write transaction, because it changes"
-    " query plans on one node; run it as a separate query"
+_EXPLAINS_DDL: Final = (
+    "EXPLAIN of CREATE INDEX, DROP TABLE or DROP VIEW is not allowed in a script or a write"
+    " transaction, because it affects later statements on one node; run it as a separate query"
 )
 
 
@@ -302,8 +302,8 @@ class Compiler:
         reason = reason or view_rejection(text, authorizer.scanned_views)
         if reason is not None and not is_query:
             raise StatementFailure(rejected(reason), ran=False)
-        if is_query and authorizer.indexes_table:
-            raise StatementFailure(rejected(_EXPLAINS_INDEX), ran=False)
+        if is_query and authorizer.has_touched_schema:
+            raise StatementFailure(rejected(_EXPLAINS_DDL), ran=False)
         self.check_permissions(statement)
         if not is_query and not cursor.is_readonly and authorizer.schema.fts5:
             with authorizer.disabled():

@@ -502,9 +502,9 @@ class Statements:
         running, self._running = self._running, None
         self.counters.finish_statement(ran=_failed_while_running(error))
         self.state.after_undo()
-        if self._authorizer.indexes_table:
-            self._authorizer.indexes_table = False
-            self.state.needs_reload = self.state.has_local_estimates = True
+        if self._authorizer.has_touched_schema:
+            self._authorizer.has_touched_schema = False
+            self.state.needs_reload = self.state.has_local_changes = True
         self.had_unexpected_error |= is_unexpected(error)
         rejection, self._authorizer.rejection = self._authorizer.rejection, None
         row, self._failed_row = self._failed_row, -1

@@ -54,10 +54,12 @@ class SchemaState:
         """Callbacks that run after the schema is loaded."""
         self.needs_reload = False
         """Whether SQLite has to reload the schema when the transaction ends."""
-        self.has_local_estimates = False
-        """Whether SQLite has compiled a CREATE INDEX that didn't run. Compiling it can raise the
-        table's estimated row count, and so change query plans on this node only. The caller must
-        roll back, which reloads the schema."""
+        self.has_local_changes = False
+        """Whether a statement that didn't run has changed the schema in this node's memory.
+
+        Compiling CREATE INDEX can raise the table's estimated row count, and so change query plans.
+        Compiling DROP frees the columns of all views, which hides how much memory a replay needs.
+        The caller must roll back, which reloads the schema."""
         self.readers_are_stale = False
         """Whether the schema or the statistics may have changed since readers last loaded them."""
         self.needs_flush = False
@@ -197,7 +199,7 @@ class SchemaState:
         self._has_changed_schema = False
         if not self.needs_reload:
             return
-        self.needs_reload = self.has_local_estimates = False
+        self.needs_reload = self.has_local_changes = False
         self._reload()
 
     def _reload(self) -> None:

@@ -39,7 +39,7 @@ from raftsql.engine.transactions.read_set import OBJECT_BYTES, ReadSet, size_of
 from raftsql.engine.writes.pipeline import Executed, Pipeline, WriteRequest
 from raftsql.engine.writes.reservations import Reservation, packed_form
 from raftsql.raft.messages import Entry
-from raftsql.sql.classify import may_create_index
+from raftsql.sql.classify import may_touch_schema
 from raftsql.sql.commands import (
     Batch,
     Counters,
@@ -165,8 +165,8 @@ class ConcurrentTransaction:
         if self.aborted:
             return ABORTED
         result = None
-        # Compiling a CREATE INDEX can cause a rollback, which an evictable attempt doesn't survive.
-        if not (self.keeps_lock or may_create_index(statement.sql) or self._is_too_long(statement)):
+        # Compiling some DDL can cause a rollback, which an evictable attempt doesn't survive.
+        if not (self.keeps_lock or may_touch_schema(statement.sql) or self._is_too_long(statement)):
             result = self._execute_optimistically(statement, clock_ms, seed, check)
         if result is None:
             result = self.keep_lock(check) or self._open_attempt.execute(

@@ -7,7 +7,7 @@ transaction. A rollback also restores the state in memory.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -155,6 +155,11 @@ class Writer:
         database locked.
         """
         old = self.connection
+        # Freeing a bloated schema can take a second, and APSW holds the GIL during `close`.
+        with suppress(apsw.Error):
+            if old.in_transaction:
+                self.statements.execute_internal("ROLLBACK")
+            self.statements.execute_internal("PRAGMA writable_schema = RESET")
         self._connect()
         old.close()
         self.interrupter.kept_memory.reset()
@@ -257,7 +262,7 @@ class Writer:
             not connection.in_transaction
             or connection.is_interrupted
             or self.statements.had_unexpected_error
-            or self.statements.state.has_local_estimates
+            or self.statements.state.has_local_changes
         )
 
     def advance_clock(self, clock_ms: int) -> None:

@@ -74,6 +74,19 @@ def test_limits_memory_that_cached_query_keeps(harness: Harness) -> None:
     assert schema_bytes(harness) <= LIMIT
 
 
+@pytest.mark.parametrize(
+    "unlogged", [Statement("EXPLAIN DROP TABLE child0"), Statement("DROP VIEW v0", ["surplus"])]
+)
+def test_unlogged_drop_does_not_hide_memory(harness: Harness, unlogged: Statement) -> None:
+    transaction = OpenTransaction(harness.machine.pipeline, Settings(0), ZERO_COUNTERS)
+    for n in NUMBERS:
+        execute(transaction, unlogged)
+        result = execute(transaction, WRITES[0].format(n))
+        if transaction.aborted:
+            break
+    assert "split the transaction" in result.message
+
+
 def test_limits_rows_that_full_text_table_buffers(harness: Harness) -> None:
     harness.sql("CREATE VIRTUAL TABLE words USING fts5(a, content='')")
     harness.sql("INSERT INTO words(words, rank) VALUES ('hashsize', 2000000000)")

@@ -222,8 +222,9 @@ def test_replays_trigger_that_inserts_into_unused_view(harness: Harness, late_in
 
 def test_cached_write_runs_after_leader_forgets_view(harness: Harness, late_insert: str) -> None:
     transaction = harness.machine.begin_transaction(Settings.FOREIGN_KEYS)
-    for sql in (late_insert, "EXPLAIN DROP TABLE log", late_insert):
-        assert isinstance(execute(transaction, sql), Done)
+    assert isinstance(execute(transaction, late_insert), Done)
+    assert "separate query" in execute(transaction, "EXPLAIN DROP TABLE log").message
+    assert isinstance(execute(transaction, late_insert), Done)
     harness.commit(transaction)
     assert_restarting_follower_agrees(harness)
 
