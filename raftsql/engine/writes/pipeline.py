@@ -431,7 +431,7 @@ class Pipeline:
     @property
     def is_cheap(self) -> bool:
         """Whether the uncommitted work may be committed, undone or replayed in the event loop."""
-        if self.writer.must_reconnect:
+        if self.writer.rollback_loads_schema:
             return False
         if self._spent_seconds > MAX_CHEAP_SECONDS:
             return False

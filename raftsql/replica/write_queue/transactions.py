@@ -571,6 +571,7 @@ class ClientTransaction:
             and request.settings is None
             and request.size <= MAX_CHEAP_BYTES
             and pipeline.is_cheap_statement(statement.sql, self.settings)
+            and not pipeline.writer.rollback_loads_schema  # Any statement may cause a rollback.
         ):
             is_ready = open_.keeps_lock and pipeline.is_open and not self._exceeded_budget
             if is_ready and pipeline.fits_budget(statement.sql, self.settings):

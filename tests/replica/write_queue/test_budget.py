@@ -34,14 +34,14 @@ class Calls:
         self._io, self._is_in_thread = node.io, False
         self._finish_jobs = node.io.finish_jobs
         node.io.finish_jobs = self._run_thread  # type: ignore[method-assign]
-        node.io.machine.connection.create_scalar_function("abs", self._abs, 1)
+        node.io.machine.connection.create_scalar_function("abs", self.record, 1)
 
     def _run_thread(self, count: int | None = None) -> None:
         self._is_in_thread = True
         self._finish_jobs(count)
         self._is_in_thread = False
 
-    def _abs(self, value: Any) -> Any:
+    def record(self, value: Any) -> Any:
         self._io.now += self.duration_ms
         self.in_thread += self._is_in_thread
         self.inline += not self._is_in_thread
@@ -263,6 +263,18 @@ def test_transaction_with_many_slow_statements_is_not_replayed_in_event_loop(
         assert client.execute(LOG).done
         is_cheap.append(node.io.machine.pipeline.is_cheap)
     assert (is_cheap[0], is_cheap[-1]) == (True, False)
+
+
+def test_insert_does_not_roll_back_schema_change_in_event_loop(
+    node: ReplicaHarness, calls: Calls
+) -> None:
+    client, insert = node.begin(), "INSERT OR ROLLBACK INTO new VALUES (1)"
+    assert client.execute("CREATE TABLE new(a UNIQUE)").done
+    for _ in range(3):
+        assert client.execute("DELETE FROM new").done
+        assert client.execute(insert).done
+    node.io.machine.statements.state.listeners.append(lambda: calls.record(None))
+    assert calls.during(lambda: client.execute(insert)) == (0, 1)
 
 
 def test_time_limit_covers_statements_that_need_no_budget(node: ReplicaHarness) -> None:
