@@ -83,6 +83,7 @@ CONSTANTS = {
         "raftsql.engine.statements.kept_memory.MAX_KEPT_BYTES"
         " raftsql.engine.statements.kept_memory.BLOATED_BYTES"
     ),
+    "CPU time for SQLite to parse": "raftsql.engine.statements.schema_state.MAX_PARSE_SECONDS",
     "Memory for compiling the external": "raftsql.engine.statements.schema_state.MAX_CONTENT_BYTES",
     "Dimensions of a vector": "raftsql.engine.functions.vectors.MAX_DIMENSIONS",
     "Largest rowid": (

@@ -174,7 +174,9 @@ class Statements:
         self.compiler = Compiler(connection, authorizer, self.execute_internal, cpu_clock)
         self.counters = ClientCounters(connection, authorizer)
         self.foreign_keys = ForeignKeys(connection, self.execute_internal)
-        self.state = SchemaState(connection, authorizer, interrupter, self.execute_internal)
+        self.state = SchemaState(
+            connection, authorizer, interrupter, self.execute_internal, cpu_clock
+        )
         self.like = WriterLike(self.execute_internal, self.state.flush)
         self.state.listeners += self.compiler.clear_cache, lambda: self.rows.use_schema(self.schema)
         self.rows.use_schema(self.schema)

@@ -30,6 +30,15 @@ from raftsql_common.tokens import quoted
 MAX_CONTENT_BYTES: Final = 128 << 20
 """Maximum total memory for compiling the external content of all full-text tables."""
 
+MAX_PARSE_SECONDS: Final = 2
+"""Maximum CPU time for SQLite to parse the schema, which every new connection does. The limits on
+the schema's size are not enough, because some definitions take quadratic time."""
+
+_SLOW_SCHEMA: Final = (
+    f"the schema is too complex: SQLite needs more than {MAX_PARSE_SECONDS} s to load it; drop or"
+    " simplify tables, views or triggers"
+)
+
 _COMPLEX_CONTENT: Final = (
     "the external content of the full-text tables is too complex: {}; simplify its views and"
     " generated columns, or use an ordinary table as the content"
@@ -45,11 +54,13 @@ class SchemaState:
         authorizer: Authorizer,
         interrupter: Interrupter,
         query: InternalQuery,
+        cpu_clock: Callable[[], float],
     ) -> None:
         self._connection = connection
         self._authorizer = authorizer
         self._interrupter = interrupter
         self._query = query
+        self._cpu_clock = cpu_clock
         self.listeners: list[Callable[[], None]] = []
         """Callbacks that run after the schema is loaded."""
         self.needs_reload = False
@@ -73,6 +84,8 @@ class SchemaState:
         # Opening the connection has parsed the schema without the added functions. SQLite didn't
         # know that they are deterministic, and would choose other plans than after a reload.
         self._reload()
+        self._committed = authorizer.schema
+        """The schema at the start of the transaction."""
 
     def load(self) -> None:
         """Read the schema from the database, and make SQLite compile every statement again."""
@@ -186,8 +199,13 @@ class SchemaState:
         """
         self.needs_flush |= self.needs_reload
         self.flush()
-        if self.needs_reload:
-            self._reload()
+        # A slow schema, such as a restored one, must still allow DROP and ordinary writes.
+        if self.needs_reload and self._reload() > MAX_PARSE_SECONDS and self._has_new_definitions():
+            raise _rejection(_SLOW_SCHEMA)
+
+    def _has_new_definitions(self) -> bool:
+        old = {each.sql for each in self._committed.objects}
+        return any(each.sql not in old for each in self._authorizer.schema.objects)
 
     def end_transaction(self) -> None:
         """Reload a changed schema after COMMIT or ROLLBACK, as a restarted node would.
@@ -201,11 +219,19 @@ class SchemaState:
             return
         self.needs_reload = self.has_local_changes = False
         self._reload()
+        self._committed = self._authorizer.schema
 
-    def _reload(self) -> None:
-        """Make SQLite parse the stored schema again. Virtual tables must have no buffered rows."""
+    def _reload(self) -> float:
+        """Make SQLite parse the stored schema again, and return the CPU time that parsing took.
+
+        Virtual tables must have no buffered rows.
+        """
         self._query("PRAGMA writable_schema = RESET")
+        started = self._cpu_clock()
+        self._query("SELECT 1 FROM sqlite_schema LIMIT 0", can_cache=False)
+        seconds = self._cpu_clock() - started
         self.load()
+        return seconds
 
     def flush(self) -> None:
         """Make virtual tables write their buffered rows, by opening a savepoint.

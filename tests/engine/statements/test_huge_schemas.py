@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import time
 
 import apsw
@@ -229,6 +230,15 @@ def test_definitions_do_not_add_up_in_memory(harness: Harness) -> None:
     assert isinstance(harness.sql(f"CREATE VIEW a AS {query}"), Done)
     assert "schema is too large" in harness.sql(f"CREATE VIEW b AS {query}").message
     assert isinstance(harness.script("DROP VIEW a", f"CREATE VIEW b AS {query}"), Done)
+
+
+def test_schema_that_is_slow_to_parse_can_only_shrink(harness: Harness) -> None:
+    harness.script("CREATE TABLE a(x)", "CREATE TABLE b(x)")
+    harness.machine.cpu_clock = itertools.count(step=schema_state.MAX_PARSE_SECONDS + 1).__next__
+    for sql in "CREATE TABLE c(x)", "ALTER TABLE a ADD y":
+        assert "too complex" in harness.sql(sql).message
+    for sql in "INSERT INTO a VALUES (1)", "DROP TABLE b":
+        assert isinstance(harness.sql(sql), Done)
 
 
 def test_text_of_definitions_does_not_add_up(
