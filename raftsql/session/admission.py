@@ -122,7 +122,8 @@ class Admission:
         elif run.work == Work.MANY:
             many = check_many(run.body)
             info, work = self.cache.get(many.sql), Work.MANY
-            if info.kind in _NEVER_MANY:
+            is_dml = info.kind is StatementKind.WRITE and info.word != "PRAGMA"
+            if not is_dml and info.kind is not StatementKind.REJECTED:
                 return sql_error(
                     "executemany() supports only INSERT, UPDATE, DELETE and REPLACE; use "
                     "execute() for other statements"
@@ -187,8 +188,6 @@ class Admission:
 
 
 _FREEING_WORDS = "DELETE", "DROP", "VACUUM"
-
-_NEVER_MANY = StatementKind.READ, StatementKind.TRANSACTION
 
 SCHEMA_KINDS = StatementKind.DDL, StatementKind.MAINTENANCE
 """Kinds of statements that can read or rewrite whole tables."""

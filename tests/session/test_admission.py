@@ -135,6 +135,12 @@ def test_rejects_executemany_of_query(validator: Admission) -> None:
     assert "execute" in failed.message
 
 
+@pytest.mark.parametrize("sql", ["DROP TABLE IF EXISTS t", "ANALYZE", "PRAGMA user_version = 1"])
+def test_rejects_executemany_of_write_that_is_not_dml(validator: Admission, sql: str) -> None:
+    failed = rejected(validator, Run(1, Work.MANY, encode(Many(sql, [[], []]))))
+    assert "supports only" in failed.message
+
+
 def test_limits_statements_per_script(
     validator: Admission, monkeypatch: pytest.MonkeyPatch
 ) -> None:
