@@ -71,7 +71,7 @@ class ClientCounters:
         self._running = effects
         if self._authorizer.schema.virtual:
             self._saw_virtual_tables = True
-        if effects.has_nested_counters and self._connection.changes() != self.changes:
+        if effects.has_nested_counters:
             self._set_native_changes()
 
     def finish_statement(self, *, ran: bool = True) -> None:
@@ -116,8 +116,8 @@ class ClientCounters:
         the required number of rows. The statement timeout applies, because the client controls that
         number.
 
-        SQLite's counter differs between nodes, so only some nodes may run that statement. It would
-        flush full-text tables, but they have been flushed before any statement that uses counters.
+        The statement runs even if SQLite's counter already has the right value. That value differs
+        between nodes, and a replay must not do work that the leader's timeout hasn't covered.
         """
         connection = self._connection
         rowid = connection.last_insert_rowid()

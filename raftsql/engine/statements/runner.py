@@ -413,6 +413,9 @@ class Statements:
             statement = run(sql, parameters, result)
             run = self._run_row  # Preparing LIKE flushes virtual tables, which a replay does once.
             del self._effects[1:]  # Only the first row's effects are logged.
+            if self._effects[0].is_large and sql in self.compiler.cache:
+                # Only the first run was large. A replay must not compile every row either.
+                self._effects[0] = replace(self._effects[0], is_large=False)
             if not keep_rows:
                 result.discard_rows()
             can_repeat = statement.effects.is_repeatable and statement.columns is None
