@@ -16,7 +16,6 @@ from dataclasses import dataclass, field
 from typing import Final
 
 import apsw
-from msgspec.structs import replace
 
 from raftsql.engine.errors import SQL_ERRORS, StatementFailure, rejected
 from raftsql.engine.sqlite.authorizer import Authorizer
@@ -95,6 +94,8 @@ class CompiledStatement:
     """Whether a later use may rely on this object. That is unsafe for an EXPLAIN, because SQLite
     reads freed memory if it runs a prepared EXPLAIN after a schema change. A PRAGMA takes effect
     when it is compiled."""
+    is_large: bool = False
+    """Whether compiling needed more than `MAX_CACHED_PROGRAM_BYTES`."""
     reads_local_state: bool = False
     """Whether the statement is a query whose result can differ between nodes."""
     calls_counters: bool = False
@@ -191,7 +192,7 @@ class Compiler:
 
     def remember(self, sql: str, statement: CompiledStatement) -> None:
         """Cache a statement that has left the schema unchanged."""
-        if not statement.is_cacheable or statement.effects.is_large:
+        if not statement.is_cacheable or statement.is_large:
             return
         if (
             len(self.cache) >= MAX_CACHED_STATEMENTS
@@ -228,9 +229,7 @@ class Compiler:
                 is_large = apsw.memory_high_water() - memory_before > MAX_CACHED_PROGRAM_BYTES
                 seconds = self._cpu_clock() - started
                 compiled.append(self._inspect(cursor, sql, text))
-                compiled[0].compile_seconds = seconds
-                if is_large:
-                    compiled[0].effects = replace(compiled[0].effects, is_large=True)
+                compiled[0].compile_seconds, compiled[0].is_large = seconds, is_large
                 before_first_step(compiled[0])
             return True
 
@@ -376,7 +375,7 @@ class Compiler:
             return
         if effects.views:  # Each run may compute the columns of a view.
             return
-        if effects.is_large or effects.clears_table or statement.reads_local_state:
+        if statement.is_large or effects.clears_table or statement.reads_local_state:
             return
         if not effects.changes_rows and leading_word(sql) != "SELECT":
             return

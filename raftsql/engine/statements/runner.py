@@ -288,12 +288,13 @@ class Statements:
         """Start a query that `describe` has checked."""
         self._check_width(sql, parameters, statement)
         self._authorizer.run(is_query=True)
-        return self.connection.execute(sql, parameters, can_cache=not statement.effects.is_large)
+        return self.connection.execute(sql, parameters, can_cache=not statement.is_large)
 
     def logged(self, work: Work, body: bytes, *, failed: bool) -> LoggedRequest:
         """Describe the last request for a replay."""
-        # The first row of an `executemany` stands for all of them.
-        effects = self._effects[:1] if work is Work.MANY else self._effects
+        effects = self._effects
+        if work is Work.MANY:  # The first row stands for all, but only later ones may be cached.
+            effects = [replace(effects[0], skips_cache=effects[-1].skips_cache)]
         counters = self._first_counters if self._uses_counters else None
         clock_ms, digest = self._pinned.vfs.clock_ms, self.rows.digest
         return LoggedRequest(
@@ -374,10 +375,10 @@ class Statements:
         if self._authorizer.dropped is not None and not statement.explains:
             with self._authorizer.disabled():
                 self.foreign_keys.check_drop(self._authorizer.dropped)
-        self._start(statement)
+        self._start(statement, is_new=True)
 
-    def _start(self, statement: CompiledStatement) -> None:
-        effects = statement.effects
+    def _start(self, statement: CompiledStatement, *, is_new: bool = False) -> None:
+        effects = replace(statement.effects, skips_cache=True) if is_new else statement.effects
         if effects.view_bytes > self._spare_view_bytes:
             raise StatementFailure(_TOO_MANY_VIEWS, ran=False)
         if self.state.needs_flush:
@@ -412,10 +413,7 @@ class Statements:
         for parameters in rows:
             statement = run(sql, parameters, result)
             run = self._run_row  # Preparing LIKE flushes virtual tables, which a replay does once.
-            del self._effects[1:]  # Only the first row's effects are logged.
-            if self._effects[0].is_large and sql in self.compiler.cache:
-                # Only the first run was large. A replay must not compile every row either.
-                self._effects[0] = replace(self._effects[0], is_large=False)
+            del self._effects[1:-1]  # `logged` needs only the first and the last.
             if not keep_rows:
                 result.discard_rows()
             can_repeat = statement.effects.is_repeatable and statement.columns is None

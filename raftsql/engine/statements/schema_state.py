@@ -31,8 +31,8 @@ MAX_CONTENT_BYTES: Final = 128 << 20
 """Maximum total memory for compiling the external content of all full-text tables."""
 
 MAX_PARSE_SECONDS: Final = 2
-"""Maximum CPU time for SQLite to parse the schema, which every new connection does. The limits on
-the schema's size are not enough, because some definitions take quadratic time."""
+"""Maximum CPU time for SQLite to parse the schema and initialize its virtual tables. The limits
+on the schema's size are not enough, because some definitions take quadratic time."""
 
 _SLOW_SCHEMA: Final = (
     f"the schema is too complex: SQLite needs more than {MAX_PARSE_SECONDS} s to load it; drop or"
@@ -61,6 +61,8 @@ class SchemaState:
         self._interrupter = interrupter
         self._query = query
         self._cpu_clock = cpu_clock
+        self._virtual_seconds = 0.0
+        """The CPU time of the last initialization of the virtual tables."""
         self.listeners: list[Callable[[], None]] = []
         """Callbacks that run after the schema is loaded."""
         self.needs_reload = False
@@ -96,9 +98,11 @@ class SchemaState:
 
     def _use(self, schema: Schema) -> None:
         self._authorizer.schema = schema
+        started = self._cpu_clock()
         for first_use in schema.first_uses:
             with suppress(apsw.Error):
                 self._query(first_use, can_cache=False)
+        self._virtual_seconds = self._cpu_clock() - started
         for listener in self.listeners:
             listener()
 
@@ -222,7 +226,7 @@ class SchemaState:
         self._committed = self._authorizer.schema
 
     def _reload(self) -> float:
-        """Make SQLite parse the stored schema again, and return the CPU time that parsing took.
+        """Make SQLite parse the stored schema again, and return the CPU time that SQLite took.
 
         Virtual tables must have no buffered rows.
         """
@@ -231,7 +235,7 @@ class SchemaState:
         self._query("SELECT 1 FROM sqlite_schema LIMIT 0", can_cache=False)
         seconds = self._cpu_clock() - started
         self.load()
-        return seconds
+        return seconds + self._virtual_seconds
 
     def flush(self) -> None:
         """Make virtual tables write their buffered rows, by opening a savepoint.

@@ -150,7 +150,7 @@ def _run_request(writer: Writer, request: LoggedRequest) -> None:
 def _run(statements: Statements, sql: str, rows: Sequence[Any], effects: Effects) -> None:
     """Run a statement for each row of parameters."""
     statements.like.prepare(sql, statements.schema)
-    can_cache = not effects.is_large
+    can_cache = not effects.skips_cache
     for group in [rows] if effects.is_repeatable else [[row] for row in rows]:
         if not effects.continues_buffer:
             statements.state.flush()

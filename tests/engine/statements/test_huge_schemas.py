@@ -178,7 +178,7 @@ def test_large_parameter_does_not_keep_statement_out_of_cache(harness: Harness) 
     sql = "INSERT INTO t VALUES (?)"
     harness.sql(sql, [bytes(3 << 20)])
     harness.sql(sql, [1])
-    assert not harness.machine.statements.compiler.cache[sql].effects.is_large
+    assert not harness.machine.statements.compiler.cache[sql].is_large
 
 
 def test_full_text_content_that_needs_too_much_memory_is_not_logged(
@@ -239,6 +239,14 @@ def test_schema_that_is_slow_to_parse_can_only_shrink(harness: Harness) -> None:
         assert "too complex" in harness.sql(sql).message
     for sql in "INSERT INTO a VALUES (1)", "DROP TABLE b":
         assert isinstance(harness.sql(sql), Done)
+
+
+def test_rejects_virtual_table_that_is_slow_to_initialize(harness: Harness) -> None:
+    statements: list[str] = []
+    harness.machine.connection.exec_trace = lambda _, sql, __: statements.append(sql) or True
+    harness.machine.cpu_clock = lambda: 10 * sum('FROM "slow"' in sql for sql in statements)
+    assert isinstance(harness.sql("CREATE VIRTUAL TABLE fast USING fts5(a)"), Done)
+    assert "too complex" in harness.sql("CREATE VIRTUAL TABLE slow USING fts5(a)").message
 
 
 def test_text_of_definitions_does_not_add_up(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from raftsql.engine.sqlite.connection import STATEMENT_CACHE_SIZE
 from raftsql.engine.statements.compiler import MAX_CACHED_PROGRAM_BYTES
 from raftsql.sql.commands import Counters, Settings
 from tests.support.engine import TIMED_OUT, Harness, execute
@@ -20,6 +21,18 @@ def test_large_first_row_does_not_make_follower_compile_every_row(
     before = follower.machine.connection.cache_stats()["no_cache"]
     follower.apply(harness.log.entries[-1])
     assert follower.machine.connection.cache_stats()["no_cache"] - before < 10
+
+
+def test_follower_does_not_evict_statements_that_leader_keeps(
+    harness: Harness, tmp_path: Path
+) -> None:
+    inserts = [f"INSERT INTO t VALUES ({n})" for n in range(STATEMENT_CACHE_SIZE + 1)]
+    harness.script("CREATE TABLE t(a)", inserts[0], *inserts)
+    follower = Harness(tmp_path / "follower")
+    follower.batch(*harness.log.entries)
+    for node in harness, follower:
+        entries = node.machine.connection.cache_stats(True)["entries"]
+        assert inserts[0] in [entry["query"] for entry in entries]
 
 
 def test_timeout_covers_loading_of_changes_counter(harness: Harness) -> None:
