@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import apsw
 
@@ -279,12 +279,18 @@ def _excessive_size(connection: apsw.Connection, schema: Schema) -> Iterator[Vio
 
 def has_large_statistics(connection: apsw.Connection, schema: Schema) -> bool:
     """Return whether `sqlite_stat1` exceeds its limits."""
+    rows, size = statistics_size(connection.execute, schema)
+    return rows > MAX_STATISTICS_ROWS or size > MAX_SCHEMA_CHARACTERS
+
+
+def statistics_size(query: Callable[..., Any], schema: Schema) -> tuple[int, int]:
+    """Return the number of rows and bytes in `sqlite_stat1`."""
     if "sqlite_stat1" not in schema.kinds:
-        return False
+        return 0, 0
     sizes = " + ".join(f"total(octet_length({column}))" for column in ("tbl", "idx", "stat"))
-    sql = f"SELECT count(*) > ? OR {sizes} > ? FROM main.sqlite_stat1"
-    limits = MAX_STATISTICS_ROWS, MAX_SCHEMA_CHARACTERS
-    return bool(connection.execute(sql, limits, can_cache=False).get)
+    sql = f"SELECT count(*), {sizes} FROM main.sqlite_stat1"
+    ((rows, size),) = query(sql, can_cache=False)
+    return rows, int(size)
 
 
 def _excessive_depth(schema: Schema) -> Iterator[Violation]:

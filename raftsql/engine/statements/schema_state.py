@@ -14,7 +14,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final
+from operator import gt
+from typing import Final, NamedTuple
 
 import apsw
 
@@ -23,7 +24,11 @@ from raftsql.engine.sqlite.authorizer import Authorizer
 from raftsql.engine.sqlite.connection import InternalQuery
 from raftsql.engine.sqlite.schema import OBJECTS_SQL, Schema
 from raftsql.engine.statements.interrupt import Interrupter
-from raftsql.engine.statements.schema_rules import change_violations, hidden_functions
+from raftsql.engine.statements.schema_rules import (
+    change_violations,
+    hidden_functions,
+    statistics_size,
+)
 from raftsql.sql.commands import Effects, ErrorCode, Failed
 from raftsql_common.tokens import quoted
 
@@ -36,13 +41,20 @@ on the schema's size are not enough, because some definitions take quadratic tim
 
 _SLOW_SCHEMA: Final = (
     f"the schema is too complex: SQLite needs more than {MAX_PARSE_SECONDS} s to load it; drop or"
-    " simplify tables, views or triggers"
+    " simplify tables, views or triggers, or delete rows from sqlite_stat1"
 )
 
 _COMPLEX_CONTENT: Final = (
     "the external content of the full-text tables is too complex: {}; simplify its views and"
     " generated columns, or use an ordinary table as the content"
 )
+
+
+class _Inventory(NamedTuple):
+    """What SQLite reads when it loads the schema."""
+
+    definitions: set[str]
+    statistics_size: tuple[int, int]
 
 
 class SchemaState:
@@ -86,7 +98,7 @@ class SchemaState:
         # Opening the connection has parsed the schema without the added functions. SQLite didn't
         # know that they are deterministic, and would choose other plans than after a reload.
         self._reload()
-        self._committed = authorizer.schema
+        self._committed = self._inventory()
         """The schema at the start of the transaction."""
 
     def load(self) -> None:
@@ -182,8 +194,9 @@ class SchemaState:
             apsw.memory_high_water(reset=True)
             before = apsw.memory_used()
             with suppress(apsw.SQLError, *BINDING_ERRORS):
-                sql = f"SELECT * FROM main.{quoted(content)} LIMIT 0"
-                self._connection.execute(sql, can_cache=False).fetchall()
+                # Even with LIMIT 0, running the query could call random(), which a replay wouldn't.
+                sql = f"EXPLAIN SELECT * FROM main.{quoted(content)}"
+                self._connection.execute(sql, can_cache=False).close(force=True)
             total += apsw.memory_high_water() - before
             if total > MAX_CONTENT_BYTES:
                 raise _rejection(_COMPLEX_CONTENT.format(content))
@@ -204,12 +217,18 @@ class SchemaState:
         self.needs_flush |= self.needs_reload
         self.flush()
         # A slow schema, such as a restored one, must still allow DROP and ordinary writes.
-        if self.needs_reload and self._reload() > MAX_PARSE_SECONDS and self._has_new_definitions():
+        if self.needs_reload and self._reload() > MAX_PARSE_SECONDS and self._has_grown():
             raise _rejection(_SLOW_SCHEMA)
 
-    def _has_new_definitions(self) -> bool:
-        old = {each.sql for each in self._committed.objects}
-        return any(each.sql not in old for each in self._authorizer.schema.objects)
+    def _has_grown(self) -> bool:
+        now, old = self._inventory(), self._committed
+        has_more_statistics = any(map(gt, now.statistics_size, old.statistics_size))
+        return has_more_statistics or not now.definitions <= old.definitions
+
+    def _inventory(self) -> _Inventory:
+        schema = self._authorizer.schema
+        size = statistics_size(self._query, schema)
+        return _Inventory({each.sql for each in schema.objects}, size)
 
     def end_transaction(self) -> None:
         """Reload a changed schema after COMMIT or ROLLBACK, as a restarted node would.
@@ -223,7 +242,7 @@ class SchemaState:
             return
         self.needs_reload = self.has_local_changes = False
         self._reload()
-        self._committed = self._authorizer.schema
+        self._committed = self._inventory()
 
     def _reload(self) -> float:
         """Make SQLite parse the stored schema again, and return the CPU time that SQLite took.

@@ -226,3 +226,15 @@ def test_rewritten_insert_does_not_reconnect_under_budget(harness: Harness) -> N
     )
     assert isinstance(result, OverBudget)
     assert machine.connection is connection
+
+
+def test_check_of_external_content_uses_no_random_numbers(harness: Harness, tmp_path: Path) -> None:
+    harness.script(
+        "ANALYZE",
+        "CREATE VIEW v AS WITH c AS MATERIALIZED (SELECT random() a) SELECT c.a FROM c, c d",
+        "CREATE VIRTUAL TABLE f USING fts5(a, content=v, content_rowid=a)",
+    )
+    insert = "INSERT INTO sqlite_stat1 VALUES ('x', ?, random())"
+    assert harness.many(insert, [[1], [2]]).changes == 2
+    assert isinstance(harness.sql("DROP TABLE f"), Done)
+    assert_follower_agrees(harness, tmp_path)

@@ -84,13 +84,11 @@ def test_full_text_content_is_compiled_before_it_is_logged(harness: Harness) -> 
     harness.script("CREATE VIEW v AS SELECT 1 a", *tables)
     views = [f"CREATE VIEW v{n + 1} AS SELECT a + a AS a FROM v{n}" for n in range(3)]
     compiled: list[object] = []
-    harness.machine.connection.trace_v2(
-        apsw.SQLITE_TRACE_STMT, lambda event: compiled.append(event["sql"]), id="statements"
-    )
+    harness.machine.connection.exec_trace = lambda _, sql, __: compiled.append(sql) or True
     harness.script(
         "DROP VIEW v", "CREATE VIEW v0 AS SELECT 1 a", *views, "CREATE VIEW v AS SELECT a FROM v3"
     )
-    assert compiled.count('SELECT * FROM main."v" LIMIT 0') == len(tables)
+    assert compiled.count('EXPLAIN SELECT * FROM main."v"') == len(tables)
 
 
 def test_checksum_covers_table_with_most_columns(harness: Harness) -> None:
@@ -233,9 +231,13 @@ def test_definitions_do_not_add_up_in_memory(harness: Harness) -> None:
 
 
 def test_schema_that_is_slow_to_parse_can_only_shrink(harness: Harness) -> None:
-    harness.script("CREATE TABLE a(x)", "CREATE TABLE b(x)")
+    harness.script("CREATE TABLE a(x)", "CREATE TABLE b(x)", "ANALYZE")
     harness.machine.cpu_clock = itertools.count(step=schema_state.MAX_PARSE_SECONDS + 1).__next__
-    for sql in "CREATE TABLE c(x)", "ALTER TABLE a ADD y":
+    for sql in (
+        "CREATE TABLE c(x)",
+        "ALTER TABLE a ADD y",
+        "INSERT INTO sqlite_stat1 DEFAULT VALUES",
+    ):
         assert "too complex" in harness.sql(sql).message
     for sql in "INSERT INTO a VALUES (1)", "DROP TABLE b":
         assert isinstance(harness.sql(sql), Done)
@@ -325,7 +327,7 @@ def test_timeout_interrupts_compiling_of_full_text_contents(harness: Harness) ->
     compiled: list[str] = []
 
     def record(_: apsw.Cursor, sql: str, __: object) -> bool:
-        if sql.startswith('SELECT * FROM main."v"'):
+        if sql.startswith('EXPLAIN SELECT * FROM main."v"'):
             compiled.append(sql)
         return True
 
