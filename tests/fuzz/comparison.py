@@ -250,7 +250,9 @@ class Comparison:
             return
         if _is_explain(request):
             return
-        expected = reference.run(request)
+        # A failed rebuild leaves a partial full-text index in SQLite. raftsql restores the old one.
+        is_undone = isinstance(actual, Failed) and _is_rebuild(request)
+        expected = reference.run_and_undo(request) if is_undone else reference.run(request)
         if reference.is_undefined:
             return
         if reference.has_undefined_counters and isinstance(actual, Done):
@@ -339,6 +341,10 @@ class Comparison:
 def _is_explain(request: Request) -> bool:
     """Return whether a request is an EXPLAIN, whose outcome depends on the connection."""
     return isinstance(request, Execute) and leading_word(request.sql) == "EXPLAIN"
+
+
+def _is_rebuild(request: Request) -> bool:
+    return isinstance(request, Execute) and "'rebuild'" in request.sql
 
 
 def _is_circular(request: Request, failed: Failed) -> bool:

@@ -220,6 +220,14 @@ class Reference:
         outcome.is_local = self._is_local
         return outcome
 
+    def run_and_undo(self, request: Request) -> Outcome:
+        """Run a request in the open transaction, and discard its changes."""
+        self.connection.execute("SAVEPOINT reference")
+        outcome = self.run(request)
+        if self.connection.in_transaction:
+            self.connection.execute("ROLLBACK TO reference; RELEASE reference")
+        return outcome
+
     def _start_script_statement(self, cursor: apsw.Cursor, *_: object) -> bool:
         if cursor.has_vdbe:
             self._environment.start_statement()

@@ -151,6 +151,20 @@ def test_reference_defers_foreign_keys_after_connecting_virtual_table() -> None:
     )
 
 
+def test_failed_rebuild_keeps_full_text_index() -> None:
+    run_steps(
+        [
+            Execute("CREATE VIRTUAL TABLE f USING fts5(a, content = missing)"),
+            Execute("INSERT INTO f VALUES ('x'), ('y')"),
+            Begin(),
+            Execute("INSERT INTO f(f) VALUES ('rebuild')"),
+            Execute("INSERT INTO f(f, rowid, a) VALUES ('delete', 1, 'x')"),
+            Execute("SELECT rowid FROM f('y')"),
+            Commit(),
+        ]
+    )
+
+
 def ignore_settings(patch: pytest.MonkeyPatch) -> None:
     """Inject a bug that is the same on all nodes, so that only plain SQLite can reveal it."""
     use_settings = Writer.use_settings

@@ -104,6 +104,7 @@ When you set an FTS5 option such as `rank` or `automerge`, write its name in low
 separately, so a node could otherwise use another value after a restart.
 
 Avoid `secure-delete` on a table with `detail=none`. SQLite itself can corrupt such an index, which then needs a `rebuild`.
+If a `rebuild` fails in a transaction, raftsql keeps the old index, whereas SQLite can leave a partial one.
 
 If the database has virtual tables, a write cannot call `total_changes()`. Use a separate SELECT.
 Its result includes the internal changes of those tables, and may differ from that of SQLite.
