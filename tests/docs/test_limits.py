@@ -72,6 +72,7 @@ CONSTANTS = {
     "Size of `sqlite_stat1`": (
         "raftsql.engine.statements.schema_rules.MAX_STATISTICS_ROWS"
         " raftsql.engine.statements.schema_rules.MAX_SCHEMA_CHARACTERS"
+        " raftsql.engine.statements.schema_rules.MAX_STATISTICS_SCANS"
     ),
     "Value of an FTS5 option": "raftsql.engine.statements.changed_rows.MAX_OPTION_LENGTH",
     "Size of the schema": (

@@ -18,13 +18,13 @@ import apsw
 from raftsql.sql.access import fold_name
 from raftsql_common.tokens import OPERATOR, Token, quoted, tokenize
 
+RTREE_MODULES: Final = ("GEOPOLY", "RTREE", "RTREE_I32")
+
 _RTREE_SUFFIXES: Final = ("node", "parent", "rowid")
 
 _SUFFIXES: Final = {
     "FTS5": ("config", "content", "data", "docsize", "idx"),
-    "GEOPOLY": _RTREE_SUFFIXES,
-    "RTREE": _RTREE_SUFFIXES,
-    "RTREE_I32": _RTREE_SUFFIXES,
+    **dict.fromkeys(RTREE_MODULES, _RTREE_SUFFIXES),
 }
 
 _OWN_COLUMNS: Final = {"GEOPOLY": 1, "RTREE": 0, "RTREE_I32": 0}

@@ -9,7 +9,7 @@ import apsw
 
 from raftsql.engine.sqlite.definitions import Definition
 from raftsql.engine.sqlite.schema import Schema
-from raftsql.engine.sqlite.shadow_tables import layout_of, reserved_names
+from raftsql.engine.sqlite.shadow_tables import RTREE_MODULES, layout_of, reserved_names
 from raftsql.engine.statements.subtypes import INDEXES_SUBTYPE, find_subtype_index
 from raftsql.sql.access import CATALOG_TABLES, fold_name
 from raftsql.sql.admission import statement_info
@@ -32,6 +32,10 @@ start, a rollback and a new read worker may all need that analysis, and can't in
 
 MAX_STATISTICS_ROWS: Final = 100_000
 """Maximum number of rows in `sqlite_stat1`, which SQLite reads whenever it loads the schema."""
+
+MAX_STATISTICS_SCANS: Final = 50
+"""Each R-tree scans `sqlite_stat1` when the schema is loaded. With more R-trees than this, the
+limits on that table shrink in proportion."""
 
 MAX_SHOWN_CHARACTERS: Final = 80
 """Maximum length of a name in an error message."""
@@ -270,7 +274,8 @@ def _excessive_size(connection: apsw.Connection, schema: Schema) -> Iterator[Vio
         problem = f"it needs more than {MAX_SCHEMA_BYTES >> 20} MiB of memory"
         yield Violation("", _TOO_LARGE.format(problem))
     elif has_large_statistics(connection, schema):
-        limits = f"{MAX_STATISTICS_ROWS} rows or {MAX_SCHEMA_CHARACTERS} bytes"
+        max_rows, max_size = _statistics_limits(schema)
+        limits = f"{max_rows} rows or {max_size} bytes with this schema"
         yield Violation("", f"sqlite_stat1 cannot have more than {limits}; delete some rows")
     for each in schema.objects:
         if each.token_count > MAX_TOKENS:  # ALTER TABLE can extend a definition.
@@ -280,7 +285,14 @@ def _excessive_size(connection: apsw.Connection, schema: Schema) -> Iterator[Vio
 def has_large_statistics(connection: apsw.Connection, schema: Schema) -> bool:
     """Return whether `sqlite_stat1` exceeds its limits."""
     rows, size = statistics_size(connection.execute, schema)
-    return rows > MAX_STATISTICS_ROWS or size > MAX_SCHEMA_CHARACTERS
+    max_rows, max_size = _statistics_limits(schema)
+    return rows > max_rows or size > max_size
+
+
+def _statistics_limits(schema: Schema) -> tuple[int, int]:
+    scans = sum(table.module in RTREE_MODULES for table in schema.virtual.values())
+    excess = max(1, scans / MAX_STATISTICS_SCANS)
+    return int(MAX_STATISTICS_ROWS / excess), int(MAX_SCHEMA_CHARACTERS / excess)
 
 
 def statistics_size(query: Callable[..., Any], schema: Schema) -> tuple[int, int]:

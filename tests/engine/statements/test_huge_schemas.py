@@ -300,6 +300,20 @@ def test_failed_statement_cannot_keep_too_many_statistics(
     assert harness.rows("SELECT * FROM sqlite_stat1") == []
 
 
+@pytest.mark.parametrize("module", ["rtree", "rtree_i32", "geopoly"])
+def test_many_rtrees_lower_the_limit_on_statistics(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, module: str
+) -> None:
+    monkeypatch.setattr(schema_rules, "MAX_STATISTICS_ROWS", 2)
+    monkeypatch.setattr(schema_rules, "MAX_STATISTICS_SCANS", 1)
+    first, second = (f"CREATE VIRTUAL TABLE {name} USING {module}(a, b, c)" for name in "rs")
+    fill = "INSERT INTO sqlite_stat1(tbl) VALUES ('a'), ('b')"
+    assert isinstance(harness.script("ANALYZE sqlite_schema", first, fill), Done)
+    assert "sqlite_stat1 cannot have more than 1 " in harness.sql(second).message
+    assert isinstance(harness.script("DELETE FROM sqlite_stat1", second), Done)
+    assert "sqlite_stat1 cannot have more than 1 " in harness.sql(fill).message
+
+
 def test_tokens_of_definitions_do_not_add_up(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
