@@ -325,8 +325,9 @@ class _Recorded(NamedTuple):
     packed: bytes
 
 
-_Mark = tuple[int, list[int], int, int, frozenset[str], dict[str, Table]]
-"""A saved state of the recorder, which a rollback restores."""
+_Mark = tuple[int, list[int], int, int, dict[str, None], int, int]
+"""A saved state of the recorder, which a rollback restores. It must hold no copies of collections,
+because a transaction can have any number of savepoints."""
 
 
 class Recorder:
@@ -342,8 +343,8 @@ class Recorder:
         self._entry_bytes = 0
         self.waiting_bytes = 0
         """The total size of the records that have not been stored yet."""
-        self._lost: frozenset[str] = frozenset()
-        """The tables whose changes could not be recorded for the current entry."""
+        self._lost: dict[str, None] = {}
+        """The tables whose changes could not be recorded for the current entry, oldest first."""
         self._marks: dict[int, _Mark] = {}
         """The saved state for each open savepoint or statement, keyed by SQLite's level."""
         ((self._retained_bytes, self.newest, self._newest_ms),) = self._query(
@@ -352,7 +353,9 @@ class Recorder:
         )
         self._oldest_ms = 0
         """The timestamp of the oldest available changes, or 0 if it has not been read yet."""
-        self._tables = self._read_tables()
+        self._version = 0
+        """The number of changes to table definitions that have not been rolled back."""
+        self._tables, self._version_of_tables = self._read_tables(), 0
         self._initial_mark = self._mark()
         connection = statements.connection
         connection.create_module(UNDO_TABLE, cast(Any, self), eponymous_only=True, iVersion=2)
@@ -381,8 +384,16 @@ class Recorder:
         )
 
     def follow_schema(self) -> None:
-        """Record the table definitions that the last statement changed."""
+        """Record the table definitions that the last statement changed.
+
+        The schema is also loaded after a rollback of such a change. That records nothing.
+        """
         before, self._tables = self._tables, self._read_tables()
+        was_rolled_back = self._version != self._version_of_tables
+        if was_rolled_back or before == self._tables:
+            self._version_of_tables = self._version
+            return
+        self._version_of_tables = self._version = self._version + 1
         for name in sorted(before.keys() | self._tables.keys()):
             old, new = before.get(name), self._tables.get(name)
             if old == new:
@@ -418,13 +429,13 @@ class Recorder:
         """Return whether the table's changes are already marked as lost for the current entry."""
         index = self._pinned.index
         if index != self._entry[0]:
-            self._entry, self._entry_bytes, self._lost = [index], 0, frozenset()
+            self._entry, self._entry_bytes, self._lost = [index], 0, {}
         return table in self._lost
 
     def _mark_lost(self, table: str, reason: str) -> None:
         """Mark a table's changes as lost, so that clients read the table again."""
         self._add("lost", table, reason, None)
-        self._lost |= {table}
+        self._lost[table] = None
 
     # The virtual table interface, through which SQLite reports rollbacks.
 
@@ -470,12 +481,16 @@ class Recorder:
             self._entry_bytes,
             self.waiting_bytes,
             self._lost,
-            self._tables,
+            len(self._lost),
+            self._version,
         )
 
     def _restore(self, mark: _Mark) -> None:
-        length, self._entry, self._entry_bytes, self.waiting_bytes, self._lost, self._tables = mark
+        length, self._entry, self._entry_bytes, self.waiting_bytes = mark[:4]
+        self._lost, lost_count, self._version = mark[4:]
         del self._records[length:]
+        while len(self._lost) > lost_count:
+            self._lost.popitem()
 
     # The end of a transaction.
 

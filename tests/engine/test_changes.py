@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import tracemalloc
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -242,6 +243,47 @@ def test_leader_and_follower_record_same_changes_for_transactions(tmp_path: Path
         [], ["insert", "insert"], ["update", "update"], ["delete", "delete"],
     ]  # fmt: skip
     pair.close()
+
+
+def test_rollback_to_savepoint_restores_definitions_and_lost_tables(tmp_path: Path) -> None:
+    pair = Pair(tmp_path)
+    pair.both(pair.leader.log.append(CommandKind.WATCH, None))
+    transaction = pair.leader.machine.begin_transaction(ON)
+    for sql in (
+        "CREATE TABLE fresh(a)",
+        "SAVEPOINT one",
+        "ALTER TABLE fresh RENAME a TO b",
+        "INSERT INTO fresh VALUES (CAST(x'ff' AS TEXT))",
+        "ROLLBACK TO one",
+        "ROLLBACK TO one",
+        "INSERT INTO fresh VALUES (1)",
+        "DROP TABLE fresh",
+    ):
+        assert isinstance(pair.run(transaction, sql), Done)
+    pair.commit(transaction)
+    definition = {"sql": "CREATE TABLE fresh(a)"}
+    assert newest(pair.leader) == [
+        ["schema", "fresh", None, definition],
+        ["insert", "fresh", None, {"a": 1}],
+        ["schema", "fresh", definition, None],
+    ]
+    assert retained(pair.leader.path) == retained(tmp_path / "follower.db")
+    pair.close()
+
+
+def test_savepoints_keep_no_copies_of_definitions(harness: Harness) -> None:
+    size, savepoints = 100_000, 50
+    harness.sql(f"CREATE TABLE wide({'x' * size})")
+    transaction = harness.machine.begin_transaction(ON)
+    assert isinstance(execute(transaction, "CREATE TABLE u(a)"), Done)
+    tracemalloc.start()
+    try:
+        for _ in range(savepoints):
+            assert isinstance(execute(transaction, "SAVEPOINT s"), Done)
+        kept, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert kept < size * savepoints / 2
 
 
 def test_recorded_changes_do_not_depend_on_batching(tmp_path: Path) -> None:
