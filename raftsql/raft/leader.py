@@ -122,7 +122,7 @@ class Leader:
         self.lease_revoked = False
         """Whether the lease is permanently invalid because TimeoutNow was sent in this term."""
         self.priority_at = node.now + 2 * node.config.election_timeout_ms
-        """The earliest time for a leadership transfer to a voter with a higher priority."""
+        """The earliest time for a transfer to a voter with a higher priority or no backlog."""
         self.uncommitted: deque[tuple[int, int]] = deque()
         """The last index and the size in bytes of each uncommitted proposal."""
         self.uncommitted_bytes = 0
@@ -379,11 +379,19 @@ class Leader:
                 self.node.has_ready = True
         self._promote_learners()
         if self.node.is_stuck:
-            self._hand_over()
+            self._hand_over(min_applied=0)
+        elif self.node.log.applied < self._inherited and now >= self.priority_at:
+            # Clients can't be served until a slow entry is applied. A peer may be done with it.
+            self._hand_over(min_applied=self._inherited)
         else:
             self._prefer_priority()
 
-    def _hand_over(self) -> None:
+    @property
+    def _inherited(self) -> int:
+        """The index of the last entry of earlier terms."""
+        return self.first_index - 1
+
+    def _hand_over(self, min_applied: int) -> None:
         """Transfer leadership to the most up-to-date voter that is fit to lead, if there is one."""
         fit = [
             (progress.match, peer)
@@ -391,6 +399,7 @@ class Leader:
             if self.node.membership.is_voter(peer)
             and self._is_responsive(progress)
             and not progress.is_behind
+            and progress.applied >= min_applied
         ]
         if fit and self.transfer is None:
             self.transfer_leadership(max(fit)[1])
@@ -421,6 +430,7 @@ class Leader:
             and node.membership.members[v].priority > member_self.priority
             and self._keeps_up(self.progress[v])
             and not self.progress[v].is_behind
+            and self.progress[v].applied >= self._inherited
             and node.now - self.progress[v].heard_at < 3 * node.config.heartbeat_interval_ms
         ]
         if better and self.committed_in_term:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from raftsql.raft.membership import Membership
 from raftsql.raft.messages import Entry, EntryKind, Message, Position, VoteRequest
 from tests.raft.harness import Cluster
 from tests.raft.network import Pattern
@@ -38,6 +39,15 @@ def follower(*log: int, term: int | None = None, vote: int = 0) -> Cluster:
     cluster.initial_membership = Cluster(1, 2, 3).initial_membership
     cluster.start(1, log=log, term=term, vote=vote)
     cluster.advance(300)
+    return cluster
+
+
+def bootstrapped(members: Membership) -> Cluster:
+    """Return a cluster of nodes 1 to 3 with this membership, all started at time 0."""
+    cluster = Cluster()
+    cluster.initial_membership = members
+    for node in (1, 2, 3):
+        cluster.start(node)
     return cluster
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from raftsql.raft.follower import Follower
-from raftsql.raft.membership import Membership
 from raftsql.raft.messages import (
     ORIGIN,
     Append,
@@ -20,16 +19,7 @@ from raftsql.raft.messages import (
 from raftsql.raft.node import Node
 from raftsql.raft.ready import RoleName
 from tests.raft.harness import Cluster, voters
-from tests.raft.helpers import commands, follower, leading, responses, vote_request
-
-
-def bootstrapped(members: Membership) -> Cluster:
-    """Return a cluster of nodes 1 to 3 with this membership, all started at time 0."""
-    cluster = Cluster()
-    cluster.initial_membership = members
-    for node in (1, 2, 3):
-        cluster.start(node)
-    return cluster
+from tests.raft.helpers import bootstrapped, commands, follower, leading, responses, vote_request
 
 
 def deadline(cluster: Cluster, node: int) -> int:

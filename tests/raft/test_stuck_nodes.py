@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from raftsql.raft.ready import DropReason, ProposalDropped, RoleName
-from tests.raft.harness import Cluster
-from tests.raft.helpers import leading
+from tests.raft.harness import Cluster, voters
+from tests.raft.helpers import bootstrapped, leading
 
 LONG_MS = 8_000
 
@@ -65,3 +65,45 @@ def test_transfer_ends_when_its_target_gets_stuck() -> None:
     cluster.do(1, lambda raft: raft.transfer_leadership(2))
     cluster.advance(200, stabilize=True)
     assert (cluster.leader, cluster[1].status().transferring_to) == (1, 0)
+
+
+def with_slow_leader(*slow: int) -> Cluster:
+    """Elect node 2 while it and the nodes in `slow` are still applying an entry."""
+    cluster = leading(1, 2, 3)
+    for node in 2, *slow:
+        cluster.replicas[node].apply_paused = True
+    cluster.propose(1, "slow")
+    cluster.do(1, lambda raft: raft.transfer_leadership(2))
+    cluster.advance(200, stabilize=True)
+    assert cluster.leader == 2
+    return cluster
+
+
+def test_leader_in_a_long_replay_transfers_to_the_voter_that_has_finished() -> None:
+    cluster = with_slow_leader(3)
+    term = cluster[2].term
+    cluster.advance(LONG_MS, stabilize=True)
+    assert (cluster.leader, cluster[1].term) == (1, term + 1)
+
+
+def test_leader_in_a_long_replay_stays_if_no_voter_has_finished() -> None:
+    cluster = with_slow_leader(1, 3)
+    term = cluster[2].term
+    cluster.advance(LONG_MS, stabilize=True)
+    assert (cluster.leader, cluster[2].term) == (2, term)
+
+
+def test_voter_with_priority_leads_only_after_its_long_replay() -> None:
+    cluster = bootstrapped(voters(1, 2, 3, n2=5))
+    cluster.elect(1)
+    cluster.replicas[2].apply_paused = True
+    cluster.propose(1, "slow")
+    cluster.advance(LONG_MS, stabilize=True)
+    term = cluster[1].term
+    cluster.advance(LONG_MS, stabilize=True)
+    assert cluster.leader in (1, 3)
+    assert cluster[1].term == term
+    cluster.crash(2)
+    cluster.restart(2)
+    cluster.advance(LONG_MS, stabilize=True)
+    assert cluster.leader == 2
