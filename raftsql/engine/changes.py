@@ -486,6 +486,7 @@ class Recorder:
         )
 
     def _restore(self, mark: _Mark) -> None:
+        """Undo the recording. If that undoes DDL, `follow_schema` must precede the next write."""
         length, self._entry, self._entry_bytes, self.waiting_bytes = mark[:4]
         self._lost, lost_count, self._version = mark[4:]
         del self._records[length:]

@@ -117,8 +117,8 @@ class Interrupter:
         SQLite has only one limit for the whole process, so other threads share the allowance.
         """
         self._memory_limit = 0
+        apsw.status(apsw.SQLITE_STATUS_MALLOC_SIZE, True)
         if self.check not in (None, no_limit):
-            apsw.status(apsw.SQLITE_STATUS_MALLOC_SIZE, True)
             apsw.memory_high_water(True)
             self._memory_limit = apsw.memory_used() + MAX_MEMORY_BYTES
         heap_limit.set_limit(self._memory_limit)

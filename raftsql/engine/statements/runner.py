@@ -453,6 +453,8 @@ class Statements:
         self.counters.finish_statement()
         if effects.clears_table:
             self.rows.count += self.counters.changes
+        if effects.writes_virtual:
+            self.state.measure_buffers()
         if effects.changes_schema or effects.moves_savepoints:
             self.state.follow_statement(effects)
 

@@ -50,6 +50,24 @@ def test_every_node_frees_memory_between_writes(harness: Harness, tmp_path: Path
     assert schema_bytes(follower) <= 2 * LIMIT
 
 
+@pytest.mark.parametrize(("terms", "reloads"), [(100, 0), (20_000, 1)])
+def test_follower_frees_large_full_text_hash_table_before_next_write(
+    harness: Harness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, terms: int, reloads: int
+) -> None:
+    for name in "BLOATED_BYTES", "MAX_KEPT_BYTES":
+        monkeypatch.setattr(kept_memory, name, 100 * LIMIT)
+    harness.sql("CREATE VIRTUAL TABLE f USING fts5(a)")
+    follower = Harness(tmp_path / "follower")
+    follower.batch(*harness.log.entries)
+    for text in " ".join(map(str, range(terms))), "small":
+        assert isinstance(harness.sql("INSERT INTO f VALUES (?)", [text]), Done)
+    large, small = harness.log.entries[-2:]
+    machine, reloaded_at = follower.machine, []
+    machine.statements.state.listeners.append(lambda: reloaded_at.append(machine.applied.index))
+    follower.batch(large, small)
+    assert reloaded_at == [large.index] * reloads
+
+
 def test_frees_memory_after_invalid_writes(harness: Harness) -> None:
     for n in NUMBERS:
         assert "no such column" in harness.sql(f"INSERT INTO t SELECT missing FROM v{n}").message
