@@ -432,7 +432,10 @@ def _needs_idle_virtual_tables(body: WriteBody) -> bool:
     """Return whether a replay must not share a transaction with earlier virtual table writes.
 
     The leader begins an interactive transaction without such writes. Also, an R-tree that has been
-    written keeps a statement active after each read, which can make DROP TABLE fail.
+    written keeps a statement active after each read, which can make DROP TABLE fail. A failure or a
+    savepoint after such writes would reload the schema, which the leader may not have had to do.
     """
+    if body.interactive or any(request.failed for request in body.requests):
+        return True
     effects = (each for request in body.requests for each in request.effects)
-    return body.interactive or any(each.changes_schema for each in effects)
+    return any(each.changes_schema or each.moves_savepoints for each in effects)

@@ -214,6 +214,8 @@ class LoggedRequest(msgspec.Struct, array_like=True, frozen=True):
     """The new settings for the rest of the transaction, or None for an ordinary request. If this
     field is set, `body` is not executed. The body then contains the equivalent PRAGMAs, for display
     to operators."""
+    has_large_buffer: bool = False
+    """The leader's `SchemaState.has_large_buffer`, so that all nodes reload their schemas alike."""
 
 
 class WriteBody(msgspec.Struct, array_like=True, frozen=True):

@@ -298,8 +298,9 @@ class Statements:
         counters = self._first_counters if self._uses_counters else None
         clock_ms, digest = self._pinned.vfs.clock_ms, self.rows.digest
         return LoggedRequest(
-            work, Raw(body), clock_ms, self._first_seed, digest, effects, counters, failed
-        )
+            work, Raw(body), clock_ms, self._first_seed, digest, effects, counters, failed,
+            has_large_buffer=self.state.has_large_buffer,
+        )  # fmt: skip
 
     def _start_request(self, counters: Counters) -> None:
         self.counters.load(counters)
@@ -399,6 +400,8 @@ class Statements:
         """Finish a client's statement that has succeeded in SQLite, and return its effects."""
         effects = self._effects[-1]
         self.finish_statement(effects)
+        if effects.writes_virtual:
+            self.state.measure_buffers()
         # A virtual table may have ignored a denial, which a replay would not reproduce.
         if self._authorizer.rejection is not None and not effects.is_query:
             raise StatementFailure(rejected(self._authorizer.rejection), ran=True)
@@ -453,8 +456,6 @@ class Statements:
         self.counters.finish_statement()
         if effects.clears_table:
             self.rows.count += self.counters.changes
-        if effects.writes_virtual:
-            self.state.measure_buffers()
         if effects.changes_schema or effects.moves_savepoints:
             self.state.follow_statement(effects)
 

@@ -148,7 +148,7 @@ class SchemaState:
         self._query(f"PRAGMA table_info({quoted(view)})", can_cache=False)
 
     def measure_buffers(self) -> None:
-        """Update `has_large_buffer` after a statement that has written to a virtual table."""
+        """Update `has_large_buffer` after a client's statement has written to a virtual table."""
         _, largest = apsw.status(apsw.SQLITE_STATUS_MALLOC_SIZE)  # `Interrupter` resets this.
         self.has_large_buffer |= largest >= LARGE_BUFFER_BYTES
 

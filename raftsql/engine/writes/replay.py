@@ -107,6 +107,7 @@ def replay_requests(
         if request.counters is not None:
             statements.counters.load(request.counters)
         statements.rows.reset()
+        statements.state.has_large_buffer |= request.has_large_buffer
         writer.authorizer.run(is_query=False)
         mode, writer.authorizer.mode = writer.authorizer.mode, AuthorizerMode.REPLAY
         writer.interrupter.start(check)
