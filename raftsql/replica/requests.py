@@ -217,6 +217,10 @@ class StatementCheck:
         self._check_disk = check_disk
         self._started_ms = now_ms()
 
+    def extend(self, extra_ms: int) -> None:
+        """Add time to the statement timeout."""
+        self._started_ms += extra_ms
+
     def __call__(self) -> Failed | None:
         now, limits = self._now_ms(), self.request.limits
         if is_abandoned(self.request, now):

@@ -202,7 +202,6 @@ class ReplicaSet:
             return result
         self.counts["over budget"] += 1
         self.replicate()
-        pipeline.redo()
         return job()
 
     def _append(self, command: Executed) -> Done | Failed:

@@ -38,7 +38,7 @@ from raftsql.raft.messages import (
 from raftsql.raft.node import Node
 from raftsql.raft.ready import RoleChange, Save
 from raftsql.replica.replica import FOLLOWER_APPLY_MS, Replica
-from raftsql.replica.requests import Read, Write
+from raftsql.replica.requests import Read, StatementLimits, Write
 from raftsql.replica.write_queue.transactions import ClientTransaction, Mode, TransactionRequest
 from raftsql.sql.commands import (
     CommandKind,
@@ -404,11 +404,15 @@ class Client:
         """The name of the transaction's state."""
         return self.transaction.state.value
 
-    def execute(self, *texts: str, deadline_ms: int = 0, size: int = 10) -> RecordingReply:
+    def execute(
+        self, *texts: str, deadline_ms: int = 0, timeout_ms: int = 0, size: int = 10
+    ) -> RecordingReply:
         """Run a statement, or several as one request."""
         reply = RecordingReply()
         statements = [Statement(sql) for sql in texts]
-        self.transaction.execute(TransactionRequest(statements, size, reply, deadline_ms), None)
+        limits = StatementLimits(timeout_ms)
+        request = TransactionRequest(statements, size, reply, deadline_ms, limits=limits)
+        self.transaction.execute(request, None)
         self.harness.replica.advance()
         if self.harness.io.has_jobs:
             self.harness.io.finish_jobs()

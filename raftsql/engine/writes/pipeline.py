@@ -126,8 +126,6 @@ class Pipeline:
         The log doesn't contain large results."""
         self._spent_seconds = 0.0
         """The time that was spent on the uncommitted work. A replay would take about as long."""
-        self._needs_redo = False
-        """Whether a job has exceeded its budget since the last call to `redo`."""
 
     @property
     def next_index(self) -> int:
@@ -168,17 +166,9 @@ class Pipeline:
             with self.writer.guard:
                 self.writer.statements.abandon()
             self.unwind()
-            self._needs_redo = True
             return OverBudget()
         finally:
             self.writer.interrupter.is_overdue = None
-
-    def redo(self) -> None:
-        """Replay the transaction that an abandoned job has unwound, without a time limit."""
-        needs_redo, self._needs_redo = self._needs_redo, False
-        if needs_redo and self.transaction is not None:
-            with self.writer.guard:
-                self.open()
 
     def execute(
         self, write: WriteRequest, *, clock_ms: int, seed: int, check: Check
@@ -450,6 +440,11 @@ class Pipeline:
     def can_redo(self) -> bool:
         """Whether the uncommitted work may be put at risk in `within_budget`."""
         return self._spent_seconds <= MAX_REDONE_SECONDS and not self.writer.rollback_loads_schema
+
+    @property
+    def redo_ms(self) -> int:
+        """The expected duration of the replay after a job has exceeded its budget."""
+        return int(1000 * min(self._spent_seconds, MAX_REDONE_SECONDS))
 
     def fits_budget(self, sql: str, settings: int) -> bool:
         """Return whether a cheap statement is certain to stay within its budget on its own."""

@@ -600,9 +600,9 @@ class ClientTransaction:
         clock_ms: int,
         cost: ReplayCost,
     ) -> Done | Failed:
-        if self._exceeded_budget:
-            self._io.machine.pipeline.redo()  # The statement's timeout doesn't include this.
         check, seed, started_ms = self._check_for(request), self._io.seed, self._io.now_ms()
+        if self._exceeded_budget:  # The earlier statements are replayed first.
+            check.extend(self._io.machine.pipeline.redo_ms)
         statements = request.statements
         settings = self.settings if request.settings is None else request.settings
         if statements and (failed := open_.change_settings(settings, check)):

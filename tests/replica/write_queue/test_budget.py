@@ -111,6 +111,22 @@ def test_transaction_keeps_its_earlier_writes(
     assert node.rows("SELECT y, (SELECT count(*) FROM log) FROM t") == [[1, 2]]
 
 
+@pytest.mark.parametrize(("spent_seconds", "times_out"), [(0, True), (1, False)])
+def test_timeout_limits_replay_that_is_slower_than_expected(
+    node: ReplicaHarness, calls: Calls, spent_seconds: int, times_out: bool
+) -> None:
+    client = node.begin()
+    for _ in range(10):
+        assert client.execute(UPDATE).done
+    node.io.machine.pipeline.spent(spent_seconds)
+    calls.duration_ms = TOO_SLOW_MS
+    reply = client.execute(UPDATE, timeout_ms=3 * TOO_SLOW_MS)
+    if times_out:
+        assert reply.failed.error_code is ErrorCode.STATEMENT_TIMEOUT
+    else:
+        assert reply.done
+
+
 def test_abandoned_insert_uses_up_no_rowid(node: ReplicaHarness, calls: Calls) -> None:
     client, sql = node.begin(concurrent=True), "INSERT INTO log VALUES (abs(1))"
     assert [client.execute(sql).done.last_insert_rowid for _ in range(2)] == [1, 2]
