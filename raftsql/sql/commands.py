@@ -175,9 +175,10 @@ class Effects(msgspec.Struct, array_like=True, frozen=True):
     """Whether the statement is a DELETE without WHERE that changes only one table."""
     is_query: bool = False
     """Whether the statement only reads. A query is never replayed."""
-    skips_cache: bool = False
-    """Whether the leader bypassed the cache of prepared statements. A replay does the same, so it
-    keeps no large statements, and doesn't evict and recompile those that the leader kept."""
+    uncached_runs: int = 0
+    """The number of leading rows of parameters for which the leader bypassed the cache of prepared
+    statements. A replay does the same, so it keeps no large statements, and doesn't evict and
+    recompile those that the leader kept."""
     views: tuple[str, ...] = ()
     """The views that the statement or its triggers may insert into."""
 

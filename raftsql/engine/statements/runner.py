@@ -184,6 +184,7 @@ class Statements:
         """The effects of the statement between `start_statement` and `finish_statement`."""
         self._effects: list[Effects] = []
         """The effects of each statement of the current request that has started to run."""
+        self._uncached_runs = 0
         self._spare_view_bytes = MAX_VIEW_BYTES
         self.has_effect = False
         """Whether the current request must be logged, because a write has started to run."""
@@ -294,7 +295,7 @@ class Statements:
         """Describe the last request for a replay."""
         effects = self._effects
         if work is Work.MANY:  # The first row stands for all, but only later ones may be cached.
-            effects = [replace(effects[0], skips_cache=effects[-1].skips_cache)]
+            effects = [replace(effects[0], uncached_runs=self._uncached_runs)]
         counters = self._first_counters if self._uses_counters else None
         clock_ms, digest = self._pinned.vfs.clock_ms, self.rows.digest
         return LoggedRequest(
@@ -305,7 +306,7 @@ class Statements:
     def _start_request(self, counters: Counters) -> None:
         self.counters.load(counters)
         self.rows.reset()
-        self._effects, self._spare_view_bytes = [], MAX_VIEW_BYTES
+        self._effects, self._uncached_runs, self._spare_view_bytes = [], 0, MAX_VIEW_BYTES
         self.has_effect = self._uses_counters = self._is_denied = False
         self._first_counters, self._first_seed = counters, self._pinned.seed
 
@@ -379,7 +380,8 @@ class Statements:
         self._start(statement, is_new=True)
 
     def _start(self, statement: CompiledStatement, *, is_new: bool = False) -> None:
-        effects = replace(statement.effects, skips_cache=True) if is_new else statement.effects
+        effects = replace(statement.effects, uncached_runs=1) if is_new else statement.effects
+        self._uncached_runs += is_new
         if effects.view_bytes > self._spare_view_bytes:
             raise StatementFailure(_TOO_MANY_VIEWS, ran=False)
         if self.state.needs_flush:
@@ -416,7 +418,7 @@ class Statements:
         for parameters in rows:
             statement = run(sql, parameters, result)
             run = self._run_row  # Preparing LIKE flushes virtual tables, which a replay does once.
-            del self._effects[1:-1]  # `logged` needs only the first and the last.
+            del self._effects[1:]  # `logged` needs only the first.
             if not keep_rows:
                 result.discard_rows()
             can_repeat = statement.effects.is_repeatable and statement.columns is None

@@ -151,16 +151,20 @@ def _run_request(writer: Writer, request: LoggedRequest) -> None:
 def _run(statements: Statements, sql: str, rows: Sequence[Any], effects: Effects) -> None:
     """Run a statement for each row of parameters."""
     statements.like.prepare(sql, statements.schema)
-    can_cache = not effects.skips_cache
+    run, uncached = statements.cursor.executemany, effects.uncached_runs
     for group in [rows] if effects.is_repeatable else [[row] for row in rows]:
         if not effects.continues_buffer:
             statements.state.flush()
         statements.start_statement(effects)
         if effects.changes_schema:
             with statements.foreign_keys.settings_for(sql):
-                deque(statements.cursor.executemany(sql, group, can_cache=False), maxlen=0)
+                deque(run(sql, group, can_cache=False), maxlen=0)
         else:
-            deque(statements.cursor.executemany(sql, group, can_cache=can_cache), maxlen=0)
+            if uncached:
+                deque(run(sql, group[:uncached], can_cache=False), maxlen=0)
+            if uncached < len(group):
+                deque(run(sql, group[uncached:]), maxlen=0)
+            uncached = max(0, uncached - len(group))
         statements.finish_statement(effects)
 
 

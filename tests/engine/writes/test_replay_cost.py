@@ -6,7 +6,7 @@ from pathlib import Path
 
 from raftsql.engine.sqlite.connection import STATEMENT_CACHE_SIZE
 from raftsql.engine.statements.compiler import MAX_CACHED_PROGRAM_BYTES
-from raftsql.sql.commands import Counters, Settings
+from raftsql.sql.commands import Batch, Counters, Many, Settings, encode
 from tests.support.engine import TIMED_OUT, Harness, execute
 
 
@@ -33,6 +33,25 @@ def test_follower_does_not_evict_statements_that_leader_keeps(
     for node in harness, follower:
         entries = node.machine.connection.cache_stats(True)["entries"]
         assert inserts[0] in [entry["query"] for entry in entries]
+
+
+def test_batches_do_not_evict_statements_that_leader_keeps(
+    harness: Harness, tmp_path: Path
+) -> None:
+    kept = "INSERT INTO t VALUES (0)"
+    harness.sql("CREATE TABLE t(a)")
+    transaction = harness.machine.begin_transaction(Settings.FOREIGN_KEYS)
+    for _ in range(2):
+        execute(transaction, kept)
+    for n in range(STATEMENT_CACHE_SIZE // 2):
+        many = Many(f"INSERT INTO t VALUES (? + {n})", [[1], [2]])
+        execute(transaction, Batch(many, encode(many)))
+    harness.commit(transaction)
+    follower = Harness(tmp_path / "follower")
+    follower.batch(*harness.log.entries)
+    for node in harness, follower:
+        entries = node.machine.connection.cache_stats(True)["entries"]
+        assert kept in [entry["query"] for entry in entries]
 
 
 def test_timeout_covers_loading_of_changes_counter(harness: Harness) -> None:
