@@ -185,6 +185,8 @@ class Statements:
         self._effects: list[Effects] = []
         """The effects of each statement of the current request that has started to run."""
         self._uncached_runs = 0
+        self.saved_seconds = 0.0
+        """The time that the cache may have saved the current request, but not its replay."""
         self._spare_view_bytes = MAX_VIEW_BYTES
         self.has_effect = False
         """Whether the current request must be logged, because a write has started to run."""
@@ -307,6 +309,7 @@ class Statements:
         self.counters.load(counters)
         self.rows.reset()
         self._effects, self._uncached_runs, self._spare_view_bytes = [], 0, MAX_VIEW_BYTES
+        self.saved_seconds = 0.0
         self.has_effect = self._uses_counters = self._is_denied = False
         self._first_counters, self._first_seed = counters, self._pinned.seed
 
@@ -324,8 +327,11 @@ class Statements:
 
     def _run(self, sql: str, parameters: Parameters, result: _Result) -> CompiledStatement:
         """Check and run a statement once, and add its changes and rows to `result`."""
-        if sql not in self.compiler.cache:  # Undoing a replacement of LIKE is not cheap either.
+        cached = self.compiler.cache.get(sql)
+        if cached is None:  # Undoing a replacement of LIKE is not cheap either.
             self.budget.require_no_limit()
+        elif not cached.has_cheap_steps:  # Cheap statements are known to compile quickly.
+            self.saved_seconds += cached.compile_seconds
         self.like.prepare(sql, self.schema)
         return self._run_row(sql, parameters, result)
 

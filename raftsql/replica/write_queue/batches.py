@@ -47,7 +47,8 @@ from raftsql.sql.cost import MAX_CHEAP_BYTES, MAX_CHEAP_STATEMENTS
 MAX_BATCH_MS: Final = 50
 """Time budget for executing one batch, in milliseconds.
 
-Writes that have not started when the budget runs out are requeued.
+Writes that have not started when the budget runs out are requeued. A failed write can make the
+leader replay the batch without a timeout, so the budget includes compiling its statements again.
 """
 
 _CAN_SHARE: Final = frozenset(
@@ -182,7 +183,7 @@ class WriteBatcher:
 
     def _fill(self, commands: list[Executed | None], writes: list[Write], clock_ms: int) -> None:
         io, pipeline = self._io, self._io.machine.pipeline
-        end_ms = io.now_ms() + MAX_BATCH_MS
+        end_ms: float = io.now_ms() + MAX_BATCH_MS
         for write in writes:
             now_ms = io.now_ms()
             if commands and (now_ms > end_ms or not pipeline.has_room):
@@ -192,6 +193,7 @@ class WriteBatcher:
                 continue
             check = StatementCheck(write, io.now_ms, io.watch_disk())
             commands.append(pipeline.execute(write, clock_ms=clock_ms, seed=io.seed(), check=check))
+            end_ms -= 1000 * pipeline.writer.statements.saved_seconds
 
     def _executed(self, batch: _Batch, commands: list[Executed | None]) -> None:
         if batch is not self._batch:

@@ -85,6 +85,23 @@ def test_batch_keeps_its_order(node: ReplicaHarness, growth: str, length: int) -
     )
 
 
+@pytest.mark.parametrize(("compile_seconds", "replays"), [(0, 1), (1, 0)])
+def test_failed_write_does_not_undo_statement_that_compiles_slowly(
+    node: ReplicaHarness, calls: Calls, compile_seconds: int, replays: int
+) -> None:
+    sql = "INSERT INTO log SELECT abs(value) FROM json_each('[1]')"
+    node.wrote(sql)
+    node.io.machine.statements.compiler.cache[sql].compile_seconds = compile_seconds
+
+    def write_both() -> None:
+        first, second = node.write(sql), node.write("INSERT OR ROLLBACK INTO t VALUES (1, 0)")
+        node.settle()
+        assert first.done
+        assert second.failed
+
+    assert sum(calls.during(write_both)) == 1 + replays
+
+
 def test_slow_statement_leaves_event_loop_for_a_while(node: ReplicaHarness, calls: Calls) -> None:
     node.wrote("INSERT INTO t VALUES (2, 0), (3, 0)")
     assert calls.during(lambda: node.wrote(UPDATE)) == (3, 0)
