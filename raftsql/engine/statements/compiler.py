@@ -56,6 +56,12 @@ A short statement can expand to hundreds of megabytes. It must not fill the stat
 limits only the number of statements, or be compiled again in the event loop. The measurement
 includes the bound parameters, so it is repeated at each use of a large statement."""
 
+MAX_SAVED_COMPILE_SECONDS: Final = 0.02
+"""Maximum compile time that the cache may save when the leader starts a statement.
+
+Followers don't see runs that were rolled back, so their caches may lack the statement. The leader
+compiles a slower statement at each use, or once per `executemany`, so that it can't outrun them."""
+
 _ROW_CHANGING_WORDS: Final = frozenset({"INSERT", "REPLACE", "UPDATE", "DELETE", "WITH"})
 
 _QUERY: Final = Effects(is_query=True)

@@ -43,7 +43,12 @@ from raftsql.engine.sqlite.connection import PinnedEnvironment
 from raftsql.engine.sqlite.schema import Schema
 from raftsql.engine.statements.budget import StatementBudget
 from raftsql.engine.statements.changed_rows import ChangedRows
-from raftsql.engine.statements.compiler import CompiledStatement, Compiler, may_clear_table
+from raftsql.engine.statements.compiler import (
+    MAX_SAVED_COMPILE_SECONDS,
+    CompiledStatement,
+    Compiler,
+    may_clear_table,
+)
 from raftsql.engine.statements.counters import ClientCounters
 from raftsql.engine.statements.foreign_keys import ForeignKeys
 from raftsql.engine.statements.headers import decode_large
@@ -330,6 +335,9 @@ class Statements:
         cached = self.compiler.cache.get(sql)
         if cached is None:  # Undoing a replacement of LIKE is not cheap either.
             self.budget.require_no_limit()
+        elif cached.compile_seconds > MAX_SAVED_COMPILE_SECONDS:
+            self.budget.require_no_limit()
+            del self.compiler.cache[sql]
         elif not cached.has_cheap_steps:  # Cheap statements are known to compile quickly.
             self.saved_seconds += cached.compile_seconds
         self.like.prepare(sql, self.schema)

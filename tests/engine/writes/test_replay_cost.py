@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import itertools
 from pathlib import Path
+
+import pytest
 
 from raftsql.engine.sqlite.connection import STATEMENT_CACHE_SIZE
 from raftsql.engine.statements.compiler import MAX_CACHED_PROGRAM_BYTES
-from raftsql.sql.commands import Batch, Counters, Many, Settings, encode
+from raftsql.sql.commands import Batch, Counters, Many, Settings, Work, encode
 from tests.support.engine import TIMED_OUT, Harness, execute
 
 
@@ -52,6 +55,21 @@ def test_batches_do_not_evict_statements_that_leader_keeps(
     for node in harness, follower:
         entries = node.machine.connection.cache_stats(True)["entries"]
         assert kept in [entry["query"] for entry in entries]
+
+
+@pytest.mark.parametrize(("compile_seconds", "compilations"), [(0.001, 0), (1, 3)])
+def test_leader_compiles_slow_statement_once_per_request(
+    harness: Harness, compile_seconds: float, compilations: int
+) -> None:
+    harness.sql("CREATE TABLE t(a)")
+    harness.machine.cpu_clock = itertools.count(step=compile_seconds).__next__
+    harness.sql("INSERT INTO t VALUES (?)", [0])
+    statements = harness.machine.statements
+    uncached_runs = 0
+    for _ in range(3):
+        assert harness.many("INSERT INTO t VALUES (?)", [[1]] * 10).changes == 10
+        uncached_runs += statements.logged(Work.MANY, b"", failed=False).effects[0].uncached_runs
+    assert uncached_runs == compilations
 
 
 def test_timeout_covers_loading_of_changes_counter(harness: Harness) -> None:
