@@ -162,6 +162,7 @@ def test_learner_is_not_promoted_before_it_has_restored_data(tmp_path: Path) -> 
         assert mark(nodes) == "new"
 
 
+@pytest.mark.nightly
 def test_restore_fails_without_majority(tmp_path: Path) -> None:
     path = create_database(tmp_path / "f.db", 10, "new")
     with AdminCluster(tmp_path / "nodes", 3) as nodes:

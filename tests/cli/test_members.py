@@ -286,7 +286,7 @@ def test_removal_fails_without_leader(cluster: Cluster) -> None:
     assert "no leader is known" in output
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_rejects_removal_that_would_lose_quorum(
     cluster: Cluster,
 ) -> None:

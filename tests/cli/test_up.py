@@ -117,6 +117,7 @@ def test_rejects_port_that_leaves_no_room_for_peer_ports(tmp_path: Path) -> None
     assert "--port is too high" in result.stderr
 
 
+@pytest.mark.nightly
 def test_chooses_free_ports_for_port_0(start: Start, tmp_path: Path) -> None:
     process, url = start(tmp_path, 0)
     try:
@@ -129,6 +130,7 @@ def test_chooses_free_ports_for_port_0(start: Start, tmp_path: Path) -> None:
         assert stop(process, signal.SIGTERM) == 0
 
 
+@pytest.mark.nightly
 def test_reports_nodes_left_by_killed_run(start: Start, tmp_path: Path) -> None:
     process, _ = start(tmp_path, 0, "--nodes", "2")
     process.kill()
@@ -141,6 +143,7 @@ def test_reports_nodes_left_by_killed_run(start: Start, tmp_path: Path) -> None:
     assert len(pids) == 2, stderr
 
 
+@pytest.mark.nightly
 def test_stops_nodes_on_sighup(start: Start, tmp_path: Path) -> None:
     process, _ = start(tmp_path, 0, "--nodes", "1")
     node = int((tmp_path / "node1" / "lock").read_text())
@@ -220,6 +223,7 @@ def test_does_not_bootstrap_again_if_first_data_directory_is_lost(
     assert "different data directory" in result.stderr
 
 
+@pytest.mark.nightly
 def test_restarts_killed_node(start: Start, tmp_path: Path) -> None:
     process, url = start(tmp_path, three_free_ports())
     try:
@@ -237,6 +241,7 @@ def test_restarts_killed_node(start: Start, tmp_path: Path) -> None:
         assert stop(process, signal.SIGTERM) == 0
 
 
+@pytest.mark.nightly
 def test_keeps_running_if_one_node_is_stopped(start: Start, tmp_path: Path) -> None:
     process, url = start(tmp_path, three_free_ports())
     try:
@@ -254,6 +259,7 @@ def test_keeps_running_if_one_node_is_stopped(start: Start, tmp_path: Path) -> N
         assert stop(process, signal.SIGTERM) == 0
 
 
+@pytest.mark.nightly
 def test_prints_console_url(start: Start, tmp_path: Path) -> None:
     process, url = start(tmp_path, 0, "--console")
     try:
@@ -316,6 +322,7 @@ def test_exit_message_includes_all_lines(tmp_path: Path) -> None:
     assert up._exit_message(log) == "Killed"
 
 
+@pytest.mark.nightly
 def test_restarts_cluster_whose_first_node_was_removed(start: Start, tmp_path: Path) -> None:
     port = three_free_ports()
     process, url = start(tmp_path, port, "--nodes", "2")

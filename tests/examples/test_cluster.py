@@ -56,8 +56,10 @@ def test_signal_stops_example_and_its_nodes(start: Start, signum: signal.Signals
     ("name", "flags", "expected"),
     [
         ("settings", ["--changes", "3"], "wrote 2 as version 3; read 2 at"),
-        ("tasks", ["--tasks", "20", "--kills", "1", "--lease", "1"], "20 tasks done"),
-        ("failover", [], " 0 lost, 0 duplicated"),
+        *nightly(
+            ("tasks", ["--tasks", "20", "--kills", "1", "--lease", "1"], "20 tasks done"),
+            ("failover", [], " 0 lost, 0 duplicated"),
+        ),
     ],
 )
 def test_example_runs_to_completion(

@@ -24,12 +24,13 @@ from tests.fuzz.steps import (
     Step,
     Toggle,
 )
+from tests.support.marks import nightly
 
 CREATE = Execute("CREATE TABLE t(a PRIMARY KEY, b REFERENCES t)")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", [1, *nightly(2)])
 def test_round_passes(tmp_path: Path, seed: int) -> None:
     run_round(tmp_path, seed, lambda _: None)
 

@@ -172,6 +172,7 @@ def test_running_node_detects_corrupted_page(cluster: Cluster, leads: bool) -> N
     assert checker.wrong == []
 
 
+@pytest.mark.nightly
 def test_verify_detects_page_corrupted_while_node_was_stopped(cluster: Cluster) -> None:
     """No query reads the corrupted page, but `raftsql verify` reads every page."""
     victim = follower(cluster)
@@ -210,6 +211,7 @@ def test_detects_corrupted_journal_record_at_startup(cluster: Cluster) -> None:
     assert checker.wrong == []
 
 
+@pytest.mark.nightly
 def test_leader_does_not_replicate_corrupted_journal_record(cluster: Cluster) -> None:
     """The leader exits.
 

@@ -76,6 +76,7 @@ def restart_and_verify(nodes: AdminCluster) -> None:
     assert report["complete"]
 
 
+@pytest.mark.nightly
 def test_node_exits_when_disk_is_full_and_rejoins_after_cleanup(
     small_disk: Path,
 ) -> None:

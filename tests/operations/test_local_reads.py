@@ -48,6 +48,7 @@ def create_tables(connection: raftsql.Connection) -> None:
     assert read_locally(connection, QUERY) == [(1,)]
 
 
+@pytest.mark.nightly
 def test_reads_fall_back_while_node_is_down_and_return_afterward(cluster):
     leader, learner = cluster.bootstrap(), start_learner(cluster)
     with connect(learner, leader.url) as reader, connect(learner, leader.url) as writer:

@@ -249,6 +249,7 @@ def test_operator_keeps_follower_of_leader_whose_file_was_edited(tmp_path: Path)
         assert query_file(replaced, "SELECT count(*) FROM accounts") == [(7,)]
 
 
+@pytest.mark.nightly
 def test_operator_continues_from_follower_after_leader_is_lost(tmp_path: Path) -> None:
     with FaultyCluster(tmp_path) as nodes:
         leader, first, second = nodes.roles()

@@ -91,6 +91,7 @@ def test_reports_no_difference_without_leader(tmp_path: Path) -> None:
         assert "a majority of the voters is up" in result.err
 
 
+@pytest.mark.nightly
 def test_reports_corrupted_page_and_repairs_node(tmp_path: Path) -> None:
     with AdminCluster(tmp_path / "nodes", 3) as nodes:
         load(nodes.connect())

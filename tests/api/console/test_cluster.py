@@ -260,7 +260,7 @@ async def test_truncates_long_and_binary_cells(nodes: Consoles) -> None:
     assert row[0]["length"] == 500
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 async def test_serves_hundreds_of_event_streams(nodes: Consoles) -> None:
     leader = nodes.leader()
     browser = await nodes.browser(leader)

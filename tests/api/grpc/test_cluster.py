@@ -50,6 +50,7 @@ def test_generated_client_retries_across_leader_kill(nodes: list[Node], tmp_path
     assert [int(number) for number in done.stdout.split()] == list(range(40))
 
 
+@pytest.mark.nightly
 def test_outcomes_and_consistency_levels_without_quorum(nodes: list[Node]) -> None:
     leader, *followers = nodes
     with grpc.insecure_channel(leader.address) as channel:

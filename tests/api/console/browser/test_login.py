@@ -93,6 +93,7 @@ def test_shows_nothing_before_login(browser: Browser, secured: Consoles) -> None
     assert page.text("#main") == ""
 
 
+@pytest.mark.nightly
 def test_admin_logs_in_and_out(browser: Browser, secured: Consoles) -> None:
     page = log_in(browser.open(secured.pages[0]), "root")
     page.see("is the leader in term")

@@ -39,6 +39,7 @@ return streams.filter((each) => each.readyState < 2)
 """
 
 
+@pytest.mark.nightly
 def test_live_table_updates_without_disturbing_scroll_or_selection(
     browser: Browser, nodes: Consoles
 ) -> None:
