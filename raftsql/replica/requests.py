@@ -141,6 +141,8 @@ class Write(Struct, eq=False):
     """The decoded `body`, or None if the engine has to decode the body."""
     exceeded_budget: bool = False
     """Whether the write has turned out not to be cheap, so that it needs the writer thread."""
+    spent_ms: int = 0
+    """The duration of failed attempts that were requeued, which counts toward the timeout."""
 
 
 class TransactionReadView(Protocol):

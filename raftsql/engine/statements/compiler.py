@@ -205,10 +205,15 @@ class Compiler:
             or self._cached_characters > MAX_CACHED_CHARACTERS
         ):
             self.clear_cache()
-        columns = statement.columns or []
-        self._cached_characters += len(sql) + size_of_columns(columns) + _NAME_COST * len(columns)
-        self._cached_characters += sum(len(table) + _NAME_COST for _, table in statement.uses)
+        self._cached_characters += _characters(sql, statement)
         self.cache[sql] = statement
+
+    def forget_if_slow(self, sql: str) -> None:
+        """Remove a statement from the cache if it exceeds `MAX_SAVED_COMPILE_SECONDS`."""
+        statement = self.cache.get(sql)
+        if statement is not None and statement.compile_seconds > MAX_SAVED_COMPILE_SECONDS:
+            self._cached_characters -= _characters(sql, statement)
+            del self.cache[sql]
 
     def clear_cache(self) -> None:
         self.cache.clear()
@@ -404,6 +409,13 @@ class Compiler:
             again = self._compile_only(sql).compile_seconds
             statement.compile_seconds = min(statement.compile_seconds, again)
         return statement.compile_seconds <= MAX_CHEAP_COMPILE_SECONDS
+
+
+def _characters(sql: str, statement: CompiledStatement) -> int:
+    """Return a statement's share of `MAX_CACHED_CHARACTERS`."""
+    columns = statement.columns or []
+    tables = sum(len(table) + _NAME_COST for _, table in statement.uses)
+    return len(sql) + size_of_columns(columns) + _NAME_COST * len(columns) + tables
 
 
 def may_clear_table(sql: str) -> bool:

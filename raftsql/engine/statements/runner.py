@@ -43,12 +43,7 @@ from raftsql.engine.sqlite.connection import PinnedEnvironment
 from raftsql.engine.sqlite.schema import Schema
 from raftsql.engine.statements.budget import StatementBudget
 from raftsql.engine.statements.changed_rows import ChangedRows
-from raftsql.engine.statements.compiler import (
-    MAX_SAVED_COMPILE_SECONDS,
-    CompiledStatement,
-    Compiler,
-    may_clear_table,
-)
+from raftsql.engine.statements.compiler import CompiledStatement, Compiler, may_clear_table
 from raftsql.engine.statements.counters import ClientCounters
 from raftsql.engine.statements.foreign_keys import ForeignKeys
 from raftsql.engine.statements.headers import decode_large
@@ -190,8 +185,6 @@ class Statements:
         self._effects: list[Effects] = []
         """The effects of each statement of the current request that has started to run."""
         self._uncached_runs = 0
-        self.saved_seconds = 0.0
-        """The time that the cache may have saved the current request, but not its replay."""
         self._spare_view_bytes = MAX_VIEW_BYTES
         self.has_effect = False
         """Whether the current request must be logged, because a write has started to run."""
@@ -314,7 +307,6 @@ class Statements:
         self.counters.load(counters)
         self.rows.reset()
         self._effects, self._uncached_runs, self._spare_view_bytes = [], 0, MAX_VIEW_BYTES
-        self.saved_seconds = 0.0
         self.has_effect = self._uses_counters = self._is_denied = False
         self._first_counters, self._first_seed = counters, self._pinned.seed
 
@@ -332,14 +324,9 @@ class Statements:
 
     def _run(self, sql: str, parameters: Parameters, result: _Result) -> CompiledStatement:
         """Check and run a statement once, and add its changes and rows to `result`."""
-        cached = self.compiler.cache.get(sql)
-        if cached is None:  # Undoing a replacement of LIKE is not cheap either.
+        self.compiler.forget_if_slow(sql)
+        if sql not in self.compiler.cache:  # Undoing a replacement of LIKE is not cheap either.
             self.budget.require_no_limit()
-        elif cached.compile_seconds > MAX_SAVED_COMPILE_SECONDS:
-            self.budget.require_no_limit()
-            del self.compiler.cache[sql]
-        elif not cached.has_cheap_steps:  # Cheap statements are known to compile quickly.
-            self.saved_seconds += cached.compile_seconds
         self.like.prepare(sql, self.schema)
         return self._run_row(sql, parameters, result)
 

@@ -47,8 +47,7 @@ from raftsql.sql.cost import MAX_CHEAP_BYTES, MAX_CHEAP_STATEMENTS
 MAX_BATCH_MS: Final = 50
 """Time budget for executing one batch, in milliseconds.
 
-Writes that have not started when the budget runs out are requeued. A failed write can make the
-leader replay the batch without a timeout, so the budget includes compiling its statements again.
+Writes that have not started when the budget runs out are requeued.
 """
 
 _CAN_SHARE: Final = frozenset(
@@ -173,17 +172,37 @@ class WriteBatcher:
         cheap batch ends before a write that exceeds its budget. This method may run in the writer
         thread.
         """
+        if not is_cheap:
+            return self._execute_without_replay(writes, clock_ms)
         commands: list[Executed | None] = []
         fill = partial(self._fill, commands, writes, clock_ms)
-        if not is_cheap:
-            fill()
-        elif isinstance(self._io.machine.pipeline.within_budget(fill, self._io.now_ms), OverBudget):
+        if isinstance(self._io.machine.pipeline.within_budget(fill, self._io.now_ms), OverBudget):
             writes[len(commands)].exceeded_budget = True
         return commands
 
-    def _fill(self, commands: list[Executed | None], writes: list[Write], clock_ms: int) -> None:
+    def _execute_without_replay(self, writes: list[Write], clock_ms: int) -> list[Executed | None]:
+        """Execute a batch that this node can apply with a plain COMMIT.
+
+        A failed write can roll back the earlier ones and empty the caches that made them fast. A
+        replay would have no time limit, so they execute again instead. The failed write may have
+        depended on them, so it returns to the queue with the rest of its statement timeout.
+        """
         io, pipeline = self._io, self._io.machine.pipeline
-        end_ms: float = io.now_ms() + MAX_BATCH_MS
+        while True:
+            commands: list[Executed | None] = []
+            started_ms = self._fill(commands, writes, clock_ms)
+            earlier = [command for command in commands[:-1] if command is not None]
+            if pipeline.is_open or not earlier:
+                return commands
+            pipeline.withdraw(earlier[0])
+            *writes, failed = writes[: len(commands)]
+            failed.spent_ms += io.now_ms() - started_ms
+
+    def _fill(self, commands: list[Executed | None], writes: list[Write], clock_ms: int) -> int:
+        """Add to `commands` until the batch is full. Return the start time of the last write."""
+        io, pipeline = self._io, self._io.machine.pipeline
+        started_ms = io.now_ms()
+        end_ms = started_ms + MAX_BATCH_MS
         for write in writes:
             now_ms = io.now_ms()
             if commands and (now_ms > end_ms or not pipeline.has_room):
@@ -192,8 +211,10 @@ class WriteBatcher:
                 commands.append(None)
                 continue
             check = StatementCheck(write, io.now_ms, io.watch_disk())
+            check.extend(-write.spent_ms)
+            started_ms = now_ms
             commands.append(pipeline.execute(write, clock_ms=clock_ms, seed=io.seed(), check=check))
-            end_ms -= 1000 * pipeline.writer.statements.saved_seconds
+        return started_ms
 
     def _executed(self, batch: _Batch, commands: list[Executed | None]) -> None:
         if batch is not self._batch:

@@ -85,26 +85,6 @@ def test_batch_keeps_its_order(node: ReplicaHarness, growth: str, length: int) -
     )
 
 
-@pytest.mark.parametrize(("compile_seconds", "replays"), [(0, 1), (0.02, 0)])
-def test_failed_write_does_not_undo_statement_that_compiles_slowly(
-    node: ReplicaHarness, calls: Calls, compile_seconds: float, replays: int
-) -> None:
-    sql = "INSERT INTO log SELECT abs(value) FROM json_each('[1]')"
-    node.wrote(sql)
-    statement = node.io.machine.statements.compiler.cache[sql]
-    statement.compile_seconds = compile_seconds
-    statement.is_examined = True  # Examining would measure the time again.
-
-    def write_all() -> None:
-        slow = [node.write(sql) for _ in range(3)]
-        last = node.write("INSERT OR ROLLBACK INTO t VALUES (1, 0)")
-        node.settle()
-        assert all(write.done for write in slow)
-        assert last.failed
-
-    assert sum(calls.during(write_all)) == 3 * (1 + replays)
-
-
 def test_slow_statement_leaves_event_loop_for_a_while(node: ReplicaHarness, calls: Calls) -> None:
     node.wrote("INSERT INTO t VALUES (2, 0), (3, 0)")
     assert calls.during(lambda: node.wrote(UPDATE)) == (3, 0)

@@ -1,0 +1,56 @@
+"""If a failed write rolls back its batch, the other writes run again within their own limits."""
+
+from __future__ import annotations
+
+from raftsql.replica.requests import StatementLimits
+from raftsql.sql.commands import ErrorCode
+from tests.support.replica_harness import ReplicaHarness
+
+LIMITS = StatementLimits(timeout_ms=1_000)
+
+TIMED = (
+    "WITH n(i) AS (SELECT abs(1) UNION ALL SELECT i + 1 FROM n LIMIT 100000)"
+    " INSERT INTO t SELECT 1, count(*) FROM n"
+)
+"""Calls abs() once, and then runs for long enough to check its timeout."""
+
+CONFLICT = "INSERT OR ROLLBACK INTO t VALUES (1, 0)"
+
+
+def set_durations(node: ReplicaHarness, *durations_ms: int) -> None:
+    """Make the next calls of abs() take the given times."""
+    remaining = iter(durations_ms)
+
+    def slow(value: object) -> int:
+        node.io.now += next(remaining, 0)
+        return 1
+
+    node.io.machine.connection.create_scalar_function("abs", slow, 1)
+
+
+def test_writes_apply_once_and_in_order(single_node: ReplicaHarness) -> None:
+    node, update = single_node, "UPDATE t SET y = y + 1 RETURNING y"
+    replies = [node.write(sql) for sql in [CONFLICT, update] * 3]
+    node.settle()
+    assert replies[0].done.changes == 1
+    assert [reply.done.rows for reply in replies[1::2]] == [[[1]], [[2]], [[3]]]
+    assert all("UNIQUE" in reply.failed.message for reply in replies[2::2])
+    assert node.rows("SELECT * FROM t") == [[1, 3]]
+
+
+def test_undone_write_times_out_if_it_has_become_slow(single_node: ReplicaHarness) -> None:
+    node = single_node
+    set_durations(node, 0, 2_000)
+    first, second = node.write(TIMED, limits=LIMITS), node.write(CONFLICT)
+    node.settle()
+    assert first.failed.error_code is ErrorCode.STATEMENT_TIMEOUT
+    assert second.done.changes == 1, "the conflicting row was never committed"
+
+
+def test_failed_write_does_not_get_a_second_timeout(single_node: ReplicaHarness) -> None:
+    node = single_node
+    set_durations(node, 2_000, 0)
+    first, second = node.write("INSERT INTO t VALUES (2, 0)"), node.write(TIMED, limits=LIMITS)
+    node.settle()
+    assert first.done.changes == 1
+    assert second.failed.error_code is ErrorCode.STATEMENT_TIMEOUT
