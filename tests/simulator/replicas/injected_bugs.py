@@ -122,7 +122,7 @@ def _responds_after_executing(
 _executed = WriteBatcher._executed
 
 
-def _does_nothing(*_: object) -> None:
+def _does_nothing(*_: object, **__: object) -> None:
     return None
 
 
