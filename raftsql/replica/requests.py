@@ -142,7 +142,7 @@ class Write(Struct, eq=False):
     exceeded_budget: bool = False
     """Whether the write has turned out not to be cheap, so that it needs the writer thread."""
     spent_ms: int = 0
-    """The duration of failed attempts that were requeued, which counts toward the timeout."""
+    """The duration of an attempt that timed out and was requeued. It counts toward the timeout."""
 
 
 class TransactionReadView(Protocol):

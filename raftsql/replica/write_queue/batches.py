@@ -185,7 +185,7 @@ class WriteBatcher:
 
         A failed write can roll back the earlier ones and empty the caches that made them fast. A
         replay would have no time limit, so they execute again instead. The failed write may have
-        depended on them, so it returns to the queue with the rest of its statement timeout.
+        depended on them, so it returns to the queue. If it has timed out, it gets no more time.
         """
         io, pipeline = self._io, self._io.machine.pipeline
         while True:
@@ -196,7 +196,8 @@ class WriteBatcher:
                 return commands
             pipeline.withdraw(earlier[0])
             *writes, failed = writes[: len(commands)]
-            failed.spent_ms += io.now_ms() - started_ms
+            if (spent_ms := io.now_ms() - started_ms) > failed.limits.timeout_ms:
+                failed.spent_ms = spent_ms
 
     def _fill(self, commands: list[Executed | None], writes: list[Write], clock_ms: int) -> int:
         """Add to `commands` until the batch is full. Return the start time of the last write."""

@@ -54,3 +54,12 @@ def test_failed_write_does_not_get_a_second_timeout(single_node: ReplicaHarness)
     node.settle()
     assert first.done.changes == 1
     assert second.failed.error_code is ErrorCode.STATEMENT_TIMEOUT
+
+
+def test_slow_failure_keeps_its_error(single_node: ReplicaHarness) -> None:
+    node = single_node
+    set_durations(node, 600, 600)
+    node.write(CONFLICT)
+    second = node.write(TIMED.replace("INSERT", "INSERT OR ROLLBACK"), limits=LIMITS)
+    node.settle()
+    assert "UNIQUE" in second.failed.message
