@@ -217,6 +217,8 @@ class LoggedRequest(msgspec.Struct, array_like=True, frozen=True):
     to operators."""
     has_large_buffer: bool = False
     """The leader's `SchemaState.has_large_buffer`, so that all nodes reload their schemas alike."""
+    huge_row: int = 0
+    """The leader's `ChangedRows.huge_row`, so that all nodes digest the same rows."""
 
 
 class WriteBody(msgspec.Struct, array_like=True, frozen=True):

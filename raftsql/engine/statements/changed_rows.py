@@ -14,7 +14,8 @@ The digest doesn't cover everything, and `raftsql verify` compares the rest:
 
 * SQLite doesn't report the rows of CREATE TABLE AS, or its own changes to `sqlite_sequence`.
 * APSW can't report the values of a row with a VIRTUAL column or with invalid UTF-8.
-* After `MAX_DIGESTED_ROWS` or `MAX_DIGESTED_BYTES`, a request's rows are only counted.
+* After `MAX_DIGESTED_ROWS` or `MAX_DIGESTED_BYTES`, a request's rows are only counted. The same
+  applies after an allocation of `HUGE_ROW_BYTES` on the leader.
 * The rows of a DELETE without WHERE are only counted. The hook would make SQLite visit every row.
 """
 
@@ -28,7 +29,7 @@ import apsw
 from raftsql.engine import heap_limit
 from raftsql.engine.errors import StatementFailure
 from raftsql.engine.sqlite.schema import Schema
-from raftsql.sql.commands import ErrorCode, Failed, encode
+from raftsql.sql.commands import ErrorCode, Failed, LoggedRequest, encode
 
 MAX_ROWID: Final = (1 << 63) - 2
 """The largest rowid that a write may use."""
@@ -42,6 +43,12 @@ MAX_DIGESTED_ROWS: Final = 10_000
 
 MAX_DIGESTED_BYTES: Final = 4 << 20
 """The size of the digested values after which a request's rows are only counted."""
+
+HUGE_ROW_BYTES: Final = 16 << 20
+"""The size of an allocation after which the request's rows may be too large to digest.
+
+APSW holds the GIL while it converts a row, and can't report the row's size first. SQLite's
+allocations differ between nodes, so the leader logs where it has stopped."""
 
 MAX_OPTION_LENGTH: Final = 4_096
 """Maximum length of an FTS5 option's value, which every connection keeps in memory."""
@@ -93,8 +100,11 @@ class ChangedRows:
         self._tables = schema.data_tables
         self._option_tables = schema.option_tables
 
-    def reset(self) -> None:
-        """Start a new request."""
+    def reset(self, replayed: LoggedRequest | None = None) -> None:
+        """Start a new request, or the replay of a logged one."""
+        self._is_replay = replayed is not None
+        self.huge_row = 0 if replayed is None else replayed.huge_row
+        """The number of the first row that may be huge, or 0."""
         self.count = 0
         """The number of changed rows. The caller adds the rows that the hook didn't observe."""
         self._sum = 0
@@ -133,6 +143,11 @@ class ChangedRows:
             return
         self.count += 1
         if self.count > MAX_DIGESTED_ROWS or self._spare_bytes < 0:
+            return
+        if not (self._is_replay or self.huge_row):
+            _, largest = apsw.status(apsw.SQLITE_STATUS_MALLOC_SIZE)  # `Interrupter` resets this.
+            self.huge_row = self.count if largest >= HUGE_ROW_BYTES else 0
+        if 0 < self.huge_row <= self.count:
             return
         try:
             # In a table without rowids, only the old values identify the row.

@@ -300,7 +300,7 @@ class Statements:
         clock_ms, digest = self._pinned.vfs.clock_ms, self.rows.digest
         return LoggedRequest(
             work, Raw(body), clock_ms, self._first_seed, digest, effects, counters, failed,
-            has_large_buffer=self.state.has_large_buffer,
+            has_large_buffer=self.state.has_large_buffer, huge_row=self.rows.huge_row,
         )  # fmt: skip
 
     def _start_request(self, counters: Counters) -> None:

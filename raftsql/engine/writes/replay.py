@@ -106,7 +106,7 @@ def replay_requests(
         writer.pinned.set(request.clock_ms, request.seed)
         if request.counters is not None:
             statements.counters.load(request.counters)
-        statements.rows.reset()
+        statements.rows.reset(request)
         statements.state.has_large_buffer |= request.has_large_buffer
         writer.authorizer.run(is_query=False)
         mode, writer.authorizer.mode = writer.authorizer.mode, AuthorizerMode.REPLAY

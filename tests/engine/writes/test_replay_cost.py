@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import itertools
+import tracemalloc
 from pathlib import Path
 
 import pytest
 
 from raftsql.engine.sqlite.connection import STATEMENT_CACHE_SIZE
+from raftsql.engine.statements.changed_rows import HUGE_ROW_BYTES
 from raftsql.engine.statements.compiler import MAX_CACHED_PROGRAM_BYTES
 from raftsql.sql.commands import Batch, Counters, Many, Settings, Work, encode
 from tests.support.engine import TIMED_OUT, Harness, execute
@@ -85,3 +87,21 @@ def test_timeout_covers_loading_of_changes_counter(harness: Harness) -> None:
     transaction.roll_back()
     result = harness.sql("INSERT INTO t VALUES (1)", counters=counters, checks=50)
     assert result == TIMED_OUT
+
+
+def test_no_node_converts_huge_row_for_the_digest(harness: Harness, tmp_path: Path) -> None:
+    """The conversion would hold the GIL for long enough to cause an election."""
+    harness.sql("CREATE TABLE t(a, b)")
+    follower = Harness(tmp_path / "follower")
+    tracemalloc.start()
+    try:
+        huge = f"hex(zeroblob({HUGE_ROW_BYTES // 2}))"
+        assert harness.sql(f"INSERT INTO t VALUES ('small', 0), ({huge}, 0)").changes == 2
+        assert harness.sql("UPDATE t SET b = 1").changes == 2
+        follower.batch(*harness.log.entries)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < HUGE_ROW_BYTES
+    harness.sql("INSERT INTO t VALUES ('small', 0)")
+    assert not harness.machine.statements.rows.huge_row
