@@ -136,6 +136,8 @@ result could differ between nodes:
 - A view with `COLLATE` in the `ORDER BY` clause of a `UNION`, `INTERSECT` or `EXCEPT`. Move the compound into a subquery.
 - A trigger whose body uses a view that qualifies a column with `new` or `old`, directly or through other views.
 - A view or trigger that reads a table in a `WINDOW` clause. This also applies to writes. Define the window after `OVER`.
+
+The primary key of a `WITHOUT ROWID` table can't list one column with several collations, because SQLite would report the table's changed rows incorrectly.
 """
 
 PRAGMAS = """\

@@ -104,6 +104,11 @@ _HAS_RANDOM_NAME: Final = (
     " than five times, which differs between nodes; give the columns distinct names with AS"
 )
 
+_REPEATS_KEY_COLUMN: Final = (
+    "the primary key of the WITHOUT ROWID table {} cannot list a column with several collations,"
+    " because SQLite would report its changes incorrectly; list each column once"
+)
+
 _NULL_DEFAULT: Final = "cannot add a NOT NULL column to {} with a default that evaluates to NULL"
 
 
@@ -136,6 +141,7 @@ def violations(
     yield from _invalid_sources(schema)
     yield from _stored_raises(schema)
     yield from _unstable_views(schema)
+    yield from _repeated_key_columns(connection, schema)
     if index := find_subtype_index(connection, schema):
         yield _violation(INDEXES_SUBTYPE, *index)
 
@@ -187,6 +193,17 @@ def _null_defaults(
             first = f"SELECT typeof({quoted(str(name))}) FROM main.{table} LIMIT 1"
             if connection.execute(first, can_cache=False).get == "null":
                 yield _violation(_NULL_DEFAULT, each.name)
+
+
+def _repeated_key_columns(connection: apsw.Connection, schema: Schema) -> Iterator[Violation]:
+    """Find the tables that store a column twice, whose rows the preupdate hook misreads."""
+    for each in schema.objects:
+        if each.kind == "table" and each.collations:
+            # For a WITHOUT ROWID table, this lists the primary key. Other tables have no rows.
+            pragma = f"PRAGMA main.index_info({quoted(each.name)})"
+            columns = [row[1] for row in connection.execute(pragma, can_cache=False)]
+            if len(set(columns)) < len(columns):
+                yield _violation(_REPEATS_KEY_COLUMN, each.name)
 
 
 def _unstable_views(schema: Schema) -> Iterator[Violation]:

@@ -397,3 +397,20 @@ def test_failed_reload_after_failed_statement_aborts_transaction(harness: Harnes
     harness.machine.statements.state.listeners.append(fail_once)
     assert execute(transaction, "CREATE UNIQUE INDEX i ON t(a)").ended
     assert isinstance(harness.sql("INSERT INTO t VALUES (2)"), Done)
+
+
+@pytest.mark.parametrize(
+    ("definition", "is_allowed"),
+    [
+        ("(a, b, PRIMARY KEY (a, a COLLATE nocase)) WITHOUT ROWID", False),
+        ("(a COLLATE 'rtrim', b, PRIMARY KEY (a, a COLLATE [binary])) WITHOUT ROWID", False),
+        ("(a COLLATE nocase, b, PRIMARY KEY (a, a DESC)) WITHOUT ROWID", True),
+        ("(a, b, PRIMARY KEY (a, b COLLATE nocase)) WITHOUT ROWID", True),
+        ("(a, b, PRIMARY KEY (a, a COLLATE nocase))", True),
+    ],
+)
+def test_table_cannot_store_key_column_twice(
+    harness: Harness, definition: str, is_allowed: bool
+) -> None:
+    result = harness.sql(f"CREATE TABLE keyed {definition}")
+    assert isinstance(result, Done) if is_allowed else "list each column once" in result.message
