@@ -195,7 +195,7 @@ def _harden(connection: apsw.Connection) -> None:
 _INSPECTION_PRAGMAS: Final = frozenset(
     # Full-text tables read page_size, data_version and user_version internally.
     {"integrity_check", "table_list", "page_count", "page_size", "data_version", "user_version"}
-    | {"cache_size"}
+    | {"cache_size", "index_info"}
     # These show which tables have rowids.
     | {"table_xinfo", "index_list"}
 )

@@ -85,6 +85,11 @@ def test_rejects_foreign_key_to_shadow_table(path: Path) -> None:
     assert "n cannot refer to f_data" in reasons(path)
 
 
+def test_rejects_table_that_stores_key_column_twice(path: Path) -> None:
+    create_file(path, "CREATE TABLE keyed(a, PRIMARY KEY (a, a COLLATE nocase)) WITHOUT ROWID")
+    assert "list each column once" in reasons(path)
+
+
 def test_rejects_table_that_hides_pragma_function(path: Path) -> None:
     create_file(path, "CREATE TABLE pragma_index_list(x)")
     assert "pragma_index_list is reserved" in reasons(path)
