@@ -258,7 +258,7 @@ def suspected_of_crash() -> DatabaseError:
     return from_sqlite(
         sqlite3.SQLITE_ABORT,
         "the statement was not applied or retried, because it may have crashed the leader or"
-        " exhausted the leader's memory; check the nodes' logs before you run it again",
+        " caused an election; check the nodes' logs before you run it again",
     )
 
 

@@ -329,8 +329,11 @@ class Replica:
         self.proposer.term = change.term if self.leads else 0
         if was_leader and (is_new_term or not self.leads):
             self.proposer.reset_clock()
-            self.scheduler.leadership_lost()
-            self.batcher.abort(ErrorCode.NOT_LEADER, not_leader(change.leader))
+            is_deposed = not self.scheduler.is_closed
+            self.scheduler.leadership_lost(is_deposed=is_deposed)
+            self.batcher.abort(
+                ErrorCode.NOT_LEADER, not_leader(change.leader), is_deposed=is_deposed
+            )
             self.writes.leadership_lost(change.leader)
             self._fail_changes()
         if self.node.removed:  # The entries that these reads wait for will never arrive.

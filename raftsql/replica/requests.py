@@ -233,6 +233,18 @@ class StatementCheck:
         return self._check_disk(limits.may_use_disk_reserve)
 
 
+def reject_as_suspect(request: _Executable) -> None:
+    """Interrupt a request that was executing when this node lost leadership without a transfer.
+
+    The request wrote nothing, but it may have paused the node and caused the election. The driver
+    counts OUTCOME_UNKNOWN as a lost response, so it doesn't try each new leader in turn.
+    """
+    request.cancelled = True
+    request.reply.rejected(
+        ErrorCode.OUTCOME_UNKNOWN, "the node lost leadership while it executed the statement"
+    )
+
+
 def not_leader(leader: NodeId) -> str:
     if leader:
         return f"node {leader} is the leader"

@@ -36,6 +36,7 @@ from raftsql.replica.requests import (
     is_abandoned,
     not_leader,
     out_of_time,
+    reject_as_suspect,
 )
 from raftsql.replica.write_queue.commits import PendingCommits
 from raftsql.replica.write_queue.io import WriterIO
@@ -278,15 +279,18 @@ class WriteBatcher:
             for write in writes + others:
                 write.reply.rejected(*_rejection(dropped))
 
-    def abort(self, error_code: ErrorCode, reason: str) -> None:
+    def abort(self, error_code: ErrorCode, reason: str, *, is_deposed: bool = False) -> None:
         """Interrupt and reject the executing batch, because this node can no longer lead."""
         batch, self._batch = self._batch, None
         if batch is None:
             return
         self._release()
         for write in batch.writes:
-            write.cancelled = True
-            write.reply.rejected(error_code, reason)
+            if is_deposed and write.session:  # Only a session can resolve an unknown outcome.
+                reject_as_suspect(write)
+            else:
+                write.cancelled = True
+                write.reply.rejected(error_code, reason)
         self._io.on_database(lambda: self._io.machine.pipeline.discard(), short=False)
         for call in batch.followups:
             call()

@@ -98,6 +98,11 @@ class TransactionScheduler:
             transaction.has_responded for transaction in self.transactions
         )
 
+    @property
+    def is_closed(self) -> bool:
+        """Whether a leadership transfer is pending."""
+        return self._lock.is_closed
+
     def close(self) -> None:
         """Stop starting transactions, so that leadership can be transferred without aborting one.
 
@@ -151,8 +156,10 @@ class TransactionScheduler:
         if (holder := self.holder) is not None and not self._commits:
             holder[0].drained()
 
-    def leadership_lost(self) -> None:
+    def leadership_lost(self, *, is_deposed: bool) -> None:
         """Roll back all transactions. The next leader may still commit a proposed one."""
+        if is_deposed and (holder := self.holder) is not None:
+            holder[0].suspect_statement()
         self.reopen()
         self.reset("the node lost leadership")
 

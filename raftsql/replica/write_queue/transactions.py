@@ -54,6 +54,7 @@ from raftsql.replica.requests import (
     Write,
     is_abandoned,
     out_of_time,
+    reject_as_suspect,
 )
 from raftsql.replica.write_queue.commits import PendingCommits
 from raftsql.replica.write_queue.io import WriterIO
@@ -310,6 +311,11 @@ class ClientTransaction:
         """Roll back at the client's request. Unfinished results of earlier reads stay readable."""
         self._finish_reading()
         self.end(ErrorCode.TRANSACTION_ABORTED, "the transaction was rolled back")
+
+    def suspect_statement(self) -> None:
+        """Reject the executing request on a deposed leader. The caller must then call `abort`."""
+        if self.state is State.EXECUTING and self._requests:
+            reject_as_suspect(self._requests.popleft())
 
     def abort(self, reason: str) -> None:
         """Roll back because this node can't continue the transaction.

@@ -131,6 +131,25 @@ def test_leadership_lost_before_proposal_rejects_the_batch(
     assert not leader.io.machine.pipeline.executed
 
 
+@pytest.mark.parametrize(
+    ("is_transfer", "expected"), [(False, ErrorCode.OUTCOME_UNKNOWN), (True, ErrorCode.NOT_LEADER)]
+)
+def test_executing_write_is_suspected_of_causing_an_election(
+    leader: ReplicaHarness, is_transfer: bool, expected: ErrorCode
+) -> None:
+    session = leader.session()
+    leader.io.database_paused = True
+    executing = leader.write(INSERT, 1, session=session, sequence=1)
+    leader.pump()
+    queued = leader.write(INSERT, 2, session=session, sequence=2)
+    if is_transfer:
+        leader.replica.scheduler.close()
+    leader.lose_leadership()
+    leader.io.finish_jobs()
+    assert (executing.error_code, queued.error_code) == (expected, ErrorCode.NOT_LEADER)
+    assert not leader.io.machine.in_transaction
+
+
 @pytest.mark.parametrize("is_committed", [False, True])
 def test_leadership_lost_after_proposal_follows_the_log(
     leader: ReplicaHarness, is_committed: bool

@@ -661,6 +661,29 @@ def test_waiting_transaction_is_redirected_after_leadership_loss(leader: Replica
     assert waiting.error_code is ErrorCode.NOT_LEADER
 
 
+@pytest.mark.parametrize(
+    ("is_transfer", "expected"),
+    [(False, ErrorCode.OUTCOME_UNKNOWN), (True, ErrorCode.TRANSACTION_ABORTED)],
+)
+def test_interrupted_statement_reports_leadership_loss(
+    leader: ReplicaHarness, is_transfer: bool, expected: ErrorCode
+) -> None:
+    """The driver may retry the transaction after either error, but not after a cancellation."""
+    client = leader.begin()
+    client.execute("INSERT INTO t (y) VALUES ('a')")
+    leader.io.database_paused = True
+    executing, queued = client.execute(LONG), client.execute("SELECT 1")
+    commit = client.commit()
+    if is_transfer:
+        leader.replica.scheduler.close()
+    leader.lose_leadership()
+    leader.io.finish_jobs()
+    assert executing.error_code is expected
+    assert "lost leadership" in executing.messages[0]
+    assert queued.error_code is commit.error_code is ErrorCode.TRANSACTION_ABORTED
+    assert leader.rows("SELECT y FROM t") == []
+
+
 def test_leadership_loss_while_opening_transaction(leader: ReplicaHarness) -> None:
     leader.io.database_paused = True
     client = leader.begin()
@@ -685,21 +708,6 @@ def test_leadership_loss_while_statement_runs(leader: ReplicaHarness) -> None:
     assert running.response_count == 1
     assert leader.rows("SELECT y FROM t") == []
     assert leader.io.machine.applied == leader.node.log.last
-
-
-def test_interrupted_statement_reports_leadership_loss(leader: ReplicaHarness) -> None:
-    """The error must report an aborted transaction, which the driver may retry.
-
-    The driver would not retry a canceled statement.
-    """
-    client = leader.begin()
-    client.execute("INSERT INTO t (y) VALUES ('a')")
-    leader.io.database_paused = True
-    running = client.execute(LONG)
-    leader.lose_leadership()
-    leader.io.finish_jobs()
-    assert running.error_code is ErrorCode.TRANSACTION_ABORTED
-    assert "lost leadership" in running.messages[0]
 
 
 def test_leadership_loss_while_commit_is_applied(leader: ReplicaHarness) -> None:
