@@ -329,7 +329,7 @@ class Replica:
         self.proposer.term = change.term if self.leads else 0
         if was_leader and (is_new_term or not self.leads):
             self.proposer.reset_clock()
-            is_deposed = not self.scheduler.is_closed
+            is_deposed = not self.scheduler.is_closed  # The next call reopens the scheduler.
             self.scheduler.leadership_lost(is_deposed=is_deposed)
             self.batcher.abort(
                 ErrorCode.NOT_LEADER, not_leader(change.leader), is_deposed=is_deposed

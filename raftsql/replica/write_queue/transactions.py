@@ -313,8 +313,8 @@ class ClientTransaction:
         self.end(ErrorCode.TRANSACTION_ABORTED, "the transaction was rolled back")
 
     def suspect_statement(self) -> None:
-        """Reject the executing request on a deposed leader. The caller must then call `abort`."""
-        if self.state is State.EXECUTING and self._requests:
+        """Reject the request that runs SQL on a deposed leader. Call `abort` next."""
+        if self.state in (State.OPENING, State.EXECUTING) and self._requests:
             reject_as_suspect(self._requests.popleft())
 
     def abort(self, reason: str) -> None:

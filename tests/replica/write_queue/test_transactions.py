@@ -288,7 +288,9 @@ def test_transaction_can_end_during_read_validation(leader: ReplicaHarness, ends
     }[ends]()
     leader.io.database_paused = False
     leader.io.finish_jobs()
-    assert reply.error_code is ErrorCode.TRANSACTION_ABORTED
+    is_suspect = ends == "lose_leadership"
+    expected = ErrorCode.OUTCOME_UNKNOWN if is_suspect else ErrorCode.TRANSACTION_ABORTED
+    assert reply.error_code is expected
     assert leader.io.readers.holds == 0
     assert not leader.replica.scheduler.transactions
     assert leader.rows("SELECT y FROM t ORDER BY x") == [["a"], ["new"]]
