@@ -13,7 +13,9 @@ pytest.importorskip("django")
 
 import raftsql
 from raftsql_common.frames import TIMEOUT_PRAGMAS
+from raftsql_driver.steps import Lost
 from raftsql_driver.timeouts import MIGRATION_MS
+from raftsql_driver.transactions.remote import RemoteTransaction
 from tests.django import models
 from tests.support.admin_cluster import AdminCluster
 
@@ -114,6 +116,27 @@ def test_nested_block_rolls_back_independently(account: models.Account) -> None:
             add(10)
             with pytest.raises(IntegrityError), transaction.atomic():
                 models.Owner.objects.create(name="Ada")
+    assert cents() == 110
+
+
+def test_first_write_of_nested_block_is_not_sent_to_third_leader(
+    account: models.Account, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    unpack_result = RemoteTransaction.unpack_result
+    terms = [3, 4, 5]
+
+    def lose_updates(self: RemoteTransaction, request: Any, outcome: Any) -> Any:
+        if terms and b"UPDATE" in bytes(request.frame.body):
+            outcome = Lost("connection reset", True, term=terms.pop(0))
+        return unpack_result(self, request, outcome)
+
+    monkeypatch.setattr(RemoteTransaction, "unpack_result", lose_updates)
+    with transaction.atomic():
+        with pytest.raises(OperationalError, match="may have crashed"), transaction.atomic():
+            add(1)
+        assert terms == [5]
+        with transaction.atomic():
+            add(10)  # The driver retries after a single loss.
     assert cents() == 110
 
 

@@ -473,8 +473,8 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
             The value that `work` returned in the attempt that was committed.
 
         Raises:
-            SerializationFailure: All attempts failed, or a statement may have crashed the leader.
-                Nothing was committed.
+            SerializationFailure: All attempts failed. Nothing was committed.
+            OperationalError: A statement may have crashed the leader. Nothing was committed.
             OutcomeUnknown: The transaction may or may not have been committed. It is not retried.
             TransactionTimeout: The transaction blocked other writers for too long, or exceeded
                 another time limit. It was rolled back, and is not retried.

@@ -20,8 +20,9 @@ from raftsql_driver.errors import OperationalError, TransactionLost
 from raftsql_driver.failover.retries import StatementResult
 from raftsql_driver.sql.statements import Control, StatementTraits, statement_traits
 from raftsql_driver.state import ConnectionState
-from raftsql_driver.steps import Steps
+from raftsql_driver.steps import Pause, Steps
 from raftsql_driver.transactions.control import TransactionControl
+from raftsql_driver.transactions.retries import MAX_RETRIES, TransactionRetries
 
 
 class ManagedTransactions(TransactionControl):
@@ -80,17 +81,22 @@ class ManagedTransactions(TransactionControl):
         """
         if alone or not self._savepoints or (traits.reads and not traits.locks):
             return (yield from super().send(run, traits, deadline, *texts, alone=alone))
-        deferred, self._savepoints = self._savepoints, []
         began = self.current is None
+        retries = TransactionRetries(MAX_RETRIES, lambda error: True)
         while True:
+            deferred, self._savepoints = self._savepoints, []
             try:
                 for _, sql in deferred:
                     yield from super().savepoint(statement_traits(sql), sql, deadline)
                 return (yield from super().send(run, traits, deadline, *texts, alone=alone))
-            except TransactionLost:
+            except TransactionLost as error:
                 if not began or self._state.cluster.state.clock() >= deadline:
                     raise
                 yield from self.rollback()
+                self._savepoints = deferred
+                if (delay := retries.next_delay(error)) is None:
+                    raise
+            yield Pause(delay)
 
     def sync(self) -> Steps[None]:
         """Flush the pipeline.

@@ -6,7 +6,7 @@ import random
 from collections.abc import Callable
 from typing import Final, TypeAlias
 
-from raftsql_driver.errors import TransactionLost
+from raftsql_driver.errors import TransactionLost, suspected_of_crash
 from raftsql_driver.failover.retries import LostLeaders
 
 MAX_RETRIES: Final = 10
@@ -28,8 +28,11 @@ class TransactionRetries:
         self.failures = 0
 
     def next_delay(self, error: Exception) -> float | None:
-        """Return the seconds to wait before the next attempt, or None if the error is not
-        retried."""
+        """Return the seconds to wait before the next attempt, or None if the error is not retried.
+
+        If the transaction may have crashed the leader, raise an error that no caller retries. A
+        framework's exception gets a note instead, because applications expect its class.
+        """
         self.failures += 1
         for candidate in (
             error,
@@ -38,6 +41,8 @@ class TransactionRetries:
             if isinstance(candidate, TransactionLost) and candidate._lost is not None:
                 self._lost_leaders.add(candidate._lost)
         if self._lost_leaders.max_term:
+            if isinstance(error, TransactionLost):
+                raise suspected_of_crash() from error
             error.add_note("not retried, because a statement may have crashed the leader")
             return None
         if self.failures > self._max_retries or not self._is_retryable(error):

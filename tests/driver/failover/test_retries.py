@@ -101,16 +101,28 @@ def test_suspect_write_returns_result_if_committed(losses: list[retries.Lost]) -
     assert write(Script().with_session(), *losses, done()).done == f.Done(1, 3)
 
 
+def transaction_error(lost: retries.Lost) -> errors.TransactionLost:
+    transaction = RemoteTransaction(Script().with_session().state, Begin.IMMEDIATE)
+    with pytest.raises(errors.TransactionLost) as raised:
+        transaction.unpack_result(transaction.make_request(run(), 10.0), lost)
+    return raised.value
+
+
 @CRASHES
 def test_transaction_that_may_crash_leaders_is_not_retried(losses: list[retries.Lost]) -> None:
-    attempts, delays = TransactionRetries(10, lambda error: True), []
-    for lost in losses:
-        script = Script().with_session()
-        transaction = RemoteTransaction(script.state, Begin.IMMEDIATE)
-        with pytest.raises(errors.TransactionLost) as raised:
-            transaction.unpack_result(transaction.make_request(run(), 10.0), lost)
-        delays.append(attempts.next_delay(raised.value))
-    assert delays.index(None) == len(losses) - 1
+    attempts = TransactionRetries(10, lambda error: True)
+    *earlier, last = map(transaction_error, losses)
+    assert all(map(attempts.next_delay, earlier))
+    with pytest.raises(errors.OperationalError, match="may have crashed") as raised:
+        attempts.next_delay(last)
+    assert not isinstance(raised.value, errors.SerializationFailure)
+
+
+def test_suspect_transaction_keeps_the_exception_of_its_framework() -> None:
+    wrapper = Exception()
+    wrapper.__cause__ = transaction_error(lost_in(3, was_executing=True))
+    assert TransactionRetries(10, lambda error: True).next_delay(wrapper) is None
+    assert "may have crashed" in wrapper.__notes__[0]
 
 
 @pytest.mark.parametrize("sql", ["BEGIN IMMEDIATE", "INSERT INTO t VALUES (1)"])
