@@ -479,6 +479,7 @@ def guess(env: AuthEnv, name: str, nonce: bytes) -> grpc.StatusCode:
     return rejected.value.status
 
 
+@pytest.mark.slow
 async def test_junk_names_neither_erase_delays_nor_delay_other_users(env: AuthEnv) -> None:
     """Failed logins are delayed equally for unknown and existing user names.
 

@@ -18,6 +18,8 @@ from tests.support.admin_cluster import query_file
 from tests.support.single_node import SingleNode
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def solo(tmp_path: Path) -> AsyncIterator[SingleNode]:

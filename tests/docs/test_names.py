@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import re
 
+import pytest
+
 from raftsql_driver.errors import Error
 from raftsql_shell.commands import registry
 from tests.docs.names import Category, categories, named, undocumented, word
 
 
+@pytest.mark.slow
 def test_every_public_name_is_documented() -> None:
     assert {
         category.title: missing for category in categories() if (missing := undocumented(category))

@@ -61,6 +61,7 @@ def test_attribute_error_during_driver_import_is_not_masked() -> None:
     assert "'register'" in result.stderr.splitlines()[-1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("module", ["raftsql.sqlalchemy", "raftsql.django.base"])
 def test_integration_imports_without_server_dependencies(module: str) -> None:
     pytest.importorskip(module.split(".")[1])

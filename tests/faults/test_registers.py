@@ -176,6 +176,7 @@ def random_history(seed: int, count: int, *, clients: int = 6) -> list[Operation
     return [op for _, op in ops]
 
 
+@pytest.mark.slow
 def test_checks_large_history_with_indeterminate_operations() -> None:
     assert violations(random_history(1, 10_000)) == []
 

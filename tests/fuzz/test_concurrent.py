@@ -38,6 +38,7 @@ BUGS = {
 }
 
 
+@pytest.mark.slow
 def test_round_passes(tmp_path: Path) -> None:
     run_round(tmp_path, SEED, lambda _: None)
 

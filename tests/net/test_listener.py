@@ -34,6 +34,8 @@ from raftsql.util.clock import until
 from tests.support import raw_http2 as http2
 from tests.support.fake_nodes import DIALER
 
+pytestmark = pytest.mark.slow
+
 UPLOAD, DOWNLOAD = "/raftsql.v1.Database/Execute", "/raftsql.v1.Database/Query"
 WATCH = "/grpc.health.v1.Health/Watch"
 MEGABYTE = bytes(1 << 20)

@@ -371,6 +371,7 @@ async def test_large_message_is_received_over_several_loop_iterations(
     assert (await wire.next()).id == 1
 
 
+@pytest.mark.slow
 async def test_large_message_is_decoded_in_steps(service: ClientService) -> None:
     """Each name in the message grows twentyfold when it is decoded.
 
@@ -467,6 +468,7 @@ async def test_sends_rollbacks_to_unresponsive_leader(
         assert not upstream.sent
 
 
+@pytest.mark.slow
 async def test_stops_reading_from_client_that_never_reads(
     service: ClientService, monkeypatch: pytest.MonkeyPatch
 ) -> None:

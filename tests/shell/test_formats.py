@@ -130,6 +130,7 @@ def peak_bytes(mode: str, batches: int) -> int:
     return peak
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 def test_streams_result_in_constant_memory(mode: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftsql_shell.formats.SAMPLE_ROWS", 100)

@@ -19,7 +19,7 @@ from tests.support.nodes import STABLE_LEADER, Cluster
 from tests.support.ports import consecutive_free_ports
 from tests.support.terminal import Terminal
 
-pytestmark = [pytest.mark.e2e, pytest.mark.smoke]
+pytestmark = pytest.mark.e2e
 
 DOCUMENT = Path(__file__).parents[2] / "docs/guides/shell.md"
 BLOCK = re.compile(

@@ -142,6 +142,7 @@ def test_classifies_any_token_sequence(text: str, mode: Mode) -> None:
     assert (info.setting is not None) == (info.kind is StatementKind.SETTING)
 
 
+@pytest.mark.slow
 @given(st.text(max_size=40), st.sampled_from(Mode))
 def test_classifies_any_text(text: str, mode: Mode) -> None:
     assert statement_info(text, mode).text == text

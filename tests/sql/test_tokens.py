@@ -179,6 +179,7 @@ def test_splits_script_into_statements(script: str, expected: list[str]) -> None
     )
 
 
+@pytest.mark.slow
 def test_splits_long_script() -> None:
     assert len([*split("INSERT INTO t VALUES (1);\n" * 20_000)]) == 20_000
 

@@ -22,6 +22,8 @@ from tests.support.console import PASSWORD, Browser, Served, served
 from tests.support.server import loop_of
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 BODIES: dict[str, Any] = {
     "/api/query": {"sql": "SELECT 1"},
     "/api/export": {"sql": "SELECT 1", "format": "csv"},
@@ -151,7 +153,6 @@ async def test_wrong_password_is_audited_and_throttled(
             assert word not in everything
 
 
-@pytest.mark.slow
 async def test_login_expires_when_user_is_removed_or_password_changes(tmp_path: Path) -> None:
     async with with_users(tmp_path) as node:
         ann, rea = await node.browser("ann"), await node.browser("rea")
@@ -212,7 +213,6 @@ async def test_cookie_is_secure_behind_tls_proxy(tmp_path: Path) -> None:
             assert ("secure" in response.headers["set-cookie"].lower()) is is_secure
 
 
-@pytest.mark.slow
 async def test_idle_login_expires_and_rolls_back(tmp_path: Path) -> None:
     async with with_users(tmp_path, "--console-idle-timeout-seconds", "600") as node:
         root = await node.browser("root")

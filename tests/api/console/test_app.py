@@ -21,6 +21,8 @@ from tests.support.ports import free_port
 from tests.support.server import create_server
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 async def test_validation_reports_relevant_spans(tmp_path: Path) -> None:
     async with served(tmp_path) as node:
@@ -85,7 +87,6 @@ async def test_parses_long_sql_off_event_loop(
         assert on_main_thread == {False}
 
 
-@pytest.mark.slow
 async def test_export_is_not_truncated(tmp_path: Path) -> None:
     async with served(tmp_path) as node:
         browser = await node.browser()

@@ -15,6 +15,8 @@ from tests.support.console import Browser, served
 from tests.support.server import loop_of
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 def path_of(table: str) -> str:
     """Return the URL path that the page uses to preview a table."""
@@ -71,7 +73,6 @@ async def test_invalid_view_does_not_hide_other_columns(tmp_path: Path) -> None:
         assert result == {"broken": [], "t": ["b"], "whole": ["c"]}
 
 
-@pytest.mark.slow
 async def test_omits_row_count_after_timeout(tmp_path: Path) -> None:
     async with served(tmp_path) as node:
         browser = await node.browser()

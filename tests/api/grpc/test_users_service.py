@@ -44,6 +44,8 @@ from tests.support.fake_nodes import DIALER
 from tests.support.single_node import SingleNode
 from tests.support.snapshots import take_backup
 
+pytestmark = pytest.mark.slow
+
 PASSWORD = "a word of some length"
 ADMIN = AddUser(password=PASSWORD, role="ROLE_ADMIN")
 

@@ -28,6 +28,8 @@ from tests.support.console import PASSWORD, Served, served
 from tests.support.server import loop_of, parse_settings
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT i FROM n"
 
 
@@ -129,7 +131,6 @@ async def test_disconnect_closes_cursor(tmp_path: Path) -> None:
         await until(lambda: not any(stream.cursors or stream.requests for stream in streams))
 
 
-@pytest.mark.slow
 async def test_disconnect_cancels_statement(tmp_path: Path) -> None:
     async with served(tmp_path, "--http-sql") as node:
         idle = await idle_charge(node)
@@ -147,7 +148,6 @@ async def test_disconnect_cancels_statement(tmp_path: Path) -> None:
             await until(lambda: node.charged == idle)
 
 
-@pytest.mark.slow
 async def test_closes_idle_stream(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftsql.session.sql.store.IDLE_SECONDS", 0.0)
     async with served(tmp_path, "--http-sql") as node:
@@ -187,7 +187,6 @@ async def test_one_user_cannot_exhaust_the_idempotency_keys_of_another(
         assert (await post(root, "/query", write, idempotency_key="d"))[0] == 200
 
 
-@pytest.mark.slow
 async def test_times_out_incomplete_body(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(exchange, "BODY_SECONDS", 0.1)
     async with served(tmp_path, "--http-sql") as node:

@@ -149,12 +149,14 @@ FRAMES = st.tuples(st.integers(0, 9), st.lists(VALUES, max_size=7)).map(lambda x
 INPUT = st.binary() | st.binary().map(message) | st.lists(FRAMES, max_size=3).map(f.encode_message)
 
 
+@pytest.mark.slow
 @given(INPUT)
 def test_handshake_raises_only_driver_errors_for_arbitrary_input(data: bytes) -> None:
     with suppress(Unavailable, InterfaceError, AuthenticationFailed):
         handshake().receive(data)
 
 
+@pytest.mark.slow
 @given(INPUT)
 def test_stream_raises_nothing_for_arbitrary_input(data: bytes) -> None:
     BaseStream("db:1", [WELCOME]).receive(data)

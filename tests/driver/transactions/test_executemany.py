@@ -122,6 +122,7 @@ class NthRequestFault:
         return self.remaining == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["break_before", "break_after"])
 @pytest.mark.parametrize("nth", [1, 2, 3], ids=["first chunk", "second chunk", "commit"])
 def test_autocommit_executemany_is_applied_once_if_connection_breaks(

@@ -126,6 +126,7 @@ def outcome(perform: Callable[[Path, str], Any], path: Path, vfs: str) -> Any:
 FAULTS = {"EIO": apsw.IOError, "ENOSPC": apsw.FullError, "corruption": apsw.CorruptError}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("file", ["a.db", "a.db-wal"])
 @pytest.mark.parametrize("operation", sample(OPERATIONS))
 @pytest.mark.parametrize("fault", sample(FAULTS))

@@ -99,6 +99,7 @@ def test_query_errors_are_returned(error: Exception) -> None:
     assert result.code
 
 
+@pytest.mark.slow
 def test_long_queries_are_not_cached(tmp_path: Path) -> None:
     """An application that inlines values, as in `id IN (1, 2, ...)`, never repeats a query.
 

@@ -192,6 +192,7 @@ def test_exceeding_limit_fails_statement(harness: Any, sql: str) -> None:
     assert harness.rows("SELECT * FROM t") == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("levels", [12, *nightly(15, 20)])
 @pytest.mark.parametrize(
     "doubled",

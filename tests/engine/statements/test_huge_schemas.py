@@ -21,6 +21,8 @@ from raftsql.sql.commands import CommandKind, Done, Failed, Settings
 from raftsql_common.tokens import Token, tokenize
 from tests.support.engine import TIMED_OUT, Harness, execute
 
+pytestmark = pytest.mark.slow
+
 COLUMNS = ", ".join(f"c{n}" for n in range(2_000))
 
 
@@ -66,7 +68,6 @@ def test_long_statements_are_not_deep() -> None:
     assert statement_info(sql).message == ""
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("first", ["sqlite_schema", "v10"], ids=["chain", "cycle"])
 def test_rejects_deep_chain_of_views(harness: Harness, first: str) -> None:
     views = [f"CREATE VIEW v{n + 1} AS {nested(f'v{n}' if n else first)}" for n in range(10)]
@@ -124,7 +125,6 @@ def test_join_does_not_reveal_file_path() -> None:
     assert "path" in statement_info(sql).message
 
 
-@pytest.mark.slow
 def test_vacuum_skips_table_whose_generated_columns_expand_too_much(harness: Harness) -> None:
     doubling = [f"ALTER TABLE t ADD c{n + 1} AS (c{n} + c{n})" for n in range(14)]
     copies = [f"ALTER TABLE t ADD d{n} AS (c14)" for n in range(40)]
@@ -199,7 +199,6 @@ def test_short_program_that_is_expensive_to_compile_is_not_cheap(harness: Harnes
     assert not pipeline.is_cheap_statement(sql, pipeline.writer.settings)
 
 
-@pytest.mark.slow
 def test_backup_check_skips_table_whose_generated_columns_expand_too_much(harness: Harness) -> None:
     doubling = [f"ALTER TABLE t ADD c{n + 1} AS (c{n} + c{n})" for n in range(14)]
     copies = [f"ALTER TABLE t ADD d{n} INTEGER AS (c14)" for n in range(100)]
@@ -220,7 +219,6 @@ def test_compiled_full_text_contents_do_not_add_up(
     assert "too complex" in harness.script(*tables[1:]).message
 
 
-@pytest.mark.slow
 def test_definitions_do_not_add_up_in_memory(harness: Harness) -> None:
     """SQLite copies a window's definition for each window that extends it."""
     windows = ", ".join(f"w{n} AS (w)" for n in range(200))

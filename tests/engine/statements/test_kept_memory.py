@@ -13,6 +13,8 @@ from raftsql.engine.transactions.ordinary import OpenTransaction
 from raftsql.sql.commands import ZERO_COUNTERS, Done, Settings, Statement
 from tests.support.engine import Harness, execute
 
+pytestmark = pytest.mark.slow
+
 LIMIT = 1 << 20
 NUMBERS = range(10)
 WRITES = ["INSERT INTO t SELECT 1 FROM v{}", "DELETE FROM parent{} WHERE a = 1"]

@@ -166,6 +166,7 @@ async def test_oversized_wal_file_is_truncated(tmp_path: Path) -> None:
         await until(lambda: wal_bytes(node) == 0)
 
 
+@pytest.mark.slow
 async def test_wal_restart_backs_off_while_snapshot_is_open(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -476,6 +476,7 @@ def test_read_only_commit_with_lock_needs_majority(leader: ReplicaHarness) -> No
     assert not leader.replica.scheduler.transactions
 
 
+@pytest.mark.slow
 def test_thousands_of_statements_can_wait_for_lock(single_node: ReplicaHarness) -> None:
     holder, client = single_node.begin(immediate=True), single_node.begin()
     holder.execute("INSERT INTO t (y) VALUES ('first')")

@@ -43,7 +43,6 @@ def marked(page: Browser, kind: str) -> str:
     return str(text)
 
 
-@pytest.mark.smoke
 def test_runs_query_and_shows_rows(page: Browser) -> None:
     page.run_sql("SELECT title, price, cover FROM book WHERE id < 4 ORDER BY id")
     page.rows(
