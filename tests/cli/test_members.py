@@ -393,6 +393,7 @@ class Load:
             thread.join()
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_graceful_leader_stop_fails_no_requests(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch

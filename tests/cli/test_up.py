@@ -95,6 +95,7 @@ def test_prints_writable_url_and_restarts_same_cluster(start: Start, tmp_path: P
     assert result.returncode == 3, "no node may be left running"
 
 
+@pytest.mark.nightly
 def test_tls_url_includes_ca_certificate(start: Start, tmp_path: Path) -> None:
     directory = tmp_path / "with space"
     process, url = start(directory, 0, "--tls", "--nodes", "2")

@@ -132,6 +132,7 @@ def test_relayed_restore_reports_rejection_and_can_be_cancelled(follower: int) -
     assert wait_until(problems_unless_busy, "the leader to accept another restore")
 
 
+@pytest.mark.nightly
 def test_relayed_restore_reports_rejection_during_upload(follower: int) -> None:
     """The leader's rejection races with the follower's next write to the stream, so the test
     repeats the upload.

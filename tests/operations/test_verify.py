@@ -126,6 +126,7 @@ def test_leader_reports_own_corruption_before_exiting(tmp_path: Path) -> None:
         assert nodes.processes[1].wait(30) == NEEDS_REPLACEMENT
 
 
+@pytest.mark.nightly
 def test_cluster_matches_its_backup(nodes: AdminCluster, tmp_path: Path) -> None:
     load(nodes.connect())
     backup = tmp_path / "b.db.gz"

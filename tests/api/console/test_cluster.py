@@ -72,6 +72,7 @@ def complete(seen: list[tuple[float, str, Any]]) -> bool:
     return len(roles) == 3 and roles.count("leader") == 1
 
 
+@pytest.mark.nightly
 async def test_streams_leader_failure_and_new_leader(
     nodes: Consoles,
 ) -> None:
@@ -162,6 +163,7 @@ async def test_reports_transaction_lost_after_leader_failure(nodes: Consoles) ->
     assert await browser.rows("SELECT a FROM t") == [[3]]
 
 
+@pytest.mark.nightly
 async def test_serves_state_and_stale_reads_without_majority(nodes: Consoles) -> None:
     survivor = nodes.follower()
     browser = await nodes.browser(survivor)
@@ -224,6 +226,7 @@ async def test_streams_large_result_in_limited_memory(nodes: Consoles) -> None:
     assert nodes.status(leader)["term"] == term
 
 
+@pytest.mark.nightly
 async def test_clients_that_never_read_use_limited_memory(nodes: Consoles) -> None:
     leader = nodes.leader()
     browser = await nodes.browser(leader)

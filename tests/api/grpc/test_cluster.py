@@ -35,6 +35,7 @@ def nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Node
         cluster.close()
 
 
+@pytest.mark.nightly
 def test_generated_client_retries_across_leader_kill(nodes: list[Node], tmp_path: Path) -> None:
     out = tmp_path / "client"
     out.mkdir()

@@ -22,6 +22,7 @@ def role(page: Browser, number: int) -> str:
     return page.text(f"tr[data-node='{number}'] .role")
 
 
+@pytest.mark.nightly
 def test_shows_members_with_live_values(browser: Browser, nodes: Consoles) -> None:
     page = browser.open(nodes.pages[1])
     leader = nodes.number(nodes.leader())

@@ -81,6 +81,7 @@ def log_in(page: Browser, user: str, password: str = "") -> Browser:
     return page
 
 
+@pytest.mark.nightly
 def test_shows_nothing_before_login(browser: Browser, secured: Consoles) -> None:
     page = browser.open(secured.pages[0])
     page.find("dialog.login")
