@@ -3,20 +3,13 @@
 from __future__ import annotations
 
 import json
-import os
 import socket
-import subprocess
 import sys
-from base64 import b64encode
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager
+from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
-from threading import Event
 from typing import Any
-from urllib.request import HTTPCookieProcessor, build_opener
 
-import grpc
 import pytest
 
 import raftsql
@@ -24,74 +17,16 @@ from raftsql_common import routing
 from raftsql_driver.conninfo import parse
 from raftsql_driver.network import dial, transport
 from raftsql_driver.steps import Lost
-from raftsql_proto import admin_pb2, admin_pb2_grpc, database_pb2, database_pb2_grpc
 from raftsql_shell.admin import AdminClient
-from raftsql_shell.channels import load_credentials, open_channel
 from raftsql_shell.output import CommandError
+from tests.databases.tls_cluster import WHERE, Databases, repeating
 from tests.support import nodes
 from tests.support.admin_cluster import query_file
-from tests.support.archive import archive_flags
-from tests.support.local_reads import LOCAL_READS, read_locally
 from tests.support.ports import free_port
 from tests.support.proxies import CorruptingProxy
-from tests.support.secure_cluster import PASSWORDS, Secured
-from tests.support.waiting import WAIT_TIMEOUT_SECONDS, wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
-
-WHERE = "SELECT name FROM here"
-"""A query that returns the name of the database that it runs in."""
-
-
-class Databases(Secured):
-    """Three nodes with TLS, an archive and the administrator `root`."""
-
-    def __init__(self, directory: Path, *timing: str) -> None:
-        flags = (*timing, *LOCAL_READS, *archive_flags(directory))
-        super().__init__(directory, 3, *flags)
-
-    def __enter__(self) -> Databases:
-        with ExitStack() as on_error:
-            on_error.callback(self.stop)
-            self.start().change("root", add={"password": PASSWORDS["root"], "role": "ROLE_ADMIN"})
-            on_error.pop_all()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.stop()
-
-    def url_of(self, database: str, user: str = "root", at: str = "") -> str:
-        url = self.url(self.port, user).replace("/?", f"/{database}?")
-        return url.replace(self.nodes[0].address, at) if at else url
-
-    def open(self, database: str, **options: Any) -> closing[Any]:
-        return closing(raftsql.connect(self.url_of(database), autocommit=True, **options))
-
-    def query(self, database: str, sql: str) -> list[Any]:
-        with self.open(database) as connection:
-            return connection.execute(sql).fetchall()
-
-    def admin(self, database: str, user: str = "root") -> AdminClient:
-        return AdminClient(parse(self.url_of(database, user)))
-
-    def run(self, database: str, *command: object, code: int = 0) -> str:
-        """Run a command, check its exit code, and return its output or its error."""
-        done = nodes.raftsql(*map(str, command), "--url", self.url_of(database))
-        assert done.returncode == code, done.stdout + done.stderr
-        return done.stderr if code else done.stdout
-
-    def create(self, name: str) -> None:
-        """Create a database, and wait until it is healthy on all nodes."""
-        self.run("main", "database", "create", name)
-        self.query(name, f"CREATE TABLE here AS SELECT '{name}' AS name")
-        admin = self.admin("main")
-
-        def is_healthy() -> bool:
-            reports = [d for s in admin.statuses() for d in s.state.get("databases", ())]
-            healthy = [d["name"] for d in reports if not d["problem"] and len(d["voters"]) == 3]
-            return healthy.count(name) == 3
-
-        wait_until(is_healthy, f"{name} to be healthy")
 
 
 @pytest.fixture(scope="module")
@@ -100,26 +35,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Databases]:
         cluster.query("main", "CREATE TABLE here AS SELECT 'main' AS name")
         cluster.create("shop")
         yield cluster
-
-
-@contextmanager
-def repeating(action: Callable[[], object]) -> Iterator[None]:
-    """Repeat an action in a thread, from before the block until after it. It must never fail."""
-    done = Event()
-
-    def repeat() -> None:
-        while not done.wait(0.05):
-            action()
-        action()
-
-    action()
-    with ThreadPoolExecutor() as threads:
-        future = threads.submit(repeat)
-        try:
-            yield
-        finally:
-            done.set()
-        future.result()
 
 
 async def test_url_selects_the_database(cluster: Databases) -> None:
@@ -160,13 +75,6 @@ def test_redirect_selects_the_database(cluster: Databases, tmp_path: Path) -> No
     redirect = f"{path}={cluster.url_of('shop')}"
     done = nodes.raftsql("run", "--sqlite", redirect, "--", sys.executable, "-c", program)
     assert done.stdout == "shop\n", done.stderr
-
-
-def test_local_reads_use_the_directory_of_the_database(cluster: Databases) -> None:
-    for name in ("shop", "main"):
-        with cluster.open(name, replica=cluster.nodes[1].directory, consistency="session") as local:
-            local.read_barrier()
-            assert read_locally(local, WHERE) == [(name,)]
 
 
 def test_watch_and_bookmark_belong_to_one_database(cluster: Databases) -> None:
@@ -280,93 +188,3 @@ async def test_write_is_not_retried_after_a_drop(cluster, monkeypatch, is_recrea
     async with idle:
         with pytest.raises(raftsql.OperationalError, match=name):
             await idle.execute(WHERE)
-
-
-# Two Django sites.
-
-
-class Site:
-    """A visitor of tests/django/shop.py, which has its own database and user."""
-
-    def __init__(self, address: str) -> None:
-        self._address = address
-        self._browser = build_opener(HTTPCookieProcessor())
-        self.orders = 0
-
-    def order(self) -> None:
-        with self._browser.open(self._address, b"", timeout=120) as response:
-            assert int(response.read()) == self.orders + 1
-        self.orders += 1
-
-
-@contextmanager
-def serving(cluster: Databases, database: str, user: str) -> Iterator[Site]:
-    """Create a database and its user, run Django's migrations, and start gunicorn."""
-    cluster.create(database)
-    account = {"password": PASSWORDS[user], "role": "ROLE_ADMIN"}
-    cluster.admin(database).call("Change", user=user, add=account)
-    cluster.query(database, "CREATE TABLE orders(name TEXT)")
-    cluster.query(database, "CREATE TABLE stock AS SELECT 0 AS sold")
-    url = cluster.url_of(database, user, at=",".join(node.address for node in cluster.nodes))
-    place = {"cwd": Path(__file__).parents[1] / "django", "env": os.environ | {"RAFTSQL_URL": url}}
-    migrate = "import shop, django.core.management as m; m.call_command('migrate')"
-    subprocess.run([sys.executable, "-c", migrate], check=True, **place)
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        command = [sys.executable, "-m", "gunicorn", "--workers=3", "--preload", "--timeout=120"]
-        command += [f"--bind=fd://{listener.fileno()}", "shop"]
-        with subprocess.Popen(command, pass_fds=[listener.fileno()], **place) as server:
-            try:
-                yield Site(f"http://127.0.0.1:{listener.getsockname()[1]}/{database}")
-            finally:
-                server.terminate()
-
-
-def accepted_logins(cluster: Databases, database: str, user: str, token: str) -> list[bool]:
-    """Try a user's password and token with the driver, SQL over gRPC and the admin API."""
-    address, seconds = parse(cluster.url_of(database, user)), WAIT_TIMEOUT_SECONDS
-    node, accepted = address.nodes[0], []
-    for offered in ("", token):
-        try:
-            transport.open_stream(node, address, seconds, offered).close()
-            accepted.append(True)
-        except raftsql.AuthenticationFailed:
-            accepted.append(False)
-    basic = b64encode(f"{user}:{PASSWORDS[user]}".encode()).decode()
-    with open_channel(node, load_credentials(address), seconds, database) as channel:
-        query = database_pb2_grpc.DatabaseStub(channel).Query, database_pb2.QueryRequest(sql=WHERE)
-        backup = admin_pb2_grpc.AdminStub(channel).Backup, admin_pb2.BackupRequest()
-        for login in (f"Basic {basic}", f"Bearer {token}"):
-            metadata = [(routing.METADATA_KEY, database), ("authorization", login)]
-            for method, request in (query, backup):
-                try:
-                    accepted.append(bool(list(method(request, seconds, metadata))))
-                except grpc.RpcError as error:
-                    if error.code() is not grpc.StatusCode.UNAUTHENTICATED:
-                        raise
-                    accepted.append(False)
-    return accepted
-
-
-@pytest.mark.nightly
-@pytest.mark.timeout(600)
-def test_two_django_sites_are_isolated_and_survive_a_leader_failure(tmp_path: Path) -> None:
-    pytest.importorskip("django")
-    pytest.importorskip("gunicorn")
-    with (
-        Databases(tmp_path, *nodes.STABLE_LEADER) as cluster,
-        serving(cluster, "books", "ann") as books,
-        serving(cluster, "games", "eva") as games,
-    ):
-        for user, own, other in (("ann", "books", "games"), ("eva", "games", "books")):
-            token = cluster.admin(own, user).log_in(cluster.nodes[0].address).token
-            assert all(accepted_logins(cluster, own, user, token))
-            assert not any(accepted_logins(cluster, other, user, token))
-            assert not any(accepted_logins(cluster, "main", user, token))
-        with repeating(books.order), repeating(games.order):
-            wait_until(lambda: min(books.orders, games.orders) > 10, "the first orders")
-            cluster.nodes[cluster.admin("books").leader()["leader"] - 1].kill()
-            target = max(books.orders, games.orders) + 20
-            wait_until(lambda: min(books.orders, games.orders) > target, "more orders")
-        for name, site in (("books", books), ("games", games)):
-            totals = "SELECT name, count(*), sold FROM orders, stock GROUP BY name"
-            assert cluster.query(name, totals) == [(name, site.orders, site.orders)]
