@@ -4,6 +4,9 @@ The test runs three real nodes and one client process on this machine. Every few
 samples each node's memory, file descriptors, threads and disk use, and the client's latencies.
 After a warm-up, each series must stay within its growth limit. Use --leak to check that an injected
 leak exceeds the limits.
+
+While a hypervisor steals CPU time, latency reflects the load on the host. The run is extended to
+replace those samples, and fails if it can't collect enough others.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import math
 import sys
 import time
 from pathlib import Path
@@ -27,6 +31,10 @@ from tests.support.nodes import Nodes
 
 LOG_FLAGS: Final = ("--max-log-entries", "10000", "--log-tail-entries", "1000")
 """Options that make the nodes compact their logs about once a minute."""
+MAX_STOLEN_CORES: Final = 0.02
+"""A sample is disturbed if the hypervisor stole more than this fraction of a core."""
+MAX_DURATION_FACTOR: Final = 3
+"""Limit for the duration of an extended run, as a multiple of the requested duration."""
 NODE_LIMITS: Final = {
     "memory_mb": ("memory, MB", Limit(0.06, 4)),
     "handles": ("open files and sockets", Limit(0.03, 2)),
@@ -76,17 +84,25 @@ async def soak(nodes: Nodes, options: argparse.Namespace) -> dict[str, Any]:
     started_at, samples, stolen = time.monotonic(), [], stolen_seconds()
     load_task = asyncio.create_task(load.run())
     load.latencies()
-    while (at := time.monotonic() - started_at) < options.minutes * 60 and not load_task.done():
+    missing_samples = math.ceil(options.minutes * 60 / options.interval)
+    max_seconds = options.minutes * 60 * MAX_DURATION_FACTOR
+    while missing_samples and not load_task.done():
+        if (at := time.monotonic() - started_at) >= max_seconds:
+            break
         await asyncio.sleep(options.interval - at % options.interval)
         seen = [await asyncio.to_thread(sample, nodes, number) for number in nodes.processes]
         now = time.monotonic() - started_at
         before, stolen = stolen, stolen_seconds()
         client = load.latencies() | {"stolen_seconds": stolen - before}
-        samples.append({"at": now, "client": client, "nodes": seen})
+        is_disturbed = stolen - before > MAX_STOLEN_CORES * options.interval
+        samples.append({"at": now, "client": client, "nodes": seen, "is_disturbed": is_disturbed})
+        if not is_disturbed:
+            missing_samples -= 1
     load.stopped = True
     await load_task
     return {
-        "minutes": options.minutes,
+        "minutes": round(samples[-1]["at"] / 60, 1),
+        "missing_samples": missing_samples,
         "rate": options.rate,
         "leak": options.leak,
         "machine": machine(),
@@ -97,10 +113,10 @@ async def soak(nodes: Nodes, options: argparse.Namespace) -> dict[str, Any]:
     }
 
 
-def series(data: dict[str, Any]) -> dict[tuple[str, str], Points]:
+def series(samples: list[dict[str, Any]]) -> dict[tuple[str, str], Points]:
     """Return the time series for each (measurement, process)."""
     result: dict[tuple[str, str], list[tuple[float, float]]] = {}
-    for item in data["samples"]:
+    for item in samples:
         for name, value in item["client"].items():
             result.setdefault((name, "client"), []).append((item["at"], value))
         for number, node in enumerate(item["nodes"], 1):
@@ -111,10 +127,11 @@ def series(data: dict[str, Any]) -> dict[tuple[str, str], Points]:
 
 def trends(data: dict[str, Any]) -> dict[tuple[str, str], Trend]:
     """Return the trend of each series that has a limit."""
-    limits = NODE_LIMITS | CLIENT_LIMITS
+    undisturbed = [item for item in data["samples"] if not item["is_disturbed"]]
     return {
         (name, process): fit_trend(points, limits[name][1])
-        for (name, process), points in series(data).items()
+        for limits, samples in ((NODE_LIMITS, data["samples"]), (CLIENT_LIMITS, undisturbed))
+        for (name, process), points in series(samples).items()
         if name in limits
     }
 
@@ -145,7 +162,7 @@ def format_table(data: dict[str, Any]) -> str:
 
 def panels(data: dict[str, Any]) -> list[Panel]:
     """Return the panels of the plot."""
-    seen = series(data)
+    seen = series(data["samples"])
     result: list[Panel] = []
     for name, (title, _) in NODE_LIMITS.items():
         lines = {process: points for (n, process), points in seen.items() if n == name}
@@ -164,7 +181,7 @@ def panels(data: dict[str, Any]) -> list[Panel]:
 
 
 def main() -> int:
-    """Run or summarize a soak test. Return 1 if any series exceeds its limit."""
+    """Run or summarize a soak test. Return 1 if a series grows or samples are missing."""
     options = parse_options()
     if not options.summary:
         nodes = LeakingNodes(3, options.leak, *LOG_FLAGS) if options.leak else Nodes(3, *LOG_FLAGS)
@@ -181,6 +198,9 @@ def main() -> int:
             f"{data['minutes']:g} minutes at {data['rate']:g} operations per second, three nodes"
         )
         options.plot.write_text(plot(title, panels(data)))
+    if missing := data["missing_samples"]:
+        print(f"{missing} samples are missing because of CPU steal time; use a quieter machine")
+        return 1
     return 0 if all(item.is_flat for item in trends(data).values()) else 1
 
 

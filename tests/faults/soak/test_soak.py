@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import random
+from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.faults.soak.__main__ import format_table, trends
+from tests.faults.soak.__main__ import format_table, main, trends
 from tests.faults.soak.leaks import LEAKS
 from tests.faults.soak.load import KINDS, READS, WEIGHTS, Load
 from tests.faults.soak.plot import plot
@@ -49,6 +51,7 @@ def measurements(leak: float) -> dict[str, Any]:
     samples = [
         {
             "at": float(at),
+            "is_disturbed": False,
             "client": {"writes_p50_ms": 2.0},
             "nodes": [node, node | {"memory_mb": 70.0 + at * leak}],
         }
@@ -70,6 +73,25 @@ def test_report_names_leaking_node() -> None:
     assert "7 operations, 1 TimedOut; logs compacted 12, 12 times" in table
     assert "| memory, MB | node 2 |" in table
     assert table.count("GROWS") == 1
+
+
+@pytest.mark.parametrize("is_disturbed", [False, True])
+def test_steal_time_explains_latency_but_not_leaks(is_disturbed: bool) -> None:
+    data = measurements(0.1)
+    for item in data["samples"][70:]:
+        item.update(client={"writes_p50_ms": 20.0}, is_disturbed=is_disturbed)
+    assert trends(data)["writes_p50_ms", "client"].is_flat == is_disturbed
+    assert trends(data)["memory_mb", "node 2"] == trends(measurements(0.1))["memory_mb", "node 2"]
+
+
+@pytest.mark.parametrize(("missing", "status"), [(0, 0), (5, 1)])
+def test_fails_if_samples_are_missing(
+    missing: int, status: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = tmp_path / "soak.json"
+    file.write_text(json.dumps(measurements(0.0) | {"missing_samples": missing}))
+    monkeypatch.setattr("sys.argv", ["soak", "--summary", "--json", str(file)])
+    assert main() == status
 
 
 def test_plot_has_panel_per_measurement_and_line_per_node() -> None:
