@@ -37,7 +37,7 @@ def table_checksums(nodes: AdminCluster) -> dict[str, object]:
     return {name: checksum for name, checksum in tables.items() if not name.startswith("sqlite_")}
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_recovers_deleted_rows_from_branch_under_load(tmp_path: Path) -> None:
     with archiving_cluster(tmp_path, 3) as nodes:
         connection = nodes.connect()
@@ -99,7 +99,7 @@ def test_restores_lost_cluster_from_encrypted_archive(tmp_path: Path) -> None:
         assert table_checksums(nodes) == lost
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_unavailable_archive_does_not_block_writes(tmp_path: Path) -> None:
     with archiving_cluster(tmp_path, 1) as nodes:
         connection = nodes.connect()

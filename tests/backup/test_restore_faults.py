@@ -21,7 +21,7 @@ from raftsql_shell.backup import send
 from raftsql_shell.output import CommandError
 from tests.operations.fault_switches import SwitchedCluster
 from tests.support.admin_cluster import AdminCluster
-from tests.support.marks import nightly
+from tests.support.marks import sample
 from tests.support.nodes import shell_command
 from tests.support.proxies import StallingProxy
 
@@ -162,7 +162,7 @@ def test_learner_is_not_promoted_before_it_has_restored_data(tmp_path: Path) -> 
         assert mark(nodes) == "new"
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_restore_fails_without_majority(tmp_path: Path) -> None:
     path = create_database(tmp_path / "f.db", 10, "new")
     with AdminCluster(tmp_path / "nodes", 3) as nodes:
@@ -183,7 +183,7 @@ def test_restore_fails_without_majority(tmp_path: Path) -> None:
         assert replicas_equal(nodes)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_restore_fails_if_leader_cannot_commit(tmp_path: Path) -> None:
     path = create_database(tmp_path / "f.db", 10, "new")
     with AdminCluster(tmp_path / "nodes", 3) as nodes:
@@ -215,7 +215,7 @@ def test_restore_fails_if_leader_cannot_commit(tmp_path: Path) -> None:
             writing.join()
 
 
-@pytest.mark.parametrize("seed", [3, *nightly(1, 2)])
+@pytest.mark.parametrize("seed", sample((3, 1, 2)))
 def test_nodes_killed_during_restore_converge(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     files = {name: create_database(tmp_path / f"{name}.db", 1500, name) for name in ("one", "two")}

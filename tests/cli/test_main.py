@@ -244,7 +244,7 @@ def test_exits_quietly_on_interrupt(words: tuple[str, ...]) -> None:
     assert (program.returncode, stderr) == (130, "")
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.e2e
 @pytest.mark.parametrize("closed", [">&-", "2>&-", "<&-"])
 def test_runs_with_closed_standard_stream(closed: str) -> None:

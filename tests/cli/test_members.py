@@ -14,7 +14,6 @@ from raftsql.storage.datadir import DataDir, Identity
 from raftsql.storage.files import Files
 from raftsql_common import frames
 from tests.cli import patient_node
-from tests.support.marks import nightly
 from tests.support.nodes import Cluster, Node, raftsql, send_request
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
@@ -76,7 +75,7 @@ def test_identical_command_lines_bootstrap_and_restart_one_cluster(cluster: Clus
     assert rows(nodes[2].url, "SELECT count(*) FROM t") == [(0,)]
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_emptied_bootstrap_node_reports_foreign_cluster(
     cluster: Cluster,
 ) -> None:
@@ -274,7 +273,7 @@ def test_status_works_without_quorum(cluster: Cluster) -> None:
         client.connect(nodes[0].url, autocommit=True, timeout=1).execute("CREATE TABLE t (x)")
 
 
-@pytest.mark.nightly  # The node searches for a leader for ten seconds.
+@pytest.mark.slow  # The node searches for a leader for ten seconds.
 def test_removal_fails_without_leader(cluster: Cluster) -> None:
     nodes = cluster.start_nodes(3)
     for node in nodes[1:]:
@@ -286,7 +285,7 @@ def test_removal_fails_without_leader(cluster: Cluster) -> None:
     assert "no leader is known" in output
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_rejects_removal_that_would_lose_quorum(
     cluster: Cluster,
 ) -> None:
@@ -305,7 +304,7 @@ def test_rejects_removal_that_would_lose_quorum(
     write(first.url, "CREATE TABLE t (x)")
 
 
-@pytest.mark.parametrize("paused", [*nightly(False), True])
+@pytest.mark.parametrize("paused", [False, True])
 def test_removes_failed_leader_through_follower(cluster: Cluster, paused: bool) -> None:
     """`raftsql remove` can remove a failed leader through a follower.
 
@@ -393,7 +392,6 @@ class Load:
             thread.join()
 
 
-@pytest.mark.nightly
 @pytest.mark.slow
 def test_graceful_leader_stop_fails_no_requests(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch

@@ -95,7 +95,7 @@ def test_prints_writable_url_and_restarts_same_cluster(start: Start, tmp_path: P
     assert result.returncode == 3, "no node may be left running"
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_tls_url_includes_ca_certificate(start: Start, tmp_path: Path) -> None:
     directory = tmp_path / "with space"
     process, url = start(directory, 0, "--tls", "--nodes", "2")
@@ -118,7 +118,7 @@ def test_rejects_port_that_leaves_no_room_for_peer_ports(tmp_path: Path) -> None
     assert "--port is too high" in result.stderr
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_chooses_free_ports_for_port_0(start: Start, tmp_path: Path) -> None:
     process, url = start(tmp_path, 0)
     try:
@@ -131,7 +131,7 @@ def test_chooses_free_ports_for_port_0(start: Start, tmp_path: Path) -> None:
         assert stop(process, signal.SIGTERM) == 0
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_reports_nodes_left_by_killed_run(start: Start, tmp_path: Path) -> None:
     process, _ = start(tmp_path, 0, "--nodes", "2")
     process.kill()
@@ -144,7 +144,7 @@ def test_reports_nodes_left_by_killed_run(start: Start, tmp_path: Path) -> None:
     assert len(pids) == 2, stderr
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_stops_nodes_on_sighup(start: Start, tmp_path: Path) -> None:
     process, _ = start(tmp_path, 0, "--nodes", "1")
     node = int((tmp_path / "node1" / "lock").read_text())
@@ -210,7 +210,7 @@ def test_rejects_file_as_data_directory(tmp_path: Path) -> None:
     assert result.stderr.count("\n") == 1
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_does_not_bootstrap_again_if_first_data_directory_is_lost(
     start: Start, tmp_path: Path
 ) -> None:
@@ -224,7 +224,7 @@ def test_does_not_bootstrap_again_if_first_data_directory_is_lost(
     assert "different data directory" in result.stderr
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_restarts_killed_node(start: Start, tmp_path: Path) -> None:
     process, url = start(tmp_path, three_free_ports())
     try:
@@ -242,7 +242,7 @@ def test_restarts_killed_node(start: Start, tmp_path: Path) -> None:
         assert stop(process, signal.SIGTERM) == 0
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_keeps_running_if_one_node_is_stopped(start: Start, tmp_path: Path) -> None:
     process, url = start(tmp_path, three_free_ports())
     try:
@@ -260,7 +260,7 @@ def test_keeps_running_if_one_node_is_stopped(start: Start, tmp_path: Path) -> N
         assert stop(process, signal.SIGTERM) == 0
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_prints_console_url(start: Start, tmp_path: Path) -> None:
     process, url = start(tmp_path, 0, "--console")
     try:
@@ -292,7 +292,7 @@ def test_enables_sql_over_http_and_local_reads(start: Start, tmp_path: Path) -> 
         assert stop(process, signal.SIGTERM) == 0
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_restarts_cluster_with_users(start: Start, tmp_path: Path) -> None:
     port = three_free_ports()
     process, url = start(tmp_path, port, "--nodes", "1")
@@ -323,7 +323,7 @@ def test_exit_message_includes_all_lines(tmp_path: Path) -> None:
     assert up._exit_message(log) == "Killed"
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_restarts_cluster_whose_first_node_was_removed(start: Start, tmp_path: Path) -> None:
     port = three_free_ports()
     process, url = start(tmp_path, port, "--nodes", "2")

@@ -383,7 +383,6 @@ async def test_backs_off_if_stream_keeps_breaking() -> None:
     assert all(seconds >= pause for seconds, pause in zip(waited, pauses, strict=True))
 
 
-@pytest.mark.nightly
 @pytest.mark.slow
 async def test_reports_peer_that_vanishes_without_closing_its_connection() -> None:
     one, two = pair()

@@ -134,7 +134,6 @@ def test_status_lists_the_databases(cluster: Databases) -> None:
     wait_until(lambda: ["shop", "healthy"] in rows(), "a healthy database")
 
 
-@pytest.mark.nightly
 def test_restores_a_point_in_time_while_another_database_serves(cluster, tmp_path) -> None:
     key = ("--archive-key-file", cluster.directory / "archive-key")
     admin, written = cluster.admin("shop"), []
@@ -152,7 +151,6 @@ def test_restores_a_point_in_time_while_another_database_serves(cluster, tmp_pat
     assert query_file(tmp_path / "branch" / "database.db", WHERE) == [("shop",)]
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("is_recreated", [False, True])
 async def test_write_is_not_retried_after_a_drop(cluster, monkeypatch, is_recreated: bool) -> None:
     name = "recreated" if is_recreated else "dropped"

@@ -14,7 +14,7 @@ from tests.databases.hosts import call, create_with_row, directories, healthy, n
 from tests.support.nodes import STABLE_LEADER, Cluster
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.e2e, pytest.mark.nightly]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 
 @pytest.fixture(scope="module")

@@ -30,7 +30,7 @@ from tests.support import nodes
 from tests.support.secure_cluster import PASSWORDS
 from tests.support.waiting import WAIT_TIMEOUT_SECONDS, wait_until
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.nightly]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 
 class Site:

@@ -244,7 +244,7 @@ def test_crash_makes_outcome_unknown_only_for_complete_request(site: Site) -> No
     site.wait_until_ready("stock")
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_frozen_database_affects_no_other(site: Site) -> None:
     pid = site.pid("stock")
     os.kill(pid, signal.SIGSTOP)

@@ -64,7 +64,7 @@ def test_database_survives_killed_process_and_killed_node(cluster: Cluster) -> N
         assert orders.execute("SELECT * FROM t").fetchall() == [("orders",), (1,), (2,)]
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_established_connections_bypass_the_hosts(cluster: Cluster) -> None:
     start_with_orders(cluster)
     with closing(raftsql.connect(cluster.url + "orders", autocommit=True)) as orders:
@@ -74,7 +74,7 @@ def test_established_connections_bypass_the_hosts(cluster: Cluster) -> None:
         assert orders.execute("DELETE FROM t").rowcount == 2
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_node_without_directory_rejoins_as_new_learner(cluster: Cluster) -> None:
     _, two, _ = start_with_orders(cluster)
     kill(two)
@@ -85,7 +85,7 @@ def test_node_without_directory_rejoins_as_new_learner(cluster: Cluster) -> None
     assert query(two.url + "orders", "SELECT * FROM t") == [("orders",)]
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_only_node_never_replaces_lost_directory_with_empty_database(cluster: Cluster) -> None:
     node = cluster.bootstrap()
     create_with_row(node.url, "orders")
@@ -96,7 +96,7 @@ def test_only_node_never_replaces_lost_directory_with_empty_database(cluster: Cl
         query(node.url + "orders", "SELECT 1", timeout=1)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_membership_changes_apply_to_every_database(cluster: Cluster) -> None:
     one, two, _ = start_with_orders(cluster)
     four = cluster.node(*STABLE_LEADER, "--join", one.address, "--learner").start()
@@ -112,7 +112,7 @@ def test_membership_changes_apply_to_every_database(cluster: Cluster) -> None:
     assert members(four.url + "orders") == {3: False, 4: True}
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_removal_completes_after_removed_node_restarts(cluster: Cluster) -> None:
     one, two = start_with_orders(cluster, size=2)
     stopped = healthy(two, "orders")["pid"]
@@ -128,7 +128,7 @@ def test_removal_completes_after_removed_node_restarts(cluster: Cluster) -> None
     assert query(two.url + "orders", "DELETE FROM t RETURNING x") == [("orders",)]
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_absent_node_catches_up_with_catalog(cluster: Cluster) -> None:
     one, _, three = start_with_orders(cluster)
     assert three.stop() == 0
@@ -139,7 +139,7 @@ def test_absent_node_catches_up_with_catalog(cluster: Cluster) -> None:
     wait_until(lambda: [path.name for path in directories(three)] == [clone], "the deletion")
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_rolling_restart_keeps_databases_available(cluster: Cluster) -> None:
     start_with_orders(cluster)
     with closing(raftsql.connect(cluster.url + "orders", autocommit=True)) as orders:
@@ -151,7 +151,7 @@ def test_rolling_restart_keeps_databases_available(cluster: Cluster) -> None:
         assert orders.execute("SELECT count(*) FROM t").fetchall() == [(4,)]
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_recover_covers_every_database(cluster: Cluster) -> None:
     _, two, _ = start_with_orders(cluster)
     healthy(two, "orders")
@@ -165,7 +165,7 @@ def test_recover_covers_every_database(cluster: Cluster) -> None:
     assert query(two.url + "orders", "DELETE FROM t RETURNING x") == [("orders",)]
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_recover_repairs_one_database(cluster: Cluster) -> None:
     one, two = start_with_orders(cluster, size=2)
     for node in (two, one):
@@ -192,7 +192,7 @@ def test_restoring_main_keeps_the_catalog(cluster: Cluster, tmp_path: Path) -> N
         call(url, "DropDatabase", name="main")
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_open_transaction_cannot_commit_after_drop(cluster: Cluster) -> None:
     url = cluster.bootstrap().url
     create_with_row(url, "orders")
@@ -203,7 +203,7 @@ def test_open_transaction_cannot_commit_after_drop(cluster: Cluster) -> None:
             orders.commit()
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_clone_of_frozen_source_fails(cluster: Cluster) -> None:
     node = cluster.bootstrap()
     create_with_row(node.url, "orders")
@@ -263,7 +263,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", "--lazy", path], check=True)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_clone_that_does_not_fit_affects_nothing(small_disk: Path, cluster: Cluster) -> None:
     node = cluster.node(name="small/node").start().wait_until_ready()
     create_with_row(node.url, "orders")

@@ -90,7 +90,7 @@ def composed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ComposeCluste
         yield cluster
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_compose_nodes_form_one_cluster(composed: ComposeCluster) -> None:
     clusters = {composed.status(name)["cluster"] for name in composed.sql}
     assert len(clusters) == 1

@@ -65,7 +65,7 @@ def test_starts_temporary_cluster_for_name_derived_by_pytest_django(
     assert database.creation._get_test_db_name() == nodes.url
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_starts_temporary_clusters_without_test_name(database: Any, nodes: AdminCluster) -> None:
     creation = database.creation
     url = creation.create_test_db(verbosity=0, serialize=False)

@@ -24,7 +24,7 @@ import raftsql
 from tests.support.nodes import STABLE_LEADER, Nodes
 from tests.support.waiting import WAIT_TIMEOUT_SECONDS
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.nightly]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 SCHEMA = """
     CREATE TABLE django_session(session_key TEXT PRIMARY KEY, session_data, expire_date DATETIME);

@@ -90,14 +90,13 @@ def parts(block: Block) -> Iterator[Block]:
 def _page_params() -> list[Any]:
     """Return the pages as test parameters.
 
-    The README is a smoke test. Pages that start their own clusters are marked as slow. The
-    pages about operations and the slowest others run nightly, because they take minutes in total.
+    The README is a smoke test. Pages that start their own clusters or take several seconds are
+    marked as slow.
     """
     slow = [name for name, setup in SETUP.items() if setup in STARTS_OWN_NODES]
-    marks = dict.fromkeys([*slow, "docs/guides/recipes.md"], pytest.mark.slow)
-    operations = [name for name in map(name_of, pages()) if name.startswith("docs/operations/")]
-    slowest = ["docs/concepts/reliability.md", "docs/guides/databases.md", "docs/guides/grpc.md"]
-    marks |= dict.fromkeys([*operations, *slowest], pytest.mark.nightly)
+    slow += [name for name in map(name_of, pages()) if name.startswith("docs/operations/")]
+    slow += [f"docs/guides/{name}.md" for name in ("databases", "grpc", "recipes")]
+    marks = dict.fromkeys([*slow, "docs/concepts/reliability.md"], pytest.mark.slow)
     marks["README.md"] = pytest.mark.smoke
     return [pytest.param(page, marks=marks.get(name_of(page), ())) for page in pages()]
 

@@ -14,7 +14,7 @@ import pytest
 from tests.docs.markdown import ROOT, pages
 
 pytest.importorskip("material", reason="the docs dependency group is not installed")
-pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.nightly]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 RESOURCE_ATTRIBUTES = {
     "script": "src",

@@ -13,7 +13,6 @@ import pytest
 
 from tests.driver.exactly_once.ledger import INSERT, SCHEMA, CommitStatus, Ledger
 from tests.driver.exactly_once.scenario import Scenario
-from tests.support.marks import nightly
 
 SECONDS = 12.0
 
@@ -26,7 +25,7 @@ def scenario() -> Iterator[Scenario]:
 
 @pytest.mark.e2e
 @pytest.mark.slow
-@pytest.mark.parametrize("mode", ["threads", *nightly("tasks")])
+@pytest.mark.parametrize("mode", ["threads", "tasks"])
 def test_acknowledged_writes_apply_once_and_unknown_writes_at_most_once(
     scenario: Scenario, mode: str
 ) -> None:

@@ -135,7 +135,6 @@ def calls(directory: Path) -> int:
     return disk.calls
 
 
-@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.timeout(300)  # The test applies the log once for each disk write.
 def test_process_crash_at_any_write_loses_no_applied_entry(

@@ -20,7 +20,7 @@ def test_probe_covers_every_replicated_module() -> None:
     assert set(MODULES) == REPLICATED_MODULES
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.e2e
 @pytest.mark.timeout(300)
 def test_two_processes_store_same_results() -> None:

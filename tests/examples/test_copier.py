@@ -93,7 +93,6 @@ def copied_rows(file: Path) -> list[Any]:
     return []
 
 
-@pytest.mark.nightly
 @pytest.mark.slow
 def test_copy_survives_leader_and_copier_crashes(tmp_path: Path) -> None:
     run(1, tmp_path)

@@ -58,7 +58,6 @@ def is_serving(port: int) -> bool:
         return False
 
 
-@pytest.mark.nightly
 def test_requests_succeed_during_failover(cluster: Cluster, start: Start) -> None:
     cluster.start_nodes(3)
     port = free_port()

@@ -15,7 +15,6 @@ from tests.support.nodes import Cluster
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 
-@pytest.mark.nightly
 def test_bookmark_is_honored_on_every_node_during_failover(
     cluster: Cluster,
 ) -> None:
@@ -33,7 +32,6 @@ def test_bookmark_is_honored_on_every_node_during_failover(
             assert reader.read("limit") == written
 
 
-@pytest.mark.nightly
 def test_compare_and_swap_loses_no_update_during_failover(
     cluster: Cluster,
 ) -> None:

@@ -60,7 +60,6 @@ def test_concurrent_workers_claim_distinct_tasks(queue: raftsql.Connection) -> N
 
 
 @pytest.mark.slow
-@pytest.mark.nightly
 def test_tasks_complete_once_despite_worker_and_leader_crashes(
     cluster: Cluster, start: Start
 ) -> None:

@@ -43,7 +43,6 @@ def is_serving(port: int) -> bool:
         return False
 
 
-@pytest.mark.nightly
 def test_bookings_match_responses_during_failover(cluster: Cluster, start: Start) -> None:
     cluster.start_nodes(3)
     port = free_port()

@@ -11,7 +11,6 @@ from tests.driver.exactly_once.ledger import CommitStatus
 from tests.faults.checkers import registers
 from tests.faults.checkers.registers import is_linearizable, shortest, violations
 from tests.faults.history import NEVER_ENDED, Operation
-from tests.support.marks import sample
 
 
 def done(
@@ -181,8 +180,8 @@ def test_checks_large_history_with_indeterminate_operations() -> None:
     assert violations(random_history(1, 10_000)) == []
 
 
-@pytest.mark.nightly
-@pytest.mark.parametrize("seed", sample(range(20)))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(20))
 def test_detects_single_wrong_result_with_short_witness(seed: int) -> None:
     operations = random_history(seed, 300)
     reads = [op for op in operations if op.name == "read" and op.done and op.result]

@@ -23,7 +23,7 @@ def run(number: int, sql: str, begin: int = frames.Begin.NO) -> frames.Run:
     return frames.Run(number, frames.Work.EXECUTE, body, transaction=1, begin=begin)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["cancelled", "disconnected"])
 def test_leader_stops_abandoned_forwarded_statement(nodes: AdminCluster, end: str) -> None:
     leader = nodes.leader()

@@ -121,7 +121,6 @@ def test_rotates_certificates_under_load(machines: list[Machine], authority: Aut
     assert load.errors == []
 
 
-@pytest.mark.nightly
 def test_rotates_ca_under_load(
     machines: list[Machine], authority: Authority, tmp_path: Path
 ) -> None:

@@ -20,7 +20,6 @@ from raftsql.server.logs import NEEDS_REPLACEMENT
 from tests.operations.documented import documented, voters
 from tests.operations.page import Operator, block
 from tests.operations.read_checker import ROWS, ReadChecker, body
-from tests.support.marks import nightly
 from tests.support.nodes import STABLE_LEADER, Cluster, Node, raftsql
 from tests.support.ports import free_port
 from tests.support.proxies import CorruptingProxy
@@ -157,7 +156,7 @@ class Drill:
         assert self.victim.directory.with_name(self.victim.directory.name + ".corrupted").is_dir()
 
 
-@pytest.mark.parametrize("leads", [*nightly(False), True], ids=["follower", "leader"])
+@pytest.mark.parametrize("leads", [False, True], ids=["follower", "leader"])
 def test_running_node_detects_corrupted_page(cluster: Cluster, leads: bool) -> None:
     victim = cluster.leader() if leads else follower(cluster)
     drill = Drill(cluster, victim)
@@ -172,7 +171,6 @@ def test_running_node_detects_corrupted_page(cluster: Cluster, leads: bool) -> N
     assert checker.wrong == []
 
 
-@pytest.mark.nightly
 def test_verify_detects_page_corrupted_while_node_was_stopped(cluster: Cluster) -> None:
     """No query reads the corrupted page, but `raftsql verify` reads every page."""
     victim = follower(cluster)
@@ -192,7 +190,6 @@ def test_verify_detects_page_corrupted_while_node_was_stopped(cluster: Cluster) 
     assert checker.wrong == []
 
 
-@pytest.mark.nightly
 def test_detects_corrupted_journal_record_at_startup(cluster: Cluster) -> None:
     victim = follower(cluster)
     drill = Drill(cluster, victim)
@@ -211,7 +208,6 @@ def test_detects_corrupted_journal_record_at_startup(cluster: Cluster) -> None:
     assert checker.wrong == []
 
 
-@pytest.mark.nightly
 def test_leader_does_not_replicate_corrupted_journal_record(cluster: Cluster) -> None:
     """The leader exits.
 

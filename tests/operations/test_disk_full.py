@@ -18,7 +18,6 @@ import pytest
 
 import raftsql
 from tests.support.admin_cluster import AdminCluster
-from tests.support.marks import nightly
 
 pytestmark = pytest.mark.e2e
 
@@ -76,7 +75,7 @@ def restart_and_verify(nodes: AdminCluster) -> None:
     assert report["complete"]
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_node_exits_when_disk_is_full_and_rejoins_after_cleanup(
     small_disk: Path,
 ) -> None:
@@ -165,7 +164,7 @@ def test_statement_that_would_fill_the_disk_fails(small_disk: Path) -> None:
         assert_writable(connection, 0)
 
 
-@pytest.mark.parametrize("leads", [*nightly(False), True], ids=["follower", "leader"])
+@pytest.mark.parametrize("leads", [False, True], ids=["follower", "leader"])
 def test_node_exits_at_file_size_limit_and_rejoins(tmp_path: Path, leads: bool) -> None:
     with AdminCluster(tmp_path / "nodes", 3) as nodes, nodes.connect() as connection:
         if leads != (nodes.leader() == 3):

@@ -38,7 +38,7 @@ def local_summary(nodes: AdminCluster, number: int) -> Any:
         return connection.execute(sql, consistency="stale").fetchone()
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_large_transaction_reaches_all_nodes_despite_follower_crash(
     own_nodes: AdminCluster,
 ) -> None:

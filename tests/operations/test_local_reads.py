@@ -48,7 +48,6 @@ def create_tables(connection: raftsql.Connection) -> None:
     assert read_locally(connection, QUERY) == [(1,)]
 
 
-@pytest.mark.nightly
 def test_reads_fall_back_while_node_is_down_and_return_afterward(cluster):
     leader, learner = cluster.bootstrap(), start_learner(cluster)
     with connect(learner, leader.url) as reader, connect(learner, leader.url) as writer:
@@ -113,7 +112,6 @@ def test_node_stops_long_query_that_blocks_wal_restart(cluster):
     assert "repair" not in node.output()
 
 
-@pytest.mark.nightly
 def test_node_evicts_stuck_reader(cluster):
     node = cluster.bootstrap(*LOCAL_READS)
     started, released = threading.Event(), threading.Event()

@@ -18,7 +18,7 @@ from raftsql.engine.files.restore import copy_with_checksums
 from raftsql.engine.files.snapshot import Disk
 from raftsql.engine.sqlite import system_tables
 from raftsql.engine.sqlite.connection import CHECKSUM_BYTES, ConnectionKind, open_connection
-from tests.support.marks import nightly, sample
+from tests.support.marks import sample
 from tests.support.snapshots import page_checksum, take_backup, take_snapshot
 
 ROWS = 6000
@@ -42,7 +42,7 @@ def pages_with_bad_checksum(path: Path) -> list[int]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page_size", [4096, *nightly(512, 65536)])
+@pytest.mark.parametrize("page_size", [4096, 512, 65536])
 def test_pages_copied_from_wal_have_checksums(tmp_path: Path, page_size: int) -> None:
     original, path = tmp_path / "given.db", tmp_path / "database.db"
     connection = apsw.Connection(str(original))
@@ -83,7 +83,7 @@ SHAPES = ("page_size = 512", "page_size = 65536", "encoding = 'UTF-16'", "auto_v
     [
         *sample(("user_version = 7", rows) for rows in (1, ROWS)),
         *((shape, 1) for shape in SHAPES),
-        *nightly(*((shape, ROWS) for shape in SHAPES)),
+        *sample(((shape, ROWS) for shape in SHAPES), 0),
     ],
 )
 def test_adds_checksums_to_every_page_of_external_file(

@@ -132,7 +132,7 @@ def test_relayed_restore_reports_rejection_and_can_be_cancelled(follower: int) -
     assert wait_until(problems_unless_busy, "the leader to accept another restore")
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_relayed_restore_reports_rejection_during_upload(follower: int) -> None:
     """The leader's rejection races with the follower's next write to the stream, so the test
     repeats the upload.
@@ -198,7 +198,7 @@ def test_leader_failure_during_relayed_upload_restores_nothing(
             finished.set()
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_backup_and_restore_with_tls_and_users(
     run: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

@@ -215,7 +215,7 @@ def test_leader_serves_until_operator_keeps_its_data(tmp_path: Path) -> None:
         assert nodes.stored(first, "SELECT count(*) FROM sines") == 1
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_operator_keeps_follower_when_all_nodes_differ(tmp_path: Path) -> None:
     with FaultyCluster(tmp_path) as nodes:
         leader, first, second = nodes.roles()
@@ -249,7 +249,7 @@ def test_operator_keeps_follower_of_leader_whose_file_was_edited(tmp_path: Path)
         assert query_file(replaced, "SELECT count(*) FROM accounts") == [(7,)]
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_operator_continues_from_follower_after_leader_is_lost(tmp_path: Path) -> None:
     with FaultyCluster(tmp_path) as nodes:
         leader, first, second = nodes.roles()
@@ -266,7 +266,7 @@ def test_operator_continues_from_follower_after_leader_is_lost(tmp_path: Path) -
         nodes.assert_healthy()
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_stuck_nodes_survive_restarts_and_compaction(tmp_path: Path) -> None:
     """A node that receives the entry's effects in a snapshot doesn't give the leader a majority."""
     with FaultyCluster(tmp_path, 3, "--log-tail-entries", "1") as nodes:
@@ -321,7 +321,7 @@ def test_stuck_node_forwards_watches(tmp_path: Path) -> None:
             assert next(filter(None, watch))
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_stuck_node_follows_changes_to_users_and_remembers_them(tmp_path: Path) -> None:
     with FaultyCluster(tmp_path, 2) as nodes:
         leader, stuck = nodes.roles()
@@ -354,7 +354,7 @@ def test_stuck_node_follows_changes_to_users_and_remembers_them(tmp_path: Path) 
         assert run("root", stuck, "repair", "--keep", str(leader), "--yes").returncode == 0
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_verify_repairs_leader_that_differs_from_majority(tmp_path: Path) -> None:
     with FaultyCluster(tmp_path) as nodes:
         leader, *_ = nodes.edit_and_lead("UPDATE accounts SET balance = 101 WHERE id = 7")
@@ -371,7 +371,7 @@ class WithLearners(AdminCluster):
         return [*super().command(number), *(["--learner"] if number > 1 else [])]
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_only_voter_is_a_majority_for_its_learners(tmp_path: Path) -> None:
     with WithLearners(tmp_path / "nodes", 1) as nodes, closing(nodes.connect()) as connection:
         connection.execute("CREATE TABLE t AS SELECT 1 AS x")
@@ -384,7 +384,7 @@ def test_only_voter_is_a_majority_for_its_learners(tmp_path: Path) -> None:
         assert nodes.verify()["equal"]
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_periodic_verification_repairs_edited_node(tmp_path: Path) -> None:
     with FaultyCluster(tmp_path, 3, "--verify-interval-seconds", "2") as nodes:
         edited = nodes.follower()

@@ -8,15 +8,12 @@ import pytest
 
 from tests.operations.load import Load
 from tests.support.admin_cluster import AdminCluster
-from tests.support.marks import nightly
 
 pytestmark = pytest.mark.e2e
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "leader_is", [pytest.param("last", marks=pytest.mark.smoke), *nightly("first")]
-)
+@pytest.mark.parametrize("leader_is", [pytest.param("last", marks=pytest.mark.smoke), "first"])
 def test_rolling_restart_fails_no_request(tmp_path: Path, leader_is: str) -> None:
     with AdminCluster(tmp_path / "nodes", 3) as nodes:
         with Load(nodes.url) as load:

@@ -199,7 +199,6 @@ def test_rolling_upgrade(machines: list[Machine], release: Path) -> None:
     assert last.data_files() == before
 
 
-@pytest.mark.nightly
 def test_builds_that_compute_different_values(machines: list[Machine], release: Path) -> None:
     first, second, last = leader_last(machines)
     sine = "INSERT INTO sine VALUES (sin(1))"

@@ -50,7 +50,6 @@ def assert_complete_and_writable(cluster: Cluster) -> None:
         connection.execute("CREATE TABLE written(a)")
 
 
-@pytest.mark.nightly
 def test_recovers_from_lost_quorum_with_one_survivor(cluster: Cluster) -> None:
     survivor, *lost = cluster.nodes
     index = cluster.leader().status()["commit_index"]

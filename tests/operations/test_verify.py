@@ -44,7 +44,7 @@ def test_reports_table_and_node_of_modified_row(
         assert nodes.verify()["equal"]
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_diverged_node_can_be_replaced(tmp_path: Path) -> None:
     with AdminCluster(tmp_path / "nodes", 3) as nodes:
         load(nodes.connect())
@@ -91,7 +91,7 @@ def test_reports_no_difference_without_leader(tmp_path: Path) -> None:
         assert "a majority of the voters is up" in result.err
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_reports_corrupted_page_and_repairs_node(tmp_path: Path) -> None:
     with AdminCluster(tmp_path / "nodes", 3) as nodes:
         load(nodes.connect())
@@ -126,7 +126,7 @@ def test_leader_reports_own_corruption_before_exiting(tmp_path: Path) -> None:
         assert nodes.processes[1].wait(30) == NEEDS_REPLACEMENT
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_cluster_matches_its_backup(nodes: AdminCluster, tmp_path: Path) -> None:
     load(nodes.connect())
     backup = tmp_path / "b.db.gz"

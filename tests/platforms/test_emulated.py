@@ -42,7 +42,6 @@ def mac_nodes(tmp_path: Path) -> Iterator[Nodes]:
         yield nodes
 
 
-@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_windows_clients_use_macos_cluster_across_crash(mac_nodes: Nodes) -> None:

@@ -18,7 +18,6 @@ import pytest
 
 import raftsql as driver
 from raftsql_proto import admin_pb2
-from tests.support.marks import nightly
 from tests.support.nodes import NO_ELECTIONS, call_admin, raftsql
 from tests.support.secure_cluster import Secured
 
@@ -298,9 +297,7 @@ FILES: dict[str, Callable[[Path], Path]] = {
 }
 
 
-@pytest.mark.parametrize(
-    "name", [*(name for name in FILES if name != "a gzip bomb"), *nightly("a gzip bomb")]
-)
+@pytest.mark.parametrize("name", FILES)
 def test_rejects_restore_of_malicious_file(cluster: Secured, tmp_path: Path, name: str) -> None:
     before = contents(cluster)
     path = FILES[name](tmp_path / "evil.db")

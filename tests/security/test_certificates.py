@@ -30,7 +30,7 @@ def der(path: Path) -> bytes:
     return ssl.PEM_cert_to_DER_cert(path.read_text())
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.e2e
 def test_rotates_certificate_without_restart(tmp_path: Path) -> None:
     secured = Secured(tmp_path)

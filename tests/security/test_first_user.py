@@ -65,7 +65,6 @@ def test_auth_on_requires_creating_first_user_on_leader(
     assert_requires_login([first, second])
 
 
-@pytest.mark.nightly
 def test_warns_about_users_without_tls_on_non_loopback_address(cluster: Cluster) -> None:
     plain, local = cluster.node("--insecure"), cluster.node()
     port = plain.address.rpartition(":")[2]

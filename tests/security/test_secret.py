@@ -35,7 +35,6 @@ def test_node_with_different_secret_cannot_join(tmp_path: Path) -> None:
         cluster.close()
 
 
-@pytest.mark.nightly
 @pytest.mark.slow
 def test_rotates_secret_under_load(tmp_path: Path) -> None:
     old, new = "the first secret, which is long enough", "the next secret, which is long enough"

@@ -53,7 +53,6 @@ def test_open_result_does_not_see_later_writes(
     assert changed == (ROWS - 999,)
 
 
-@pytest.mark.nightly
 def test_abandoned_results_do_not_block_later_queries(
     connection: client.Connection,
 ) -> None:

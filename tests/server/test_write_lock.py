@@ -94,7 +94,7 @@ def test_status_shows_lock_holder_and_unlock_rolls_it_back(nodes: AdminCluster) 
         assert f"transaction {finished} does not hold" in again.stderr
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_fetching_rows_does_not_count_as_idle(nodes: AdminCluster) -> None:
     """A transaction that holds the write lock is not idle while its client fetches rows.
 

@@ -125,7 +125,7 @@ def test_ctrl_c_rolls_back_transaction(node: Node) -> None:
         terminal.close()
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_prompt_continues_after_connected_leader_is_killed(three_nodes: Cluster) -> None:
     leader = three_nodes.leader()
     others = [node.address for node in three_nodes.nodes if node is not leader]

@@ -13,7 +13,7 @@ from raftsql.replica.write_queue.lock import Turn
 from raftsql.replica.write_queue.transactions import ClientTransaction
 from tests.simulator.replicas.injected_bugs import BUGS, find_bug
 from tests.simulator.replicas.simulation import simulate
-from tests.support.marks import nightly, sample
+from tests.support.marks import sample
 
 pytestmark = pytest.mark.timeout(600)  # Simulations are slow on a busy machine.
 
@@ -49,7 +49,6 @@ def test_guarantees_hold_with_corruption_and_other_builds(seed: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.nightly
 def test_guarantees_hold_and_clients_make_progress_for_many_seeds() -> None:
     outcomes = [simulate(seed) for seed in SEEDS]
     assert {outcome.seed: outcome.failure for outcome in outcomes if outcome.failure} == {}
@@ -67,7 +66,6 @@ def test_guarantees_hold_and_clients_make_progress_for_many_seeds() -> None:
     }
 
 
-@pytest.mark.nightly
 @pytest.mark.slow
 def test_repairs_corrupted_node_without_violating_guarantees() -> None:
     """The corrupted node may be a follower or the leader.
@@ -83,7 +81,7 @@ def test_repairs_corrupted_node_without_violating_guarantees() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [*list(BUGS)[:3], *nightly(*list(BUGS)[3:])])
+@pytest.mark.parametrize("name", BUGS)
 def test_detects_injected_bug(name: str) -> None:
     assert find_bug(name) is not None
 

@@ -49,7 +49,6 @@ def test_invariants_hold_when_machines_are_suspended() -> None:
     assert [f"seed {o.seed}: {o.failure}" for o in outcomes if o.failure] == []
 
 
-@pytest.mark.nightly
 @pytest.mark.slow
 def test_elects_leader_when_all_nodes_have_apply_backlog(monkeypatch: pytest.MonkeyPatch) -> None:
     """A node with an apply backlog normally lets other nodes campaign first.

@@ -13,7 +13,7 @@ from sqlalchemy.exc import IntegrityError
 
 import raftsql
 
-pytestmark = [pytest.mark.e2e, pytest.mark.nightly]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 TIMESTAMP = datetime.datetime(2024, 2, 29, 12, 30)
 
 

@@ -59,7 +59,7 @@ def check_recovery(files: MemoryFiles, model: Model) -> CorruptJournal | None:
     return None
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_bit_flip_in_closed_journal_is_reported_or_harmless() -> None:
     reference = MemoryFiles()
     model = written(reference, close=True)

@@ -111,7 +111,7 @@ def test_fault_at_any_call_loses_no_acknowledged_data(fault: Fault, restart: str
     assert interrupted > 20
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_power_loss_during_recovery_loses_no_acknowledged_data() -> None:
     for call in range(1, calls_of_script(), 3):
         for recovery_call in count(1):

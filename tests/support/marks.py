@@ -15,7 +15,7 @@ def sample(cases: Iterable[Any], size: int = 1) -> list[Any]:
 
 
 def nightly(*cases: Any) -> list[Any]:
-    """Mark the cases as nightly. Use this for expensive variants of a case that always runs."""
+    """Mark the cases as nightly. Use this for additional seeds of a randomized test."""
     return [_mark(case, pytest.mark.nightly) for case in cases]
 
 

@@ -72,7 +72,7 @@ def complete(seen: list[tuple[float, str, Any]]) -> bool:
     return len(roles) == 3 and roles.count("leader") == 1
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 async def test_streams_leader_failure_and_new_leader(
     nodes: Consoles,
 ) -> None:
@@ -163,7 +163,7 @@ async def test_reports_transaction_lost_after_leader_failure(nodes: Consoles) ->
     assert await browser.rows("SELECT a FROM t") == [[3]]
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 async def test_serves_state_and_stale_reads_without_majority(nodes: Consoles) -> None:
     survivor = nodes.follower()
     browser = await nodes.browser(survivor)
@@ -189,7 +189,6 @@ async def test_serves_state_and_stale_reads_without_majority(nodes: Consoles) ->
     await asyncio.gather(task, return_exceptions=True)
 
 
-@pytest.mark.nightly
 @pytest.mark.slow
 async def test_streams_large_result_in_limited_memory(nodes: Consoles) -> None:
     leader = nodes.leader()

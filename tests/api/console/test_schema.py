@@ -85,7 +85,6 @@ async def test_omits_row_count_after_timeout(tmp_path: Path) -> None:
         assert result["first"][0] == [1]
 
 
-@pytest.mark.nightly
 async def test_lists_columns_of_many_tables(tmp_path: Path) -> None:
     async with served(tmp_path) as node:
         browser = await node.browser()
@@ -102,7 +101,6 @@ async def live(browser: Browser, table: str) -> AsyncIterator[Any]:
             yield update
 
 
-@pytest.mark.nightly
 async def test_live_table_updates_at_most_once_per_second(tmp_path: Path) -> None:
     async with served(tmp_path) as node, asyncio.timeout(60):
         browser = await node.browser()

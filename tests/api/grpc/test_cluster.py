@@ -35,7 +35,7 @@ def nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Node
         cluster.close()
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_generated_client_retries_across_leader_kill(nodes: list[Node], tmp_path: Path) -> None:
     out = tmp_path / "client"
     out.mkdir()
@@ -51,7 +51,7 @@ def test_generated_client_retries_across_leader_kill(nodes: list[Node], tmp_path
     assert [int(number) for number in done.stdout.split()] == list(range(40))
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_outcomes_and_consistency_levels_without_quorum(nodes: list[Node]) -> None:
     leader, *followers = nodes
     with grpc.insecure_channel(leader.address) as channel:

@@ -128,7 +128,7 @@ def test_watched_table_can_be_altered_dropped_and_renamed(
         next(watch)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_oversized_transaction_raises_changes_lost(
     connection: raftsql.Connection,
 ) -> None:

@@ -173,7 +173,7 @@ def test_threads_woken_together_batch_next_requests(
     connection.close()
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_sends_large_value_while_other_threads_query(server: FakeServer) -> None:
     """A 24 MB value makes a round trip while other threads run queries.
 

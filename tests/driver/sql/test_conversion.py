@@ -232,7 +232,7 @@ def test_invalid_row_fails_before_its_chunk_is_sent() -> None:
         next(actual)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_large_batch_uses_memory_of_one_chunk() -> None:
     tracemalloc.start()
     for _ in chunks("INSERT", ((number, "x" * 50) for number in range(200_000))):

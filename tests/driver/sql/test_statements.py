@@ -272,7 +272,7 @@ def test_long_statements_are_not_cached() -> None:
     assert statements.cached_traits.cache_info().currsize == cached
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "text",
     [

@@ -17,7 +17,6 @@ from raftsql.engine.sqlite import connection, fingerprint, system_tables
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection, open_writer
 from raftsql.engine.sqlite.fingerprint import fingerprint as compute_fingerprint
 from raftsql.sql.commands import Failed
-from tests.support.marks import nightly
 
 CLOCK_MS = 1_700_000_000_123
 
@@ -193,7 +192,7 @@ def test_exceeding_limit_fails_statement(harness: Any, sql: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("levels", [12, *nightly(15, 20)])
+@pytest.mark.parametrize("levels", [12, 15, 20])
 @pytest.mark.parametrize(
     "doubled",
     [

@@ -81,7 +81,6 @@ def log_in(page: Browser, user: str, password: str = "") -> Browser:
     return page
 
 
-@pytest.mark.nightly
 def test_shows_nothing_before_login(browser: Browser, secured: Consoles) -> None:
     page = browser.open(secured.pages[0])
     page.find("dialog.login")
@@ -94,7 +93,6 @@ def test_shows_nothing_before_login(browser: Browser, secured: Consoles) -> None
     assert page.text("#main") == ""
 
 
-@pytest.mark.nightly
 def test_admin_logs_in_and_out(browser: Browser, secured: Consoles) -> None:
     page = log_in(browser.open(secured.pages[0]), "root")
     page.see("is the leader in term")
@@ -108,7 +106,6 @@ def test_admin_logs_in_and_out(browser: Browser, secured: Consoles) -> None:
     assert page.text("#main") == ""
 
 
-@pytest.mark.nightly
 def test_rejects_operations_without_permission(browser: Browser, secured: Consoles) -> None:
     page = log_in(browser.open(secured.pages[1]), "eva")
     page.see("is the leader in term")
@@ -128,7 +125,6 @@ def test_rejects_operations_without_permission(browser: Browser, secured: Consol
     page.rows([["1"]])
 
 
-@pytest.mark.nightly
 def test_node_rejects_action_from_manually_enabled_button(
     browser: Browser, secured: Consoles
 ) -> None:
@@ -140,7 +136,6 @@ def test_node_rejects_action_from_manually_enabled_button(
     page.see("admin", "dialog[open] .error")
 
 
-@pytest.mark.nightly
 def test_expired_login_prompts_for_login_and_keeps_draft(
     browser: Browser, secured: Consoles
 ) -> None:
@@ -162,7 +157,6 @@ def test_expired_login_prompts_for_login_and_keeps_draft(
     page.rows([["tea"]])
 
 
-@pytest.mark.nightly
 def test_tab_resets_when_another_tab_switches_user(browser: Browser, secured: Consoles) -> None:
     page = log_in(browser.open(secured.pages[0], "#sql"), "ann")
     page.write("SELECT 'private to ann'")
@@ -176,7 +170,6 @@ def test_tab_resets_when_another_tab_switches_user(browser: Browser, secured: Co
     assert page.find("#sql").get_attribute("value") == ""
 
 
-@pytest.mark.nightly
 def test_draft_is_not_visible_to_next_user(browser: Browser, secured: Consoles) -> None:
     page = log_in(browser.open(secured.pages[0], "#sql"), "ann")
     page.write("SELECT 'private to ann'")
