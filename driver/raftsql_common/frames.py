@@ -494,6 +494,8 @@ class Done(msgspec.Struct, array_like=True, frozen=True, tag=0):
     """The number of rows that the statement inserted, updated or deleted, excluding changes by
     triggers. The driver reports this number as `rowcount`."""
     last_insert_rowid: int
+    """The client's `last_insert_rowid()` after a statement that has changed rows. If no rowid was
+    inserted, this is the value from the request, because 0 is a valid rowid."""
     columns: list[Column] | None = None
     rows: list[list[Value]] | None = None
     counted: tuple[int, int] | None = None

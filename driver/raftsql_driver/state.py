@@ -171,8 +171,7 @@ class ConnectionState:
         if done is not None and traits.counts and done.changes >= 0:
             self.changes, added = done.counted or (done.changes, done.changes)
             self.total_changes += added
-            # There is no rowid if an upsert updated a row, or if the table is WITHOUT ROWID.
-            if traits.inserts and done.changes and done.last_insert_rowid:
+            if traits.inserts and done.changes:
                 self.last_rowid = done.last_insert_rowid
 
     def interrupt(self) -> None:

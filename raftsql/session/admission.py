@@ -49,8 +49,6 @@ class AdmittedRequest(Struct):
     info: StatementInfo
     """The statement's validation result. For a script, this field holds the result for an empty
     statement as a placeholder."""
-    uses_counters: bool
-    """Whether a statement may read connection state such as last_insert_rowid()."""
     values: int
     """The number of decoded parameters, rows and statements."""
     frees_space: bool
@@ -142,14 +140,12 @@ class Admission:
         if info.kind is StatementKind.REJECTED:
             return rejection_error(info)
         frees_space = not statements or info.word in _FREEING_WORDS
-        return AdmittedRequest(
-            info.kind, work, body, statements, info, info.uses_counters, values, frees_space
-        )
+        return AdmittedRequest(info.kind, work, body, statements, info, values, frees_space)
 
     def _script(self, script: list[Statement]) -> AdmittedRequest | Failed:
         """Split a script into statements. Drop BEGIN and COMMIT, because a script is atomic."""
         statements: list[Statement] = []
-        kind, uses_counters, frees_space = StatementKind.WRITE, False, True
+        kind, frees_space = StatementKind.WRITE, True
         check_length(sum(len(source.sql) for source in script), MAX_SCRIPT_CHARACTERS, "script")
         for source in script:
             for number, part in enumerate(split(source.sql)):
@@ -178,13 +174,10 @@ class Admission:
                         f"too many statements in script (maximum {MAX_STATEMENTS}); split it into "
                         "several scripts"
                     )
-                uses_counters = uses_counters or info.uses_counters
                 frees_space = frees_space and info.word in _FREEING_WORDS
         body, empty = encode(statements), self.cache.get("")
         values = sum(1 + len(statement.parameters or ()) for statement in statements)
-        return AdmittedRequest(
-            kind, Work.SCRIPT, body, statements, empty, uses_counters, values, frees_space
-        )
+        return AdmittedRequest(kind, Work.SCRIPT, body, statements, empty, values, frees_space)
 
 
 _FREEING_WORDS = "DELETE", "DROP", "VACUUM"

@@ -29,7 +29,6 @@ from raftsql.session.open_requests import OpenRequests, Responder
 from raftsql.sql.admission import InvalidValue
 from raftsql.sql.classify import FixedSetting, StatementKind
 from raftsql.sql.commands import (
-    ZERO_COUNTERS,
     Batch,
     Column,
     CommandKind,
@@ -119,13 +118,12 @@ class Autocommit:
                 reply.rejected(ErrorCode.PERMISSION_DENIED, denial)
                 return
             settings = identity.with_user(settings, run)
-        uses_counters = admitted.uses_counters or state.schema_uses_counters
         kind = _command_kind(admitted)
         body = b"" if kind is CommandKind.VACUUM else admitted.body
         write = Write(
             kind, body, reply, settings, run.session, run.sequence,
             run.acknowledged, requests.deadline_ms(run.timeout_ms), admitted.work,
-            counters_of(run) if uses_counters else ZERO_COUNTERS,
+            counters_of(run),
             StatementLimits(identity.timeouts(run).statement_ms, admitted.frees_space),
             statement=_decoded_body(admitted),
         )  # fmt: skip

@@ -6,7 +6,6 @@ a 64-bit integer, a double, text, bytes or NULL.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterable
 from typing import Annotated, Any, Final, NamedTuple, TypeVar
 
@@ -48,15 +47,11 @@ class StatementInfo(NamedTuple):
     """The setting that the statement reads or changes. Set only if its kind is SETTING."""
     message: str = ""
     """The error message, if the kind is REJECTED."""
-    uses_counters: bool = False
-    """Whether the statement may call changes(), total_changes() or last_insert_rowid()."""
     trimmed: str = ""
     """The SQL to run instead of `text`, or "" if `text` can run as it is. See `_trimmed`."""
     word: str = ""
     """The first word in uppercase. Finding it after many comments would block the event loop."""
 
-
-_COUNTERS: Final = re.compile("changes|last_insert_rowid", re.IGNORECASE)
 
 _SKIPPED_AT_END: Final = "; \t\r\n"
 """The characters that APSW skips after a statement."""
@@ -79,7 +74,6 @@ def statement_info(text: str, mode: Mode = Mode.PINNED) -> StatementInfo:
     except StatementRejected as rejection:
         classification, validation = Classification(StatementKind.REJECTED), rejection.validation
         message = rejection_message(text, validation)
-    uses_counters = _COUNTERS.search(text) is not None
     return StatementInfo(
         text,
         classification.kind,
@@ -87,7 +81,6 @@ def statement_info(text: str, mode: Mode = Mode.PINNED) -> StatementInfo:
         classification.control,
         classification.setting,
         message,
-        uses_counters,
         "" if classification.kind is StatementKind.REJECTED else _trimmed(text),
         leading_word(text),
     )

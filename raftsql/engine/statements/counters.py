@@ -1,9 +1,8 @@
 """Gives each client its own last_insert_rowid(), changes() and total_changes().
 
 SQLite keeps these counters per connection, but all clients share the writer connection. A client
-therefore sends its counters with each write that may read a counter. The engine loads the counters
-before the write, and returns the new values in the result. The counters are logged with each
-request that may read them.
+therefore sends its counters with each write. The engine loads the counters before the write, and
+returns the new values in the result. The counters are logged with each request that may read them.
 """
 
 from __future__ import annotations

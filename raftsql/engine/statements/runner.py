@@ -239,13 +239,15 @@ class Statements:
             statement = self._run_many(decoded.sql, iter(rows), result, keep_rows=True)
         else:
             return Done(0, 0)
-        rowid = self.connection.last_insert_rowid() if statement.inserts else 0
+        rowid = counters.last_insert_rowid
+        if statement.inserts:
+            rowid = self.connection.last_insert_rowid()
         return self._done(statement, result, rowid)
 
     def script(self, statements: Iterable[Statement], counters: Counters) -> Done:
         """Run several statements as one autocommit write, and return the sum of their changes."""
         self._start_request(counters)
-        changes, rowid = NO_COUNT, 0
+        changes, rowid = NO_COUNT, counters.last_insert_rowid
         for item in statements:
             result = _Result()
             statement = self._run(item.sql, item.parameters, result)

@@ -50,11 +50,6 @@ class AppliedState:
         """The timestamp of the latest command."""
         return self._loop.machine.clock_ms
 
-    @property
-    def schema_uses_counters(self) -> bool:
-        """Whether any write may call `changes()` or a similar function through the schema."""
-        return self._loop.machine.statements.schema.uses_counters
-
     def session_owner(self, session: int) -> int | None:
         """Return the number of a session's user (0 for no user), or None for an unknown session."""
         return self._loop.machine.owner(session)

@@ -109,3 +109,32 @@ def test_counters_match_sqlite3(node: str, seed: int) -> None:
                 read = "one", f"SELECT * FROM {table}"
                 assert run_step(connection, read) == run_step(plain, read), (table, history[-4:])
     plain.close()
+
+
+@pytest.mark.parametrize("begins", [False, True])
+def test_lastrowid_is_zero_only_after_inserting_rowid_zero(node: str, begins: bool) -> None:
+    plain = sqlite3.connect(":memory:", isolation_level=None)
+    with raftsql.connect(node, autocommit=True) as connection:
+        seen: list[list[Any]] = []
+        for database in (connection, plain):
+            database.executescript("""
+                DROP TABLE IF EXISTS numbers; CREATE TABLE numbers(id INTEGER PRIMARY KEY, a);
+                DROP TABLE IF EXISTS keys; CREATE TABLE keys(id PRIMARY KEY) WITHOUT ROWID;
+            """)
+            seen.append([])
+            if begins:
+                database.execute("BEGIN")
+            for sql in [
+                "INSERT INTO numbers(id) VALUES (5)",
+                "INSERT INTO keys VALUES (1)",
+                "INSERT INTO numbers(id) VALUES (5) ON CONFLICT DO UPDATE SET a = 1",
+                "WITH one AS (SELECT 1) UPDATE numbers SET a = 2",
+                "INSERT INTO numbers(id) VALUES (0)",
+                "INSERT INTO numbers(id) VALUES (-3)",
+                "INSERT INTO keys VALUES (2)",
+            ]:
+                seen[-1].append(database.execute(sql).lastrowid)
+            database.executescript("UPDATE numbers SET a = 3")
+            seen[-1].append(database.execute("SELECT last_insert_rowid()").fetchone()[0])
+        assert seen[0] == seen[1] == [5, 5, 5, 5, 0, -3, -3, -3]
+    plain.close()
