@@ -39,13 +39,18 @@ class ClusterSecret:
     """The keys that are derived from the cluster secret. During rotation, `older` secrets are
     accepted too."""
 
-    def __init__(self, secret: str, *older: str) -> None:
+    def __init__(self, secret: str, *older: str, database_id: str = "") -> None:
         self._secret = secret.encode()
-        self._older = tuple(ClusterSecret(old) for old in older)
-        self.proof = NODE_PREFIX + self._key("node").hex()
-        """The credential that a node presents to other nodes."""
+        self._older = tuple(ClusterSecret(old, database_id=database_id) for old in older)
+        self.proof = NODE_PREFIX + self._key(f"node{database_id}").hex()
+        """The credential that a node presents to other nodes. It is valid for only one database."""
         self._token_key = self._key("token")
         self._cipher = AESGCM(self._key("cipher"))
+
+    def for_database(self, database_id: str) -> ClusterSecret:
+        """Return the keys for a database other than `main`. Only the proof differs."""
+        texts = (secret._secret.decode() for secret in (self, *self._older))
+        return ClusterSecret(*texts, database_id=database_id)
 
     @property
     def is_rotating(self) -> bool:

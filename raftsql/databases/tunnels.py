@@ -6,6 +6,9 @@ through the host.
 
 Clients select a database by name. Children select each other by ID, so that they can never reach a
 later database of the same name.
+
+The request precedes TLS, so the network can change it. Everyone therefore names the database again
+inside TLS: a client sends its name, and a node presents a proof that only this database accepts.
 """
 
 from __future__ import annotations
@@ -105,7 +108,7 @@ class TunnelDialer(Dialer):
     """Opens connections to the children of other hosts that serve one database."""
 
     def __init__(self, hosts: Dialer, database_id: str) -> None:
-        super().__init__(hosts.secret, hosts.certificates, hosts._offset)
+        super().__init__(hosts.secret.for_database(database_id), hosts.certificates, hosts._offset)
         self._target = database_id + BY_ID
 
     def channel(self, address: str) -> grpc.aio.Channel:

@@ -123,7 +123,7 @@ class Call:
         AuthError.
         """
         authenticator = self._authenticator
-        if self.method in NODE_METHODS and self._is_from_node(credentials):
+        if self.method in NODE_METHODS and self.is_from_node(credentials):
             self.caller = NODE
             return True
         if self.method in PEER_METHODS:
@@ -150,13 +150,15 @@ class Call:
 
     def forwarding_metadata(self) -> Metadata:
         """Return the metadata with which the leader can authenticate the caller."""
+        database = (routing.METADATA_KEY, self._authenticator.database)
         if self.caller is None:
-            return ()
+            return (database,)
         user = self._authenticator.user_of(self.caller)
         assert user is not None, "an authenticated caller has a user"
-        return bearer(self._authenticator.token_of(user))
+        return (database, *bearer(self._authenticator.token_of(user)))
 
-    def _is_from_node(self, credentials: str) -> bool:
+    def is_from_node(self, credentials: str) -> bool:
+        """Return whether the caller has proven that it is a node of this database."""
         return self.connection.is_node and self._authenticator.secret.is_proof(credentials)
 
     def _is_status_of_new_node(self) -> bool:

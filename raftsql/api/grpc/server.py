@@ -30,7 +30,7 @@ from google.protobuf.message import DecodeError
 from raftsql.api.grpc.frame_meter import FrameMeter
 from raftsql.auth.authenticator import Authenticator, CallRejected
 from raftsql.limits.quota import HTTP_BYTES, Quota, Quotas
-from raftsql.net.calls import Call, Context, credentials_in, database_in
+from raftsql.net.calls import PEER_METHODS, Call, Context, credentials_in, database_in
 from raftsql.net.dialer import MAX_MESSAGE_BYTES, NODE_FLOW_CONTROL, Options
 from raftsql.net.listener import Connection
 from raftsql.session.sql.limits import MAX_REQUEST_BYTES
@@ -380,9 +380,10 @@ class _Guard(grpc.aio.ServerInterceptor):
         if splice is None:
             raise CallRejected("the connection is closed", grpc.StatusCode.UNAVAILABLE)
         with splice.connection.call(), Call(self._authenticator, method, splice.connection) as call:
-            if not splice.connection.is_node:
+            credentials = credentials_in(context)
+            if method not in PEER_METHODS and not call.is_from_node(credentials):
                 self._authenticator.check_database(database_in(context))
-            if await call.authenticate(credentials_in(context)):
+            if await call.authenticate(credentials):
                 splice.mark_authenticated(self._quotas.of(call.caller))
             call.authorize()
             if splice.quota is None:
