@@ -47,12 +47,17 @@ DB_CONFIG: Final[dict[int, int]] = {
     apsw.SQLITE_DBCONFIG_LEGACY_FILE_FORMAT: 0,
     apsw.SQLITE_DBCONFIG_REVERSE_SCANORDER: 0,
     apsw.SQLITE_DBCONFIG_ENABLE_COMMENTS: 1,
-    # Query plans must not depend on bound values, or a cached plan would depend on its first use.
+    # A write's plan decides the order in which rows change, and the leader inspects each plan only
+    # once. The plan must therefore not depend on bound values.
     apsw.SQLITE_DBCONFIG_ENABLE_QPSG: 1,
     apsw.SQLITE_DBCONFIG_ENABLE_FKEY: 1,
     # Only compaction may checkpoint, because it relies on the order of the writes.
     apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE: 1,
 }
+
+READER_CONFIG: Final[dict[int, int]] = DB_CONFIG | {apsw.SQLITE_DBCONFIG_ENABLE_QPSG: 0}
+"""The options of read-only connections. As in SQLite by default, the values of parameters may
+select a partial index, or an index for a LIKE or GLOB prefix."""
 
 PRAGMAS: Final[dict[str, str]] = {
     # The file stays consistent after a power loss. Lost commits are applied again from the log.
@@ -97,7 +102,7 @@ def describe_sqlite() -> str:
     parts = [
         apsw.sqlite3_sourceid(),
         *(option for option in sorted(apsw.compile_options) if not option.startswith("COMPILER=")),
-        *(repr(sorted(settings.items())) for settings in (LIMITS, DB_CONFIG, PRAGMAS)),
+        *(repr(sorted(settings.items())) for settings in (LIMITS, READER_CONFIG, PRAGMAS)),
     ]
     digest = hashlib.sha256("\n".join(parts).encode()).hexdigest()[:8]
     return f"{apsw.sqlite_lib_version()} (configuration {digest})"

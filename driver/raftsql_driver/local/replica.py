@@ -406,7 +406,7 @@ class Reader:
     def _configure(self, connection: apsw.Connection) -> None:
         for limit, maximum in sqlite_config.LIMITS.items():
             connection.limit(limit, maximum)
-        for option, setting in sqlite_config.DB_CONFIG.items():
+        for option, setting in sqlite_config.READER_CONFIG.items():
             connection.config(option, setting)
         for pragma, value in sqlite_config.PRAGMAS.items():
             connection.execute(f"PRAGMA {pragma} = {value}").fetchall()

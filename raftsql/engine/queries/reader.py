@@ -145,6 +145,11 @@ class ServerCursor(ABC):
     """The time in milliseconds at which the client received the first page. The cursor's owner sets
     this field."""
 
+    @property
+    def may_expire(self) -> bool:
+        """Whether the limits on a cursor's idle time and age apply at the moment."""
+        return True
+
     @abstractmethod
     def close(self) -> None:
         """Discard the remaining rows."""
@@ -220,6 +225,9 @@ class Reader:
         is compiled."""
         self._columns_by_text: dict[str, list[Column]] = {}
         """The result columns of recent queries, keyed by SQL. See also `_may_show_schema`."""
+        self._current_texts: set[str] = set()
+        """The queries whose entry in `_columns_by_text` is known to match the read view's schema.
+        SQLite may compile such a query again for its parameters, which doesn't affect columns."""
         self._compiled = False
         """Set by the authorizer callback, which SQLite calls whenever it compiles a statement."""
         self._described = False
@@ -310,6 +318,7 @@ class Reader:
             self._reload_sqlite_schema()
             self.connection.authorizer = self._authorize  # This expires the prepared statements.
             self._view_version = version
+            self._current_texts.clear()
 
     def try_open_view(self) -> bool:
         """Open a new read view, and return whether `pin_schema` has already loaded its schema.
@@ -414,11 +423,12 @@ class Reader:
             if not self._text:
                 return Failed(ErrorCode.SQL, apsw.SQLITE_MISUSE, "the query is empty")
             columns = self._columns_by_text[self._text]
-            if self._compiled and not schema_is_fixed:
+            if self._compiled and not schema_is_fixed and self._text not in self._current_texts:
                 recompiled = self._recompiled_columns(cursor)
                 if recompiled is None:
                     return None
                 columns = recompiled
+            self._current_texts.add(self._text)
             page = _first_page(sql, columns, cursor, limits)
             return page
         except (apsw.Error, TypeError, ValueError, OverflowError, KeyError) as error:
@@ -427,6 +437,7 @@ class Reader:
             fails = page is None and self._compiled
             if fails or shows_schema or len(self._text) > MAX_CACHED_SQL_LENGTH:
                 self._columns_by_text.pop(self._text, None)
+                self._current_texts.discard(self._text)
             if page is None and cursor is not None:
                 cursor.close(force=True)
 
@@ -518,7 +529,10 @@ class Reader:
         connection.hide_local_details(cursor, sql)
         if len(self._columns_by_text) >= STATEMENT_CACHE_SIZE:
             self._columns_by_text.clear()
+            self._current_texts.clear()
         self._columns_by_text[sql] = _columns(described)
+        if self._compiled:  # Otherwise the statement is from the cache, and may be stale.
+            self._current_texts.add(sql)
         self._text = sql
 
 

@@ -34,7 +34,14 @@ from raftsql.engine.sqlite.authorizer import Authorizer
 from raftsql.sql.admission import MAX_LENGTH
 from raftsql.sql.allowlist import BUILD_FUNCTIONS, FTS3_MODULES, LOCAL_FUNCTIONS
 from raftsql.sql.classify import leading_word
-from raftsql_common.sqlite_config import CHECKSUM_VFS, DB_CONFIG, LIMITS, PRAGMAS, load_checksum_vfs
+from raftsql_common.sqlite_config import (
+    CHECKSUM_VFS,
+    DB_CONFIG,
+    LIMITS,
+    PRAGMAS,
+    READER_CONFIG,
+    load_checksum_vfs,
+)
 
 FORMAT_VERSION: Final = 6
 """The version of the database format. A release can't open a database of another format, so a
@@ -203,7 +210,7 @@ def open_connection(path: Path, kind: ConnectionKind, *, vfs: str = "") -> apsw.
     )
     for limit, maximum in LIMITS.items():
         connection.limit(limit, maximum)
-    for option, setting in DB_CONFIG.items():
+    for option, setting in (READER_CONFIG if kind is ConnectionKind.READER else DB_CONFIG).items():
         connection.config(option, setting)
     for module in FTS3_MODULES:
         connection.create_module(module, None)  # This removes the module.

@@ -15,6 +15,8 @@ from raftsql.engine.queries.reader import (
     ConnectionCounters,
     FatalReadError,
     Page,
+    PageLimits,
+    Reader,
     ServerCursor,
 )
 from raftsql.engine.sqlite import system_tables
@@ -453,3 +455,38 @@ def test_explain_is_not_cached_across_schema_changes(tmp_path: Path) -> None:
     hits = reader.connection.cache_stats(True)["entries"]
     assert not [one for one in hits if one["query"].lstrip("/* c").lower().startswith("explain")]
     readers.close()
+
+
+@pytest.mark.parametrize(
+    ("index", "condition", "value"),
+    [("(c) WHERE a = 'x'", "a = ? AND c > 0", "x"), ("(a COLLATE NOCASE)", "a LIKE ?", "x%")],
+)
+def test_parameter_selects_index(
+    readers: Readers, writer: apsw.Connection, index: str, condition: str, value: str
+) -> None:
+    writer.execute(f"CREATE INDEX chosen ON t {index}")
+    plan = page(readers.read(f"EXPLAIN QUERY PLAN SELECT * FROM t WHERE {condition}", [value]))
+    assert msgspec.msgpack.decode(plan.rows)[0][-1].startswith("SEARCH t USING INDEX chosen")
+
+
+def test_query_that_is_planned_for_its_parameters_runs_once(
+    path: Path, writer: apsw.Connection
+) -> None:
+    reader = Reader(path)
+    calls: list[int] = []
+    reader.connection.create_scalar_function("called", lambda: calls.append(1), 0)
+
+    def columns() -> list[str]:
+        sql = "SELECT * FROM t WHERE id = 1 AND called() LIMIT ?"
+        result = page(reader.first(sql, [1], ConnectionCounters(), PageLimits()))
+        reader.end_transaction()
+        return [column.name for column in result.columns]
+
+    assert columns() == columns() == ["id", "a", "b", "c"]
+    assert len(calls) == 2
+    writer.execute("ALTER TABLE t DROP COLUMN b")
+    assert columns() == ["id", "a", "c"]
+    calls.clear()
+    assert columns() == ["id", "a", "c"]
+    assert len(calls) == 1
+    reader.close()
