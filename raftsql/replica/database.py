@@ -58,6 +58,7 @@ from raftsql.replica.requests import (
     Write,
 )
 from raftsql.replica.transport import Release, Transport
+from raftsql.replica.write_queue.spool_cursor import SpoolCursor
 from raftsql.replica.write_queue.transactions import ClientTransaction, Mode, TransactionRequest
 from raftsql.sql.commands import CommandKind, Failed, Settings
 from raftsql.sql.timeouts import TimeoutPolicy
@@ -204,7 +205,10 @@ class Database:
 
     def fetch(self, cursor: ServerCursor, read: Read) -> None:
         """Fetch a cursor's next page. `read` provides the reply, the page size and the deadline."""
-        self._loop.read_executor.next_page(cursor, read)
+        if isinstance(cursor, SpoolCursor):
+            cursor.send_page(read.reply)
+        else:
+            self._loop.read_executor.next_page(cursor, read)
 
     def watch(self, poll: Poll) -> None:
         """Respond to `poll` as soon as there are matching changes, or at its deadline."""

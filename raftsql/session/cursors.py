@@ -72,6 +72,9 @@ class OpenCursors:
     def expire(self, now_ms: int) -> None:
         """Close the cursors that are idle or too old."""
         for number, (cursor, used_ms) in list(self._cursors.items()):
+            if isinstance(cursor, ServerCursor) and not cursor.may_expire:
+                cursor.began_ms, self._cursors[number] = now_ms, (cursor, now_ms)
+                continue
             began_ms = cursor.began_ms if isinstance(cursor, ServerCursor) else None
             is_old = began_ms is not None and now_ms - began_ms > MAX_CURSOR_AGE_MS
             if is_old or now_ms - used_ms > MAX_CURSOR_IDLE_MS:

@@ -58,7 +58,9 @@ CONSTANTS = {
         "raftsql.engine.transactions.read_set.MAX_COMPARED_BYTES"
     ),
     "Size of a `RETURNING` result": "raftsql.engine.statements.runner.MAX_ROWS_BYTES",
-    "Number of columns of such a query": "raftsql.engine.statements.runner.MAX_REPEATED_BYTES",
+    "Size of a query's result in a write": "raftsql.engine.statements.runner.LARGE_RESULT_BYTES",
+    "Partly fetched results of write": "raftsql.engine.transactions.large_results.MAX_OPEN_RESULTS",
+    "Number of columns of a query in": "raftsql.engine.statements.runner.MAX_REPEATED_BYTES",
     "Names of the views": "raftsql.engine.statements.runner.MAX_VIEW_BYTES",
     "Total length of the values": "raftsql.engine.functions.registry.MAX_RETAINED_LENGTH",
     "Size of an `executemany` chunk": (

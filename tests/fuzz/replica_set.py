@@ -21,6 +21,7 @@ from raftsql.engine.sqlite.authorizer import AuthorizerMode
 from raftsql.engine.statements import budget
 from raftsql.engine.statements.interrupt import Check
 from raftsql.engine.statements.runner import COMMAND_ERRORS
+from raftsql.engine.transactions.large_results import LargeResult
 from raftsql.engine.transactions.ordinary import OpenTransaction
 from raftsql.engine.writes.pipeline import Executed
 from raftsql.raft.messages import Entry, EntryKind
@@ -145,9 +146,15 @@ class ReplicaSet:
         is_simple = isinstance(statement, Statement) and settings == transaction.settings
 
         def execute() -> Done | Failed:
-            return transaction.change_settings(settings) or transaction.execute(
+            result = transaction.change_settings(settings) or transaction.execute(
                 statement, clock_ms=self.log.clock_ms, seed=seed, check=self._timeout(checks)
             )
+            if isinstance(result, LargeResult):
+                rows = [list(row) for _, page in result.pages() for row in decode_rows(page)]
+                return Done(
+                    result.changes, transaction.counters.last_insert_rowid, result.columns, rows
+                )
+            return result
 
         if is_simple:
             self._examine(statement, settings, seed)

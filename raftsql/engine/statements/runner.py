@@ -54,6 +54,7 @@ from raftsql.engine.statements.schema_state import SchemaState
 from raftsql.sql.commands import (
     ZERO_COUNTERS,
     Batch,
+    Column,
     Counters,
     Done,
     Effects,
@@ -74,6 +75,12 @@ COMMAND_ERRORS: Final = (*SQL_ERRORS, StatementFailure)
 
 MAX_ROWS_BYTES: Final = 8 * 1024 * 1024
 """Maximum size of the rows and column names in one result, which is sent in one message."""
+
+LARGE_RESULT_BYTES: Final = 256 * 1024
+"""Size above which the result of a transaction's query is stored, and sent in pages."""
+
+Store = Callable[[list[Column], tuple[Any, ...], apsw.Cursor], Done]
+"""A callback that stores a large result, given its columns, its first rows and its cursor."""
 
 MAX_REPEATED_BYTES: Final = 256 * 1024 * 1024
 """Maximum size of a query's row if every column were to repeat the largest constant."""
@@ -96,8 +103,8 @@ WRITE_RESULT_TOO_LARGE: Final = Failed(
 READ_RESULT_TOO_LARGE: Final = Failed(
     ErrorCode.SQL,
     apsw.SQLITE_TOOBIG,
-    f"result too large: a query in a write transaction can return at most {MAX_ROWS_BYTES} bytes of"
-    " rows; use LIMIT to read them in batches, or read them before the first write",
+    f"result too large: a query in a script can return at most {MAX_ROWS_BYTES} bytes; run it as a"
+    " separate statement",
 )
 
 _TOO_MANY_COLUMNS: Final = Failed(
@@ -119,9 +126,11 @@ _TOO_MANY_VIEWS: Final = Failed(
 class _Result:
     """Accumulates the row count and the returned rows of one or more runs of a statement."""
 
-    __slots__ = ("_size", "changes", "rows")
+    __slots__ = ("_size", "_store", "changes", "rows", "stored")
 
-    def __init__(self) -> None:
+    def __init__(self, store: Store | None = None) -> None:
+        self._store = store
+        self.stored: Done | None = None
         self.changes = 0
         self.rows: list[list[Value]] = []
         self._size = 0
@@ -140,6 +149,9 @@ class _Result:
                 for value in row:
                     if isinstance(value, str | bytes):
                         self._size += len(value)
+                if self._size > LARGE_RESULT_BYTES and is_query and self._store is not None:
+                    self.stored = self._store(columns, (*self.rows, row), cursor)
+                    return
                 if self._size > max_size:
                     raise StatementFailure(too_large, ran=not is_query)
                 self.rows.append(list(row))
@@ -260,16 +272,19 @@ class Statements:
         counted = self.counters.counted_since(counters.total_changes, changes)
         return Done(changes, rowid, counted=counted)
 
-    def run_in_transaction(self, request: Statement | Batch, counters: Counters) -> Done:
+    def run_in_transaction(
+        self, request: Statement | Batch, counters: Counters, store: Store
+    ) -> Done:
         """Run a request of an interactive transaction.
 
         If a row of an `executemany` fails, the changes made for earlier rows are kept.
         """
         self._start_request(counters)
-        result = _Result()
+        result = _Result(store)
         if isinstance(request, Statement):
             statement = self._run(request.sql, request.parameters, result)
-            return self._done(statement, result, self.connection.last_insert_rowid())
+            rowid = self.connection.last_insert_rowid()
+            return result.stored or self._done(statement, result, rowid)
         rows, remaining = request.many.rows, iter(request.many.rows)
         if not rows:
             return Done(0, counters.last_insert_rowid)

@@ -34,6 +34,7 @@ from raftsql.engine.errors import OverBudget
 from raftsql.engine.statements.compiler import Tables
 from raftsql.engine.statements.interrupt import ABANDONED, Check
 from raftsql.engine.transactions.interface import ReplayCost, cost_of
+from raftsql.engine.transactions.large_results import LargeResult
 from raftsql.engine.transactions.ordinary import ABORTED, OpenTransaction, conflict
 from raftsql.engine.transactions.read_set import OBJECT_BYTES, ReadSet, size_of
 from raftsql.engine.writes.pipeline import Executed, Pipeline, WriteRequest
@@ -450,7 +451,9 @@ def _digest(result: Done | Failed) -> bytes:
 
     The number of rows that triggers and foreign keys changed is left out.
     """
-    if isinstance(result, Done):
+    if isinstance(result, LargeResult):
+        visible = encode((result.columns, result.digest))
+    elif isinstance(result, Done):
         visible = encode((result.changes, result.last_insert_rowid, result.columns, result.rows))
     else:
         visible = encode(result)

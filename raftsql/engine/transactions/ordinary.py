@@ -19,8 +19,10 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from raftsql.engine.errors import is_from_callback
+from raftsql.engine.queries.reader import Row
 from raftsql.engine.statements.interrupt import ABANDONED, Check, no_limit
 from raftsql.engine.statements.runner import COMMAND_ERRORS
+from raftsql.engine.transactions import large_results
 from raftsql.engine.transactions.interface import ReplayCost
 from raftsql.engine.transactions.read_set import (
     ReadSet,
@@ -35,6 +37,7 @@ from raftsql.engine.writes.writer import setting_pragmas
 from raftsql.raft.messages import Entry
 from raftsql.sql.commands import (
     Batch,
+    Column,
     Counters,
     Done,
     ErrorCode,
@@ -249,12 +252,17 @@ class OpenTransaction:
         statements, sql = self._writer.statements, statement.sql
         result: Done | Failed
         try:
-            result, outcome = statements.run_in_transaction(statement, self.counters), _Outcome.LOG
+            result = statements.run_in_transaction(statement, self.counters, self._store)
+            outcome = _Outcome.LOG
         except COMMAND_ERRORS as error:
             result = statements.failure(error, sql)
             outcome = self._outcome_of(error, statement)
         self.counters = statements.counters.current
         return result, outcome
+
+    def _store(self, columns: list[Column], fetched: tuple[Row, ...], cursor: apsw.Cursor) -> Done:
+        self._writer.statements.budget.require_no_limit()
+        return large_results.store(self._writer.path.parent, columns, fetched, cursor)
 
     def _outcome_of(self, error: Exception, statement: Statement | Batch) -> _Outcome:
         statements = self._writer.statements

@@ -36,6 +36,7 @@ from raftsql.engine.transactions.concurrent import (
     ViewReads,
 )
 from raftsql.engine.transactions.interface import ReplayCost, Transaction, cost_of, execute_script
+from raftsql.engine.transactions.large_results import LargeResult
 from raftsql.engine.transactions.ordinary import OpenTransaction, conflict
 from raftsql.engine.writes.pipeline import Executed
 from raftsql.raft.log import Log
@@ -60,6 +61,7 @@ from raftsql.replica.write_queue.commits import PendingCommits
 from raftsql.replica.write_queue.io import WriterIO
 from raftsql.replica.write_queue.lock import Turn, WriteLock
 from raftsql.replica.write_queue.proposer import Proposer
+from raftsql.replica.write_queue.spool_cursor import SpoolCursor
 from raftsql.sql.commands import (
     ZERO_COUNTERS,
     Batch,
@@ -651,6 +653,10 @@ class ClientTransaction:
         self.has_responded = True
         if result is ABANDONED:
             self._abandon(request, "the statement finished")
+        elif isinstance(result, LargeResult):
+            self.successes += 1
+            cursor = SpoolCursor(result, self._node.log.committed, self._io, lambda: self.has_ended)
+            cursor.send_page(request.reply)
         else:
             self.successes += isinstance(result, Done)
             # The statement saw every committed entry, so the client's bookmark must cover them.

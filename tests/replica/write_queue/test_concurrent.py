@@ -363,9 +363,9 @@ def test_request_for_write_lock_validates_transaction(node: ReplicaHarness) -> N
 def make_statements_slow(node: ReplicaHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     execute = Statements.run_in_transaction
 
-    def slow(self: Statements, statement: Any, counters: Any) -> Any:
+    def slow(self: Statements, statement: Any, *arguments: Any) -> Any:
         node.io.now += MAX_REPLAYABLE_MS + 1
-        return execute(self, statement, counters)
+        return execute(self, statement, *arguments)
 
     monkeypatch.setattr(Statements, "run_in_transaction", slow)
 
@@ -390,9 +390,9 @@ def test_expensive_statement_is_never_replayed_in_event_loop(
     inline: list[str] = []
     execute, finish_jobs = Statements.run_in_transaction, node.io.finish_jobs
 
-    def record(self: Statements, statement: Any, counters: Any) -> Any:
+    def record(self: Statements, statement: Any, *arguments: Any) -> Any:
         inline.append(statement.sql)
-        return execute(self, statement, counters)
+        return execute(self, statement, *arguments)
 
     def in_thread() -> None:
         before = len(inline)

@@ -527,18 +527,6 @@ def test_multi_statement_request_is_atomic(single_node: ReplicaHarness) -> None:
     assert single_node.rows("SELECT x FROM t") == [[1]]
 
 
-def test_oversized_select_fails_and_leaves_transaction_open(single_node: ReplicaHarness) -> None:
-    client = single_node.begin(immediate=True)
-    client.execute("INSERT INTO t VALUES (1, 'a')")
-    many = "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 20)"
-    failed = client.execute(f"{many} SELECT zeroblob(1000000) FROM n").failed
-    assert "LIMIT" in failed.message
-    assert "undone" not in failed.message
-    assert client.execute("SELECT x FROM t").done.rows == [[1]]
-    client.commit()
-    assert single_node.rows("SELECT x FROM t") == [[1]]
-
-
 def test_rollback_does_not_move_clock_backward(single_node: ReplicaHarness) -> None:
     single_node.io.wall_ms = 5_000_000
     client = single_node.begin()
