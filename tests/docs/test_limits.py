@@ -34,13 +34,9 @@ CONSTANTS = {
     ),
     "Time that `raftsql verify` waits for a node": "raftsql.backup.backups.VERIFY_SECONDS",
     "Size of a local result": "raftsql_driver.local.replica.MAX_RESULT_BYTES",
-    "Length of a local query": "raftsql_driver.local.reads.MAX_SQL_LENGTH",
     "Time since the local node": "raftsql_driver.local.replica.MAX_AGE_SECONDS",
     "Time to wait for the local node": "raftsql_driver.local.reads.CATCH_UP_MS",
-    "Size of the WAL during local reads": "raftsql.replica.local_reads.PAUSE_WAL_BYTES",
-    "WAL restarts that a reader": "raftsql.replica.local_reads.MAX_BLOCKED_RESTARTS",
     "Size of a string": "raftsql.sql.admission.MAX_LENGTH",
-    "Length of an error message": "raftsql_common.frames.MAX_ERROR_CHARACTERS",
     "Length of a statement": "raftsql_common.tokens.MAX_STATEMENT_CHARACTERS",
     "Tokens per statement": "raftsql_common.tokens.MAX_TOKENS",
     "Estimated depth of a statement": "raftsql.sql.nesting.MAX_DEPTH",
@@ -51,62 +47,24 @@ CONSTANTS = {
     "Parameters per statement": "raftsql.sql.admission.MAX_PARAMETERS",
     "Values per request": "raftsql.sql.admission.MAX_VALUES",
     "Size of a transaction": "raftsql_common.frames.MAX_TRANSACTION_BYTES",
-    "Size of the statements in one log entry": "raftsql.engine.writes.chunks.CHUNK_BYTES",
     "Results compared for": (
         "raftsql.engine.transactions.read_set.MAX_RECORDED_READS "
         "raftsql.engine.transactions.read_set.MAX_COMPARED_ROWS "
         "raftsql.engine.transactions.read_set.MAX_COMPARED_BYTES"
     ),
     "Size of a `RETURNING` result": "raftsql.engine.statements.runner.MAX_ROWS_BYTES",
-    "Size of a query's result in a write": "raftsql.engine.statements.runner.LARGE_RESULT_BYTES",
     "Partly fetched results of write": "raftsql.engine.transactions.large_results.MAX_OPEN_RESULTS",
-    "Number of columns of a query in": "raftsql.engine.statements.runner.MAX_REPEATED_BYTES",
-    "Names of the views": "raftsql.engine.statements.runner.MAX_VIEW_BYTES",
-    "Total length of the values": "raftsql.engine.functions.registry.MAX_RETAINED_LENGTH",
-    "Size of an `executemany` chunk": (
-        "raftsql_driver.sql.conversion.MAX_CHUNK_ROWS raftsql_driver.sql.conversion.MAX_CHUNK_BYTES"
-    ),
-    "Size of a result page": (
-        "raftsql.engine.queries.reader.MAX_PAGE_ROWS raftsql.engine.queries.reader.MAX_PAGE_BYTES"
-    ),
-    "Columns and functions used by a write": "raftsql.engine.sqlite.authorizer.MAX_ACTIONS",
     "Memory that SQLite allocates": "raftsql.engine.statements.interrupt.MAX_MEMORY_BYTES",
-    "Size of `sqlite_stat1`": (
-        "raftsql.engine.statements.schema_rules.MAX_STATISTICS_ROWS"
-        " raftsql.engine.statements.schema_rules.MAX_SCHEMA_CHARACTERS"
-        " raftsql.engine.statements.schema_rules.MAX_STATISTICS_SCANS"
-    ),
-    "Value of an FTS5 option": "raftsql.engine.statements.changed_rows.MAX_OPTION_LENGTH",
     "Size of the schema": (
         "raftsql.engine.statements.schema_rules.MAX_SCHEMA_CHARACTERS"
         " raftsql.engine.statements.schema_rules.MAX_SCHEMA_TOKENS"
         " raftsql.engine.statements.schema_rules.MAX_SCHEMA_BYTES"
     ),
-    "Memory that SQLite keeps": (
-        "raftsql.engine.statements.kept_memory.MAX_KEPT_BYTES"
-        " raftsql.engine.statements.kept_memory.BLOATED_BYTES"
-    ),
-    "CPU time for SQLite to parse": "raftsql.engine.statements.schema_state.MAX_PARSE_SECONDS",
-    "Memory for compiling the external": "raftsql.engine.statements.schema_state.MAX_CONTENT_BYTES",
     "Dimensions of a vector": "raftsql.engine.functions.vectors.MAX_DIMENSIONS",
     "Largest rowid": (
         "raftsql.engine.statements.changed_rows.MAX_ROWID "
         "raftsql.engine.statements.changed_rows.MAX_SEQUENCE_ROWID"
     ),
-    "Length of a cheap read": (
-        "raftsql.sql.cost.MAX_CHEAP_CHARACTERS raftsql.sql.cost.MAX_CHEAP_TOKENS "
-        "raftsql.sql.cost.MAX_CHEAP_TABLES"
-    ),
-    "Definition of a table in a cheap read": (
-        "raftsql.sql.cost.MAX_CHEAP_CHARACTERS raftsql.sql.cost.MAX_CHEAP_TOKENS"
-    ),
-    "Time to compile a cheap write": "raftsql.sql.cost.MAX_CHEAP_COMPILE_SECONDS",
-    "Size of a schema that allows cheap": (
-        "raftsql.engine.queries.inline_reader.MAX_SCHEMA_CHARACTERS"
-    ),
-    "Size of the values in a cheap": "raftsql.sql.cost.MAX_CHEAP_VALUE_BYTES",
-    "Cost of a cheap statement": "raftsql.sql.cost.MAX_CHEAP_STEPS",
-    "Pages of a cheap read": "raftsql.engine.queries.inline_reader.MAX_PAGES",
     "Concurrent reads in workers": f"{SETTINGS}.max_read_workers",
     "Memory per worker": f"{SETTINGS}.max_read_memory_bytes",
     "Partly fetched results and read-only transactions": (
@@ -114,13 +72,6 @@ CONSTANTS = {
     ),
     "Partly fetched results per transaction": "raftsql.replica.reads.worker_pool.MAX_CURSORS",
     "Memory of partly fetched results": "raftsql.replica.reads.worker_pool.SMALL_VIEW_BYTES",
-    "Time for a worker to stop after a timeout or cancellation": (
-        "raftsql.replica.reads.worker_pool.GRACE_MS"
-    ),
-    "Idle time of a worker": "raftsql.replica.reads.worker_pool.IDLE_MS",
-    "Total length of the table and column names in one `watch": (
-        "raftsql.session.client_stream.MAX_WATCH_CHARACTERS"
-    ),
     "Size of the recorded changes of one transaction": "raftsql.engine.changes.MAX_ENTRY_BYTES",
     "Retention of recorded changes": (
         "raftsql.engine.changes.RETENTION_MS raftsql.engine.changes.MAX_RETAINED_BYTES"
@@ -129,7 +80,6 @@ CONSTANTS = {
     "Lifetime of an idle session": (
         "raftsql_driver.failover.session.KEEP_MS raftsql.engine.writes.sessions.MAX_KEEP_MS"
     ),
-    "Writes in flight per session": "raftsql.engine.writes.sessions.MAX_UNACKNOWLEDGED",
     "Size of one stored result": "raftsql.engine.writes.sessions.MAX_STORED_RESULT_BYTES",
     "Stored results per session": "raftsql.engine.writes.sessions.MAX_SESSION_BYTES",
     "Stored results per database": "raftsql.engine.writes.sessions.MAX_RETAINED_BYTES",
@@ -142,15 +92,7 @@ CONSTANTS = {
     ),
     "Length of an `INSERT`": "raftsql.engine.writes.reservations.MAX_REWRITTEN_CHARACTERS",
     "Reserved ids per request": "raftsql.engine.writes.reservations.MAX_REWRITTEN_ROWS",
-    "Time that a read waits for a bookmark": "raftsql.replica.requests.MAX_BOOKMARK_WAIT_MS",
     "Memory for all users": "raftsql.limits.quota.NODE_BYTES",
-    "Overdraft": "raftsql.limits.quota.OVERDRAFT_BYTES",
-    "Charge for a connection": "raftsql.limits.quota.CONNECTION_BYTES",
-    "Charge for an HTTP": "raftsql.limits.quota.HTTP_BYTES",
-    "Charge for a request": "raftsql.limits.quota.REQUEST_BYTES",
-    "Charge for each parameter": "raftsql.limits.quota.VALUE_BYTES",
-    "Additional charge": "raftsql.engine.transactions.concurrent.MAX_HISTORY_BYTES",
-    "Long requests being validated": "raftsql.limits.quota.PARSER_THREADS",
     "Transactions holding the write lock": "",
     "Transactions waiting for the write lock": (
         "raftsql.replica.write_queue.lock.MAX_WAITING_TRANSACTIONS"
@@ -158,16 +100,11 @@ CONSTANTS = {
     "Writes queued on the leader": (
         "raftsql.replica.requests.MAX_QUEUED_WRITES raftsql.replica.requests.MAX_QUEUED_WRITE_BYTES"
     ),
-    "Writes queued for forwarding": "raftsql.session.forwarding.MAX_QUEUED_BYTES",
     "Unread responses per connection": "raftsql.session.responses.MAX_QUEUED_BYTES",
     "Concurrent backups per node": "raftsql.backup.backups.MAX_BACKUPS",
     "Connections per node": "raftsql.net.listener.RESERVED_FILE_DESCRIPTORS",
     "Unauthenticated connections per node": "raftsql.limits.budget.MAX_ADMITTED",
-    "Connections waiting to be served": "raftsql.limits.budget.MAX_WAITING",
     "Time to authenticate": "raftsql.limits.budget.TIMEOUT_SECONDS",
-    "Bytes per connection before authentication": "raftsql.limits.budget.MAX_BYTES",
-    "Unauthenticated gRPC calls per node": "raftsql.limits.budget.MAX_CALLS",
-    "Size of a driver's handshake message": "raftsql_common.frames.MAX_HANDSHAKE_BYTES",
     "Databases per cluster": "raftsql.databases.catalog.MAX_DATABASES",
     "Users per database": "raftsql.sql.access.MAX_USER_NUMBER",
     "Length of a user name": "raftsql.sql.access.MAX_NAME_LENGTH",
@@ -175,18 +112,10 @@ CONSTANTS = {
     "Lifetime of a login token": (
         "raftsql.auth.authenticator.TOKEN_SECONDS raftsql.auth.authenticator.MAX_LOGIN_SECONDS"
     ),
-    "Lifetime of a login challenge": (
-        "raftsql.auth.login_guards.CHALLENGE_SECONDS raftsql.auth.login_guards.MAX_USED_NONCES"
-    ),
     "Longest delay after failed logins": "raftsql.auth.login_guards.MAX_BACKOFF_SECONDS",
-    "Records of failed logins": (
-        "raftsql.auth.login_guards.MAX_FAILURE_RECORDS raftsql.auth.login_guards.UNKNOWN_NAME_SLOTS"
-    ),
-    "gRPC requests being received": "raftsql.limits.quota.MAX_RECEIVING",
-    "gRPC calls in flight per connection": "raftsql.api.grpc.server.MAX_CONCURRENT_CALLS",
-    "Size of a read's result in `Execute`": "raftsql.api.grpc.database_service.MAX_READ_BYTES",
-    "Size of the request headers": "raftsql.server.web.MAX_HEADER_BYTES",
-    "Time to send the request body": "raftsql.api.common.messages.BODY_SECONDS",
+    "Size of a read's result in gRPC's `Execute`": "raftsql.api.grpc.database_service.MAX_READ_BYTES",
+    "Size of the HTTP request headers": "raftsql.server.web.MAX_HEADER_BYTES",
+    "Time to send an HTTP request body": "raftsql.api.common.messages.BODY_SECONDS",
     "Idle time between HTTP requests": "raftsql.server.web.KEEP_ALIVE_SECONDS",
     "Time that a client may leave a response unread": (
         "raftsql.net.http_connections.SEND_TIMEOUT_SECONDS"
@@ -196,21 +125,11 @@ CONSTANTS = {
     "Size of a SQL request": f"{SQL_LIMITS}.MAX_REQUEST_BYTES {SQL_LIMITS}.MAX_STATEMENTS",
     "Size of a read's result, unless": f"{SQL_LIMITS}.MAX_RESULT_BYTES",
     "Idle time of a session": f"{SQL_LIMITS}.IDLE_SECONDS {SQL_LIMITS}.STATELESS_IDLE_SECONDS",
-    "Charge for a partly read result": f"{SQL_LIMITS}.PAGE_BYTES",
     "Stored SQL per session": (
         f"{SQL_LIMITS}.MAX_STORED_STATEMENTS {SQL_LIMITS}.MAX_STORED_CHARACTERS"
     ),
     "Entries in the Raft log": f"{SETTINGS}.max_log_entries",
     "Size of the Raft log": f"{SETTINGS}.max_log_bytes",
-    "Uncommitted entries": (
-        "raftsql.raft.config.Config.max_uncommitted_entries "
-        "raftsql.raft.config.Config.max_uncommitted_bytes"
-    ),
-    "Unapplied entries in memory": (
-        "raftsql.raft.config.Config.max_unapplied_entries "
-        "raftsql.raft.config.Config.max_unapplied_bytes"
-    ),
-    "Databases kept after": "raftsql.engine.files.restore.MAX_REPLACED_FILES",
 }
 """Maps the first words of each table row to the constants that define the row's numbers.
 

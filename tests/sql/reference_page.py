@@ -160,7 +160,7 @@ As in SQLite, NaN is stored as NULL, and infinity is preserved. Integers outside
 unpaired surrogates are rejected.
 
 A statement can have at most 2,000 columns and 500 terms in a compound SELECT. Expression depth, function arguments and
-trigger depth are each limited to 1,000. See [Limits](limits.md) for the full list.
+trigger depth are each limited to 1,000. See [Limits](limits.md) for other limits.
 
 A chain of views, common table expressions or generated columns that use each other is limited to a depth of about
 10,000 tokens, because a much deeper chain would overflow SQLite's stack. Each view and common table expression counts
