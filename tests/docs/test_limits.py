@@ -113,7 +113,7 @@ CONSTANTS = {
         "raftsql.auth.authenticator.TOKEN_SECONDS raftsql.auth.authenticator.MAX_LOGIN_SECONDS"
     ),
     "Longest delay after failed logins": "raftsql.auth.login_guards.MAX_BACKOFF_SECONDS",
-    "Size of a read's result in gRPC's `Execute`": "raftsql.api.grpc.database_service.MAX_READ_BYTES",
+    "Size of a read's result in gRPC": "raftsql.api.grpc.database_service.MAX_READ_BYTES",
     "Size of the HTTP request headers": "raftsql.server.web.MAX_HEADER_BYTES",
     "Time to send an HTTP request body": "raftsql.api.common.messages.BODY_SECONDS",
     "Idle time between HTTP requests": "raftsql.server.web.KEEP_ALIVE_SECONDS",
