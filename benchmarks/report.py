@@ -253,11 +253,14 @@ def isolation(results: Results) -> str:
     return table(header, rows)
 
 
+def _range(cell: Cell) -> str:
+    return f"{number(min(cell.values))} to {number(max(cell.values))}"
+
+
 def _statistics(cell: Cell) -> list[str]:
     if cell.error:
         return ["**failed**", "", "", ""]
-    spread = f"{number(min(cell.values))} to {number(max(cell.values))}"
-    return [number(cell.median), spread, number(cell.p50_ms), number(cell.p99_ms)]
+    return [number(cell.median), _range(cell), number(cell.p50_ms), number(cell.p99_ms)]
 
 
 def scaling(results: Results, dimension: str) -> str:
@@ -272,19 +275,29 @@ def scaling(results: Results, dimension: str) -> str:
     return table(header, rows, labels=2)
 
 
+def _median_and_range(cell: Cell | None) -> str:
+    if cell is None or cell.error:
+        return _median(cell)
+    retried = f", {cell.retried:.1%} retried" if cell.retried else ""
+    return f"{_median(cell)} ({_range(cell)}){retried}"
+
+
+def _latency(cell: Cell | None) -> str:
+    return "" if cell is None else " / ".join(filter(None, map(number, (cell.p50_ms, cell.p99_ms))))
+
+
 def details(results: Results) -> str:
     sections = []
     for scenario, title in TITLES.items():
         if cells := _cells(results, scenario):
-            header = ["Network", "System", "Client", f"Median ({cells[0].unit})", "Range"]
-            header += ["p50 (ms)", "p99 (ms)", "Samples", "Retried", "Round trip (ms)"]
-            rows = [
-                [cell.network, cell.system, cell.client, *_statistics(cell),
-                 number(cell.samples or None),
-                 f"{cell.retried:.1%}" if cell.retried else "", number(cell.round_trip_ms)]
-                for cell in cells
-            ]  # fmt: skip
-            sections.append(f"### {title}\n\n{table(header, rows, labels=3)}")
+            header, rows = ["System"], {cell.system: [cell.system] for cell in cells}
+            has_latency = scenario not in FAILOVERS
+            for network in dict.fromkeys(cell.network for cell in cells):
+                header += [f"{network}: {cells[0].unit}", *["p50 / p99 (ms)"] * has_latency]
+                for system, row in rows.items():
+                    cell = results.find(scenario, network, system)
+                    row += [_median_and_range(cell), *[_latency(cell)] * has_latency]
+            sections.append(f"### {title}\n\n{table(header, rows.values())}")
     if errors := [cell for cell in results.cells if cell.error]:
         lines = (f"- `{c.scenario}`, {c.network}, {c.system}: ``{c.error} ``" for c in errors)
         sections.append("### Failures\n\n" + "\n".join(lines))
@@ -292,11 +305,16 @@ def details(results: Results) -> str:
 
 
 def runs(results: Results) -> str:
-    sections = []
-    for key, run in results.runs.items():
-        scenarios = dict.fromkeys(f"`{cell.scenario}`" for cell in results.cells if cell.run == key)
-        rows = [*run.items(), ("Scenarios", ", ".join(scenarios))]
-        sections.append(table(["Run", key], rows, labels=2))
+    """Describe each run. An older run lists only what differs from the newest one."""
+    sections: list[str] = []
+    newest: dict[str, str] = {}
+    for key, run in sorted(results.runs.items(), reverse=True):
+        rows = [(name, value) for name, value in run.items() if newest.get(name) != value]
+        if newest:
+            steps = (cell.scenario for cell in results.cells if cell.run == key)
+            rows.append(("Scenarios", ", ".join(f"`{step}`" for step in dict.fromkeys(steps))))
+        sections.append(table(["Earlier run" if newest else "Run", key], rows, labels=2))
+        newest = newest or run
     return "\n\n".join(sections) or NOT_MEASURED
 
 
