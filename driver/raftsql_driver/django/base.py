@@ -212,6 +212,8 @@ class _ErrorWrapper(DatabaseErrorWrapper):
     def __exit__(self, kind: Any, error: BaseException | None, traceback: Any) -> None:
         if error is not None:
             self.wrapper.counted_writes += isinstance(error, OutcomeUnknown)
+            if self.wrapper.connection is not None:
+                self.wrapper.connection._transactions.note_error(error)
             super().__exit__(kind, error, traceback)
 
 
@@ -233,6 +235,31 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
     outcome, and the rows that closed connections changed."""
     lost_transactions = 0
     """The number of this connection's transactions that the cluster has rolled back."""
+    _needs_rollback = False
+    _is_rollback_requested = False
+    """Whether the application has called `set_rollback(True)`, and so expects no commit."""
+
+    @property
+    def needs_rollback(self) -> bool:
+        """Whether `atomic()` must roll back at its end, which it does without an exception.
+
+        Django sets this flag if it can't undo a failed block alone, and the application may have
+        caught that block's error. If the cluster has rolled back the whole transaction, the flag is
+        therefore ignored. Later statements and the commit then raise the reason for the rollback.
+        """
+        if not self._needs_rollback or self._is_rollback_requested or self.connection is None:
+            return self._needs_rollback
+        return not self.connection._transactions.is_rolled_back
+
+    @needs_rollback.setter
+    def needs_rollback(self, value: bool) -> None:
+        self._needs_rollback = value
+        if not value:
+            self._is_rollback_requested = False
+
+    def set_rollback(self, rollback: bool) -> None:
+        super().set_rollback(rollback)
+        self._is_rollback_requested = rollback
 
     @cached_property
     def wrap_database_errors(self) -> _ErrorWrapper:

@@ -14,14 +14,15 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftsql_common.frames import Begin, Run
+from raftsql_common.frames import Begin, Consistency, Run
 from raftsql_driver.conninfo import Options
-from raftsql_driver.errors import OperationalError, TransactionLost
+from raftsql_driver.errors import Error, OperationalError, TransactionLost
 from raftsql_driver.failover.retries import StatementResult
 from raftsql_driver.sql.statements import Control, StatementTraits, statement_traits
 from raftsql_driver.state import ConnectionState
 from raftsql_driver.steps import Pause, Steps
 from raftsql_driver.transactions.control import TransactionControl
+from raftsql_driver.transactions.remote import RemoteTransaction
 from raftsql_driver.transactions.retries import MAX_RETRIES, TransactionRetries
 
 
@@ -32,6 +33,8 @@ class ManagedTransactions(TransactionControl):
         super().__init__(state, options)
         self._savepoints: list[tuple[str, str]] = []
         """The name and SQL of each savepoint that is deferred until the first write."""
+        self._aborted: RemoteTransaction | None = None
+        """The latest transaction that an error of its own statement has rolled back."""
 
     def _switch_mode(self, autocommit: bool) -> Steps[None]:
         """Enable or disable autocommit. Django disables it at the start of each transaction."""
@@ -42,11 +45,21 @@ class ManagedTransactions(TransactionControl):
         """Return the kind of transaction that begins implicitly before a statement, if any.
 
         Unlike in the base class, a schema change also begins a transaction, which makes migrations
-        atomic.
+        atomic. So does a session or stale read, because `atomic()` is an explicit BEGIN.
         """
         if traits.reads:
-            return super().begins_before(traits, consistency)
+            return super().begins_before(traits, Consistency.LINEARIZABLE)
         return self.begin_for_write
+
+    def note_error(self, error: BaseException) -> None:
+        """Remember whether a statement's error has rolled back the open transaction."""
+        if isinstance(error, Error) and error._has_ended:
+            self._aborted = self.current
+
+    @property
+    def is_rolled_back(self) -> bool:
+        """Whether the cluster has rolled back the open transaction, for any reason."""
+        return self.current is not None and (self.is_lost or self.current is self._aborted)
 
     @property
     def has_written(self) -> bool:
