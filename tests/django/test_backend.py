@@ -383,3 +383,15 @@ def test_driver_errors_become_django_errors(database: Any) -> None:
         cursor.execute("SELECT * FROM nothing")
     assert isinstance(caught.value, OperationalError)
     assert isinstance(caught.value.__cause__, raftsql.OperationalError)
+
+
+def test_migration_saves_rows_while_it_iterates_over_large_table(database: Any) -> None:
+    models.create()
+    owners = models.Owner.objects
+    owners.bulk_create(models.Owner(name=f"{number}{'x' * 100_000}") for number in range(100))
+    with database.schema_editor():
+        for owner in owners.order_by("pk").iterator(chunk_size=1):
+            owner.name = owner.name.rstrip("x")
+            owner.save()
+    names = owners.order_by("pk").values_list("name", flat=True)
+    assert list(names) == ["Ada", *map(str, range(100))]

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing, nullcontext, suppress
+from io import BytesIO
+from pathlib import Path
+from tempfile import SpooledTemporaryFile
 from threading import Barrier
 from typing import Any
 from unittest.mock import patch
@@ -15,7 +18,7 @@ pytest.importorskip("django")
 
 import raftsql
 from raftsql.django import run_transaction
-from raftsql_driver.django.retry import RetryMiddleware, _fresh_copy
+from raftsql_driver.django.retry import RetryMiddleware
 from raftsql_driver.state import ConnectionState
 from tests.django import models
 from tests.django.conftest import connect_databases
@@ -25,8 +28,11 @@ from tests.support.nodes import Nodes
 from tests.support.waiting import WAIT_TIMEOUT_SECONDS
 
 from django.conf import settings  # isort: skip
+from django.core.files.storage import FileSystemStorage  # isort: skip
 from django.core.files.uploadedfile import SimpleUploadedFile  # isort: skip
-from django.db import OperationalError, connections, transaction  # isort: skip
+from django.core.handlers.asgi import ASGIRequest  # isort: skip
+from django.core.handlers.base import BaseHandler  # isort: skip
+from django.db import DatabaseError, OperationalError, connections, transaction  # isort: skip
 from django.db.models import F  # isort: skip
 from django.http import HttpRequest, HttpResponse  # isort: skip
 from django.test import Client, RequestFactory, override_settings  # isort: skip
@@ -121,6 +127,7 @@ def deposit_and_log(request: HttpRequest) -> HttpResponse:
 
 
 urlpatterns = [
+    path("given", lambda request: request.META["view"](request)),
     path("unknown", deposit_after_unknown_outcome),
     path("logged", deposit_and_log),
     path("one", deposit_one),
@@ -318,8 +325,145 @@ def test_timed_out_transaction_is_not_retried(helper: str) -> None:
         connections.close_all()
 
 
-def test_request_without_form_can_be_retried() -> None:
-    for used in (RequestFactory().get("/"), RequestFactory().post("/", {}, "application/json")):
-        untouched = dict(used.__dict__)
-        body = used.body
-        assert _fresh_copy(used, untouched).body == body
+def lose_transaction() -> None:
+    connections["default"].connection._transactions.abandon()
+
+
+@pytest.mark.parametrize("helper", ["middleware", "run_transaction"])
+@pytest.mark.parametrize("savepoint", [True, False])
+@pytest.mark.parametrize("continues", [True, False], ids=["queries again", "returns"])
+def test_rollback_that_is_caught_around_nested_block_is_retried(
+    account: models.Account, helper: str, savepoint: bool, continues: bool
+) -> None:
+    concurrent_actions[:] = [lose_transaction]
+
+    def view(request: HttpRequest | None = None) -> HttpResponse:
+        models.Owner.objects.create(name="Bob")
+        with suppress(OperationalError), transaction.atomic(savepoint=savepoint):
+            add(1)
+        return HttpResponse(models.Owner.objects.count() if continues else "")
+
+    if helper == "middleware":
+        assert Client().get("/given", view=view).status_code == 200
+    else:
+        run_transaction(view)
+    assert (models.Owner.objects.count(), models.Account.objects.get().cents) == (2, 101)
+
+
+@pytest.mark.parametrize("cause", ["failover", "statement"])
+@pytest.mark.parametrize("is_requested", [False, True])
+def test_outer_block_rolls_back_silently_only_on_request(
+    account: models.Account, database: Any, cause: str, is_requested: bool
+) -> None:
+    with nullcontext() if is_requested else pytest.raises(OperationalError), transaction.atomic():
+        models.Owner.objects.create(name="Bob")
+        with suppress(DatabaseError), transaction.atomic():
+            if cause == "failover":
+                lose_transaction()
+            database.cursor().execute("INSERT OR ROLLBACK INTO bank_owner(name) VALUES ('Ada')")
+        if is_requested:
+            transaction.set_rollback(True)
+    with transaction.atomic():
+        assert models.Owner.objects.count() == 1
+
+
+@pytest.mark.parametrize("level", ["session", "stale"])
+def test_block_is_serializable_at_weaker_consistency_level(
+    account: models.Account, database: Any, level: str
+) -> None:
+    database.connection.consistency = level
+    with pytest.raises(OperationalError) as caught, transaction.atomic():
+        add(1)
+    assert isinstance(caught.value.__cause__, raftsql.SerializationFailure)
+
+
+LINES = b"".join(b"line %d\n" % number for number in range(1_000))
+
+
+@pytest.mark.parametrize("interface", ["wsgi", "asgi"])
+@pytest.mark.parametrize(
+    "read",
+    [lambda request: request.body, lambda request: request.read(), b"".join],
+    ids=["body", "read", "lines"],
+)
+def test_retry_reads_the_same_body(
+    account: models.Account, interface: str, read: Callable[[HttpRequest], bytes]
+) -> None:
+    bodies = []
+
+    def view(request: HttpRequest) -> HttpResponse:
+        bodies.append(read(request))
+        add(1)
+        return HttpResponse()
+
+    if interface == "wsgi":
+        request = RequestFactory().post("/given", LINES, "text/plain")
+    else:
+        request = ASGIRequest({"method": "POST", "path": "/given"}, BytesIO(LINES))
+    assert handle(request, view).status_code == 200
+    assert bodies == [LINES, LINES]
+
+
+def handle(request: HttpRequest, view: Callable[[HttpRequest], HttpResponse]) -> HttpResponse:
+    """Pass a request through the middleware to a view."""
+    handler, request.META["view"] = BaseHandler(), view
+    handler.load_middleware()
+    with closing(handler.get_response(request)) as response:
+        return response
+
+
+def test_unread_body_stays_readable_after_the_response(database: Any) -> None:
+    response = Client().post("/given", {"name": "Ada"}, view=lambda request: HttpResponse())
+    assert response.wsgi_request.POST["name"] == "Ada"
+
+
+def test_retry_continues_partly_read_stream_of_server(account: models.Account) -> None:
+    def view(request: HttpRequest) -> HttpResponse:
+        stream = request.META["wsgi.input"]
+        if concurrent_actions:
+            assert stream.read(10) == LINES[:10]
+            request.META["attempted"] = True
+        else:
+            assert "attempted" not in request.META
+            assert [stream.read(2), stream.readline(), *stream] == [
+                b"li", b"ne 0\n", *LINES.splitlines(keepends=True)[1:]
+            ]  # fmt: skip
+        add(1)
+        return HttpResponse()
+
+    assert handle(RequestFactory().post("/given", LINES, "text/plain"), view).status_code == 200
+    assert models.Account.objects.get().cents == 1101
+
+
+def upload() -> HttpRequest:
+    return RequestFactory().post("/given", {"file": SimpleUploadedFile("lines", LINES)})
+
+
+@override_settings(FILE_UPLOAD_MAX_MEMORY_SIZE=100)
+def test_retry_gets_upload_that_was_moved(account: models.Account, tmp_path: Path) -> None:
+    def view(request: HttpRequest) -> HttpResponse:
+        name = FileSystemStorage(tmp_path).save("lines", request.FILES["file"])
+        add(1)
+        return HttpResponse(name)
+
+    response = handle(upload(), view)
+    assert (tmp_path / response.content.decode()).read_bytes() == LINES
+    assert models.Account.objects.get().cents == 1101
+
+
+@pytest.mark.parametrize("problem", ["earlier middleware", "cannot record"])
+def test_request_fails_if_its_body_cannot_be_presented_again(
+    account: models.Account, problem: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    def view(request: HttpRequest) -> HttpResponse:
+        assert request.FILES["file"].read() == LINES
+        add(1)
+        return HttpResponse()
+
+    request = upload()
+    if problem == "earlier middleware":
+        assert request.FILES
+    with patch.object(SpooledTemporaryFile, "write", side_effect=OSError("disk full")):
+        assert handle(request, view).status_code == 500
+    assert problem in caplog.text
+    assert models.Account.objects.get().cents == 1100

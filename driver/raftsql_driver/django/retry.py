@@ -22,6 +22,7 @@ from django.http import HttpRequest, HttpResponse, HttpResponseServerError
 from raftsql_driver.connection.blocking import retry
 from raftsql_driver.conninfo import IsolationLevel
 from raftsql_driver.django.base import DatabaseWrapper
+from raftsql_driver.django.request_state import RequestState
 from raftsql_driver.errors import SerializationFailure, TransactionLost
 from raftsql_driver.transactions.remote import SERIALIZABLE
 from raftsql_driver.transactions.retries import MAX_RETRIES, TransactionRetries
@@ -102,10 +103,6 @@ class _RolledBack(HttpResponseServerError):
         self.error = error
 
 
-_BODY: Final = ("_stream", "_read_started", "_body", "_post", "_files")
-"""The names of the request attributes that hold the HTTP body. A retry reuses these attributes,
-because the body can be read only once."""
-
 _CHANGES: Final = "_raftsql_changes"
 """The name of the request attribute that stores each database's `_changes` at the start of the
 request."""
@@ -122,6 +119,9 @@ class RetryMiddleware:
     the retry takes the write lock first, so that it can't conflict again. Each retry is logged as
     a warning of the `raftsql.django` logger.
 
+    Each attempt reads the same body, which the middleware records in memory or in a temporary file.
+    If the body can't be presented again, the request fails instead.
+
     To avoid applying changes twice, the middleware doesn't retry a request whose view has committed
     a write, or that has changed rows in a database without `ATOMIC_REQUESTS`. Django saves the
     session after the view has committed. If that save fails, only the save is retried.
@@ -134,20 +134,24 @@ class RetryMiddleware:
         self.get_response = get_response
 
     def __call__(self, request: HttpRequest) -> HttpResponse:
-        original = dict(request.__dict__)
+        state = RequestState(request)
         retries = TransactionRetries(MAX_RETRIES, lambda error: True)
         lost = {each: each.lost_transactions for each in _raftsql_connections()}
         response = self._respond(request)
         while isinstance(response, _RolledBack):
+            if reason := state.obstacle():
+                logger.warning("Cannot retry %s %r: %s", request.method, request.path, reason)
+                raise response.error
             if not _wait_for_retry(retries, response.error, "request", request):
                 raise response.error
+            state.restore()
             with ExitStack() as stack:
                 if not isinstance(response.error.__cause__, TransactionLost):
                     # Lock only where it is needed, because two aliases may share one write lock.
                     for connection, before in lost.items():
                         if connection.lost_transactions != before:
                             stack.enter_context(connection.isolated(_LOCKING))
-                response = self._respond(_fresh_copy(request, original))
+                response = self._respond(request)
         return response
 
     def _respond(self, request: HttpRequest) -> HttpResponse:
@@ -244,15 +248,3 @@ def _changes(alias: str) -> float:
         return database.committed_writes
     connection = database.connection
     return 0 if connection is None else getattr(connection, "total_changes", math.nan)
-
-
-def _fresh_copy(used: HttpRequest, original: dict[str, Any]) -> HttpRequest:
-    """Return a copy of the request in its original state, with the body that was already read."""
-    request = object.__new__(type(used))
-    request.__dict__.update(original)
-    request.__dict__.update({name: used.__dict__[name] for name in _BODY if name in used.__dict__})
-    if "_files" in used.__dict__:
-        for _, files in used.__dict__["_files"].lists():
-            for file in files:
-                file.seek(0)
-    return request
