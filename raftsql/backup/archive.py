@@ -29,7 +29,7 @@ import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
 from datetime import UTC, datetime
-from functools import lru_cache
+from functools import lru_cache, partial
 from io import BytesIO
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -51,11 +51,13 @@ from raftsql.engine.files.restore import header_problem
 from raftsql.engine.files.snapshot import FILE_HEADER_BYTES
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.engine.statements.headers import COMMAND, HEADER_BYTES, header_of
+from raftsql.engine.statements.interrupt import MAX_MEMORY_BYTES
 from raftsql.raft.messages import Entry, EntryKind, Position
 from raftsql.replica.database import CLOCK_TOLERANCE_MS
 from raftsql.sql.commands import USER_SHIFT, CommandKind, texts_of
 from raftsql.storage.segment import KINDS
 from raftsql.util.clock import keep_utc
+from raftsql.util.threads import call_with_stack
 from raftsql_common.tokens import QUOTED, WORD, ascii_upper, tokenize
 
 log = logging.getLogger("raftsql.backup")
@@ -557,7 +559,9 @@ class Archive:
                     )
                 for segment in segments:
                     progress(f"applying entry {segment.first} of {last}")
-                    self._apply(machine, segment, last)
+                    # A write may need as much stack as it had in the leader's writer thread.
+                    apply = partial(self._apply, machine, segment, last)
+                    call_with_stack("replay", apply, stack_bytes=MAX_MEMORY_BYTES)
         except StateMachineStopped as error:
             raise ArchiveError(f"cannot replay the entries after {base.last}: {error}") from error
         # Leaving WAL mode checkpoints the rest of the WAL into the database file.

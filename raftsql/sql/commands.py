@@ -175,10 +175,6 @@ class Effects(msgspec.Struct, array_like=True, frozen=True):
     """Whether the statement is a DELETE without WHERE that changes only one table."""
     is_query: bool = False
     """Whether the statement only reads. A query is never replayed."""
-    uncached_runs: int = 0
-    """The number of leading rows of parameters for which the leader bypassed the cache of prepared
-    statements. A replay does the same, so it keeps no large statements, and doesn't evict and
-    recompile those that the leader kept."""
     views: tuple[str, ...] = ()
     """The views that the statement or its triggers may insert into."""
 
@@ -215,8 +211,6 @@ class LoggedRequest(msgspec.Struct, array_like=True, frozen=True):
     """The new settings for the rest of the transaction, or None for an ordinary request. If this
     field is set, `body` is not executed. The body then contains the equivalent PRAGMAs, for display
     to operators."""
-    has_large_buffer: bool = False
-    """The leader's `SchemaState.has_large_buffer`, so that all nodes reload their schemas alike."""
     huge_row: int = 0
     """The leader's `ChangedRows.huge_row`, so that all nodes digest the same rows."""
 

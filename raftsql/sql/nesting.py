@@ -5,8 +5,9 @@ generated columns can refer to each other, and SQLite expands such a chain recur
 limit. A long chain overflows the stack, which crashes the process.
 
 Depth is measured in tokens, because each level of a syntax tree needs at least one token. The
-estimate doesn't cover the expressions that SQLite's planner builds. The writer thread has a large
-stack for those (`replica/write_queue/writer_executor.py`).
+estimate doesn't cover lists of rows, or the expressions that SQLite's planner builds. Writes run on
+a large stack for those (`replica/write_queue/writer_executor.py`), and a query can crash only its
+worker process.
 """
 
 from __future__ import annotations
@@ -14,13 +15,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from enum import IntEnum
 from graphlib import CycleError, TopologicalSorter
 from typing import Final
 
 from raftsql.sql.allowlist import Explanation
 from raftsql.sql.references import tables_in
-from raftsql_common.tokens import OPERATOR, QUOTED, WORD, Token, matching_parentheses, word
+from raftsql_common.tokens import OPERATOR, WORD, Token, matching_parentheses, word
 
 MAX_DEPTH: Final = 10_000
 """Maximum depth of a statement, a table definition or a chain of views. One statement can combine
@@ -36,32 +36,20 @@ _MAX_ITEM_DEPTH: Final = 2_000
 """The depth at which SQLite's limit for an expression applies. A longer item, such as a CASE with
 many branches, is wide instead of deep."""
 
-_ROW_DEPTH: Final = 2
-"""The depth of each row in a list that SQLite may compile recursively."""
-
 _TERM_DEPTH: Final = 4
 """The depth of each term of a compound SELECT, which takes about 600 bytes of stack."""
 
 _COMPOUND_OPERATORS: Final = ("UNION", "INTERSECT", "EXCEPT")
 
 TOO_DEEP: Final = Explanation(
-    "its subqueries, views or generated columns are nested too deeply, or a compound SELECT or a"
-    " list of rows is too long",
-    "store intermediate results in a table, or use fewer rows",
+    "its subqueries, compound SELECTs, views or generated columns are nested too deeply",
+    "store intermediate results in a table",
 )
 
 TABLE_IN_WINDOW: Final = Explanation(
     "if it reads a view, SQLite could reject its depth on only some nodes",
     "define the window in the OVER clause",
 )
-
-
-class _Content(IntEnum):
-    """The most complex kind of expression between two parentheses."""
-
-    CONSTANTS = 0
-    NAMES = 1
-    WINDOWS = 2
 
 
 @dataclass(slots=True)
@@ -77,33 +65,9 @@ class _Group:
     deepest_item: int = 0
     named: int = 0
     """The total depth of the named groups inside this one, which may all form one chain."""
-    content: _Content = _Content.CONSTANTS
-    is_row: bool = False
-    """Whether the group may be a row of VALUES, or of a list after IN."""
-    rows: int = 0
-    row_content: _Content = _Content.CONSTANTS
-    values_length: int = 0
-    """The total length of the VALUES tokens, which include their leading rows of literals."""
     compound_operators: int = 0
-    has_values_term: bool = False
-    """Whether VALUES follows a compound operator, which disables SQLite's limit on the terms."""
-
-    def recursive_rows(self) -> int:
-        """Return an upper bound of the number of rows that SQLite compiles recursively.
-
-        A list of rows is a compound SELECT without a limit on its terms. SQLite recurses if a row
-        calls a window function, if VALUES mixes constant rows with other rows, or if the list is
-        part of another compound SELECT.
-        """
-        if self.row_content is _Content.WINDOWS or self.has_values_term:
-            return self.rows + self.values_length // len(",(1)")
-        return self.rows if self.values_length and self.row_content is _Content.NAMES else 0
 
     def add(self, inner: _Group) -> None:
-        self.content = max(self.content, inner.content)
-        if inner.is_row:
-            self.rows += 1
-            self.row_content = max(self.row_content, inner.content)
         if inner.is_named:
             self.named += inner.depth()
         else:
@@ -115,32 +79,26 @@ class _Group:
 
     def depth(self) -> int:
         self.end_item()
-        own = self.deepest_item + _ROW_DEPTH * self.recursive_rows()
-        own += _TERM_DEPTH * self.compound_operators
+        own = self.deepest_item + _TERM_DEPTH * self.compound_operators
         return max(own, MIN_QUERY_DEPTH if self.is_query else 0) + self.named
 
 
 def depth_of(tokens: list[Token]) -> int:
     """Return the depth of one statement, without the views and tables that it uses."""
     groups, previous = [_Group()], ""
-    for kind, key, start, end in tokens:
+    for kind, key, _, _ in tokens:
         group = groups[-1]
         group.tokens += 1
         group.is_query |= key in ("SELECT", "VALUES") and (group.is_named or len(groups) == 1)
         if kind is OPERATOR and key == "(":
-            is_row = previous in ("VALUES", ",", "(")
-            groups.append(_Group(is_named=previous in ("AS", "MATERIALIZED"), is_row=is_row))
+            groups.append(_Group(is_named=previous in ("AS", "MATERIALIZED")))
         elif kind is OPERATOR and key == ",":
             group.end_item()
         elif kind is OPERATOR and key == ")" and len(groups) > 1:
             groups.pop()
             groups[-1].add(group)
-        elif kind is QUOTED or (kind is WORD and key != "NULL") or (kind, key) == (OPERATOR, "."):
-            content = _Content.WINDOWS if key == "OVER" else _Content.NAMES
-            group.content = max(group.content, content)
-            group.values_length += end - start if key == "VALUES" else 0
+        elif kind is WORD:
             group.compound_operators += key in _COMPOUND_OPERATORS
-            group.has_values_term |= key == "VALUES" and previous in (*_COMPOUND_OPERATORS, "ALL")
         previous = key
     return groups[0].depth()
 

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import threading
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, Final, TypeVar
 
 log = logging.getLogger("raftsql.threads")
@@ -40,6 +40,23 @@ def start_daemon(name: str, target: Callable[[], None], stack_bytes: int) -> thr
                 threading.stack_size(previous)
         log.warning("cannot reserve %d MiB of stack for the %s thread", stack_bytes >> 20, name)
         stack_bytes //= 2
+
+
+def call_with_stack(name: str, job: Callable[[], T], stack_bytes: int) -> T:
+    """Run `job` in a new thread with the given stack size, and return or raise its outcome."""
+    outcome: Future[T] = Future()
+
+    def run() -> None:
+        try:
+            outcome.set_result(job())
+        except BaseException as error:
+            outcome.set_exception(error)
+
+    thread = start_daemon(name, run, stack_bytes)
+    try:
+        return outcome.result()
+    finally:
+        thread.join()  # After KeyboardInterrupt, the caller must not close what the job still uses.
 
 
 class JobThread(ThreadPoolExecutor):

@@ -52,6 +52,7 @@ from raftsql.sql.commands import (
 )
 from raftsql.storage.datadir import DataDir
 from raftsql.storage.files import Files
+from raftsql.util.threads import call_with_stack
 from tests.support.archive import KEY, write_key_file
 from tests.support.engine import logged_write
 from tests.support.marks import sample
@@ -204,6 +205,17 @@ async def test_restores_any_entry_exactly(
         [entry for entry in archived.checksums if entry >= first], SAMPLED_POINTS
     ):
         assert archived.rebuilt(entry) == archived.checksums[entry], f"entry {entry}"
+
+
+@pytest.mark.slow
+async def test_restores_write_that_needs_large_stack(archived: ArchivedCluster) -> None:
+    """SQLite compiles these rows recursively, on more stack than the caller has."""
+    await archived.sql("CREATE TABLE flags(a)")
+    await archived.send(copy=True)
+    index = await archived.sql("INSERT INTO flags VALUES (1), (1)" + ', ("x")' * 6_000)
+    await archived.send()
+    rebuilt = call_with_stack("caller", lambda: archived.rebuilt(index), stack_bytes=1 << 20)
+    assert rebuilt.tables["flags"].rows == 6_002
 
 
 async def test_base_backup_is_plain_sqlite_file(archived: ArchivedCluster) -> None:

@@ -50,17 +50,11 @@ _NAME_COST: Final = 100
 """The number of characters to add for the objects that hold a column's or a table's name."""
 
 MAX_CACHED_PROGRAM_BYTES: Final = 2 << 20
-"""Maximum memory that compiling a statement may need if nodes are to cache the statement.
+"""Maximum memory that compiling a statement may need if the leader is to cache the statement.
 
 A short statement can expand to hundreds of megabytes. It must not fill the statement cache, which
 limits only the number of statements, or be compiled again in the event loop. The measurement
 includes the bound parameters, so it is repeated at each use of a large statement."""
-
-MAX_SAVED_COMPILE_SECONDS: Final = 0.02
-"""Maximum compile time that the cache may save when the leader starts a statement.
-
-Followers don't see runs that were rolled back, so their caches may lack the statement. The leader
-compiles a slower statement at each use, or once per `executemany`, so that it can't outrun them."""
 
 _ROW_CHANGING_WORDS: Final = frozenset({"INSERT", "REPLACE", "UPDATE", "DELETE", "WITH"})
 
@@ -207,13 +201,6 @@ class Compiler:
             self.clear_cache()
         self._cached_characters += _characters(sql, statement)
         self.cache[sql] = statement
-
-    def forget_if_slow(self, sql: str) -> None:
-        """Remove a statement from the cache if it exceeds `MAX_SAVED_COMPILE_SECONDS`."""
-        statement = self.cache.get(sql)
-        if statement is not None and statement.compile_seconds > MAX_SAVED_COMPILE_SECONDS:
-            self._cached_characters -= _characters(sql, statement)
-            del self.cache[sql]
 
     def clear_cache(self) -> None:
         self.cache.clear()

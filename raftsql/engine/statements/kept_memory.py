@@ -51,6 +51,10 @@ class KeptMemory:
         self._growth = used - self._baseline
         return _TOO_LARGE if self._growth > MAX_KEPT_BYTES else None
 
+    def has_room(self) -> bool:
+        """Return whether the growth is below `BLOATED_BYTES` now, even within a request."""
+        return apsw.memory_used() - self._baseline <= BLOATED_BYTES
+
     @property
     def is_bloated(self) -> bool:
         """Whether the connection must be reopened. Any thread may read this property."""

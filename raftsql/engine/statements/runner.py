@@ -196,7 +196,6 @@ class Statements:
         """The effects of the statement between `start_statement` and `finish_statement`."""
         self._effects: list[Effects] = []
         """The effects of each statement of the current request that has started to run."""
-        self._uncached_runs = 0
         self._spare_view_bytes = MAX_VIEW_BYTES
         self.has_effect = False
         """Whether the current request must be logged, because a write has started to run."""
@@ -310,20 +309,18 @@ class Statements:
 
     def logged(self, work: Work, body: bytes, *, failed: bool) -> LoggedRequest:
         """Describe the last request for a replay."""
-        effects = self._effects
-        if work is Work.MANY:  # The first row stands for all, but only later ones may be cached.
-            effects = [replace(effects[0], uncached_runs=self._uncached_runs)]
+        effects = self._effects[:1] if work is Work.MANY else self._effects  # One row for all.
         counters = self._first_counters if self._uses_counters else None
         clock_ms, digest = self._pinned.vfs.clock_ms, self.rows.digest
         return LoggedRequest(
             work, Raw(body), clock_ms, self._first_seed, digest, effects, counters, failed,
-            has_large_buffer=self.state.has_large_buffer, huge_row=self.rows.huge_row,
+            huge_row=self.rows.huge_row,
         )  # fmt: skip
 
     def _start_request(self, counters: Counters) -> None:
         self.counters.load(counters)
         self.rows.reset()
-        self._effects, self._uncached_runs, self._spare_view_bytes = [], 0, MAX_VIEW_BYTES
+        self._effects, self._spare_view_bytes = [], MAX_VIEW_BYTES
         self.has_effect = self._uses_counters = self._is_denied = False
         self._first_counters, self._first_seed = counters, self._pinned.seed
 
@@ -341,7 +338,6 @@ class Statements:
 
     def _run(self, sql: str, parameters: Parameters, result: _Result) -> CompiledStatement:
         """Check and run a statement once, and add its changes and rows to `result`."""
-        self.compiler.forget_if_slow(sql)
         if sql not in self.compiler.cache:  # Undoing a replacement of LIKE is not cheap either.
             self.budget.require_no_limit()
         self.like.prepare(sql, self.schema)
@@ -395,11 +391,10 @@ class Statements:
         if self._authorizer.dropped is not None and not statement.explains:
             with self._authorizer.disabled():
                 self.foreign_keys.check_drop(self._authorizer.dropped)
-        self._start(statement, is_new=True)
+        self._start(statement)
 
-    def _start(self, statement: CompiledStatement, *, is_new: bool = False) -> None:
-        effects = replace(statement.effects, uncached_runs=1) if is_new else statement.effects
-        self._uncached_runs += is_new
+    def _start(self, statement: CompiledStatement) -> None:
+        effects = statement.effects
         if effects.view_bytes > self._spare_view_bytes:
             raise StatementFailure(_TOO_MANY_VIEWS, ran=False)
         if self.state.needs_flush:
@@ -420,8 +415,6 @@ class Statements:
         """Finish a client's statement that has succeeded in SQLite, and return its effects."""
         effects = self._effects[-1]
         self.finish_statement(effects)
-        if effects.writes_virtual:
-            self.state.measure_buffers()
         # A virtual table may have ignored a denial, which a replay would not reproduce.
         if self._authorizer.rejection is not None and not effects.is_query:
             raise StatementFailure(rejected(self._authorizer.rejection), ran=True)

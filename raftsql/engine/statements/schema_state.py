@@ -39,9 +39,6 @@ MAX_PARSE_SECONDS: Final = 2
 """Maximum CPU time for SQLite to parse the schema and initialize its virtual tables. The limits
 on the schema's size are not enough, because some definitions take quadratic time."""
 
-LARGE_BUFFER_BYTES: Final = 256 << 10
-"""Size of an allocation in a write to a virtual table, from which the schema is reloaded."""
-
 _SLOW_SCHEMA: Final = (
     f"the schema is too complex: SQLite needs more than {MAX_PARSE_SECONDS} s to load it; drop or"
     " simplify tables, views or triggers, or delete rows from sqlite_stat1"
@@ -94,11 +91,6 @@ class SchemaState:
         """Whether a virtual table may have buffered rows."""
         self.wrote_virtual = False
         """Whether the transaction has written to a virtual table."""
-        self.has_large_buffer = False
-        """Whether a virtual table may have a large buffer, which `end_transaction` must free.
-
-        FTS5's hash table never shrinks, and every flush scans it. A node that kept it would replay
-        later writes far more slowly than a leader that has reloaded its schema."""
         self._has_changed_schema = False
         """Whether a statement that changes the schema has started in the transaction."""
         self.has_savepoints = False
@@ -146,11 +138,6 @@ class SchemaState:
         table references. The statement could then fail only on nodes that haven't used the view.
         """
         self._query(f"PRAGMA table_info({quoted(view)})", can_cache=False)
-
-    def measure_buffers(self) -> None:
-        """Update `has_large_buffer` after a client's statement has written to a virtual table."""
-        _, largest = apsw.status(apsw.SQLITE_STATUS_MALLOC_SIZE)  # `Interrupter` resets this.
-        self.has_large_buffer |= largest >= LARGE_BUFFER_BYTES
 
     def follow_statement(self, effects: Effects) -> None:
         """Reload the schema after a statement that may have changed it, such as ROLLBACK TO.
@@ -251,9 +238,9 @@ class SchemaState:
         """
         self.needs_flush = self.wrote_virtual = self.has_savepoints = False
         self._has_changed_schema = False
-        if not (self.needs_reload or self.has_large_buffer):
+        if not self.needs_reload:
             return
-        self.needs_reload = self.has_local_changes = self.has_large_buffer = False
+        self.needs_reload = self.has_local_changes = False
         self._reload()
         self._committed = self._inventory()
 

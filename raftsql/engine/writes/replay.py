@@ -24,7 +24,7 @@ from raftsql.engine.errors import Diverged, is_unexpected, stop_if_local
 from raftsql.engine.sqlite.authorizer import AuthorizerMode
 from raftsql.engine.statements.headers import Header, decode_large
 from raftsql.engine.statements.interrupt import Check, no_limit
-from raftsql.engine.statements.runner import COMMAND_ERRORS, Statements
+from raftsql.engine.statements.runner import COMMAND_ERRORS
 from raftsql.engine.writes.writer import Writer
 from raftsql.sql.commands import (
     Effects,
@@ -107,7 +107,6 @@ def replay_requests(
         if request.counters is not None:
             statements.counters.load(request.counters)
         statements.rows.reset(request)
-        statements.state.has_large_buffer |= request.has_large_buffer
         writer.authorizer.run(is_query=False)
         mode, writer.authorizer.mode = writer.authorizer.mode, AuthorizerMode.REPLAY
         writer.interrupter.start(check)
@@ -133,25 +132,26 @@ def replay_requests(
 
 
 def _run_request(writer: Writer, request: LoggedRequest) -> None:
-    statements = writer.statements
     if request.work is Work.EXECUTE:
         statement = decode_large(decode_statement, request.body)
-        _run(statements, statement.sql, [statement.parameters or ()], request.effects[0])
+        _run(writer, statement.sql, [statement.parameters or ()], request.effects[0])
     elif request.work is Work.MANY:
         many = decode_large(decode_many, request.body)
-        _run(statements, many.sql, many.rows, request.effects[0])
+        _run(writer, many.sql, many.rows, request.effects[0])
     else:
         script = decode_large(decode_script, request.body)
         for statement, effects in zip(script, request.effects, strict=True):
             if not effects.is_query:
-                _run(statements, statement.sql, [statement.parameters or ()], effects)
+                _run(writer, statement.sql, [statement.parameters or ()], effects)
             writer.pinned.next_seed()
 
 
-def _run(statements: Statements, sql: str, rows: Sequence[Any], effects: Effects) -> None:
+def _run(writer: Writer, sql: str, rows: Sequence[Any], effects: Effects) -> None:
     """Run a statement for each row of parameters."""
+    statements = writer.statements
     statements.like.prepare(sql, statements.schema)
-    run, uncached = statements.cursor.executemany, effects.uncached_runs
+    # Large programs must not add up in the cache of prepared statements.
+    run, can_cache = statements.cursor.executemany, writer.interrupter.kept_memory.has_room()
     for group in [rows] if effects.is_repeatable else [[row] for row in rows]:
         if not effects.continues_buffer:
             statements.state.flush()
@@ -160,11 +160,7 @@ def _run(statements: Statements, sql: str, rows: Sequence[Any], effects: Effects
             with statements.foreign_keys.settings_for(sql):
                 deque(run(sql, group, can_cache=False), maxlen=0)
         else:
-            if uncached:
-                deque(run(sql, group[:uncached], can_cache=False), maxlen=0)
-            if uncached < len(group):
-                deque(run(sql, group[uncached:]), maxlen=0)
-            uncached = max(0, uncached - len(group))
+            deque(run(sql, group, can_cache=can_cache), maxlen=0)
         statements.finish_statement(effects)
 
 

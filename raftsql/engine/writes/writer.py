@@ -230,7 +230,6 @@ class Writer:
         statements, recorder = self.statements, self.recorder
         return (
             statements.state.needs_reload  # See `SchemaState.end_transaction`.
-            or statements.state.has_large_buffer
             or statements.state.has_savepoints  # The next client could use those savepoints.
             or self.must_reconnect
             or self.sessions.unsaved_bytes > MAX_UNSAVED_BYTES

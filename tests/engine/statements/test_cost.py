@@ -91,7 +91,6 @@ def test_statement_that_compiles_slowly_is_not_cheap(
 ) -> None:
     """The event loop would compile it again after it has left SQLite's statement cache."""
     harness.script(*SCHEMA)
-    monkeypatch.setattr("raftsql.engine.statements.compiler.MAX_SAVED_COMPILE_SECONDS", 1_000)
     observed: list[object] = []  # Each action that the authorizer observes takes one second.
     monkeypatch.setattr(Authorizer, "_observe", lambda *action: observed.append(action))
     harness.machine.cpu_clock = lambda: len(observed)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import time
+from unittest.mock import patch
 
 import apsw
 import pytest
@@ -15,7 +16,7 @@ from raftsql.engine.queries.inline_reader import InlineReader
 from raftsql.engine.queries.reader import ConnectionCounters
 from raftsql.engine.sqlite import definitions
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
-from raftsql.engine.statements import interrupt, schema_rules, schema_state
+from raftsql.engine.statements import interrupt, kept_memory, schema_rules, schema_state
 from raftsql.sql.admission import statement_info
 from raftsql.sql.commands import CommandKind, Done, Failed, Settings
 from raftsql_common.tokens import Token, tokenize
@@ -35,23 +36,8 @@ def test_rejects_deep_chain_of_common_table_expressions() -> None:
     assert "nested too deeply" in statement_info(f"WITH {chain} SELECT * FROM a10").message
 
 
-@pytest.mark.parametrize(
-    ("query", "row"),
-    [
-        ("VALUES (1), (1){}", ',("x")'),
-        ("SELECT 1 IN (VALUES (1), (1){}) FROM (SELECT 1 a) s", ",('s'.'a')"),
-        ("VALUES (1), (1), (random()){}", ",(CAST(1 AS INT))"),
-        ("WITH c AS (SELECT 1) VALUES (rank() OVER ()){}", ",(1)"),
-        ("WITH c AS (SELECT 1) VALUES (1){}, (rank() OVER ())", ",(1)"),
-        ("SELECT (1, 1) IN ((rank() OVER (), 1){})", ",(1, 1)"),
-        ("VALUES (1){}", " UNION ALL VALUES (1)"),
-        ("WITH c AS (SELECT 1) VALUES (1){} UNION ALL VALUES (1)", ",(1)"),
-    ],
-)
-def test_rejects_long_list_of_rows_that_sqlite_compiles_recursively(query: str, row: str) -> None:
-    sql = f"INSERT INTO t {query}"
-    assert not statement_info(sql.format(row * 500)).message
-    assert "nested too deeply" in statement_info(sql.format(row * 6_000)).message
+def test_accepts_long_list_of_rows() -> None:
+    assert not statement_info("INSERT INTO t VALUES (1, 1)" + ", (1, TRUE)" * 20_000).message
 
 
 def test_rejects_deeply_nested_compound_queries() -> None:
@@ -162,13 +148,24 @@ def test_replay_has_no_memory_limit(harness: Harness, monkeypatch: pytest.Monkey
     assert harness.apply(entry).changes == 1
 
 
-def test_large_programs_do_not_add_up_in_statement_cache(harness: Harness) -> None:
+def test_large_programs_do_not_add_up_in_statement_cache(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     doubling = ", ".join(f"c{n + 1} AS (c{n} + c{n})" for n in range(15))
     harness.apply(harness.log.sql(f"CREATE TABLE t(c0, {doubling})"))
     writes = [f"INSERT INTO t(c0) SELECT c15 + {n} FROM t" for n in range(5)]
     before = apsw.memory_used()
-    harness.apply(harness.log.script(*writes, *writes))
+    entry = harness.log.script(*writes, *writes)
     assert apsw.memory_used() - before < 2 << 20
+
+    monkeypatch.setattr(kept_memory, "BLOATED_BYTES", 1 << 20)
+    harness.machine.interrupter.kept_memory.reset()
+    follower = harness.machine.connection
+    with patch.object(harness.machine, "reconnect") as reconnect:  # It would empty the cache.
+        harness.apply(entry)
+    cached = {each["query"] for each in follower.cache_stats(True)["entries"]}
+    assert len(cached.intersection(writes)) == 1
+    reconnect.assert_called()
 
 
 def test_large_parameter_does_not_keep_statement_out_of_cache(harness: Harness) -> None:

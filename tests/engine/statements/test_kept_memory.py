@@ -52,45 +52,6 @@ def test_every_node_frees_memory_between_writes(harness: Harness, tmp_path: Path
     assert schema_bytes(follower) <= 2 * LIMIT
 
 
-@pytest.mark.parametrize(("terms", "reloads"), [(100, 0), (20_000, 1)])
-def test_follower_frees_large_full_text_hash_table_before_next_write(
-    harness: Harness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, terms: int, reloads: int
-) -> None:
-    for name in "BLOATED_BYTES", "MAX_KEPT_BYTES":
-        monkeypatch.setattr(kept_memory, name, 100 * LIMIT)
-    harness.sql("CREATE VIRTUAL TABLE f USING fts5(a)")
-    follower = Harness(tmp_path / "follower")
-    follower.batch(*harness.log.entries)
-    for text in " ".join(map(str, range(terms))), "small":
-        assert isinstance(harness.sql("INSERT INTO f VALUES (?)", [text]), Done)
-    large, small = harness.log.entries[-2:]
-    machine, reloaded_at = follower.machine, []
-    machine.statements.state.listeners.append(lambda: reloaded_at.append(machine.applied.index))
-    follower.batch(large, small)
-    assert reloaded_at == [large.index] * reloads
-
-
-def test_follower_reloads_schema_only_if_leader_did(
-    harness: Harness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for name in "BLOATED_BYTES", "MAX_KEPT_BYTES":
-        monkeypatch.setattr(kept_memory, name, 100 * LIMIT)
-    view = f"CREATE VIEW large AS SELECT 1 AS a, '{'x' * 300_000}' AS b"
-    harness.script("CREATE VIRTUAL TABLE f USING fts5(a)", "CREATE TABLE u(a UNIQUE)", view)
-    copy = "INSERT INTO t SELECT a FROM large"
-    for _ in range(3):
-        harness.sql(copy)
-    follower = Harness(tmp_path / "follower")
-    follower.batch(*harness.log.entries)
-    follower.machine.reconnect()  # Only the follower has to compile the view again.
-    reloads: list[None] = []
-    follower.machine.statements.state.listeners.append(lambda: reloads.append(None))
-    assert isinstance(harness.script(copy, "INSERT INTO f VALUES ('x')"), Done)
-    assert "UNIQUE" in harness.sql("INSERT OR FAIL INTO u VALUES (1), (1)").message
-    follower.batch(*harness.log.entries[-2:])
-    assert reloads == []
-
-
 def test_frees_memory_after_invalid_writes(harness: Harness) -> None:
     for n in NUMBERS:
         assert "no such column" in harness.sql(f"INSERT INTO t SELECT missing FROM v{n}").message

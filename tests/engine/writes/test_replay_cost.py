@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import itertools
 import tracemalloc
 from pathlib import Path
 
-import pytest
-
-from raftsql.engine.sqlite.connection import STATEMENT_CACHE_SIZE
 from raftsql.engine.statements.changed_rows import HUGE_ROW_BYTES
 from raftsql.engine.statements.compiler import MAX_CACHED_PROGRAM_BYTES
-from raftsql.sql.commands import Batch, Counters, Many, Settings, Work, encode
+from raftsql.sql.commands import Counters, Settings
 from tests.support.engine import TIMED_OUT, Harness, execute
 
 
@@ -26,52 +22,6 @@ def test_large_first_row_does_not_make_follower_compile_every_row(
     before = follower.machine.connection.cache_stats()["no_cache"]
     follower.apply(harness.log.entries[-1])
     assert follower.machine.connection.cache_stats()["no_cache"] - before < 10
-
-
-def test_follower_does_not_evict_statements_that_leader_keeps(
-    harness: Harness, tmp_path: Path
-) -> None:
-    inserts = [f"INSERT INTO t VALUES ({n})" for n in range(STATEMENT_CACHE_SIZE + 1)]
-    harness.script("CREATE TABLE t(a)", inserts[0], *inserts)
-    follower = Harness(tmp_path / "follower")
-    follower.batch(*harness.log.entries)
-    for node in harness, follower:
-        entries = node.machine.connection.cache_stats(True)["entries"]
-        assert inserts[0] in [entry["query"] for entry in entries]
-
-
-def test_batches_do_not_evict_statements_that_leader_keeps(
-    harness: Harness, tmp_path: Path
-) -> None:
-    kept = "INSERT INTO t VALUES (0)"
-    harness.sql("CREATE TABLE t(a)")
-    transaction = harness.machine.begin_transaction(Settings.FOREIGN_KEYS)
-    for _ in range(2):
-        execute(transaction, kept)
-    for n in range(STATEMENT_CACHE_SIZE // 2):
-        many = Many(f"INSERT INTO t VALUES (? + {n})", [[1], [2]])
-        execute(transaction, Batch(many, encode(many)))
-    harness.commit(transaction)
-    follower = Harness(tmp_path / "follower")
-    follower.batch(*harness.log.entries)
-    for node in harness, follower:
-        entries = node.machine.connection.cache_stats(True)["entries"]
-        assert kept in [entry["query"] for entry in entries]
-
-
-@pytest.mark.parametrize(("compile_seconds", "compilations"), [(0.001, 0), (1, 3)])
-def test_leader_compiles_slow_statement_once_per_request(
-    harness: Harness, compile_seconds: float, compilations: int
-) -> None:
-    harness.sql("CREATE TABLE t(a)")
-    harness.machine.cpu_clock = itertools.count(step=compile_seconds).__next__
-    harness.sql("INSERT INTO t VALUES (?)", [0])
-    statements = harness.machine.statements
-    uncached_runs = 0
-    for _ in range(3):
-        assert harness.many("INSERT INTO t VALUES (?)", [[1]] * 10).changes == 10
-        uncached_runs += statements.logged(Work.MANY, b"", failed=False).effects[0].uncached_runs
-    assert uncached_runs == compilations
 
 
 def test_timeout_covers_loading_of_changes_counter(harness: Harness) -> None:
