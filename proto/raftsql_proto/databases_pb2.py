@@ -25,13 +25,15 @@ _sym_db = _symbol_database.Default()
 from raftsql_proto import admin_pb2 as raftsql__proto_dot_admin__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1draftsql_proto/databases.proto\x12\nraftsql.v1\x1a\x19raftsql_proto/admin.proto\"5\n\x15\x43reateDatabaseRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06source\x18\x02 \x01(\t\"$\n\x16\x43reateDatabaseResponse\x12\n\n\x02id\x18\x01 \x01(\t\"#\n\x13\x44ropDatabaseRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"\x16\n\x14\x44ropDatabaseResponse\"\x16\n\x14ListDatabasesRequest\"G\n\x15ListDatabasesResponse\x12.\n\tdatabases\x18\x01 \x03(\x0b\x32\x1b.raftsql.v1.DatabaseSummary\"\x12\n\x10ReadSpaceRequest\" \n\x05Space\x12\x17\n\x0f\x61vailable_bytes\x18\x01 \x01(\x12\"&\n\x0fReadPlanRequest\x12\x13\n\x0b\x64\x61tabase_id\x18\x01 \x01(\t\"\x93\x01\n\x04Plan\x12*\n\x05hosts\x18\x01 \x03(\x0b\x32\x1b.raftsql.v1.Plan.HostsEntry\x12\x31\n\x0e\x61\x64ministrators\x18\x02 \x03(\x0b\x32\x19.raftsql.v1.Administrator\x1a,\n\nHostsEntry\x12\x0b\n\x03key\x18\x01 \x01(\x04\x12\r\n\x05value\x18\x02 \x01(\x08:\x02\x38\x01\"<\n\rAdministrator\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06secret\x18\x02 \x01(\x0c\x12\r\n\x05since\x18\x03 \x01(\x04\x32\x8b\x02\n\x07\x43\x61talog\x12W\n\x0e\x43reateDatabase\x12!.raftsql.v1.CreateDatabaseRequest\x1a\".raftsql.v1.CreateDatabaseResponse\x12Q\n\x0c\x44ropDatabase\x12\x1f.raftsql.v1.DropDatabaseRequest\x1a .raftsql.v1.DropDatabaseResponse\x12T\n\rListDatabases\x12 .raftsql.v1.ListDatabasesRequest\x1a!.raftsql.v1.ListDatabasesResponse2\x80\x01\n\x05Hosts\x12\x39\n\x08ReadPlan\x12\x1b.raftsql.v1.ReadPlanRequest\x1a\x10.raftsql.v1.Plan\x12<\n\tReadSpace\x12\x1c.raftsql.v1.ReadSpaceRequest\x1a\x11.raftsql.v1.Spaceb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1draftsql_proto/databases.proto\x12\nraftsql.v1\x1a\x19raftsql_proto/admin.proto\"5\n\x15\x43reateDatabaseRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06source\x18\x02 \x01(\t\"$\n\x16\x43reateDatabaseResponse\x12\n\n\x02id\x18\x01 \x01(\t\"#\n\x13\x44ropDatabaseRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"\x16\n\x14\x44ropDatabaseResponse\"\x16\n\x14ListDatabasesRequest\"G\n\x15ListDatabasesResponse\x12.\n\tdatabases\x18\x01 \x03(\x0b\x32\x1b.raftsql.v1.DatabaseSummary\"\x12\n\x10ListSpaceRequest\"\x96\x01\n\x11ListSpaceResponse\x12J\n\x0f\x61vailable_bytes\x18\x01 \x03(\x0b\x32\x31.raftsql.v1.ListSpaceResponse.AvailableBytesEntry\x1a\x35\n\x13\x41vailableBytesEntry\x12\x0b\n\x03key\x18\x01 \x01(\x04\x12\r\n\x05value\x18\x02 \x01(\x12:\x02\x38\x01\"\x12\n\x10ReadSpaceRequest\" \n\x05Space\x12\x17\n\x0f\x61vailable_bytes\x18\x01 \x01(\x12\"&\n\x0fReadPlanRequest\x12\x13\n\x0b\x64\x61tabase_id\x18\x01 \x01(\t\"\x93\x01\n\x04Plan\x12*\n\x05hosts\x18\x01 \x03(\x0b\x32\x1b.raftsql.v1.Plan.HostsEntry\x12\x31\n\x0e\x61\x64ministrators\x18\x02 \x03(\x0b\x32\x19.raftsql.v1.Administrator\x1a,\n\nHostsEntry\x12\x0b\n\x03key\x18\x01 \x01(\x04\x12\r\n\x05value\x18\x02 \x01(\x08:\x02\x38\x01\"<\n\rAdministrator\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06secret\x18\x02 \x01(\x0c\x12\r\n\x05since\x18\x03 \x01(\x04\x32\xd5\x02\n\x07\x43\x61talog\x12W\n\x0e\x43reateDatabase\x12!.raftsql.v1.CreateDatabaseRequest\x1a\".raftsql.v1.CreateDatabaseResponse\x12Q\n\x0c\x44ropDatabase\x12\x1f.raftsql.v1.DropDatabaseRequest\x1a .raftsql.v1.DropDatabaseResponse\x12T\n\rListDatabases\x12 .raftsql.v1.ListDatabasesRequest\x1a!.raftsql.v1.ListDatabasesResponse\x12H\n\tListSpace\x12\x1c.raftsql.v1.ListSpaceRequest\x1a\x1d.raftsql.v1.ListSpaceResponse2\x80\x01\n\x05Hosts\x12\x39\n\x08ReadPlan\x12\x1b.raftsql.v1.ReadPlanRequest\x1a\x10.raftsql.v1.Plan\x12<\n\tReadSpace\x12\x1c.raftsql.v1.ReadSpaceRequest\x1a\x11.raftsql.v1.Spaceb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'raftsql_proto.databases_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
+  _globals['_LISTSPACERESPONSE_AVAILABLEBYTESENTRY']._loaded_options = None
+  _globals['_LISTSPACERESPONSE_AVAILABLEBYTESENTRY']._serialized_options = b'8\001'
   _globals['_PLAN_HOSTSENTRY']._loaded_options = None
   _globals['_PLAN_HOSTSENTRY']._serialized_options = b'8\001'
   _globals['_CREATEDATABASEREQUEST']._serialized_start=72
@@ -46,20 +48,26 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_LISTDATABASESREQUEST']._serialized_end=248
   _globals['_LISTDATABASESRESPONSE']._serialized_start=250
   _globals['_LISTDATABASESRESPONSE']._serialized_end=321
-  _globals['_READSPACEREQUEST']._serialized_start=323
-  _globals['_READSPACEREQUEST']._serialized_end=341
-  _globals['_SPACE']._serialized_start=343
-  _globals['_SPACE']._serialized_end=375
-  _globals['_READPLANREQUEST']._serialized_start=377
-  _globals['_READPLANREQUEST']._serialized_end=415
-  _globals['_PLAN']._serialized_start=418
-  _globals['_PLAN']._serialized_end=565
-  _globals['_PLAN_HOSTSENTRY']._serialized_start=521
-  _globals['_PLAN_HOSTSENTRY']._serialized_end=565
-  _globals['_ADMINISTRATOR']._serialized_start=567
-  _globals['_ADMINISTRATOR']._serialized_end=627
-  _globals['_CATALOG']._serialized_start=630
-  _globals['_CATALOG']._serialized_end=897
-  _globals['_HOSTS']._serialized_start=900
-  _globals['_HOSTS']._serialized_end=1028
+  _globals['_LISTSPACEREQUEST']._serialized_start=323
+  _globals['_LISTSPACEREQUEST']._serialized_end=341
+  _globals['_LISTSPACERESPONSE']._serialized_start=344
+  _globals['_LISTSPACERESPONSE']._serialized_end=494
+  _globals['_LISTSPACERESPONSE_AVAILABLEBYTESENTRY']._serialized_start=441
+  _globals['_LISTSPACERESPONSE_AVAILABLEBYTESENTRY']._serialized_end=494
+  _globals['_READSPACEREQUEST']._serialized_start=496
+  _globals['_READSPACEREQUEST']._serialized_end=514
+  _globals['_SPACE']._serialized_start=516
+  _globals['_SPACE']._serialized_end=548
+  _globals['_READPLANREQUEST']._serialized_start=550
+  _globals['_READPLANREQUEST']._serialized_end=588
+  _globals['_PLAN']._serialized_start=591
+  _globals['_PLAN']._serialized_end=738
+  _globals['_PLAN_HOSTSENTRY']._serialized_start=694
+  _globals['_PLAN_HOSTSENTRY']._serialized_end=738
+  _globals['_ADMINISTRATOR']._serialized_start=740
+  _globals['_ADMINISTRATOR']._serialized_end=800
+  _globals['_CATALOG']._serialized_start=803
+  _globals['_CATALOG']._serialized_end=1144
+  _globals['_HOSTS']._serialized_start=1147
+  _globals['_HOSTS']._serialized_end=1275
 # @@protoc_insertion_point(module_scope)

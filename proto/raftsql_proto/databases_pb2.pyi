@@ -41,6 +41,23 @@ class ListDatabasesResponse(_message.Message):
     databases: _containers.RepeatedCompositeFieldContainer[_admin_pb2.DatabaseSummary]
     def __init__(self, databases: _Optional[_Iterable[_Union[_admin_pb2.DatabaseSummary, _Mapping]]] = ...) -> None: ...
 
+class ListSpaceRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class ListSpaceResponse(_message.Message):
+    __slots__ = ("available_bytes",)
+    class AvailableBytesEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
+    AVAILABLE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    available_bytes: _containers.ScalarMap[int, int]
+    def __init__(self, available_bytes: _Optional[_Mapping[int, int]] = ...) -> None: ...
+
 class ReadSpaceRequest(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...

@@ -50,6 +50,11 @@ class CatalogStub(object):
                 request_serializer=raftsql__proto_dot_databases__pb2.ListDatabasesRequest.SerializeToString,
                 response_deserializer=raftsql__proto_dot_databases__pb2.ListDatabasesResponse.FromString,
                 _registered_method=True)
+        self.ListSpace = channel.unary_unary(
+                '/raftsql.v1.Catalog/ListSpace',
+                request_serializer=raftsql__proto_dot_databases__pb2.ListSpaceRequest.SerializeToString,
+                response_deserializer=raftsql__proto_dot_databases__pb2.ListSpaceResponse.FromString,
+                _registered_method=True)
 
 
 class CatalogServicer(object):
@@ -78,6 +83,13 @@ class CatalogServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListSpace(self, request, context):
+        """Returns the disk space that a restore may use on each node that responds.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_CatalogServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -95,6 +107,11 @@ def add_CatalogServicer_to_server(servicer, server):
                     servicer.ListDatabases,
                     request_deserializer=raftsql__proto_dot_databases__pb2.ListDatabasesRequest.FromString,
                     response_serializer=raftsql__proto_dot_databases__pb2.ListDatabasesResponse.SerializeToString,
+            ),
+            'ListSpace': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListSpace,
+                    request_deserializer=raftsql__proto_dot_databases__pb2.ListSpaceRequest.FromString,
+                    response_serializer=raftsql__proto_dot_databases__pb2.ListSpaceResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(

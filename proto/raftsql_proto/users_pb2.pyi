@@ -128,3 +128,40 @@ class UserPermissions(_message.Message):
     role: Role
     tables: _containers.ScalarMap[str, Role]
     def __init__(self, user: _Optional[str] = ..., role: _Optional[_Union[Role, str]] = ..., tables: _Optional[_Mapping[str, Role]] = ...) -> None: ...
+
+class ExportUsersRequest(_message.Message):
+    __slots__ = ("stale",)
+    STALE_FIELD_NUMBER: _ClassVar[int]
+    stale: bool
+    def __init__(self, stale: bool = ...) -> None: ...
+
+class ExportUsersResponse(_message.Message):
+    __slots__ = ("accounts",)
+    ACCOUNTS_FIELD_NUMBER: _ClassVar[int]
+    accounts: _containers.RepeatedCompositeFieldContainer[Account]
+    def __init__(self, accounts: _Optional[_Iterable[_Union[Account, _Mapping]]] = ...) -> None: ...
+
+class ImportUsersRequest(_message.Message):
+    __slots__ = ("accounts",)
+    ACCOUNTS_FIELD_NUMBER: _ClassVar[int]
+    accounts: _containers.RepeatedCompositeFieldContainer[Account]
+    def __init__(self, accounts: _Optional[_Iterable[_Union[Account, _Mapping]]] = ...) -> None: ...
+
+class Account(_message.Message):
+    __slots__ = ("name", "verifier", "role", "tables")
+    class TablesEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: Role
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[_Union[Role, str]] = ...) -> None: ...
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    VERIFIER_FIELD_NUMBER: _ClassVar[int]
+    ROLE_FIELD_NUMBER: _ClassVar[int]
+    TABLES_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    verifier: bytes
+    role: Role
+    tables: _containers.ScalarMap[str, Role]
+    def __init__(self, name: _Optional[str] = ..., verifier: _Optional[bytes] = ..., role: _Optional[_Union[Role, str]] = ..., tables: _Optional[_Mapping[str, Role]] = ...) -> None: ...

@@ -54,6 +54,16 @@ class UsersStub(object):
                 request_serializer=raftsql__proto_dot_users__pb2.ListRequest.SerializeToString,
                 response_deserializer=raftsql__proto_dot_users__pb2.ListResponse.FromString,
                 _registered_method=True)
+        self.ExportUsers = channel.unary_unary(
+                '/raftsql.v1.Users/ExportUsers',
+                request_serializer=raftsql__proto_dot_users__pb2.ExportUsersRequest.SerializeToString,
+                response_deserializer=raftsql__proto_dot_users__pb2.ExportUsersResponse.FromString,
+                _registered_method=True)
+        self.ImportUsers = channel.unary_unary(
+                '/raftsql.v1.Users/ImportUsers',
+                request_serializer=raftsql__proto_dot_users__pb2.ImportUsersRequest.SerializeToString,
+                response_deserializer=raftsql__proto_dot_users__pb2.ChangeResponse.FromString,
+                _registered_method=True)
 
 
 class UsersServicer(object):
@@ -89,6 +99,23 @@ class UsersServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ExportUsers(self, request, context):
+        """The next two methods serve `raftsql backup --all` and `raftsql restore --all`. Only an admin of
+        the database `main` may call them.
+
+        Returns the users with their password verifiers, except the admins inherited from `main`.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ImportUsers(self, request, context):
+        """Atomically replaces all users, except the caller and the admins inherited from `main`.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_UsersServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -111,6 +138,16 @@ def add_UsersServicer_to_server(servicer, server):
                     servicer.List,
                     request_deserializer=raftsql__proto_dot_users__pb2.ListRequest.FromString,
                     response_serializer=raftsql__proto_dot_users__pb2.ListResponse.SerializeToString,
+            ),
+            'ExportUsers': grpc.unary_unary_rpc_method_handler(
+                    servicer.ExportUsers,
+                    request_deserializer=raftsql__proto_dot_users__pb2.ExportUsersRequest.FromString,
+                    response_serializer=raftsql__proto_dot_users__pb2.ExportUsersResponse.SerializeToString,
+            ),
+            'ImportUsers': grpc.unary_unary_rpc_method_handler(
+                    servicer.ImportUsers,
+                    request_deserializer=raftsql__proto_dot_users__pb2.ImportUsersRequest.FromString,
+                    response_serializer=raftsql__proto_dot_users__pb2.ChangeResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(

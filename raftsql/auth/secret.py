@@ -10,6 +10,7 @@ from __future__ import annotations
 import hmac
 import os
 import secrets
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -45,7 +46,8 @@ class ClusterSecret:
         self.proof = NODE_PREFIX + self._key(f"node{database_id}").hex()
         """The credential that a node presents to other nodes. It is valid for only one database."""
         self._token_key = self._key("token")
-        self._cipher = AESGCM(self._key("cipher"))
+        self.password_keys = [secret._key("cipher") for secret in (self, *self._older)]
+        """The keys that encrypt password verifiers and nothing else, the current one first."""
 
     def for_database(self, database_id: str) -> ClusterSecret:
         """Return the keys for a database other than `main`. Only the proof differs."""
@@ -88,13 +90,12 @@ class ClusterSecret:
         return hmac.digest(self._key("false salt"), name.encode(), "sha256")
 
     def encrypt(self, content: bytes, user: str) -> bytes:
-        """Encrypt a user's password verifier with AES-256-GCM and a random nonce.
+        """Encrypt a user's password verifier with the current secret.
 
         The user's name is the associated data, so the ciphertext can't be decrypted for any other
         user.
         """
-        nonce = secrets.token_bytes(NONCE_BYTES)
-        return nonce + self._cipher.encrypt(nonce, content, user.encode())
+        return encrypt_with(self.password_keys[0], content, user)
 
     def decrypt(self, encrypted: bytes, user: str) -> bytes:
         """Decrypt a password verifier with the current secret or an older secret.
@@ -102,20 +103,31 @@ class ClusterSecret:
         Raises DecryptionError if the verifier was encrypted with another secret or for another
         user, or has been modified.
         """
-        nonce, ciphertext = encrypted[:NONCE_BYTES], encrypted[NONCE_BYTES:]
-        if len(nonce) == NONCE_BYTES:
-            for secret in (self, *self._older):
-                with suppress(InvalidTag):
-                    return secret._cipher.decrypt(nonce, ciphertext, user.encode())
-        raise DecryptionError
+        return decrypt_with(self.password_keys, encrypted, user)
 
     def is_current(self, encrypted: bytes, user: str) -> bool:
         """Return whether a password verifier was encrypted with the current secret."""
         try:
-            self._cipher.decrypt(encrypted[:NONCE_BYTES], encrypted[NONCE_BYTES:], user.encode())
-        except (InvalidTag, ValueError):
+            decrypt_with(self.password_keys[:1], encrypted, user)
+        except DecryptionError:
             return False
         return True
+
+
+def encrypt_with(key: bytes, content: bytes, label: str) -> bytes:
+    """Encrypt with AES-256-GCM and a random nonce. `label` is the associated data."""
+    nonce = secrets.token_bytes(NONCE_BYTES)
+    return nonce + AESGCM(key).encrypt(nonce, content, label.encode())
+
+
+def decrypt_with(keys: Iterable[bytes], encrypted: bytes, label: str) -> bytes:
+    """Decrypt a result of `encrypt_with`, with any of `keys`. Raises DecryptionError."""
+    nonce, ciphertext = encrypted[:NONCE_BYTES], encrypted[NONCE_BYTES:]
+    if len(nonce) == NONCE_BYTES:
+        for key in keys:
+            with suppress(InvalidTag):
+                return AESGCM(key).decrypt(nonce, ciphertext, label.encode())
+    raise DecryptionError
 
 
 def new_secret() -> ClusterSecret:

@@ -1,9 +1,10 @@
 """The archive format, and point-in-time recovery from an archive.
 
-An archive is a flat directory, or a path in an object store, with two kinds of files:
+An archive is a flat directory, or a path in an object store, with three kinds of files:
 
     raftsql-CLUSTER-INDEX-TERM-TIME-*.base            a base backup: the database after one entry
     raftsql-CLUSTER-FIRST-LAST-TERM-TERM-TIME-*.log   a log segment: a range of committed entries
+    raftsql-CLUSTER-ID-*.key                          a key that decrypts the password verifiers
 
 The `*` stands for the fields that authenticate a file, which `signing.py` describes. The name
 of an encrypted file has the additional extension `.age`.
@@ -17,6 +18,9 @@ only if both index and term match. The suffix `-restored` marks a segment whose 
 the database from a file. That file is not archived, so later points need a new base backup. TIME is
 the earliest timestamp in a segment, or the latest timestamp in a base backup.
 
+The verifiers are encrypted with a key that is derived from the cluster secret. The archive stores
+that key encrypted with the archive key, so that a restore doesn't need the secret.
+
 A file that is missing, corrupted or from a different history is reported, never skipped.
 """
 
@@ -27,7 +31,7 @@ import re
 import tempfile
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from datetime import UTC, datetime
 from functools import lru_cache, partial
 from io import BytesIO
@@ -37,6 +41,7 @@ from typing import Final, NamedTuple
 import apsw
 import msgspec
 
+from raftsql.auth import secret
 from raftsql.backup.encryption import DecryptionError, Identity, IdentityRequired, decrypt
 from raftsql.backup.files import (
     Destination,
@@ -44,7 +49,7 @@ from raftsql.backup.files import (
     find_file_corruption,
     temporary_file,
 )
-from raftsql.backup.signing import SIGNATURE_PATTERN, digest_of
+from raftsql.backup.signing import SIGNATURE_PATTERN, ArchiveKey, digest_of
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.errors import Diverged, StateMachineStopped
 from raftsql.engine.files.restore import header_problem
@@ -73,6 +78,10 @@ _BASE_NAME: Final = re.compile(
 _SEGMENT_NAME: Final = re.compile(
     rf"raftsql-([0-9a-f]{{16}})-(\d{{20}})-(\d{{20}})-(\d+)-(\d+)-{_TIME}(-restored)?"
     rf"{SIGNATURE_PATTERN}\.log(?:\.age)?"
+)
+
+_KEY_NAME: Final = re.compile(
+    rf"raftsql-([0-9a-f]{{16}})-[0-9a-f]{{16}}{SIGNATURE_PATTERN}\.key(?:\.age)?"
 )
 
 _MAGIC: Final = b"raftsql log 1\n"
@@ -235,6 +244,11 @@ def describe_segment(content: SegmentContent, clock_ms: int) -> str:
     )
 
 
+def describe_password_key(cluster: str, key_id: str) -> str:
+    """Return the first part of a password key's file name."""
+    return f"raftsql-{cluster}-{key_id}"
+
+
 def clock_of(entry: Entry) -> int | None:
     return header_of(entry.payload).clock_ms if entry.kind is EntryKind.COMMAND else None
 
@@ -351,11 +365,28 @@ class Archive:
                     f" it with --entry {segment.first - 1}"
                 )
             data = file.read_bytes()
-        if segment.name.endswith(ENCRYPTED_EXTENSION):
-            plaintext = BytesIO()
-            decrypt(BytesIO(data), plaintext, self._identities, "the archive")
-            data = plaintext.getvalue()
-        return decode_archive_segment(data, segment)
+        return decode_archive_segment(self._decrypted(segment.name, data), segment)
+
+    def password_keys(self, cluster: str, key: ArchiveKey) -> list[bytes]:
+        """Return the password keys that can be decrypted. The caller reports a missing key."""
+        keys = []
+        for name, _ in self._destination.list_files():
+            match = _KEY_NAME.fullmatch(name)
+            if not (match and match[1] == cluster and key.has_signed(name)):
+                continue
+            with temporary_file(Path(tempfile.gettempdir())) as file:
+                self._destination.get(name, file)
+                data = file.read_bytes()
+            with suppress(DecryptionError, secret.DecryptionError):
+                keys.append(key.decrypt(self._decrypted(name, data)))
+        return keys
+
+    def _decrypted(self, name: str, data: bytes) -> bytes:
+        if not name.endswith(ENCRYPTED_EXTENSION):
+            return data
+        plaintext = BytesIO()
+        decrypt(BytesIO(data), plaintext, self._identities, "the archive")
+        return plaintext.getvalue()
 
     def _download(self, file: BaseBackup | Segment, path: Path) -> str:
         """Download a file to `path`, and check its digest. Return the problem, or "" if none."""

@@ -34,6 +34,7 @@ from raftsql.backup.archive import (
     SegmentContent,
     archive_files,
     describe_base,
+    describe_password_key,
     describe_segment,
     encode_archive_segment,
     find_restore,
@@ -45,10 +46,11 @@ from raftsql.backup.signing import ArchiveKey
 from raftsql.engine.files.snapshot import open_immutable
 from raftsql.engine.sqlite import system_tables
 from raftsql.engine.sqlite.fingerprint import build_id, fingerprint
+from raftsql.engine.statements.headers import header_of
 from raftsql.engine.writes.chunks import is_chunk
 from raftsql.raft.messages import Entry, EntryKind, Position
 from raftsql.replica.database import Database, JobCancelled
-from raftsql.sql.commands import build_of, changes_data
+from raftsql.sql.commands import CommandKind, build_of, changes_data
 from raftsql.storage.errors import EntriesCompacted, StorageError
 
 log = logging.getLogger("raftsql.backup")
@@ -94,6 +96,7 @@ class Archiver:
         to: Destination,
         *,
         key: ArchiveKey,
+        password_keys: Sequence[bytes],
         recipients: Sequence[str],
         every_seconds: float,
         keep_seconds: float,
@@ -102,6 +105,7 @@ class Archiver:
         self._backups = backups
         self._destination = to
         self.key = key
+        self._password_keys = password_keys
         self._recipients = recipients
         self._profile = key.profile(fingerprint(), recipients)
         self._every_seconds = every_seconds
@@ -185,6 +189,7 @@ class Archiver:
         # Hold back compaction first, so that no entries are lost if the destination is slow.
         self._database.log.retain_after(raft_log.base_index)
         archive = await self.list_archive()
+        await run_in_daemon(self._send_password_keys)
         newest = archive.segments[-1:] or archive.bases[-1:]
         if newest and newest[0].name.endswith(ENCRYPTED_EXTENSION) and not self._recipients:
             log.warning(
@@ -234,6 +239,18 @@ class Archiver:
                 len(ours) - len(authentic),
             )
         return Archive(self._destination, authentic)
+
+    def _send_password_keys(self) -> None:
+        """Upload the password keys that the archive lacks. This method blocks."""
+        names = [file.name for file in self._destination.list_files()]
+        for key in self._password_keys:
+            description = describe_password_key(self._cluster, self.key.id_of(key))
+            prefix = f"{description}-{self._profile}-"
+            if not any(name.startswith(prefix) and self.key.has_signed(name) for name in names):
+                with self._temporary_file() as file:
+                    file.write(self.key.encrypt(key))
+                    file.flush()
+                    self._upload(Path(file.name), description, ".key")
 
     def _upload(self, path: Path, description: str, extension: str) -> None:
         """Encrypt a file if there are recipients, and upload it under a signed name.
@@ -397,4 +414,8 @@ def _is_of_other_build(entry: Entry) -> bool:
 
 
 def _changes_data(entry: Entry) -> bool:
-    return is_chunk(entry) or (entry.kind is EntryKind.COMMAND and changes_data(entry.payload))
+    """Return whether an entry changes the rows, the users or the list of databases."""
+    if entry.kind is not EntryKind.COMMAND:
+        return False
+    is_administrative = header_of(entry.payload).kind in (CommandKind.ACCESS, CommandKind.METADATA)
+    return is_administrative or is_chunk(entry) or changes_data(entry.payload)

@@ -100,6 +100,9 @@ class Directory:
         paths = sorted(self.path.iterdir())
         return [StoredFile(path.name, path.stat().st_size) for path in paths if path.is_file()]
 
+    def list_directories(self) -> list[str]:
+        return sorted(path.name for path in self.path.glob("*") if path.is_dir())
+
     def delete(self, name: str) -> None:
         (self.path / name).unlink(missing_ok=True)
 
@@ -139,6 +142,11 @@ class ObjectStore:
         with _store_errors():
             objects = self._store.list_with_delimiter()["objects"]
         return [StoredFile(Path(item["path"]).name, item["size"]) for item in objects]
+
+    def list_directories(self) -> list[str]:
+        with _store_errors():
+            prefixes = self._store.list_with_delimiter()["common_prefixes"]
+        return sorted(Path(prefix).name for prefix in prefixes)
 
     def delete(self, name: str) -> None:
         with _store_errors():

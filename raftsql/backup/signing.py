@@ -14,6 +14,9 @@ The contents remain an ordinary SQLite database or age file.
 
 PROFILE identifies everything that a restore needs: the SQL fingerprint, the recipients and the
 archive key. The leader takes a new base backup when the profile changes.
+
+Each database signs with its own key, which is derived from the archive key and the database's name.
+The files of one database therefore can't pose as those of another.
 """
 
 from __future__ import annotations
@@ -24,6 +27,9 @@ import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
+
+from raftsql.auth.secret import decrypt_with, encrypt_with
+from raftsql_common.routing import MAIN
 
 MIN_KEY_CHARACTERS: Final = 32
 """Minimum length of an archive key. A shorter key could be guessed."""
@@ -48,15 +54,16 @@ class ArchiveKeyError(Exception):
 class ArchiveKey:
     """The key that signs new archive files. Files that an `older` key signed are accepted too."""
 
-    def __init__(self, key: bytes, *older: bytes) -> None:
-        self._keys = (key, *older)
+    def __init__(self, key: bytes, *older: bytes, database: str = MAIN) -> None:
+        self._database = database
+        self._keys = [_derive(each, f"database {database}") for each in (key, *older)]
 
     def differs_from(self, file: str | Path) -> bool:
         """Return whether a key file now contains other keys. Raises ArchiveKeyError."""
-        return self.read(file)._keys != self._keys
+        return self.read(file, self._database)._keys != self._keys
 
     @classmethod
-    def read(cls, file: str | Path) -> ArchiveKey:
+    def read(cls, file: str | Path, database: str = MAIN) -> ArchiveKey:
         """Read a key file, which has the current key on its first line and older keys below it.
 
         Raises ArchiveKeyError.
@@ -87,7 +94,7 @@ class ArchiveKey:
                 f"invalid archive key file: {file}; expected one key of at least"
                 f" {MIN_KEY_CHARACTERS} characters on each line, as `{CREATE_KEY}` prints it"
             )
-        return cls(*keys)
+        return cls(*keys, database=database)
 
     def profile(self, fingerprint: str, recipients: Sequence[str]) -> str:
         """Return the PROFILE field for new files."""
@@ -105,11 +112,26 @@ class ArchiveKey:
             hmac.compare_digest(_mac(key, match[1] + match[3]), match[2]) for key in self._keys
         )
 
+    def id_of(self, password_key: bytes) -> str:
+        """Return an ID for a password key, which reveals nothing without the archive key."""
+        return _mac(self._keys[0], f"password key\n{password_key.hex()}")[:16]
+
+    def encrypt(self, password_key: bytes) -> bytes:
+        return encrypt_with(_derive(self._keys[0], "cipher"), password_key, "")
+
+    def decrypt(self, encrypted: bytes) -> bytes:
+        """Decrypt a password key. Raises `raftsql.auth.secret.DecryptionError`."""
+        return decrypt_with([_derive(key, "cipher") for key in self._keys], encrypted, "")
+
 
 def digest_of(path: Path) -> str:
     """Return the DIGEST field for a file."""
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+def _derive(key: bytes, purpose: str) -> bytes:
+    return hmac.digest(key, f"raftsql {purpose}".encode(), "sha256")
 
 
 def _mac(key: bytes, message: str) -> str:

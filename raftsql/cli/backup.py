@@ -10,17 +10,14 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
-import shutil
 import signal
 import sys
 import time
-from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, nullcontext
-from datetime import UTC, datetime, timedelta
+from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
-from tempfile import TemporaryDirectory, TemporaryFile, gettempdir
-from typing import IO, Any, Final
+from tempfile import gettempdir
+from typing import Any, Final
 
 import apsw
 
@@ -28,24 +25,38 @@ from raftsql.api.status import printable_line
 from raftsql.backup import encryption, files
 from raftsql.backup.archive import (
     END_OF_TIME_MS,
-    Archive,
     ArchiveError,
-    BaseBackup,
     LoggedWrite,
-    PointInTime,
-    Segment,
-    archive_files,
     format_time,
     newest_writes,
 )
-from raftsql.backup.signing import ArchiveKey, ArchiveKeyError
+from raftsql.backup.signing import ArchiveKeyError
 from raftsql.cli import JSON, URL, YES, add_arguments, switch
+from raftsql.cli.archive import (
+    archive_flags,
+    check_owner,
+    choose_archive,
+    choose_point,
+    parse_time,
+    point_in_time_flags,
+    rebuilt_backup,
+)
+from raftsql.cli.backup_all import backup_all
+from raftsql.cli.backup_files import (
+    decrypted,
+    download,
+    identity_flag,
+    local_path,
+    size_and_time,
+    write_backup,
+)
 from raftsql.cli.cluster import report_errors
-from raftsql.engine.files.backup import checksum_of, dump, remove_internals
+from raftsql.cli.restore_all import restore_all
+from raftsql.engine.files.backup import checksum_of
 from raftsql.engine.files.restore import describe_corruption, header_problem
-from raftsql.engine.files.snapshot import FILE_HEADER_BYTES, Disk, open_immutable
+from raftsql.engine.files.snapshot import FILE_HEADER_BYTES
 from raftsql.engine.sqlite.authorizer import INTERNAL_PREFIX
-from raftsql.replica.database import IncrementalSync, bootstrap_branch
+from raftsql.replica.database import bootstrap_branch
 from raftsql.session.metrics import shortened
 from raftsql.storage.datadir import check_directory, check_free
 from raftsql.storage.errors import DataDirError
@@ -56,7 +67,8 @@ from raftsql_shell.backup import (
     check_name,
     check_target,
     check_unencrypted_name,
-    receive,
+    left_out_note,
+    other_databases,
     send,
 )
 from raftsql_shell.credentials import parse_and_prompt
@@ -101,8 +113,10 @@ def _run_command(
 
 def _backup_flags(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "file", help="Output file, object store URL (s3://...), or - for standard output"
-    )
+        "file",
+        help="Output file, object store URL (s3://...), or - for standard output. With --all, a "
+        "directory",
+    )  # fmt: skip
     parser.add_argument(
         "--node", type=int, metavar="N",
         help="Back up node N's local data, which works without a quorum but may be stale",
@@ -113,7 +127,8 @@ def _backup_flags(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
     add_arguments(
         parser,
-        switch("--sql", "Write an SQL dump instead of a SQLite file")
+        switch("--all", "Back up every database, with its users, into a directory")
+        | switch("--sql", "Write an SQL dump instead of a SQLite file")
         | switch("--unchecked", "Skip the integrity check of the backup")
         | switch("--force", "Overwrite the output file if it exists"),
     )
@@ -133,6 +148,8 @@ def _recipient(text: str) -> str:
 
 
 def _backup(admin: AdminClient, options: argparse.Namespace) -> int:
+    if options.all:
+        return backup_all(admin.main, options)
     if not options.encrypt_to:
         check_unencrypted_name(options.file)
     directory, store = Path(gettempdir()), None
@@ -146,18 +163,16 @@ def _backup(admin: AdminClient, options: argparse.Namespace) -> int:
     started = time.monotonic()
     # The target directory of an encrypted backup must never contain plaintext.
     with files.temporary_file(Path(gettempdir()) if options.encrypt_to else directory) as copy:
-        with copy.open("wb") as file:
-            received = receive(_syncing(admin.backup(node), copy), file)
-        if not options.unchecked:
-            _check_integrity(copy, received.node_id)
+        received = download(admin, node, copy, options)
+        left_out = _note_left_out("backup", other_databases(admin, node))
         if store is None:
-            _write_backup(copy, sys.stdout.buffer, options)
+            write_backup(copy, sys.stdout.buffer, options)
             sys.stdout.buffer.flush()
             return 0
         if options.sql or options.compression or options.encrypt_to:
             with files.temporary_file(directory) as converted:
                 with converted.open("wb") as out:
-                    _write_backup(copy, out, options)
+                    write_backup(copy, out, options)
                 store(converted)
         else:
             store(copy)
@@ -165,23 +180,17 @@ def _backup(admin: AdminClient, options: argparse.Namespace) -> int:
     index, size, digest = received.index, received.size_bytes, received.digest.hex()
     if options.json:
         result = {"file": options.file, "index": index, "size_bytes": size, "digest": digest}
-        print(json.dumps(result | {"seconds": round(seconds, 3)}))
+        print(json.dumps(result | {"seconds": round(seconds, 3), "left_out": left_out}))
     else:
-        amount = _size_and_time(size, seconds)
+        amount = size_and_time(size, seconds)
         print(f"{options.file}: backed up through entry {index}, {amount}, BLAKE3 {digest}")
     return 0
 
 
-def _syncing(parts: Iterator[Any], path: Path) -> Iterator[Any]:
-    """Yield the parts of a backup, and sync the file at `path` while the caller writes them."""
-    with IncrementalSync(Disk(), path) as syncer:
-        for part in parts:
-            yield part
-            syncer.sync_if_due()
-
-
-def _size_and_time(size_bytes: int, seconds: float) -> str:
-    return f"{size_bytes / (1 << 20):.1f} MiB in {seconds:.1f} s"
+def _note_left_out(command: str, names: list[str]) -> list[str]:
+    if names:
+        print(left_out_note(command, names), file=sys.stderr)
+    return names
 
 
 def _uploader(url: str, *, force: bool) -> Callable[[Path], None]:
@@ -197,54 +206,23 @@ def _uploader(url: str, *, force: bool) -> Callable[[Path], None]:
     return lambda path: destination.put(path, name)
 
 
-def _check_integrity(path: Path, node_id: int) -> None:
-    if corruption := files.find_file_corruption(path):
-        raise CommandError(
-            f"the database of node {node_id} is corrupted, so no backup was saved: {corruption}. "
-            "Use --node to back up another node, and run `raftsql verify`"
-        )
-
-
-def _write_backup(copy: Path, out: IO[bytes], options: argparse.Namespace) -> None:
-    """Write the backup file `copy` to `out`, converted and then encrypted as the options say."""
-    if not options.encrypt_to:
-        _convert(copy, out, options)
-    elif options.sql or options.compression:
-        with TemporaryFile() as converted:
-            _convert(copy, converted, options)
-            converted.seek(0)
-            encryption.encrypt(converted, out, options.encrypt_to)
-    else:
-        with copy.open("rb") as source:
-            encryption.encrypt(source, out, options.encrypt_to)
-
-
-def _convert(copy: Path, out: IO[bytes], options: argparse.Namespace) -> None:
-    """Write the backup file `copy` to `out`, applying the --sql and compression options."""
-    method = options.compression
-    with files.compressed(method, out) if method else nullcontext(out) as output:
-        if not options.sql:
-            with copy.open("rb") as source:
-                shutil.copyfileobj(source, output, files.PART_BYTES)
-            return
-        with closing(open_immutable(copy)) as connection:
-            connection.execute("BEGIN")
-            for statement in dump(connection):
-                output.write(statement.encode())
-
-
 def _restore_flags(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "file", nargs="?",
         help="SQLite file or backup to restore, as a path or object store URL. May be compressed "
-        "or encrypted",
+        "or encrypted. With --all, a directory that `backup --all` wrote",
     )  # fmt: skip
-    _point_in_time_flags(parser, required=False)
+    point_in_time_flags(parser, required=False)
     add_arguments(
         parser,
-        YES
+        switch("--all", "Restore every database, with its users, and create the missing ones")
+        | YES
         | switch("--changed", "Ignore the page checksums of a backup that another tool has edited"),
     )
+    parser.add_argument(
+        "--exclude", action="append", default=[], metavar="NAME",
+        help="With --all, leave out a database whose backup is unusable. May be repeated",
+    )  # fmt: skip
 
 
 def _restore(admin: AdminClient, options: argparse.Namespace) -> int:
@@ -253,58 +231,40 @@ def _restore(admin: AdminClient, options: argparse.Namespace) -> int:
         raise CommandError(
             "restore needs exactly one source; pass a backup file, --at TIME or --entry N"
         )
+    if options.all:
+        return restore_all(admin.main, options)
+    if options.exclude:
+        raise CommandError("--exclude requires --all")
     if has_point:
-        archive, point = _point_in_time(admin, options)
-        name = f"the archived state at {point}"
-        if not options.yes:
-            _confirm(admin, name)
-        with _rebuilt_backup(archive, point, Path(gettempdir())) as path:
-            return _restore_file(admin, path, name, options)
-    with _local_path(options.file) as stored, _decrypted(stored, options.file, options) as path:
+        return _restore_point(admin, options)
+    with local_path(options.file) as stored, decrypted(stored, options.file, options) as path:
         check_closed(path)
         _check_header(path, options.file)
         if not options.yes:
             _confirm(admin, options.file)
-        return _restore_file(admin, path, options.file, options)
+        return _restore_file(admin, path, options.file, other_databases(admin), options)
 
 
-@contextmanager
-def _local_path(file: str) -> Iterator[Path]:
-    """Yield a local path for `file`, downloading it first if it is in an object store."""
-    if "://" not in file:
-        yield Path(file)
-        return
-    destination, name = files.split_url(file)
-    if isinstance(destination, files.Directory):
-        # Read the file in place, because a copy would lack its WAL.
-        yield destination.path / name
-        return
-    with files.temporary_file(Path(gettempdir())) as fetched:
-        destination.get(name, fetched)
-        yield fetched
+def _restore_point(admin: AdminClient, options: argparse.Namespace) -> int:
+    if options.source is not None:
+        check_owner(options.source, admin.database)
+    archive, point = choose_point(admin, options)
+    name = f"the archived state at {point}"
+    if not options.yes:
+        _confirm(admin, name)
+    with rebuilt_backup(archive, point, Path(gettempdir())) as rebuilt:
+        if rebuilt.access.is_enabled and not admin.call("List")["users"]:
+            raise CommandError(
+                "the archived database required a login, but this cluster has no users; restore"
+                " the users too with --all, or add an admin first with `raftsql user add`"
+            )
+        others = sorted({*other_databases(admin), *(entry.name for entry in rebuilt.databases)})
+        return _restore_file(admin, rebuilt.path, name, others, options)
 
 
-@contextmanager
-def _decrypted(path: Path, name: str, options: argparse.Namespace) -> Iterator[Path]:
-    """Yield `path` if the file is not encrypted, or else a temporary decrypted copy."""
-    if not encryption.is_encrypted(path):
-        yield path
-        return
-    identities = encryption.read_identities(options.identity)
-    with files.temporary_file(Path(gettempdir())) as plaintext:
-        with path.open("rb") as source, plaintext.open("wb") as target:
-            encryption.decrypt(source, target, identities, name)
-        yield plaintext
-
-
-def _identity_flag(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "--identity", type=Path, action="append", default=[], metavar="FILE",
-        help="File with a private age key, for an encrypted backup or archive. May be repeated",
-    )  # fmt: skip
-
-
-def _restore_file(admin: AdminClient, path: Path, name: str, options: argparse.Namespace) -> int:
+def _restore_file(
+    admin: AdminClient, path: Path, name: str, others: list[str], options: argparse.Namespace
+) -> int:
     started = time.monotonic()
     with (
         files.without_checksums(path) if options.changed else nullcontext(path) as source,
@@ -317,12 +277,13 @@ def _restore_file(admin: AdminClient, path: Path, name: str, options: argparse.N
             print(f"  {problem}", file=sys.stderr)
         return 1
     seconds, size = time.monotonic() - started, response.received_bytes
+    _note_left_out("restore", others)
     if options.json:
-        result = {"file": name, "index": response.index, "size_bytes": size}
+        result = {"file": name, "index": response.index, "size_bytes": size, "left_out": others}
         result |= {"unreachable": [*response.unreachable], "seconds": round(seconds, 3)}
         print(json.dumps(result))
         return 0
-    print(f"restored {name} as entry {response.index}: {_size_and_time(size, seconds)}")
+    print(f"restored {name} as entry {response.index}: {size_and_time(size, seconds)}")
     for node in response.unreachable:
         print(f"node {node} is unreachable and will catch up when it returns")
     return 0
@@ -391,7 +352,7 @@ def _verify_flags(parser: argparse.ArgumentParser) -> None:
         "--file", type=Path, metavar="FILE",
         help="Also compare this backup file with the cluster's data",
     )  # fmt: skip
-    _identity_flag(parser)
+    identity_flag(parser)
     parser.add_argument(
         "--timeout", type=_seconds, default=600.0, metavar="SECONDS",
         help="Maximum time in seconds to wait for the slowest node (default: 600)",
@@ -402,7 +363,7 @@ def _verify(admin: AdminClient, options: argparse.Namespace) -> int:
     if options.file is None:
         report = _verify_nodes(admin, options.timeout)
     else:
-        with _decrypted(options.file, str(options.file), options) as path:
+        with decrypted(options.file, str(options.file), options) as path:
             check_closed(path)
             report = _verify_nodes(admin, options.timeout)
             report["file"] = _compare_file(path, options.file, report)
@@ -473,173 +434,10 @@ def _print_verify(report: dict[str, Any]) -> None:
 MAX_HISTORY_CHARACTERS: Final = 100
 """Maximum number of characters of each statement that `history` prints without --json."""
 
-MAX_LISTED_FILES: Final = 20
-"""Maximum number of file names in an error message."""
-
-ARCHIVE_WAIT_SECONDS: Final = 60.0
-"""Maximum time that `--at` waits for a running cluster to archive the requested writes."""
-
-ARCHIVE_POLL_SECONDS: Final = 0.2
-
-
-def _point_in_time_flags(parser: argparse.ArgumentParser, *, required: bool) -> None:
-    """Add the flags that select a point in time in an archive."""
-    point = parser.add_mutually_exclusive_group(required=required)
-    point.add_argument(
-        "--at", type=_time, metavar="TIME",
-        help="Restore all writes up to and including this time: 'now', or a UTC time such as "
-        "'2026-05-01 09:30:00'",
-    )  # fmt: skip
-    point.add_argument(
-        "--entry", type=int, metavar="N", help="Restore the state immediately after log entry N"
-    )
-    _archive_flags(parser)
-
-
-def _archive_flags(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "--from", dest="source", metavar="ARCHIVE",
-        help="Directory or object store URL of the archive (default: the leader's archive_to)",
-    )  # fmt: skip
-    parser.add_argument(
-        "--cluster", metavar="ID", help="Cluster to use, if the archive contains more than one"
-    )
-    _identity_flag(parser)
-    authentication = parser.add_mutually_exclusive_group()
-    authentication.add_argument(
-        "--archive-key-file", default=os.environ.get("RAFTSQL_ARCHIVE_KEY_FILE"), metavar="FILE",
-        help="File with the key that authenticates the archive (default: "
-        "$RAFTSQL_ARCHIVE_KEY_FILE)",
-    )  # fmt: skip
-    authentication.add_argument(
-        "--skip-authentication", action="store_true",
-        help="Read the archive without its key, and therefore accept forged files",
-    )  # fmt: skip
-
-
-def _time(text: str) -> int:
-    """Parse a time argument, and return it in milliseconds since the Unix epoch."""
-    if text == "now":
-        return time.time_ns() // 1_000_000
-    try:
-        at = datetime.fromisoformat(text)
-    except ValueError:
-        raise argparse.ArgumentTypeError(
-            f"invalid time: {text!r}; expected a UTC time such as '2026-05-01 09:30:00'"
-        ) from None
-    at = at if at.tzinfo else at.replace(tzinfo=UTC)
-    now = datetime.now(UTC)
-    if at > now + timedelta(minutes=1):  # A node's clock may be ahead.
-        raise argparse.ArgumentTypeError(
-            f"{text!r} is in the future; times are in UTC, and it is now {now:%Y-%m-%d %H:%M:%S}"
-        )
-    return round(at.timestamp() * 1000)
-
-
-def _archive(admin: AdminClient, options: argparse.Namespace) -> Archive:
-    """Return the archive given with --from, or the cluster's configured archive by default."""
-    source, cluster = options.source, options.cluster
-    if source is None:
-        leader = admin.leader()
-        if not leader.get("archive"):
-            raise CommandError(
-                "the cluster has no archive; set archive_to, or specify an archive with --from"
-            )
-        source, cluster = leader["archive"]["destination"], cluster or leader["cluster"]
-    destination = files.destination(source)
-    by_cluster: dict[str, list[BaseBackup | Segment]] = {}
-    for file in archive_files(destination.list_files()):
-        by_cluster.setdefault(file.cluster, []).append(file)
-    if cluster is None and len(by_cluster) == 1:
-        (cluster,) = by_cluster
-    if cluster in by_cluster:
-        if not options.skip_authentication:
-            _authenticate(by_cluster[cluster], options.archive_key_file)
-        identities = encryption.read_identities(options.identity)
-        return Archive(destination, by_cluster[cluster], identities)
-    if not by_cluster:
-        raise CommandError(f"no archive found at {source}")
-    listing = "".join(f"\n  {name}  {_time_range(by_cluster[name])}" for name in sorted(by_cluster))
-    contents = f"no files for cluster {cluster}" if cluster else "several clusters"
-    raise CommandError(f"{source} contains {contents}; choose one with --cluster:{listing}")
-
-
-def _authenticate(files: list[BaseBackup | Segment], key_file: str | None) -> None:
-    """Raise CommandError unless the archive key signed every file name.
-
-    Ignoring the other files would be unsafe. If one node had the wrong key, a restore could
-    silently omit the newest writes.
-    """
-    if not key_file:
-        raise CommandError(
-            "the archive key is required to authenticate the archive; pass a copy of the nodes'"
-            " archive_key_file with --archive-key-file, or --skip-authentication if the key is lost"
-        )
-    key = ArchiveKey.read(key_file)
-    rejected = [file.name for file in files if not key.has_signed(file.name)]
-    if len(rejected) == len(files):
-        raise CommandError(
-            f"the key in {key_file} did not sign any file in the archive; pass a copy of the"
-            " archive_key_file of the cluster that wrote the archive"
-        )
-    if rejected:
-        raise CommandError(
-            f"the key in {key_file} did not sign {len(rejected)} of the archive's {len(files)}"
-            " files. If a node used another key, add that key to the key file as a new line."
-            " Otherwise the files were forged or renamed, so move them out of the archive:"
-            + "".join(f"\n  {name}" for name in rejected[:MAX_LISTED_FILES])
-        )
-
-
-def _time_range(files: list[BaseBackup | Segment]) -> str:
-    clocks = [file.clock_ms for file in files]
-    return f"{format_time(min(clocks))} to {format_time(max(clocks))}"
-
-
-def _point_in_time(admin: AdminClient, options: argparse.Namespace) -> tuple[Archive, PointInTime]:
-    if options.at is not None and options.source is None:
-        _wait_until_archived(admin, options.at)
-    archive = _archive(admin, options)
-    if options.at is None:
-        return archive, archive.point_after_entry(options.entry)
-    return archive, archive.point_at_time(options.at)
-
-
-def _wait_until_archived(admin: AdminClient, at_ms: int) -> None:
-    """Wait until the leader has archived the writes up to `at_ms`, or warn if it can't."""
-    deadline = time.monotonic() + ARCHIVE_WAIT_SECONDS
-    with Progress() as progress:
-        while True:
-            asked_at, leader = time.time(), admin.leader()
-            if not (archive := leader.get("archive")):
-                return
-            complete_at = asked_at - archive["age_seconds"] - 0.5  # The age is rounded.
-            if archive["index"] and complete_at * 1000 >= at_ms:
-                return
-            if archive["failure"] or leader["role"] != "leader" or time.monotonic() > deadline:
-                break
-            progress.show("waiting for the leader to archive the latest writes")
-            time.sleep(ARCHIVE_POLL_SECONDS)
-    print(
-        f"warning: the archive may lack writes before {format_time(at_ms)}; check `raftsql status`",
-        file=sys.stderr,
-    )
-
-
-@contextmanager
-def _rebuilt_backup(archive: Archive, point: PointInTime, directory: Path) -> Iterator[Path]:
-    """Rebuild the database as of `point` in a temporary file in `directory`, and yield its path."""
-    with TemporaryDirectory(prefix=files.TEMPORARY_PREFIX, dir=directory) as scratch:
-        path = Path(scratch) / "database.db"
-        with Progress() as progress:
-            archive.build(point, path, progress.show)
-        remove_internals(path)
-        yield path
-
 
 def _branch_flags(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("directory", type=Path, help="Data directory to create for the new node")
-    _point_in_time_flags(parser, required=True)
+    point_in_time_flags(parser, required=True)
 
 
 def _branch(admin: AdminClient, options: argparse.Namespace) -> int:
@@ -653,11 +451,11 @@ def _branch(admin: AdminClient, options: argparse.Namespace) -> int:
         raise CommandError(str(error)) from error
     if not parent.is_dir():
         raise CommandError(f"parent directory does not exist: {parent}")
-    archive, point = _point_in_time(admin, options)
+    archive, point = choose_point(admin, options)
     # An existing directory may be a mount point, whose parent is read-only or on another disk.
     scratch = Path(gettempdir()) if directory.exists() else parent
-    with _rebuilt_backup(archive, point, scratch) as path:
-        bootstrap_branch(directory, path, Files())
+    with rebuilt_backup(archive, point, scratch) as rebuilt:
+        bootstrap_branch(directory, rebuilt.path, Files())
     if options.json:
         result = {"entry": point.entry, "time": format_time(point.clock_ms)}
         print(json.dumps({"directory": str(directory), **result}))
@@ -676,14 +474,14 @@ def _history_flags(parser: argparse.ArgumentParser) -> None:
         help="Maximum number of statements to list (default: 20)",
     )  # fmt: skip
     parser.add_argument(
-        "--until", type=_time, metavar="TIME",
+        "--until", type=parse_time, metavar="TIME",
         help="List only writes up to this UTC time (default: all)",
     )  # fmt: skip
-    _archive_flags(parser)
+    archive_flags(parser)
 
 
 def _history(admin: AdminClient, options: argparse.Namespace) -> int:
-    archive = _archive(admin, options)
+    archive = choose_archive(admin, options).archive
     available, writes = archive.describe_range(), list[LoggedWrite]()
     table, until_ms = options.table or "", options.until or END_OF_TIME_MS
     with Progress() as progress:

@@ -101,6 +101,14 @@ class CatalogService(LeaderService):
         databases = [summarize(MAIN, status), *status.databases]
         return to_message(wire.ListDatabasesResponse, {"databases": databases})
 
+    async def ListSpace(
+        self, request: wire.ListSpaceRequest, context: Context
+    ) -> wire.ListSpaceResponse:
+        async def read() -> wire.ListSpaceResponse:
+            return wire.ListSpaceResponse(available_bytes=await self._available_bytes())
+
+        return await self.lead(context, "ListSpace", request, read, CHANGE_SECONDS, repeatable=True)
+
     # The Hosts service.
 
     async def ReadPlan(self, request: wire.ReadPlanRequest, context: Context) -> wire.Plan:
@@ -208,21 +216,26 @@ class CatalogService(LeaderService):
             size_bytes = summarize(MAIN, self._main.status()).size_bytes
         else:
             size_bytes = self._child(source).report.summary.size_bytes
-        for node, address in self._responsive_hosts().items():
+        for node, available in (await self._available_bytes()).items():
             # This node also needs room for the snapshot that the others fetch.
             needed = size_bytes * (2 if node == self.running.group.node_id else 1)
+            if available < needed:
+                raise CallRejected(
+                    f"not enough disk space to clone {source}: node {node} needs"
+                    f" {(needed - available >> 20) + 1} MiB more to keep min_free_bytes free"
+                )
+        return size_bytes
+
+    async def _available_bytes(self) -> dict[NodeId, int]:
+        """Return the free disk space above the reserve, for each host that responds."""
+        available, request = {}, wire.ReadSpaceRequest()
+        for node, address in self._responsive_hosts().items():
             with suppress(Unreachable):
-                request = wire.ReadSpaceRequest()
                 space = await self._dialer.call(
                     address, "ReadSpace", request, CHANGE_SECONDS, HostsStub
                 )
-                if space.available_bytes < needed:
-                    raise CallRejected(
-                        f"not enough disk space to clone {source}: node {node} needs"
-                        f" {(needed - space.available_bytes >> 20) + 1} MiB more to keep"
-                        " min_free_bytes free"
-                    )
-        return size_bytes
+                available[node] = space.available_bytes
+        return available
 
     async def _copy(self, source: str, entry: Entry) -> Path:
         target = self._supervisor.copy_path(entry)

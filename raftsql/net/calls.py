@@ -81,6 +81,7 @@ UNAUDITED_METHODS: Final = frozenset(
         "/raftsql.v1.Admin/Metrics",
         "/raftsql.v1.Admin/Inspect",
         "/raftsql.v1.Catalog/ListDatabases",
+        "/raftsql.v1.Catalog/ListSpace",
     }
 )
 """The administrative methods that are not audited, because they are called frequently and change
@@ -207,7 +208,9 @@ class Call:
 
 
 def _describe(request: Any) -> dict[str, Any]:
-    """Describe a request for the audit log, without the contents of a file."""
+    """Describe a request for the audit log, without file contents or password verifiers."""
+    if hasattr(request, "accounts"):
+        return {"request": {"users": [account.name for account in request.accounts]}}
     is_loggable = request is not None and not hasattr(request, "data")
     return {"request": MessageToDict(request) if is_loggable else {}}
 

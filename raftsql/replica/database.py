@@ -31,7 +31,14 @@ from raftsql.raft.messages import NO_NODE
 from raftsql.replica.cluster_clock import TOLERANCE_MS as CLOCK_TOLERANCE_MS
 from raftsql.replica.files.background_jobs import JobCancelled, NoChecksum
 from raftsql.replica.files.compaction import LogLimits
-from raftsql.replica.files.file_store import FileStore, IncrementalSync, PartialFile, free, shrink
+from raftsql.replica.files.file_store import (
+    SPARE_BYTES,
+    FileStore,
+    IncrementalSync,
+    PartialFile,
+    free,
+    shrink,
+)
 from raftsql.replica.files.install import FetchedSnapshot, FileMissing
 from raftsql.replica.files.shared_database import SharedDatabase, stop_sharing
 from raftsql.replica.files.stores import bootstrap_branch, bootstrap_cluster, open_stores
@@ -67,7 +74,8 @@ from raftsql.storage.files import Files
 from raftsql.util.clock import until
 
 __all__ = [
-    "CLOCK_TOLERANCE_MS", "MAX_POLL_MS", "ClientTransaction", "CommandReply", "Database",
+    "CLOCK_TOLERANCE_MS", "MAX_POLL_MS", "SPARE_BYTES",
+    "ClientTransaction", "CommandReply", "Database",
     "DatabaseStatus", "FetchedSnapshot", "FileMissing", "FileStore", "Health", "IncrementalSync",
     "JobCancelled", "Limits", "LocalReadAccess", "LogLimits", "MemberStatus", "Mode", "NoChecksum",
     "PartialFile", "Poll", "Preemption", "RaftGroup", "Read", "Release", "RepairStatus", "Report",

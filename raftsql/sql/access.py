@@ -232,7 +232,25 @@ class Inherit(msgspec.Struct, array_like=True, frozen=True, tag=7):
     """The version and the encrypted hash of each admin's password, by name."""
 
 
-Change = AddUser | SetSecret | RemoveUser | Grant | Revoke | Reencrypt | Inherit
+class Account(msgspec.Struct, array_like=True, frozen=True):
+    """The part of a `User` that a backup preserves."""
+
+    name: str
+    secret: bytes
+    role: Role
+    tables: dict[str, Role]
+
+
+class ReplaceUsers(msgspec.Struct, array_like=True, frozen=True, tag=8):
+    """Replace the users with those of a backup.
+
+    The requester and the inherited admins stay as they are, so the database keeps an admin.
+    """
+
+    accounts: list[Account]
+
+
+Change = AddUser | SetSecret | RemoveUser | Grant | Revoke | Reencrypt | Inherit | ReplaceUsers
 
 decode_access = msgspec.msgpack.Decoder(Access).decode
 
@@ -253,6 +271,8 @@ def apply_change(access: Access, change: Change, *, by: int, index: int) -> Acce
         return _add_user(access, change, index)
     if isinstance(change, Inherit):
         return _inherit(access, change, index)
+    if isinstance(change, ReplaceUsers):
+        return _replace_users(access, change, by, index)
     user = access.users.get(change.name)
     if user is None:
         raise InvalidAccessChange(f"no such user: {change.name}")
@@ -321,6 +341,30 @@ def _inherit(access: Access, change: Inherit, index: int) -> Access:
         if name not in kept:
             with suppress(InvalidAccessChange):  # The limit on users must not prevent a removal.
                 access = _add_user(access, AddUser(name, secret, Role.ADMIN), index, version)
+    return access
+
+
+def _replace_users(access: Access, change: ReplaceUsers, by: int, index: int) -> Access:
+    if not access.is_enabled:
+        raise InvalidAccessChange("only an admin may replace the users; add an admin first")
+    fixed = {name for name, user in access.users.items() if user.inherited or user.number == by}
+    accounts = {account.name: account for account in change.accounts if account.name not in fixed}
+    kept = {name: user for name, user in access.users.items() if name in fixed or name in accounts}
+    access = msgspec.structs.replace(access, users=kept)
+    for name, account in accounts.items():
+        if any(role not in (Role.READ, Role.WRITE) for role in account.tables.values()):
+            raise InvalidAccessChange("the permission on a table must be read or write")
+        if name not in access.users:
+            access = _add_user(access, AddUser(name, account.secret), index)
+        before = access.users[name]
+        after = msgspec.structs.replace(
+            before,
+            secret=account.secret,
+            since=before.since if before.secret == account.secret else index,
+            role=account.role,
+            tables={fold_name(table): role for table, role in account.tables.items()},
+        )
+        access.users[name] = _track_readable(before, after, index)
     return access
 
 

@@ -52,7 +52,12 @@ SNAPSHOT_SECONDS: Final = 600.0
 _NO_RESPONSE: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 _LOGIN_REJECTED: Final = (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.RESOURCE_EXHAUSTED)
 _CATALOG_CHANGES: Final = frozenset({"CreateDatabase", "DropDatabase"})
-_MAIN_ONLY: Final = _CATALOG_CHANGES | {"ListDatabases", "SetMemberRole", "RemoveMember"}
+_MAIN_ONLY: Final = _CATALOG_CHANGES | {
+    "ListDatabases",
+    "ListSpace",
+    "SetMemberRole",
+    "RemoveMember",
+}
 """The methods that concern all databases, and that only `main` accepts."""
 _MAYBE_RESTORED: Final = (
     "the restore may have been applied, or may still be applied; check the data before retrying"
@@ -75,6 +80,10 @@ class NodeStatus:
 
 class Unreachable(CommandError):
     """No node responded, or no node knows of a leader."""
+
+
+class Unauthenticated(CommandError):
+    """The cluster requires a login, and the URL has no valid credentials."""
 
 
 class UnknownDatabase(CommandError):
@@ -104,9 +113,20 @@ class AdminClient:
     @cached_property
     def main(self) -> AdminClient:
         """The client for the database `main`, with the same nodes and credentials."""
-        if self.database == routing.MAIN:
-            return self
-        return AdminClient(replace(self._address, database=routing.MAIN))
+        return self.for_database(routing.MAIN)
+
+    def for_database(self, name: str) -> AdminClient:
+        """Return a client for a database, with the same nodes and credentials."""
+        return self if name == self.database else AdminClient(replace(self._address, database=name))
+
+    @property
+    def user(self) -> str:
+        """The name of the URL's user, or an empty string."""
+        return self._address.user
+
+    def as_user(self, user: str, password: str) -> AdminClient:
+        """Return a client for the same database, with other credentials."""
+        return AdminClient(replace(self._address, user=user, password=password))
 
     def statuses(self) -> list[NodeStatus]:
         """Return the status of the nodes in the URL and of all other cluster members."""
@@ -228,6 +248,8 @@ class AdminClient:
                     response = invoke(request, timeout=seconds)
                 return node, to_dict(response)
             except grpc.RpcError as error:
+                if error.code() is grpc.StatusCode.UNAUTHENTICATED:
+                    raise Unauthenticated(_details(error)) from error
                 if error.code() not in _NO_RESPONSE:
                     raise CommandError(_details(error)) from error
                 unresponsive.append(node)

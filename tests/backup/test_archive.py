@@ -89,7 +89,7 @@ class ArchivedCluster:
         defaults = {"keep_seconds": 1e6, "key": ArchiveKey(KEY), "recipients": ()}
         return Archiver(
             self.solo.database, self.backups, to or Directory(self.location),
-            every_seconds=1, **(defaults | options),
+            every_seconds=1, password_keys=(), **(defaults | options),
         )  # fmt: skip
 
     async def sql(self, sql: str, *parameters: Any) -> int:

@@ -17,6 +17,8 @@ from typing import Any
 from pyrage.x25519 import Identity
 
 import raftsql
+from raftsql_driver.conninfo import parse
+from raftsql_shell.admin import AdminClient
 from tests.docs.markdown import ROOT
 from tests.docs.session import Session
 from tests.support.admin_cluster import modify_offline
@@ -242,6 +244,7 @@ def stuck_followers(session: Session) -> None:
 def deleted_accounts(session: Session) -> None:
     """Start a cluster, and delete rows by mistake just before the page runs `raftsql history`."""
     machines = running_machines(session)
+    orders = AdminClient(parse(session.environment["RAFTSQL_URL"])).for_database("orders")
 
     def make_mistake(_: Session, line: str) -> str:
         machines.wait_until_archived()
@@ -250,6 +253,17 @@ def deleted_accounts(session: Session) -> None:
         machines.wait_until_archived()
         return line
 
+    def add_database(_: Session, line: str) -> str:
+        session.run("raftsql database create orders")
+        return line
+
+    def wait_for_archives(_: Session, line: str) -> str:
+        machines.wait_until_archived()
+        wait_until_archived(orders.leader)
+        return line
+
+    session.hooks["raftsql backup --all"] = add_database
+    session.hooks["raftsql restore --all --at"] = wait_for_archives
     session.hooks["raftsql history"] = make_mistake
 
 

@@ -11,12 +11,14 @@ from raftsql.sql.access import (
     READS,
     WRITES,
     Access,
+    Account,
     AddUser,
     Change,
     Grant,
     InvalidAccessChange,
     Reencrypt,
     RemoveUser,
+    ReplaceUsers,
     Revoke,
     Role,
     SetSecret,
@@ -45,6 +47,29 @@ ANN = AddUser("ann", b"hash")
 def test_first_user_must_be_admin() -> None:
     with pytest.raises(InvalidAccessChange, match="admin"):
         after(ANN)
+
+
+def test_replacing_users_keeps_requester_and_unchanged_passwords() -> None:
+    before = after(ROOT, ANN, AddUser("bob", b"hash"), AddUser("eve", b"hash"))
+    accounts = [
+        Account("root", b"old", Role.NONE, {}),
+        Account("ann", b"hash", Role.NONE, {"Orders": Role.READ}),
+        Account("bob", b"old", Role.WRITE, {}),
+        Account("new", b"old", Role.READ, {}),
+    ]
+    users = apply_change(before, ReplaceUsers(accounts), by=1, index=50).users
+    assert users["root"] == before.users["root"]
+    assert {name: user.since for name, user in users.items()} == {
+        "root": 10, "ann": 11, "bob": 50, "new": 50,
+    }  # fmt: skip
+    assert (users["ann"].tables, users["ann"].can_read_since("orders")) == ({"orders": 1}, 50)
+    assert list(before.users) == ["root", "ann", "bob", "eve"]
+
+
+def test_only_admin_can_replace_users() -> None:
+    for start in (NO_USERS, after(ROOT, ANN)):
+        with pytest.raises(InvalidAccessChange, match="only an admin"):
+            after(ReplaceUsers([]), start=start, by=2)
 
 
 def test_everything_is_allowed_without_users() -> None:

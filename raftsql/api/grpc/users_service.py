@@ -27,13 +27,16 @@ from raftsql.net.calls import CALL, Call, Context
 from raftsql.net.dialer import Dialer
 from raftsql.replica.database import Database, Preemption, RequestError
 from raftsql.sql.access import (
+    Account,
     AddUser,
     Grant,
     Reencrypt,
     RemoveUser,
+    ReplaceUsers,
     Revoke,
     Role,
     SetSecret,
+    User,
     fold_name,
 )
 from raftsql.sql.access import Change as AnyChange
@@ -101,9 +104,7 @@ class UsersService(LeaderService):
             if not database.group.leads:
                 continue
             for user in self._authenticator.users_to_reencrypt():
-                try:
-                    verifier = secret.decrypt(user.secret, user.name)
-                except DecryptionError:
+                if (verifier := self._verifier_of(user)) is None:
                     if user.secret not in reported:
                         reported.add(user.secret)
                         log.error(
@@ -146,7 +147,7 @@ class UsersService(LeaderService):
         async def change() -> users_pb2.ChangeResponse:
             self._check_may_change(request, call)  # Check again with the leader's current users.
             async with self.changing_users():
-                return await self._change(request, 0 if call.caller is None else call.caller.number)
+                return await self._propose(await self._change_of(request), call)
 
         return await self.lead(context, "Change", request, change, CHANGE_SECONDS)
 
@@ -161,6 +162,73 @@ class UsersService(LeaderService):
         ]
         return users_pb2.ListResponse(users=users)
 
+    async def ExportUsers(
+        self, request: users_pb2.ExportUsersRequest, context: Context
+    ) -> users_pb2.ExportUsersResponse:
+        if not request.stale:
+            try:
+                await self.running.catch_up(CHANGE_SECONDS)
+            except RequestError as error:
+                raise CallRejected(f"cannot read the users: {error}") from error
+        self._check_is_admin_of_main(CALL.get())
+        response = users_pb2.ExportUsersResponse()
+        for name, user in sorted(self._authenticator.access().users.items()):
+            if user.inherited:
+                continue
+            if (verifier := self._verifier_of(user)) is None:
+                raise CallRejected(
+                    f"cannot decrypt the password of user {name}; add the old cluster secret to the"
+                    " secret file, or set a new password"
+                )
+            tables = {table: _ROLE_MESSAGES[role] for table, role in user.tables.items()}
+            response.accounts.add(
+                name=name, verifier=verifier, role=_ROLE_MESSAGES[user.role], tables=tables
+            )
+        return response
+
+    async def ImportUsers(
+        self, request: users_pb2.ImportUsersRequest, context: Context
+    ) -> users_pb2.ChangeResponse:
+        call = CALL.get()
+
+        async def replace() -> users_pb2.ChangeResponse:
+            self._check_is_admin_of_main(call)
+            change = ReplaceUsers([self._account_of(account) for account in request.accounts])
+            async with self.changing_users():
+                return await self._propose(change, call)
+
+        return await self.lead(context, "ImportUsers", request, replace, CHANGE_SECONDS)
+
+    def _check_is_admin_of_main(self, call: Call) -> None:
+        call.authorize()
+        user = self._authenticator.user_of(call.caller)
+        if user is not None and self._authenticator.database != MAIN and not user.inherited:
+            raise AuthError(
+                f"permission denied: user {user.name} is not an admin of the database main",
+                grpc.StatusCode.PERMISSION_DENIED,
+            )
+
+    def _verifier_of(self, user: User) -> bytes | None:
+        try:
+            return self._authenticator.secret.decrypt(user.secret, user.name)
+        except DecryptionError:
+            return None
+
+    def _account_of(self, account: users_pb2.Account) -> Account:
+        """Encrypt an imported verifier. An unchanged password keeps its tokens and connections."""
+        name = account.name
+        try:
+            auth.decode_verifier(account.verifier)
+        except msgspec.DecodeError as error:
+            raise CallRejected(f"invalid password verifier for user {name[:80]!r}") from error
+        user = self._authenticator.access().users.get(name)
+        if user is not None and self._verifier_of(user) == account.verifier:
+            secret = user.secret
+        else:
+            secret = self._authenticator.secret.encrypt(account.verifier, name)
+        tables = {table: _role(role) for table, role in sorted(account.tables.items())}
+        return Account(name, secret, _role(account.role), tables)
+
     def _check_may_change(self, request: users_pb2.ChangeRequest, call: Call) -> None:
         """Raise CallRejected unless the caller is an admin, is changing their own password, or may
         create the first user."""
@@ -169,15 +237,13 @@ class UsersService(LeaderService):
         elif not (request.WhichOneof("action") == "password" and request.user == call.caller.name):
             self._authenticator.check_role(call.caller, Role.ADMIN)
 
-    async def _change(
-        self, request: users_pb2.ChangeRequest, actor: int
-    ) -> users_pb2.ChangeResponse:
+    async def _propose(self, change: AnyChange, call: Call) -> users_pb2.ChangeResponse:
         """Propose a change to the users.
 
         If a transaction blocks an administrator's change for `ABORT_AFTER_SECONDS`, roll the
         transaction back. Other users wait for it.
         """
-        database, change = self.running, await self._change_of(request)
+        database, actor = self.running, 0 if call.caller is None else call.caller.number
         await self._check_table(change)
         user = self._authenticator.access().user_by_number(actor)
         may_preempt = actor == 0 or (user is not None and user.role is Role.ADMIN)

@@ -1,0 +1,78 @@
+"""The manifest of a backup of all databases.
+
+`raftsql backup --all` writes one backup file for each database, and then `manifest.json`. A
+directory without a manifest is incomplete. The manifest lists each database with the digest of its
+file, and with its users. It contains password verifiers, so it is encrypted like the other files.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Literal
+
+import msgspec
+from blake3 import blake3
+
+from raftsql.backup.archive import ENCRYPTED_EXTENSION
+from raftsql.backup.files import BackupFileError
+from raftsql_common import routing
+
+NAMES: Final = ("manifest.json", f"manifest.json{ENCRYPTED_EXTENSION}")
+"""The names of a plain and of an encrypted manifest."""
+
+
+class SavedUser(msgspec.Struct, frozen=True):
+    name: str
+    verifier: bytes
+    """The password verifier. It is not encrypted, so that any cluster can use it."""
+    role: Literal["none", "read", "write", "admin"]
+    tables: dict[str, Literal["read", "write"]]
+
+
+class SavedDatabase(msgspec.Struct, frozen=True):
+    name: str
+    file: str
+    index: int
+    """The last log entry that the file contains."""
+    size_bytes: int
+    digest: str
+    """The BLAKE3 digest. Like the size, it covers the file before compression and encryption."""
+    users: list[SavedUser]
+
+
+class _Manifest(msgspec.Struct, frozen=True):
+    format: Literal[1]
+    databases: list[SavedDatabase]
+    digest: str
+    """The digest of `databases`. A damaged verifier would otherwise lock a user out."""
+
+
+def encode_manifest(databases: list[SavedDatabase]) -> bytes:
+    manifest = _Manifest(1, databases, _digest_of(databases))
+    return msgspec.json.format(msgspec.json.encode(manifest)) + b"\n"
+
+
+def decode_manifest(data: bytes, location: str) -> list[SavedDatabase]:
+    """Return the databases in the manifest from `location`. Raises BackupFileError."""
+    try:
+        manifest = msgspec.json.decode(data, type=_Manifest)
+    except (msgspec.DecodeError, UnicodeError) as error:
+        problem = str(error)
+    else:
+        if not (problem := _problem_of(manifest)):
+            return manifest.databases
+    raise BackupFileError(f"{location} is damaged: {problem}; use another copy of the backup")
+
+
+def _problem_of(manifest: _Manifest) -> str:
+    if manifest.digest != _digest_of(manifest.databases):
+        return "its digest does not match its contents"
+    for database in manifest.databases:
+        if routing.name_error(database.name) or "/" in database.file:
+            return "it contains an invalid name"
+    if [database.name for database in manifest.databases].count(routing.MAIN) != 1:
+        return "it must list the database main once"
+    return ""
+
+
+def _digest_of(databases: list[SavedDatabase]) -> str:
+    return blake3(msgspec.json.encode(databases, order="deterministic")).hexdigest()

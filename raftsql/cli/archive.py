@@ -1,0 +1,282 @@
+"""Finds and authenticates an archive, and rebuilds a point in time from it.
+
+The archive of `main` is at `archive_to`, and that of another database is in `databases/NAME-ID`
+below it. The location therefore says whose archive it should be, and the signatures confirm that.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Final, NamedTuple, TypeAlias
+
+from raftsql.backup import encryption, files
+from raftsql.backup.archive import (
+    Archive,
+    BaseBackup,
+    PointInTime,
+    Segment,
+    archive_files,
+    format_time,
+)
+from raftsql.backup.signing import ArchiveKey
+from raftsql.cli.backup_files import identity_flag
+from raftsql.databases.catalog import Entry, decode_catalog
+from raftsql.engine.files.backup import remove_internals
+from raftsql.engine.files.snapshot import open_immutable
+from raftsql.engine.sqlite import system_tables
+from raftsql.sql.access import Access
+from raftsql_common.routing import DIRECTORY, MAIN
+from raftsql_shell.admin import AdminClient
+from raftsql_shell.output import CommandError, Progress
+
+MAX_LISTED_FILES: Final = 20
+"""Maximum number of file names in an error message."""
+
+ARCHIVE_WAIT_SECONDS: Final = 60.0
+"""Maximum time that `--at` waits for a running cluster to archive the requested writes."""
+
+ARCHIVE_POLL_SECONDS: Final = 0.2
+
+
+_DATABASE_ARCHIVE: Final = re.compile(rf"(?:.*/)?{DIRECTORY}/([^/]+)-([0-9a-f]{{16}})/*")
+
+_Files: TypeAlias = list[BaseBackup | Segment]
+
+
+class Now(int):
+    """The time of the argument `now`, in milliseconds since the Unix epoch."""
+
+
+class OpenArchive(NamedTuple):
+    """The archive of one database of one cluster."""
+
+    archive: Archive
+    location: str
+    cluster: str
+    key: ArchiveKey | None
+    """The key that signed the files, or None with --skip-authentication."""
+
+
+class Rebuilt(NamedTuple):
+    """A backup file that was rebuilt from an archive, and what its system tables contained."""
+
+    path: Path
+    access: Access
+    databases: list[Entry]
+    """The other databases. Only `main` lists them."""
+
+
+def point_in_time_flags(parser: argparse.ArgumentParser, *, required: bool) -> None:
+    """Add the flags that select a point in time in an archive."""
+    point = parser.add_mutually_exclusive_group(required=required)
+    point.add_argument(
+        "--at", type=parse_time, metavar="TIME",
+        help="Restore all writes up to and including this time: 'now', or a UTC time such as "
+        "'2026-05-01 09:30:00'",
+    )  # fmt: skip
+    point.add_argument(
+        "--entry", type=int, metavar="N", help="Restore the state immediately after log entry N"
+    )
+    archive_flags(parser)
+
+
+def archive_flags(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--from", dest="source", metavar="ARCHIVE",
+        help="Directory or object store URL of the archive (default: the leader's archive_to)",
+    )  # fmt: skip
+    parser.add_argument(
+        "--cluster", metavar="ID", help="Cluster to use, if the archive contains more than one"
+    )
+    identity_flag(parser)
+    authentication = parser.add_mutually_exclusive_group()
+    authentication.add_argument(
+        "--archive-key-file", default=os.environ.get("RAFTSQL_ARCHIVE_KEY_FILE"), metavar="FILE",
+        help="File with the key that authenticates the archive (default: "
+        "$RAFTSQL_ARCHIVE_KEY_FILE)",
+    )  # fmt: skip
+    authentication.add_argument(
+        "--skip-authentication", action="store_true",
+        help="Read the archive without its key, and therefore accept forged files",
+    )  # fmt: skip
+
+
+def parse_time(text: str) -> int:
+    """Parse a time argument, and return it in milliseconds since the Unix epoch."""
+    if text == "now":
+        return Now(time.time_ns() // 1_000_000)
+    try:
+        at = datetime.fromisoformat(text)
+    except ValueError:
+        raise argparse.ArgumentTypeError(
+            f"invalid time: {text!r}; expected a UTC time such as '2026-05-01 09:30:00'"
+        ) from None
+    at = at if at.tzinfo else at.replace(tzinfo=UTC)
+    now = datetime.now(UTC)
+    if at > now + timedelta(minutes=1):  # A node's clock may be ahead.
+        raise argparse.ArgumentTypeError(
+            f"{text!r} is in the future; times are in UTC, and it is now {now:%Y-%m-%d %H:%M:%S}"
+        )
+    return round(at.timestamp() * 1000)
+
+
+def choose_archive(admin: AdminClient, options: argparse.Namespace) -> OpenArchive:
+    """Open the archive given with --from, or the database's configured archive by default."""
+    if options.source is not None:
+        return open_archive(options.source, options.cluster, options)
+    leader = admin.leader()
+    if not leader.get("archive"):
+        raise CommandError(
+            "the cluster has no archive; set archive_to, or specify an archive with --from"
+        )
+    location = leader["archive"]["destination"]
+    return open_archive(location, options.cluster or leader["cluster"], options)
+
+
+def _owner_of(location: str) -> tuple[str, str | None]:
+    """Return the name of the database that archives to a location, and its ID if known."""
+    match = _DATABASE_ARCHIVE.fullmatch(
+        location if "://" in location else os.path.abspath(location)
+    )
+    return (match[1], match[2]) if match else (MAIN, None)
+
+
+def location_of(root: str, database: Entry) -> str:
+    """Return the location of a database's archive, given that of `main`."""
+    return f"{root.rstrip('/')}/{DIRECTORY}/{database.name}-{database.id}"
+
+
+def check_owner(location: str, database: str) -> None:
+    """Raise CommandError unless a location holds the archive of `database`."""
+    owner, _ = _owner_of(location)
+    if owner == database:
+        return
+    problem = f"{location} is the archive of the database {owner}, not of {database}"
+    if owner != MAIN:
+        raise CommandError(f"{problem}; put {owner} in the URL, and omit --all")
+    parent = f"{location.rstrip('/')}/{DIRECTORY}"
+    locations = [f"{parent}/{name}" for name in files.destination(parent).list_directories()]
+    listing = "".join(f"\n  {each}" for each in locations if _owner_of(each)[0] == database)
+    hint = f", or pass one of these to --from:{listing}" if listing else ""
+    raise CommandError(f"{problem}; restore every database with --all{hint}")
+
+
+def list_clusters(location: str) -> dict[str, _Files]:
+    """Return the files at a location by cluster ID. They are not authenticated."""
+    by_cluster: dict[str, _Files] = {}
+    for file in archive_files(files.destination(location).list_files()):
+        by_cluster.setdefault(file.cluster, []).append(file)
+    return by_cluster
+
+
+def open_archive(location: str, cluster: str | None, options: argparse.Namespace) -> OpenArchive:
+    """Open the archive at a location. `cluster` may be None if only one cluster has files there."""
+    database, database_id = _owner_of(location)
+    by_cluster, cluster = list_clusters(location), database_id or cluster
+    if cluster is None and len(by_cluster) == 1:
+        (cluster,) = by_cluster
+    if cluster in by_cluster:
+        found, key = by_cluster[cluster], None
+        if not options.skip_authentication:
+            key = _authenticate(found, options.archive_key_file, database)
+        identities = encryption.read_identities(options.identity)
+        archive = Archive(files.destination(location), found, identities)
+        return OpenArchive(archive, location, cluster, key)
+    if not by_cluster:
+        raise CommandError(f"no archive found at {location}")
+    if database_id:
+        raise CommandError(
+            f"{location} contains only files of another database (ID {min(by_cluster)}); replace"
+            " them with a copy of the original files"
+        )
+    listing = "".join(f"\n  {name}  {_time_range(by_cluster[name])}" for name in sorted(by_cluster))
+    contents = f"no files for cluster {cluster}" if cluster else "several clusters"
+    raise CommandError(f"{location} contains {contents}; choose one with --cluster:{listing}")
+
+
+def _authenticate(files: _Files, key_file: str | None, database: str) -> ArchiveKey:
+    """Return the archive key of a database. Raise CommandError unless it signed every file name.
+
+    Ignoring the other files would be unsafe. If one node had the wrong key, a restore could
+    silently omit the newest writes.
+    """
+    if not key_file:
+        raise CommandError(
+            "the archive key is required to authenticate the archive; pass a copy of the nodes'"
+            " archive_key_file with --archive-key-file, or --skip-authentication if the key is lost"
+        )
+    key = ArchiveKey.read(key_file, database)
+    rejected = [file.name for file in files if not key.has_signed(file.name)]
+    if len(rejected) == len(files):
+        raise CommandError(
+            f"the key in {key_file} did not sign any file in the archive of {database}; pass a copy"
+            " of the archive_key_file of the cluster that wrote the archive. If the key is right,"
+            " the files belong to another database, and must be in its `databases/NAME-ID`"
+        )
+    if rejected:
+        raise CommandError(
+            f"the key in {key_file} did not sign {len(rejected)} of the archive's {len(files)}"
+            " files. If a node used another key, add that key to the key file as a new line."
+            " Otherwise the files were forged or renamed, so move them out of the archive:"
+            + "".join(f"\n  {name}" for name in rejected[:MAX_LISTED_FILES])
+        )
+    return key
+
+
+def _time_range(files: _Files) -> str:
+    clocks = [file.clock_ms for file in files]
+    return f"{format_time(min(clocks))} to {format_time(max(clocks))}"
+
+
+def choose_point(admin: AdminClient, options: argparse.Namespace) -> tuple[Archive, PointInTime]:
+    """Return the archive and the point in time that the options select."""
+    if options.at is not None and options.source is None:
+        wait_until_archived(admin, options.at)
+    archive = choose_archive(admin, options).archive
+    if options.at is None:
+        return archive, archive.point_after_entry(options.entry)
+    return archive, archive.point_at_time(options.at)
+
+
+def wait_until_archived(admin: AdminClient, at_ms: int) -> None:
+    """Wait until the leader has archived the writes up to `at_ms`, or warn if it can't."""
+    deadline = time.monotonic() + ARCHIVE_WAIT_SECONDS
+    with Progress() as progress:
+        while True:
+            asked_at, leader = time.time(), admin.leader()
+            if not (archive := leader.get("archive")):
+                return
+            complete_at = asked_at - archive["age_seconds"] - 0.5  # The age is rounded.
+            if archive["index"] and complete_at * 1000 >= at_ms:
+                return
+            if archive["failure"] or leader["role"] != "leader" or time.monotonic() > deadline:
+                break
+            progress.show("waiting for the leader to archive the latest writes")
+            time.sleep(ARCHIVE_POLL_SECONDS)
+    print(
+        f"warning: the archive may lack writes before {format_time(at_ms)}; check `raftsql status`",
+        file=sys.stderr,
+    )
+
+
+@contextmanager
+def rebuilt_backup(archive: Archive, point: PointInTime, directory: Path) -> Iterator[Rebuilt]:
+    """Rebuild the database as of `point` in a temporary file in `directory`."""
+    with TemporaryDirectory(prefix=files.TEMPORARY_PREFIX, dir=directory) as scratch:
+        path = Path(scratch) / "database.db"
+        with Progress() as progress:
+            archive.build(point, path, progress.show)
+        with closing(open_immutable(path)) as connection:
+            access = system_tables.access(connection)
+            catalog = decode_catalog(system_tables.metadata(connection))
+        remove_internals(path)
+        yield Rebuilt(path, access, [entry for entry in catalog.entries.values() if entry.is_ready])

@@ -1,0 +1,112 @@
+"""Writing and reading backup files, for one database or for all of them."""
+
+from __future__ import annotations
+
+import argparse
+import shutil
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, nullcontext
+from pathlib import Path
+from tempfile import TemporaryFile, gettempdir
+from typing import IO, Any
+
+from raftsql.backup import encryption, files
+from raftsql.engine.files.backup import dump
+from raftsql.engine.files.snapshot import Disk, open_immutable
+from raftsql.replica.database import IncrementalSync
+from raftsql_shell.admin import AdminClient
+from raftsql_shell.backup import receive
+from raftsql_shell.output import CommandError
+
+
+def download(admin: AdminClient, node: str, copy: Path, options: argparse.Namespace) -> Any:
+    """Back up a database to the file `copy`, and return the backup's log index, size and digest."""
+    with copy.open("wb") as file:
+        received = receive(_syncing(admin.backup(node), copy), file)
+    if not options.unchecked:
+        _check_integrity(copy, received.node_id)
+    return received
+
+
+def _syncing(parts: Iterator[Any], path: Path) -> Iterator[Any]:
+    """Yield the parts of a backup, and sync the file at `path` while the caller writes them."""
+    with IncrementalSync(Disk(), path) as syncer:
+        for part in parts:
+            yield part
+            syncer.sync_if_due()
+
+
+def size_and_time(size_bytes: int, seconds: float) -> str:
+    return f"{size_bytes / (1 << 20):.1f} MiB in {seconds:.1f} s"
+
+
+def _check_integrity(path: Path, node_id: int) -> None:
+    if corruption := files.find_file_corruption(path):
+        raise CommandError(
+            f"the database of node {node_id} is corrupted, so no backup was saved: {corruption}. "
+            "Use --node to back up another node, and run `raftsql verify`"
+        )
+
+
+def write_backup(copy: Path, out: IO[bytes], options: argparse.Namespace) -> None:
+    """Write the backup file `copy` to `out`, converted and then encrypted as the options say."""
+    if not options.encrypt_to:
+        _convert(copy, out, options)
+    elif options.sql or options.compression:
+        with TemporaryFile() as converted:
+            _convert(copy, converted, options)
+            converted.seek(0)
+            encryption.encrypt(converted, out, options.encrypt_to)
+    else:
+        with copy.open("rb") as source:
+            encryption.encrypt(source, out, options.encrypt_to)
+
+
+def _convert(copy: Path, out: IO[bytes], options: argparse.Namespace) -> None:
+    """Write the backup file `copy` to `out`, applying the --sql and compression options."""
+    method = options.compression
+    with files.compressed(method, out) if method else nullcontext(out) as output:
+        if not options.sql:
+            with copy.open("rb") as source:
+                shutil.copyfileobj(source, output, files.PART_BYTES)
+            return
+        with closing(open_immutable(copy)) as connection:
+            connection.execute("BEGIN")
+            for statement in dump(connection):
+                output.write(statement.encode())
+
+
+@contextmanager
+def local_path(file: str) -> Iterator[Path]:
+    """Yield a local path for `file`, downloading it first if it is in an object store."""
+    if "://" not in file:
+        yield Path(file)
+        return
+    destination, name = files.split_url(file)
+    if isinstance(destination, files.Directory):
+        # Read the file in place, because a copy would lack its WAL.
+        yield destination.path / name
+        return
+    with files.temporary_file(Path(gettempdir())) as fetched:
+        destination.get(name, fetched)
+        yield fetched
+
+
+@contextmanager
+def decrypted(path: Path, name: str, options: argparse.Namespace) -> Iterator[Path]:
+    """Yield `path` if the file is not encrypted, or else a temporary decrypted copy."""
+    if not encryption.is_encrypted(path):
+        yield path
+        return
+    identities = encryption.read_identities(options.identity)
+    with files.temporary_file(Path(gettempdir())) as plaintext:
+        with path.open("rb") as source, plaintext.open("wb") as target:
+            encryption.decrypt(source, target, identities, name)
+        yield plaintext
+
+
+def identity_flag(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--identity", type=Path, action="append", default=[], metavar="FILE",
+        help="File with a private age key, for an encrypted backup or archive. May be repeated",
+    )  # fmt: skip

@@ -1,0 +1,354 @@
+"""`raftsql backup --all` and `raftsql restore --all`, with real node processes."""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+from pyrage.x25519 import Identity
+
+import raftsql
+from raftsql.backup import files
+from raftsql.cli import backup_all, restore_all
+from raftsql.cli.main import INTERRUPTED, main
+from raftsql_shell.admin import AdminClient
+from raftsql_shell.output import CommandError
+from tests.backup.tenants import (
+    DATABASES,
+    add_user,
+    assert_closed,
+    assert_restored,
+    populate,
+    url_of,
+    users_of,
+    wait_for_archives,
+)
+from tests.databases.hosts import call, names, query
+from tests.support.admin_cluster import AdminCluster, query_file
+from tests.support.archive import archive_flags, write_key_file
+from tests.support.nodes import wait_until_archived
+
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
+
+
+class Old(NamedTuple):
+    """The cluster that is backed up, with a copy of its archive and two backups."""
+
+    nodes: AdminCluster
+    directory: Path
+    before_users: str
+
+
+@pytest.fixture(scope="module")
+def old(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Old]:
+    directory, identity = tmp_path_factory.mktemp("old"), Identity.generate()
+    (directory / "identity").write_text(str(identity))
+    flags = *archive_flags(directory), "--audit-log", str(directory / "audit.log")
+    with AdminCluster(directory / "nodes", 1, *flags) as nodes:
+        wait_until_archived(lambda: nodes.status(1))
+        before_users = datetime.now(UTC).isoformat()
+        populate(nodes)
+        encrypted = "encrypted", "--gzip", "--encrypt-to", str(identity.to_public())
+        for name, *options in (("plain",), encrypted):
+            result = nodes.run("backup", "--all", directory / name, *options, url=url_of(nodes))
+            assert result.code == 0, result.err
+        wait_for_archives(nodes)
+        shutil.copytree(directory / "archive", directory / "saved")
+        yield Old(nodes, directory, before_users)
+
+
+def new_cluster(directory: Path, *flags: str) -> AdminCluster:
+    """Return an empty cluster that doesn't have the old cluster's secret."""
+    (directory / "secret").write_text(os.urandom(32).hex())
+    return AdminCluster(directory / "new", 1, "--secret-file", str(directory / "secret"), *flags)
+
+
+@pytest.fixture(scope="module")
+def _untouched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[AdminCluster]:
+    with new_cluster(tmp_path_factory.mktemp("untouched")) as nodes:
+        query(nodes.url, "CREATE TABLE t AS SELECT 'untouched'")
+        yield nodes
+
+
+@pytest.fixture
+def untouched(_untouched: AdminCluster) -> Iterator[AdminCluster]:
+    """A cluster without users, which the test must not change."""
+    yield _untouched
+    assert names(_untouched.url) == ["main"]
+    assert query(_untouched.url, "SELECT * FROM t") == [("untouched",)]
+
+
+def from_archive(archive: Path, key_directory: Path, at: str = "now") -> list[str]:
+    key = str(key_directory / "archive-key")
+    return ["--at", at, "--from", str(archive), "--archive-key-file", key, "--yes"]
+
+
+def test_backup_has_private_sqlite_file_for_each_database(old: Old) -> None:
+    plain, encrypted = old.directory / "plain", old.directory / "encrypted"
+    assert {path.name for path in plain.iterdir()} == {
+        "manifest.json", *(f"{name}.db" for name in DATABASES)
+    }  # fmt: skip
+    for name in DATABASES:
+        assert query_file(plain / f"{name}.db", "SELECT * FROM t") == [(name,)]
+    for path in (plain, encrypted, *plain.iterdir(), *encrypted.iterdir()):
+        assert path.stat().st_mode & 0o077 == 0
+    assert all(path.read_bytes().startswith(b"age-") for path in encrypted.iterdir())
+
+
+def test_restores_encrypted_backup_into_cluster_without_users(old: Old, tmp_path: Path) -> None:
+    with new_cluster(tmp_path, "--audit-log", str(tmp_path / "audit.log")) as nodes:
+        identity = "--identity", old.directory / "identity"
+        result = nodes.run("restore", "--all", old.directory / "encrypted", "--yes", *identity)
+        assert (result.code, result.err) == (0, "")
+        assert_restored(nodes)
+    audit = (tmp_path / "audit.log").read_text()
+    assert "importusers" in audit
+    assert "verifier" not in audit
+
+
+def test_interrupted_restore_is_closed_and_can_be_repeated(
+    old: Old, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Each run is interrupted one change later than the previous run."""
+    allowed = remaining = 0
+
+    def counting(function: Callable[..., Any]) -> Callable[..., Any]:
+        def change(admin: AdminClient, *arguments: Any, **fields: Any) -> Any:
+            nonlocal remaining
+            if arguments[0] == "ImportUsers" or isinstance(arguments[0], Path):
+                if not remaining:
+                    raise KeyboardInterrupt
+                remaining -= 1
+            return function(admin, *arguments, **fields)
+
+        return change
+
+    monkeypatch.setattr(AdminClient, "call", counting(AdminClient.call))
+    monkeypatch.setattr(restore_all, "restore", counting(restore_all.restore))
+    with new_cluster(tmp_path) as nodes:
+        command = ["restore", "--all", str(old.directory / "plain"), "--yes", "--url", nodes.url]
+        while (code := main(command)) == INTERRUPTED:
+            assert "INCOMPLETE" in capsys.readouterr().err
+            for name in DATABASES[: allowed + 1]:
+                assert_closed(nodes, name)
+            allowed = remaining = allowed + 1
+        assert (code, allowed) == (0, 2 * len(DATABASES))
+        assert_restored(nodes)
+
+
+def test_restore_keeps_the_operator_and_names_what_it_left_out(old: Old, tmp_path: Path) -> None:
+    with new_cluster(tmp_path) as nodes:
+        call(nodes.url, "Change", user="root", add={"password": "new-pass", "role": "ROLE_ADMIN"})
+        url = url_of(nodes).replace("root-password", "new-pass")
+        add_user(url, "orders-app", "admin")  # This admin hides a user of orders until it is gone.
+        call(url, "CreateDatabase", name="extra")
+        source = from_archive(old.directory / "saved", old.directory)
+        result = nodes.run("restore", "--all", *source, "--exclude", "billing", "--json", url=url)
+        assert json.loads(result.out)["left_out"] == ["billing", "extra"], result.err
+        assert "user root of main keeps" in result.err
+        assert "removed users of main that the backup lacks: orders-app" in result.err
+        assert sorted(names(url)) == ["extra", "main", "orders"]
+        assert query(url_of(nodes, "orders-app", "orders"), "SELECT * FROM t") == [("orders",)]
+
+
+def test_restore_keeps_connections_of_unchanged_users(old: Old) -> None:
+    url = url_of(old.nodes, "orders-app", "orders")
+    with closing(raftsql.connect(url, autocommit=True)) as connection:
+        connection.execute("DELETE FROM t")
+        plain = old.directory / "plain"
+        assert old.nodes.run("restore", "--all", plain, "--yes", url=url_of(old.nodes)).code == 0
+        assert connection.execute("SELECT * FROM t").fetchall() == [("orders",)]
+
+
+def test_plain_commands_name_the_databases_that_they_leave_out(old: Old, tmp_path: Path) -> None:
+    for command in (["backup"], ["restore", "--yes"]):
+        result = old.nodes.run(*command, tmp_path / "main.db", "--json", url=url_of(old.nodes))
+        assert json.loads(result.out)["left_out"] == ["billing", "orders"]
+        assert "leaves out: billing, orders" in result.err
+    with new_cluster(tmp_path) as nodes:
+        add_user(nodes.url, "root", "admin")
+        source = from_archive(old.directory / "saved", old.directory)
+        assert "leaves out: billing, orders" in nodes.run("restore", *source, url=url_of(nodes)).err
+
+
+def test_only_admins_of_main_can_export_and_import_users(old: Old) -> None:
+    orders = url_of(old.nodes, database="orders")
+    add_user(orders, "tenant", "admin")
+    try:
+        for user in ("tenant", "orders-app"):
+            for method in ("ExportUsers", "ImportUsers"):
+                with pytest.raises(CommandError, match="permission denied"):
+                    call(url_of(old.nodes, user, "orders"), method)
+    finally:
+        call(orders, "Change", user="tenant", remove=True)
+    assert users_of(old.nodes, "orders") == ["orders-app", "orders-report", "root"]
+
+
+def test_anonymous_client_cannot_import_users(untouched: AdminCluster) -> None:
+    with pytest.raises(CommandError, match="add an admin first"):
+        call(untouched.url, "ImportUsers")
+
+
+# Interrupted and failed backups.
+
+
+@pytest.mark.parametrize("published", range(len(DATABASES) + 1))
+def test_interrupted_backup_has_no_manifest(
+    old: Old, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, published: int
+) -> None:
+    """The backup overwrites an earlier one, whose manifest must not describe the mixture."""
+    target, publish = shutil.copytree(old.directory / "plain", tmp_path / "backup"), files.publish
+    remaining = iter(range(published))
+
+    def interrupted(file: Path, name: Path) -> None:
+        if next(remaining, None) is None:
+            raise KeyboardInterrupt
+        publish(file, name)
+
+    monkeypatch.setattr(files, "publish", interrupted)
+    command = ["backup", "--all", str(target), "--url", url_of(old.nodes)]
+    assert main(command) == 1
+    assert main([*command, "--force"]) == INTERRUPTED
+    assert {path.name for path in target.iterdir()} == {f"{name}.db" for name in DATABASES}
+
+
+def test_full_disk_keeps_the_earlier_backup(
+    old: Old, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    target, download = shutil.copytree(old.directory / "plain", tmp_path / "b"), backup_all.download
+    before = {path: path.read_bytes() for path in target.iterdir()}
+
+    def fill_disk(admin: AdminClient, *arguments: Any) -> Any:
+        if admin.database == "orders":
+            raise OSError(errno.ENOSPC, "No space left on device")
+        return download(admin, *arguments)
+
+    monkeypatch.setattr(backup_all, "download", fill_disk)
+    assert main(["backup", "--all", str(target), "--force", "--url", url_of(old.nodes)]) == 1
+    assert "not enough disk space" in capsys.readouterr().err
+    assert {path: path.read_bytes() for path in target.iterdir()} == before
+
+
+# Bad input.
+
+
+def flip_last_byte(path: Path) -> None:
+    content = path.read_bytes()
+    path.write_bytes(content[:-1] + bytes([content[-1] ^ 1]))
+
+
+def change_role(path: Path) -> None:
+    path.write_text(path.read_text().replace('"write"', '"admin"'))
+
+
+@pytest.mark.parametrize(
+    ("file", "damage", "message"),
+    [
+        ("plain/manifest.json", Path.unlink, "not a complete backup"),
+        ("plain/manifest.json", flip_last_byte, "manifest.json is damaged"),
+        ("plain/manifest.json", change_role, "manifest.json is damaged"),
+        ("plain/orders.db", Path.unlink, "orders.db: No such file"),
+        ("plain/orders.db", flip_last_byte, "orders.db does not match the manifest"),
+        ("plain/orders.db", lambda p: shutil.copy(p.with_stem("billing"), p), "does not match"),
+        ("encrypted/orders.db.gz.age", flip_last_byte, "truncated or was modified"),
+        ("encrypted/manifest.json.age", flip_last_byte, "truncated or was modified"),
+    ],
+)
+def test_rejects_damaged_directory(
+    old: Old,
+    untouched: AdminCluster,
+    tmp_path: Path,
+    file: str,
+    damage: Callable[[Path], object],
+    message: str,
+) -> None:
+    kind, _, name = file.partition("/")
+    directory = shutil.copytree(old.directory / kind, tmp_path / kind)
+    damage(directory / name)
+    identity = "--identity", old.directory / "identity"
+    result = untouched.run("restore", "--all", directory, "--yes", *identity)
+    assert result.code == 1
+    assert message in result.err
+
+
+def test_rejects_wrong_keys_and_options(old: Old, untouched: AdminCluster, tmp_path: Path) -> None:
+    (tmp_path / "identity").write_text(str(Identity.generate()))
+    write_key_file(tmp_path, b"another-key" * 4)
+    plain, encrypted, saved = (old.directory / name for name in ("plain", "encrypted", "saved"))
+    cases: list[tuple[list[Any], str]] = [
+        ([plain], "the data and the users of main; pass --yes"),
+        ([plain / "main.db", "--yes"], "omit --all"),
+        ([plain, "--yes", "--exclude", "oders"], "no such database"),
+        ([encrypted, "--yes"], "pass the file with its private key"),
+        ([encrypted, "--yes", "--identity", tmp_path / "identity"], "was not encrypted to"),
+        ([saved, "--yes"], "is an archive"),
+        (["--entry", "5", "--from", saved, "--yes"], "use --at"),
+        (from_archive(saved, tmp_path), "did not sign any file"),
+        (["--at", "now", "--from", saved, "--skip-authentication"], "without the archive key"),
+        (from_archive(next(saved.glob("*/orders-*")), old.directory), "database orders, not of"),
+    ]
+    for arguments, message in cases:
+        result = untouched.run("restore", "--all", *arguments)
+        assert result.code == 1
+        assert message in result.err
+
+
+def test_does_not_open_data_that_required_login(old: Old, untouched: AdminCluster) -> None:
+    saved = old.directory / "saved"
+    result = untouched.run("restore", *from_archive(saved, old.directory))
+    assert "required a login" in result.err
+    earlier = from_archive(saved, old.directory, old.before_users)
+    assert "required a login" in untouched.run("restore", "--all", *earlier).err
+
+
+@pytest.mark.parametrize("pattern", ["*", "*.base", "*.key"])
+def test_rejects_incomplete_archive(
+    old: Old, untouched: AdminCluster, tmp_path: Path, pattern: str
+) -> None:
+    archive = shutil.copytree(old.directory / "saved", tmp_path / "archive")
+    for path in archive.glob(f"databases/orders-*/{pattern}"):
+        path.unlink()
+    result = untouched.run("restore", "--all", *from_archive(archive, old.directory))
+    assert "cannot restore orders, so nothing was changed" in result.err
+
+
+def test_rejects_archive_of_another_database(old: Old, tmp_path: Path) -> None:
+    archive = shutil.copytree(old.directory / "saved", tmp_path / "archive")
+    (billing,), (orders,) = archive.glob("*/billing-*"), archive.glob("*/orders-*")
+
+    def error(source: Path, *options: str, database: str = "orders") -> str:
+        arguments, url = from_archive(source, old.directory), url_of(old.nodes, database=database)
+        result = old.nodes.run("restore", *arguments, *options, url=url)
+        assert result.code == 1
+        return result.err
+
+    assert str(orders) in error(archive)
+    assert "database billing, not of orders" in error(billing)
+    shutil.rmtree(orders)
+    shutil.copytree(billing, orders)
+    assert "files of another database" in error(orders)
+    assert "files of another database" in error(archive, "--all")
+    renamed = billing.rename(billing.with_name(billing.name.replace("billing", "orders")))
+    assert "did not sign" in error(renamed)
+    assert "did not sign" in error(renamed.rename(tmp_path / "moved"), database="main")
+    assert_restored(old.nodes)
+
+
+def test_rejects_restore_that_does_not_fit_on_a_node(
+    old: Old,
+    untouched: AdminCluster,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    monkeypatch.setattr(restore_all, "SPARE_BYTES", 1 << 50)
+    plain = str(old.directory / "plain")
+    assert main(["restore", "--all", plain, "--yes", "--url", untouched.url]) == 1
+    assert "not enough disk space" in capsys.readouterr().err
