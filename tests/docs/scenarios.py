@@ -43,6 +43,15 @@ def create_library(session: Session) -> None:
     (session.directory / "data.sql").write_text("INSERT INTO shelf VALUES(1);")
 
 
+def create_django_package(session: Session) -> None:
+    """Create the packaged application whose settings the Django guide overrides."""
+    (session.directory / "shop").mkdir()
+    (session.directory / "shop" / "settings.py").write_text(
+        'INSTALLED_APPS = ["django.contrib.sessions"]\nMIDDLEWARE = []\n'
+    )
+    session.hooks["django-admin"] = lambda _, line: line.replace("django-admin", "python -m django")
+
+
 def local_node(session: Session) -> None:
     """Resolve the node's group and directory, because the page's code doesn't run in a shell."""
     session.substitutions["node1"] = str(session.directory / "node1")
@@ -430,6 +439,7 @@ Pages with such a setup don't need the shared cluster.
 """
 
 SETUP: dict[str, Callable[[Session], object]] = {
+    "docs/guides/django.md": create_django_package,
     "docs/guides/fastapi.md": run_uvicorn_in_background,
     "docs/guides/from-postgresql.md": create_csv_export,
     "docs/guides/from-sqlite3.md": create_sqlite_file,
