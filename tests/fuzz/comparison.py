@@ -34,6 +34,7 @@ from raftsql.sql.commands import (
     encode,
 )
 from raftsql_common.frames import Run, Work
+from raftsql_common.sqlite_config import DB_CONFIG, READER_CONFIG
 from raftsql_common.tokens import Control, quoted, tokenize
 from tests.fuzz import steps
 from tests.fuzz.reference import Environment, Outcome, Reference, image_of
@@ -221,6 +222,8 @@ class Comparison:
         assert isinstance(statement, Statement)
         for node in self._replicas.nodes:
             with closing(self.open_reference(node.applied)) as reference:
+                for option, setting in READER_CONFIG.items() - DB_CONFIG.items():
+                    reference.connection.config(option, setting)
                 self._environment.set(self._replicas.log.clock_ms, seed)
                 expected = reference.run(request)
             if expected.code == apsw.SQLITE_INTERRUPT:
