@@ -1,7 +1,8 @@
 """Verifies that the fault tests can detect violations.
 
 A run either injects a bug into the nodes, or checks a weak consistency level against a guarantee
-that the level doesn't make. The checkers must then report a violation within the first few seeds.
+that the level doesn't make. The checkers must then report the expected kind of violation within
+the first few seeds. A run that fails in another way, for example by timing out, proves nothing.
 """
 
 from __future__ import annotations
@@ -11,7 +12,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from tests.faults.history import CoverageGap, Violation
+from tests.faults.evidence import Evidence
+from tests.faults.history import Violation
 from tests.faults.injected_bugs import BUGS
 from tests.faults.networks import network
 from tests.faults.report import write
@@ -33,23 +35,39 @@ class WeakLevel:
     level: str
     guarantee: str
     faults: tuple[str, ...]
+    evidence: Evidence
 
 
 WEAK_LEVELS: Final = (
-    WeakLevel("registers", "stale", "linearizable registers", ("isolate",)),
-    WeakLevel("registers", "session", "linearizable registers", ("isolate",)),
     WeakLevel(
-        "registers", "linearizable", "reads beyond the drift bound", ("stalled leader clock",)
+        "registers", "stale", "linearizable registers", ("isolate",), Evidence.NOT_LINEARIZABLE
     ),
-    WeakLevel("lists", "stale", "strict serializability", ("isolate",)),
-    WeakLevel("sessions", "stale", "monotonic reads", ("isolate", "pause")),
-    WeakLevel("staleness", "unbounded", "bounded staleness", ("isolate", "pause")),
+    WeakLevel(
+        "registers", "session", "linearizable registers", ("isolate",), Evidence.NOT_LINEARIZABLE
+    ),
+    WeakLevel(
+        "registers",
+        "linearizable",
+        "reads beyond the drift bound",
+        ("stalled leader clock",),
+        Evidence.NOT_LINEARIZABLE,
+    ),
+    WeakLevel("lists", "stale", "strict serializability", ("isolate",), Evidence.NOT_SERIALIZABLE),
+    WeakLevel(
+        "sessions", "stale", "monotonic reads", ("isolate", "pause"), Evidence.OLDER_THAN_SESSION
+    ),
+    WeakLevel(
+        "staleness", "unbounded", "bounded staleness", ("isolate", "pause"), Evidence.TOO_STALE
+    ),
 )
 
 
 @dataclass(slots=True)
 class Detection:
-    """The result of searching for a violation. `seed` is None if none was found."""
+    """The result of searching for a violation.
+
+    If none was found, `seed` is None, and `outcome` is the last run that failed in another way.
+    """
 
     name: str
     description: str
@@ -77,7 +95,7 @@ class Detection:
 
 
 def find_bug(name: str, *, kind: str = "", start: int = 1, max_seeds: int = MAX_SEEDS) -> Detection:
-    """Inject a bug, and run seeds until one reports a violation."""
+    """Inject a bug, and run seeds until one reports the violation that the bug must cause."""
     bug = BUGS[name]
     runs = (
         _run(
@@ -90,7 +108,7 @@ def find_bug(name: str, *, kind: str = "", start: int = 1, max_seeds: int = MAX_
         )
         for seed in range(start, start + max_seeds)
     )
-    return _first_violation(name, bug.description, runs, max_seeds)
+    return _first_violation(name, bug.description, bug.evidence, runs, max_seeds)
 
 
 def find_weak_level_violation(
@@ -108,7 +126,11 @@ def find_weak_level_violation(
         for seed in range(start, start + max_seeds)
     )
     return _first_violation(
-        f"{case.workload} at {case.level}", f"breaks {case.guarantee}", runs, max_seeds
+        f"{case.workload} at {case.level}",
+        f"breaks {case.guarantee}",
+        case.evidence,
+        runs,
+        max_seeds,
     )
 
 
@@ -129,12 +151,14 @@ def _run(seed: int, kind: str, **options: object) -> Outcome:
 
 
 def _first_violation(
-    name: str, description: str, runs: Iterable[Outcome], max_seeds: int
+    name: str, description: str, evidence: Evidence, runs: Iterable[Outcome], max_seeds: int
 ) -> Detection:
+    failed = None
     for tried, outcome in enumerate(runs, 1):
-        if found := [item for item in outcome.violations if not isinstance(item, CoverageGap)]:
+        if outcome.violations:
+            failed = outcome
             for log in outcome.logs.values():
                 assert_bug_is_current(name, log)
-            violations = [violation for violation in found if violation.witness] or found
-            return Detection(name, description, outcome.seed, tried, violations[0], outcome)
-    return Detection(name, description, None, max_seeds, None)
+        if violation := next(filter(evidence.is_shown_by, outcome.violations), None):
+            return Detection(name, description, outcome.seed, tried, violation, outcome)
+    return Detection(name, description, None, max_seeds, None, failed)

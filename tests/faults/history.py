@@ -73,10 +73,7 @@ class Violation:
 
 
 class CoverageGap(Violation):
-    """A situation that a run was required to test but did not.
-
-    A gap fails the run, but doesn't count as the detection of an injected bug.
-    """
+    """A situation that a run was required to test but did not. A gap fails the run."""
 
 
 class History:

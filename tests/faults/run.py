@@ -17,6 +17,7 @@ import raftsql
 from raftsql_common.routing import MAIN
 from raftsql_proto import admin_pb2
 from raftsql_shell.output import CommandError
+from tests.faults.checkers import logs
 from tests.faults.history import CoverageGap, Violation
 from tests.faults.injected_bugs import injected_in_clients
 from tests.faults.lifecycle import Event
@@ -202,6 +203,7 @@ class Run:
             outcome.violations += _in_database(database, found)
             await connection.close()
         outcome.logs = {number: nodes.log(number) for number in nodes.processes}
+        outcome.violations += logs.violations(outcome.logs)
 
     async def _run_nemesis(self, nodes: FaultyNodes, clients: list[asyncio.Task[None]]) -> None:
         """Run the nemesis, and reraise the exception of any client that failed."""

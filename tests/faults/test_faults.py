@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import traceback
 from contextlib import ExitStack
 from itertools import pairwise
 from pathlib import Path
 
 import pytest
 
+from raftsql.engine.errors import Diverged
 from raftsql.raft.leader import Leader
 from raftsql_driver.local.replica import Replica
 from tests.faults import detection
-from tests.faults.history import CoverageGap
+from tests.faults.checkers import logs
+from tests.faults.evidence import Evidence
+from tests.faults.history import CoverageGap, Violation
 from tests.faults.injected_bugs import BUGS, _disable_check_quorum, injected_in_clients
 from tests.faults.nemesis import CHILD_FAULTS, FAULTS
 from tests.faults.network import bridge, halves, one_way, ring
@@ -139,9 +143,34 @@ def test_driver_bug_is_removed_after_run() -> None:
     assert Replica._is_fresh is original
 
 
-def test_coverage_gap_does_not_count_as_detection() -> None:
-    outcome = Outcome(1, "proxies", SECONDS, [], violations=[CoverageGap("no restore")])
-    assert detection._first_violation("bug", "", [outcome], 1).violation is None
+def search(evidence: Evidence, *failures: Violation) -> detection.Detection:
+    """Search for `evidence` in runs that fail with one violation each."""
+    runs = [Outcome(seed, "", SECONDS, [], violations=[v]) for seed, v in enumerate(failures, 1)]
+    return detection._first_violation("bug", "", evidence, runs, len(runs))
+
+
+@pytest.mark.parametrize("evidence", Evidence, ids=lambda evidence: evidence.name)
+def test_failure_without_evidence_does_not_count_as_detection(evidence: Evidence) -> None:
+    result = search(
+        evidence,
+        CoverageGap("no restore"),
+        Violation("the run was aborted: TimeoutError"),
+        Violation("the replicas could not be compared: no node responded"),
+        Violation("register 1 could not be checked: too many states"),
+        Violation("unexpected OperationalError: leadership was lost"),
+    )
+    assert result.violation is None
+
+
+def test_violation_of_another_guarantee_does_not_count_as_detection() -> None:
+    lost, stale = Violation("set 0 lacks [31]"), Violation("register 1 is not linearizable")
+    assert search(Evidence.NOT_LINEARIZABLE, lost, stale).seed == 2
+
+
+def test_divergence_in_node_log_is_a_violation() -> None:
+    log = "".join(traceback.format_exception(Diverged("a statement changes different rows")))
+    (violation,) = logs.violations({1: "this node is leader in term 2", 2: log})
+    assert Evidence.DIVERGENCE.is_shown_by(violation)
 
 
 def test_default_plan_stays_within_the_drift_bound() -> None:
