@@ -170,7 +170,8 @@ faults-databases: $(STAMP) ## Run the fault tests on three databases at once (MI
 	$(BIN)/python -m tests.faults --mixed --databases 3 --minutes $(MINUTES) --report build/faults-databases
 
 faults-mutants: $(STAMP) ## Check that the fault tests detect every injected bug (or only BUGS=a,b)
-	$(BIN)/python -m tests.faults --injected-bugs $(if $(BUGS),--inject $(BUGS),--weak-levels) --jobs 2
+	$(BIN)/python -m tests.faults --injected-bugs $(if $(BUGS),--inject $(BUGS),--weak-levels) --jobs 2 \
+		--report build/faults-mutants
 
 soak: $(STAMP) ## Check for resource leaks under steady load (SOAK_MINUTES=30)
 	$(BIN)/python -m tests.faults.soak --minutes $(SOAK_MINUTES) --json build/soak.json --plot build/soak.svg

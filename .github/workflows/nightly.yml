@@ -18,14 +18,17 @@ jobs:
       - run: sudo apt-get update && sudo apt-get install -y nftables
       - run: make .venv/.stamp PYTHON=3.13 && mkdir -p build
       # The fault tests need root to create network namespaces.
-      - run: sudo --preserve-env env "PATH=$PATH" make test-nightly MINUTES=20
-      - if: failure()
+      - run: sudo --preserve-env env "PATH=$PATH" make test-nightly MINUTES=20 2>&1 | tee build/nightly.log
+        shell: bash # Sets pipefail.
+      - if: always()
         run: sudo chown -R "$USER" build
-      - if: failure()
+      - if: always()
         uses: actions/upload-artifact@v5
         with:
           name: reports
-          path: build
+          path: |
+            build
+            !build/django-*
           if-no-files-found: ignore
 
   flaky-tests:

@@ -17,7 +17,6 @@ from multiprocessing import get_context
 from pathlib import Path
 
 from tests.faults import detection
-from tests.faults.document import replace_section
 from tests.faults.injected_bugs import BUGS
 from tests.faults.nemesis import CHILD_FAULTS, FAULTS
 from tests.faults.networks import network
@@ -94,7 +93,6 @@ def parse_options() -> argparse.Namespace:
     add("--jobs", type=int, default=1, help="Number of bugs to check concurrently (default: 1)")
     add("--report", type=Path, metavar="DIR", help="Directory to write the reports to")
     add("--summary", type=Path, metavar="DIR", help="Summarize the reports in DIR, and exit")
-    add("--into", type=Path, metavar="FILE", help="Also write the tables into this Markdown file")
     options = parser.parse_args()
     for name in options.workload:
         if WORKLOADS[name].runs_alone and len(options.workload) > 1:
@@ -108,10 +106,7 @@ def main() -> int:
     """Run the command, and return its exit status."""
     options = parse_options()
     if options.summary is not None:
-        tables = str(Totals(load(options.summary)))
-        print(tables)
-        if options.into is not None:
-            replace_section(options.into, "runs", tables)
+        print(Totals(load(options.summary)))
         return 0
     # Turn SIGTERM into KeyboardInterrupt, so that the nodes and the network are cleaned up.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -146,8 +141,6 @@ def _detect_bugs(options: argparse.Namespace) -> int:
     header = "| injected bug | seed | detected as |\n|---|---|---|"
     tables = "\n".join([header, *(result.row() for result in detections)])
     print(f"\n{tables}")
-    if options.into is not None:
-        replace_section(options.into, "bugs", tables)
     return 1 if any(result.violation is None for result in detections) else 0
 
 

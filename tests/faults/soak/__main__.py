@@ -20,7 +20,6 @@ import time
 from pathlib import Path
 from typing import Any, Final
 
-from tests.faults.document import replace_section
 from tests.faults.results import commit, machine
 from tests.faults.soak.leaks import LEAKS
 from tests.faults.soak.load import Load
@@ -65,7 +64,6 @@ def parse_options() -> argparse.Namespace:
     )
     add("--plot", type=Path, metavar="FILE", help="Write an SVG plot to this file")
     add("--summary", action="store_true", help="Summarize the existing JSON file, and exit")
-    add("--into", type=Path, metavar="FILE", help="Also write the table into this Markdown file")
     return parser.parse_args()
 
 
@@ -191,8 +189,6 @@ def main() -> int:
         options.json.write_text(json.dumps(data) + "\n")
     data = json.loads(options.json.read_text())
     print(format_table(data))
-    if options.into is not None:
-        replace_section(options.into, "soak", format_table(data))
     if options.plot is not None:
         title = (
             f"{data['minutes']:g} minutes at {data['rate']:g} operations per second, three nodes"
