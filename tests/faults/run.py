@@ -198,11 +198,14 @@ class Run:
         for workload in outcome.workloads:
             found = await asyncio.to_thread(workload.violations) + workload.unexpected_errors
             outcome.violations += _in_database(workload.database, found)
+        # A node that has diverged or exited would delay each comparison until it times out.
+        can_compare = not logs.violations(_logs_of(nodes))
         for database, connection in connections.items():
-            found = await asyncio.to_thread(check_replicas_equal, nodes, database)
-            outcome.violations += _in_database(database, found)
+            if can_compare:
+                found = await asyncio.to_thread(check_replicas_equal, nodes, database)
+                outcome.violations += _in_database(database, found)
             await connection.close()
-        outcome.logs = {number: nodes.log(number) for number in nodes.processes}
+        outcome.logs = _logs_of(nodes)
         outcome.violations += logs.violations(outcome.logs)
 
     async def _run_nemesis(self, nodes: FaultyNodes, clients: list[asyncio.Task[None]]) -> None:
@@ -293,6 +296,10 @@ class Run:
 
     def _now(self) -> float:
         return time.monotonic() - self._started_at
+
+
+def _logs_of(nodes: FaultyNodes) -> dict[int, str]:
+    return {number: nodes.log(number) for number in nodes.processes}
 
 
 def _in_database(database: str, violations: Sequence[Violation]) -> list[Violation]:
