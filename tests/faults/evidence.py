@@ -19,6 +19,7 @@ class Evidence(Enum):
         r"G.*: a cycle of|\w+ read \(G1|lost append|incompatible orders"
         r"|the balances add up to|the transfers lead to|a balance is negative"
     )
+    ABORTED_WITHOUT_ERROR = r"unexpected \w+: the transaction was aborted by an earlier error"
     TOO_STALE = r"a read within \S+ s missed"
     OLDER_THAN_SESSION = r"a session saw|a session read is older"
     OLDER_THAN_BARRIER = r"a read missed .* before its barrier"

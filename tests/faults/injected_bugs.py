@@ -241,7 +241,7 @@ BUGS: Final = {
         _replica("a retried write is applied again"), ("counters",), ("drop inbound", "kill"),
     ),
     "autocommit-bypasses-lock": InjectedBug(
-        Evidence.NOT_SERIALIZABLE,
+        Evidence.ABORTED_WITHOUT_ERROR,  # The write ends the transaction, so isolation holds.
         "autocommit writes bypass an open transaction",
         _replica("autocommit writes bypass an open transaction"),
         ("lists", "bank"), ("transfer",),
