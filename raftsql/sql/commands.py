@@ -175,13 +175,8 @@ class Effects(msgspec.Struct, array_like=True, frozen=True):
     """Whether the statement is a DELETE without WHERE that changes only one table."""
     is_query: bool = False
     """Whether the statement only reads. A query is never replayed."""
-    views: tuple[str, ...] = ()
-    """The views that the statement or its triggers may insert into."""
-
-    @property
-    def view_bytes(self) -> int:
-        """The size of `views` in the log, which is unrelated to the statement's length."""
-        return len(encode(self.views)) if self.views else 0
+    uses_views: bool = False
+    """Whether the statement may use a view. See `SchemaState._reset_views`."""
 
     @property
     def is_repeatable(self) -> bool:

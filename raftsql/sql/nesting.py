@@ -19,18 +19,15 @@ from graphlib import CycleError, TopologicalSorter
 from typing import Final
 
 from raftsql.sql.allowlist import Explanation
-from raftsql.sql.references import tables_in
-from raftsql_common.tokens import OPERATOR, WORD, Token, matching_parentheses, word
+from raftsql_common.tokens import OPERATOR, WORD, Token
 
 MAX_DEPTH: Final = 10_000
 """Maximum depth of a statement, a table definition or a chain of views. One statement can combine
 all three, and still needs less than half of an 8 MiB stack."""
 
 MIN_QUERY_DEPTH: Final = 21
-"""The depth that a view or a common table expression counts for at least.
-
-SQLite rejects a chain of 1,000 of them, but doesn't count the views that the connection has used
-before. A statement and its views must stay below that limit, or only some nodes would fail."""
+"""The depth that a view or a common table expression counts for at least. This keeps a statement
+and its views below SQLite's limit of 1,000 levels."""
 
 _MAX_ITEM_DEPTH: Final = 2_000
 """The depth at which SQLite's limit for an expression applies. A longer item, such as a CASE with
@@ -44,11 +41,6 @@ _COMPOUND_OPERATORS: Final = ("UNION", "INTERSECT", "EXCEPT")
 TOO_DEEP: Final = Explanation(
     "its subqueries, compound SELECTs, views or generated columns are nested too deeply",
     "store intermediate results in a table",
-)
-
-TABLE_IN_WINDOW: Final = Explanation(
-    "if it reads a view, SQLite could reject its depth on only some nodes",
-    "define the window in the OVER clause",
 )
 
 
@@ -101,24 +93,6 @@ def depth_of(tokens: list[Token]) -> int:
             group.compound_operators += key in _COMPOUND_OPERATORS
         previous = key
     return groups[0].depth()
-
-
-def find_table_in_window(tokens: list[Token]) -> int | None:
-    """Return the token index of a named window whose definition reads a table, or None.
-
-    SQLite doesn't compile an unused window, but it computes the columns of the views in it. Such a
-    view adds to the depth of the outer expression only if the connection hasn't used it before.
-    """
-    clauses = [index for index, token in enumerate(tokens) if token.key == "WINDOW"]
-    ends, checked = matching_parentheses(tokens) if clauses else {}, 0
-    for clause in clauses:
-        name = clause + 1
-        while name > checked and word(tokens, name + 1) == "AS" and name + 2 in ends:
-            checked = ends[name + 2]
-            if tables_in(tokens[name + 2 : checked]):
-                return name
-            name = checked + 2
-    return None
 
 
 def find_deep_view(own: Mapping[str, int], tables: Mapping[str, set[str]]) -> str | None:

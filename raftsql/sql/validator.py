@@ -47,14 +47,7 @@ from raftsql.sql.classify import (
     single_statement,
     without_explain,
 )
-from raftsql.sql.nesting import (
-    MAX_DEPTH,
-    MIN_QUERY_DEPTH,
-    TABLE_IN_WINDOW,
-    TOO_DEEP,
-    depth_of,
-    find_table_in_window,
-)
+from raftsql.sql.nesting import MAX_DEPTH, MIN_QUERY_DEPTH, TOO_DEEP, depth_of
 from raftsql.sql.random_names import find_dependency
 from raftsql.sql.references import joined_tables
 from raftsql.sql.tree import FunctionCall, Outline, outline_of
@@ -143,8 +136,6 @@ def _validate_query(tokens: list[Token]) -> Deterministic | Pinned:
 
 
 def _validate_write(tokens: list[Token], mode: Mode) -> Deterministic | Pinned:
-    if (window := find_table_in_window(tokens)) is not None:
-        reject(tokens, window, "a subquery in a WINDOW clause", TABLE_IN_WINDOW)
     # The engine checks views and triggers, because ALTER TABLE can rewrite them.
     is_stored = word(tokens, 0) == "CREATE" and word(tokens, 1) != "TABLE"
     if not is_stored and (found := find_dependency(tokens)):

@@ -78,6 +78,21 @@ def test_records_changes_by_triggers_foreign_keys_and_replace(harness: Harness) 
     assert [change[0] for change in newest(harness)] == ["delete", "insert"]
 
 
+def test_records_changes_around_write_to_view(harness: Harness) -> None:
+    """Such a write makes SQLite parse the schema again, in the middle of the transaction."""
+    harness.script(
+        "CREATE TABLE u(a)",
+        "CREATE VIEW v AS SELECT a FROM u",
+        "CREATE TRIGGER i INSTEAD OF INSERT ON v BEGIN INSERT INTO u VALUES (new.a); END",
+    )
+    transaction = harness.machine.begin_transaction(Settings.FOREIGN_KEYS)
+    insert = "INSERT INTO v VALUES ({})".format
+    for sql in insert(1), "SAVEPOINT s", insert(2), "ROLLBACK TO s", insert(3):
+        assert isinstance(execute(transaction, sql), Done)
+    harness.commit(transaction)
+    assert newest(harness) == [["insert", "u", None, {"a": a}] for a in (1, 3)]
+
+
 def test_does_not_record_rolled_back_changes(harness: Harness) -> None:
     harness.sql("INSERT INTO t(a) VALUES ('x')")
     assert isinstance(harness.sql("INSERT INTO t(a) VALUES ('y'), ('x')"), Failed)

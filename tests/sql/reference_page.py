@@ -129,13 +129,7 @@ if it selects `*` or more than four columns, and so does a parenthesized join af
 
 Queries have no such restrictions. The views and triggers of a restored file are not checked until they change.
 
-SQLite computes a view's columns at its first use. These definitions are rejected, also in a restored file, because the
-result could differ between nodes:
-
-- A table or view that names a collation other than `BINARY`, `NOCASE` and `RTRIM`.
-- A view with `COLLATE` in the `ORDER BY` clause of a `UNION`, `INTERSECT` or `EXCEPT`. Move the compound into a subquery.
-- A trigger whose body uses a view that qualifies a column with `new` or `old`, directly or through other views.
-- A view or trigger that reads a table in a `WINDOW` clause. This also applies to writes. Define the window after `OVER`.
+A table can't name a collation other than `BINARY`, `NOCASE` and `RTRIM`, even in a restored file.
 
 The primary key of a `WITHOUT ROWID` table can't list one column with several collations, because SQLite would report the table's changed rows incorrectly.
 """
@@ -154,6 +148,18 @@ The remaining PRAGMAs work as follows:
 """
 
 TAIL = """\
+## Parameters and indexes
+
+As in SQLite, a query uses the values of its parameters to choose an index. For example, `WHERE state = ?` can use a
+partial index that is defined with `WHERE state = 'new'`, and `name LIKE ?` can search an index for a prefix.
+
+Writes, and the queries of a transaction that has taken the write lock, are planned without those values. They use
+ordinary indexes as usual. To use a partial index there, repeat its condition with a literal: `WHERE state = 'new'`. To
+search for a prefix, use a literal pattern or a range: `name >= ? AND name < ?`.
+
+Without ORDER BY, the two plans can return rows in different orders. If a transaction runs such a query and then writes,
+any change to the query's tables in between can cause a [conflict](../concepts/transactions.md#serialization-failures).
+
 ## Values and limits
 
 As in SQLite, NaN is stored as NULL, and infinity is preserved. Integers outside the 64-bit range and strings with
@@ -186,7 +192,7 @@ def page() -> str:
         "## Statements\n",
         "raftsql adds two things to SQLite's syntax: [`BEGIN CONCURRENT`](../concepts/transactions.md#concurrent-transactions) and [`SELECT … FOR UPDATE`](../concepts/transactions.md#lost-updates). It rejects the following statements:\n",
         _table("Statement", _rejections(STATEMENTS)),
-        "`EXPLAIN` of `CREATE INDEX`, `DROP TABLE` or `DROP VIEW` is rejected in scripts and write transactions, because compiling these statements affects later ones.\n",
+        "`EXPLAIN` of `CREATE INDEX` is rejected in scripts and write transactions, because compiling that statement affects later ones.\n",
         "## Functions\n",
         "These functions are rejected in all statements:\n",
         _table("Function", _reasons(allowlist.FORBIDDEN_FUNCTIONS, "{}()")),
@@ -214,9 +220,11 @@ def page() -> str:
         "## Virtual tables\n",
         f"CREATE VIRTUAL TABLE accepts these modules: {_names(allowlist.REPLICATED_MODULES)}.\n",
         VIRTUAL,
-        "An `UPDATE` or `DELETE` of a view can't have a subquery in its `WHERE` clause, because the subquery's plan could"
-        " differ between nodes. Write to the view's table, or select the keys with a separate query. For a similar reason, a"
-        " write can't fire a trigger that updates or deletes from a view.\n",
+        "Before a write that uses a view, every node parses the schema again, because SQLite remembers details of a view's"
+        " earlier uses. This also applies if a trigger uses the view, or if the view is the content of a full-text table that"
+        " the write uses. Such a write is slower, especially with a large schema. `executemany` parses the schema once for each"
+        " chunk of rows. Use it to load many rows if the write also changes a full-text table, because each such statement"
+        " makes the later ones in its transaction slower.\n",
         "These built-in virtual tables are rejected in writes. `carray` and the vector modules are also rejected in queries.\n",
         _table("Module", _reasons(allowlist.LOCAL_MODULES | allowlist.FORBIDDEN_MODULES, "{}")),
         "A table or view can't have the name of a table-valued function, such as `json_each` or `pragma_table_info`.\n",

@@ -71,8 +71,6 @@ DENY: Final = apsw.SQLITE_DENY
 
 IGNORE: Final = apsw.SQLITE_IGNORE
 
-_TABLE_DROPS: Final = apsw.SQLITE_DROP_TABLE, apsw.SQLITE_DROP_VIEW, apsw.SQLITE_DROP_VTABLE
-
 _PRAGMAS_WITH_ARGUMENT: Final = SCHEMA_PRAGMAS | WRITE_PRAGMAS
 
 
@@ -168,8 +166,8 @@ class Authorizer:
         """The tables that the statement changes, each with the INSERT, UPDATE or DELETE action."""
         self.fires_triggers = False
         """Whether the statement may fire a trigger."""
-        self.scanned_views: dict[str | None, str] = {}
-        """For the statement (None) and each trigger, a view that it updates or deletes from."""
+        self.fired_triggers: set[str] = set()
+        """The lowercase names of those triggers."""
         self.moves_savepoints = False
         """Whether the statement is a SAVEPOINT, RELEASE or ROLLBACK TO."""
         self.target: str | None = None
@@ -240,13 +238,12 @@ class Authorizer:
             self.uses |= uses_of(action, name, second)
         if source is not None and fold_name(source) in self.schema.triggers:
             self.fires_triggers = True
+            self.fired_triggers.add(fold_name(source))
         changes_rows = action in _ROW_CHANGES
         if changes_rows and self.compiling:
             self.row_changes.add((action, name))
-            if action != apsw.SQLITE_INSERT and name in self.schema.views:
-                self.scanned_views[source and fold_name(source)] = name
         indexes_table = action == apsw.SQLITE_CREATE_INDEX and second in self.schema.kinds
-        if self.compiling and (indexes_table or action in _TABLE_DROPS):
+        if self.compiling and indexes_table:
             self.has_touched_schema = True
         if action in _RESTRUCTURING:
             self.restructures = True

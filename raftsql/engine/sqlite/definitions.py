@@ -53,14 +53,8 @@ class Definition:
         """The tables that a view or trigger may read."""
         self.inserts = set(map(fold_name, _after(tokens, "INTO") if kind == "trigger" else ()))
         """The tables that a trigger inserts into."""
-        self.updates = set(_updated(tokens) if kind == "trigger" else ())
-        """The tables that a trigger may update."""
         self.collations = set(_collations(tokens) if "COLLATE" in keys else ())
         """The uppercase names of the collations that the definition uses."""
-        self.names_trigger_rows = kind == "view" and _names_trigger_rows(tokens)
-        """Whether a view qualifies a column with `new` or `old`."""
-        self.collates_compound = kind == "view" and "COLLATE" in keys and _collates_compound(tokens)
-        """Whether a view has COLLATE in the ORDER BY clause of a compound SELECT."""
         self.joins = self.reads if may_join_by_name(sql) else set()
         """The tables that a view or trigger may read through NATURAL or USING joins."""
         self.contents = set(_contents(sql, tokens) if self.module == "FTS5" else ())
@@ -117,39 +111,8 @@ def _after(tokens: list[Token], keyword: str) -> Iterator[str]:
     return (t.key for index, t in enumerate(tokens[1:]) if word(tokens, index) == keyword)
 
 
-def _updated(tokens: list[Token]) -> Iterator[str]:
-    """Yield the name after each UPDATE and its optional conflict resolution."""
-    for index in range(len(tokens) - 3):
-        if word(tokens, index) == "UPDATE":
-            yield fold_name(tokens[index + (3 if word(tokens, index + 1) == "OR" else 1)].key)
-
-
 def _collations(tokens: list[Token]) -> Iterator[str]:
     return map(ascii_upper, _after(tokens, "COLLATE"))
-
-
-def _names_trigger_rows(tokens: list[Token]) -> bool:
-    return any(
-        following[:2] == (OPERATOR, ".") and fold_name(token.key) in ("new", "old")
-        for token, following in pairwise(tokens)
-    )
-
-
-def _collates_compound(tokens: list[Token]) -> bool:
-    clauses = [""]  # For each level of parentheses: "", "compound", or "order" of a compound.
-    for index, token in enumerate(tokens):
-        key = word(tokens, index)
-        if token[:2] == (OPERATOR, "("):
-            clauses.append("order" if clauses[-1] == "order" else "")
-        elif token[:2] == (OPERATOR, ")") and len(clauses) > 1:
-            clauses.pop()
-        elif key in ("UNION", "INTERSECT", "EXCEPT") and word(tokens, index + 1) != "ALL":
-            clauses[-1] = "compound"
-        elif key == "ORDER" and clauses[-1] == "compound":
-            clauses[-1] = "order"
-        elif key == "COLLATE" and clauses[-1] == "order":
-            return True
-    return False
 
 
 def _module_of(tokens: list[Token]) -> str:

@@ -94,6 +94,12 @@ class Schema:
             return True
         return table.startswith("sqlite_") and table not in CATALOG_TABLES
 
+    def may_use_view(self, table: str) -> bool:
+        """Return whether `table` is a view, or may compile a view with its own statements."""
+        if table in self.virtual:
+            return not self.virtual[table].contents.isdisjoint(self.views)
+        return table in self.views or table.startswith("pragma_")
+
     @cached_property
     def full_text(self) -> set[str]:
         """The full-text tables, and the virtual tables that read their indexes."""

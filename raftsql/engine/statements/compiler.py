@@ -22,8 +22,7 @@ from raftsql.engine.sqlite.authorizer import Authorizer
 from raftsql.engine.sqlite.connection import InternalQuery, hide_local_details
 from raftsql.engine.sqlite.schema import added_column_query, defines_indexable_expression
 from raftsql.engine.statements.cursor_ids import check_cursor_ids
-from raftsql.engine.statements.view_estimates import view_rejection
-from raftsql.sql.access import NO_USERS, WRITES, Access, Use
+from raftsql.sql.access import NO_USERS, WRITES, Access, Use, fold_name
 from raftsql.sql.classify import (
     find_forbidden_call,
     is_blank,
@@ -39,6 +38,7 @@ from raftsql.sql.cost import (
     has_cheap_steps,
     needs_budget,
 )
+from raftsql.sql.references import tables_read
 from raftsql_common.tokens import tokenize
 
 MAX_CACHED_STATEMENTS: Final = 4_096
@@ -67,8 +67,8 @@ _SEVERAL_STATEMENTS: Final = Failed(
 )
 
 _EXPLAINS_DDL: Final = (
-    "EXPLAIN of CREATE INDEX, DROP TABLE or DROP VIEW is not allowed in a script or a write"
-    " transaction, because it affects later statements on one node; run it as a separate query"
+    "EXPLAIN of CREATE INDEX is not allowed in a script or a write transaction, because it affects"
+    " later statements on one node; run it as a separate query"
 )
 
 
@@ -192,7 +192,8 @@ class Compiler:
 
     def remember(self, sql: str, statement: CompiledStatement) -> None:
         """Cache a statement that has left the schema unchanged."""
-        if not statement.is_cacheable or statement.is_large:
+        # A write that uses views is never kept prepared, and must be compiled only once per row.
+        if not statement.is_cacheable or (statement.is_large and not statement.effects.uses_views):
             return
         if (
             len(self.cache) >= MAX_CACHED_STATEMENTS
@@ -296,7 +297,6 @@ class Compiler:
         authorizer, is_query = self._authorizer, statement.effects.is_query
         # SQLite ignores some denials, and the statement would then do something else in a replay.
         reason = authorizer.rejection or authorizer.write_rejection or _forbidden_call(text)
-        reason = reason or view_rejection(text, authorizer.scanned_views)
         if reason is not None and not is_query:
             raise StatementFailure(rejected(reason), ran=False)
         if is_query and authorizer.has_touched_schema:
@@ -333,7 +333,7 @@ class Compiler:
                 changes_schema=authorizer.changes_schema,
                 moves_savepoints=authorizer.moves_savepoints,
                 clears_table=may_clear_table(text) and len(changed) == 1 and not writes_virtual,
-                views=self._changed_views(apsw.SQLITE_INSERT),
+                uses_views=self._uses_views(text),
             )
         )
         return CompiledStatement(
@@ -350,9 +350,19 @@ class Compiler:
             tables=tables,
         )
 
-    def _changed_views(self, *actions: int) -> tuple[str, ...]:
-        changed = {name for action, name in self._authorizer.row_changes if action in actions}
-        return tuple(sorted(changed & self._authorizer.schema.views.keys()))
+    def _uses_views(self, sql: str) -> bool:
+        """Return whether the write that has just been compiled may use a view.
+
+        The authorizer doesn't report every view that a statement reads, so this relies on names.
+        """
+        authorizer, schema = self._authorizer, self._authorizer.schema
+        if not schema.views:
+            return False
+        if authorizer.changes_schema:  # For example, ALTER TABLE compiles all views.
+            return True
+        names = {*map(fold_name, tables_read(sql)), *(name for _, name in authorizer.row_changes)}
+        names.update(*(schema.triggers[name].reads for name in authorizer.fired_triggers))
+        return any(map(schema.may_use_view, names))
 
     def _tables(self, *, inserts: bool) -> Tables | None:
         uses = self._authorizer.uses
@@ -371,7 +381,7 @@ class Compiler:
         effects = statement.effects
         if effects.has_nested_counters:  # Loading the counters can be slow.
             return
-        if effects.views:  # Each run may compute the columns of a view.
+        if effects.uses_views:  # Each run parses the schema again.
             return
         if statement.is_large or effects.clears_table or statement.reads_local_state:
             return

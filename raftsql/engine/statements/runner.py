@@ -85,9 +85,6 @@ Store = Callable[[list[Column], tuple[Any, ...], apsw.Cursor], Done]
 MAX_REPEATED_BYTES: Final = 256 * 1024 * 1024
 """Maximum size of a query's row if every column were to repeat the largest constant."""
 
-MAX_VIEW_BYTES: Final = 2 * 1024 * 1024
-"""Maximum total size of `Effects.views` in one request, which may have to fit in one log entry."""
-
 NO_COUNT: Final = -1
 """The `rowcount` of a statement that is not an INSERT, UPDATE or DELETE, as in Python's sqlite3."""
 
@@ -113,13 +110,6 @@ _TOO_MANY_COLUMNS: Final = Failed(
     "too many columns for a query in a write transaction: their number, multiplied by the length of"
     f" the longest parameter, statement or schema definition, exceeds {MAX_REPEATED_BYTES} bytes;"
     " select fewer columns",
-)
-
-_TOO_MANY_VIEWS: Final = Failed(
-    ErrorCode.SQL,
-    apsw.SQLITE_TOOBIG,
-    f"too many inserts into views: their names add up to more than {MAX_VIEW_BYTES} bytes; split"
-    " the script, or use shorter names",
 )
 
 
@@ -196,7 +186,6 @@ class Statements:
         """The effects of the statement between `start_statement` and `finish_statement`."""
         self._effects: list[Effects] = []
         """The effects of each statement of the current request that has started to run."""
-        self._spare_view_bytes = MAX_VIEW_BYTES
         self.has_effect = False
         """Whether the current request must be logged, because a write has started to run."""
         self._uses_counters = False
@@ -266,7 +255,6 @@ class Statements:
                 changes = max(changes, 0) + result.changes
             if statement.inserts:
                 rowid = self.connection.last_insert_rowid()
-            self._spare_view_bytes -= statement.effects.view_bytes
             self._pinned.next_seed()
         counted = self.counters.counted_since(counters.total_changes, changes)
         return Done(changes, rowid, counted=counted)
@@ -320,7 +308,7 @@ class Statements:
     def _start_request(self, counters: Counters) -> None:
         self.counters.load(counters)
         self.rows.reset()
-        self._effects, self._spare_view_bytes = [], MAX_VIEW_BYTES
+        self._effects = []
         self.has_effect = self._uses_counters = self._is_denied = False
         self._first_counters, self._first_seed = counters, self._pinned.seed
 
@@ -341,6 +329,7 @@ class Statements:
         if sql not in self.compiler.cache:  # Undoing a replacement of LIKE is not cheap either.
             self.budget.require_no_limit()
         self.like.prepare(sql, self.schema)
+        self.state.is_next_row = False
         return self._run_row(sql, parameters, result)
 
     def _run_row(self, sql: str, parameters: Parameters, result: _Result) -> CompiledStatement:
@@ -363,7 +352,10 @@ class Statements:
             self._check_width(sql, parameters, cached)
             self._start(cached)
             with budget:
-                result.fetch(self.cursor.execute(sql, parameters), cached)
+                cursor = self.cursor.execute(
+                    sql, parameters, can_cache=not cached.effects.uses_views
+                )
+                result.fetch(cursor, cached)
         schema_before, effects = self.schema, self._finish()
         if effects.changes_schema:
             self.state.check_schema(sql, schema_before)
@@ -395,8 +387,6 @@ class Statements:
 
     def _start(self, statement: CompiledStatement) -> None:
         effects = statement.effects
-        if effects.view_bytes > self._spare_view_bytes:
-            raise StatementFailure(_TOO_MANY_VIEWS, ran=False)
         if self.state.needs_flush:
             # A query could flush the buffered rows without a replay knowing about it, and a flush
             # inside a statement changes last_insert_rowid().
@@ -450,7 +440,7 @@ class Statements:
                 result.changes += counters.changes
 
         self._start(statement)
-        self.cursor.executemany(sql, counted())
+        self.cursor.executemany(sql, counted(), can_cache=not statement.effects.uses_views)
         self._finish()
 
     # The steps around each statement, on the leader and in a replay.

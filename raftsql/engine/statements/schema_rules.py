@@ -89,16 +89,6 @@ _UNKNOWN_COLLATION: Final = (
     "{} cannot be stored: no such collation sequence: {}; use BINARY, NOCASE or RTRIM"
 )
 
-_COLLATES_COMPOUND: Final = (
-    "view {} cannot use COLLATE in the ORDER BY clause of a compound SELECT, because its column"
-    " types could differ between nodes; write SELECT * FROM (...) ORDER BY instead"
-)
-
-_NAMES_TRIGGER_ROWS: Final = (
-    "trigger {} cannot use the view {}, in which `new` or `old` could refer to the trigger's row;"
-    " use other table aliases in that view and in the views that it reads"
-)
-
 _HAS_RANDOM_NAME: Final = (
     "{} cannot have a column named {}: SQLite appends a random number to a name that occurs more"
     " than five times, which differs between nodes; give the columns distinct names with AS"
@@ -140,7 +130,7 @@ def violations(
     yield from _uses_of_internal_tables(schema)
     yield from _invalid_sources(schema)
     yield from _stored_raises(schema)
-    yield from _unstable_views(schema)
+    yield from _unknown_collations(schema)
     yield from _repeated_key_columns(connection, schema)
     if index := find_subtype_index(connection, schema):
         yield _violation(INDEXES_SUBTYPE, *index)
@@ -206,22 +196,11 @@ def _repeated_key_columns(connection: apsw.Connection, schema: Schema) -> Iterat
                 yield _violation(_REPEATS_KEY_COLUMN, each.name)
 
 
-def _unstable_views(schema: Schema) -> Iterator[Violation]:
-    """Find definitions that make a view's columns depend on the statement that first uses it.
-
-    SQLite computes the columns as part of that statement, and keeps them. It does so even if the
-    statement then fails because of an unknown collation.
-    """
+def _unknown_collations(schema: Schema) -> Iterator[Violation]:
+    """Find tables that name a collation which no node has, for example in a restored file."""
     for each in schema.objects:
-        if each.kind in ("table", "view") and (unknown := each.collations - _COLLATIONS):
+        if each.kind == "table" and (unknown := each.collations - _COLLATIONS):
             yield _violation(_UNKNOWN_COLLATION, each.name, fold_name(min(unknown)))
-        if each.collates_compound:
-            yield _violation(_COLLATES_COMPOUND, each.name)
-    ambiguous = {name for name, view in schema.views.items() if view.names_trigger_rows}
-    affected = _affected_views(schema, ambiguous)
-    for trigger in schema.triggers.values():
-        if used := affected & (trigger.reads | trigger.inserts | trigger.updates):
-            yield _violation(_NAMES_TRIGGER_ROWS, trigger.name, min(used))
 
 
 def _uses_of_random_names(

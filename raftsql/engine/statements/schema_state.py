@@ -4,7 +4,8 @@ SQLite caches the schema and its statistics, and virtual tables buffer rows and 
 in-memory state can differ between nodes, because nodes restart and end their transactions at
 different times. To keep the differences from affecting results, virtual tables are flushed after
 every write, and the schema is reloaded after every transaction that changed the schema. If there
-are views, it is also reloaded after each statement that changed it.
+are views, it is also reloaded after each statement that changed it, and before each write that may
+use a view.
 
 An error in a flush or a reload must not first occur after a write is logged, because it would stop
 every node. The leader therefore performs both before it accepts a write (`prepare_commit`).
@@ -38,6 +39,8 @@ MAX_CONTENT_BYTES: Final = 128 << 20
 MAX_PARSE_SECONDS: Final = 2
 """Maximum CPU time for SQLite to parse the schema and initialize its virtual tables. The limits
 on the schema's size are not enough, because some definitions take quadratic time."""
+
+_PARSE_SCHEMA: Final = "SELECT 1 FROM sqlite_schema LIMIT 0"
 
 _SLOW_SCHEMA: Final = (
     f"the schema is too complex: SQLite needs more than {MAX_PARSE_SECONDS} s to load it; drop or"
@@ -83,7 +86,6 @@ class SchemaState:
         """Whether a statement that didn't run has changed the schema in this node's memory.
 
         Compiling CREATE INDEX can raise the table's estimated row count, and so change query plans.
-        Compiling DROP frees the columns of all views, which hides how much memory a replay needs.
         The caller must roll back, which reloads the schema."""
         self.readers_are_stale = False
         """Whether the schema or the statistics may have changed since readers last loaded them."""
@@ -95,6 +97,9 @@ class SchemaState:
         """Whether a statement that changes the schema has started in the transaction."""
         self.has_savepoints = False
         """Whether a client has used savepoints in the transaction."""
+        self.is_next_row = False
+        """Whether the views were reset for an earlier row of parameters of the same statement. The
+        caller clears this before the first row of each statement."""
         # Opening the connection has parsed the schema without the added functions. SQLite didn't
         # know that they are deterministic, and would choose other plans than after a reload.
         self._reload()
@@ -111,17 +116,21 @@ class SchemaState:
     def _use(self, schema: Schema) -> None:
         self._authorizer.schema = schema
         started = self._cpu_clock()
-        for first_use in schema.first_uses:
-            with suppress(apsw.Error):
-                self._query(first_use, can_cache=False)
+        self._initialize_virtual_tables()
         self._virtual_seconds = self._cpu_clock() - started
         for listener in self.listeners:
             listener()
 
+    def _initialize_virtual_tables(self) -> None:
+        for first_use in self._authorizer.schema.first_uses:
+            with suppress(apsw.Error):
+                self._query(first_use, can_cache=False)
+
     def start_statement(self, effects: Effects) -> None:
         """Prepare for the first step of a statement."""
-        for view in effects.views:
-            self._compute_columns(view)
+        if effects.uses_views and not self.is_next_row:
+            self._reset_views()
+            self.is_next_row = not effects.changes_schema
         if effects.writes_virtual:
             self.needs_flush = self.wrote_virtual = True
         if effects.changes_schema:
@@ -131,13 +140,22 @@ class SchemaState:
             # Flush now. If ROLLBACK TO removes a virtual table, flushing it at COMMIT would fail.
             self.flush()
 
-    def _compute_columns(self, view: str) -> None:
-        """Make SQLite compute a view's columns, unless it already has them.
+    def _reset_views(self) -> None:
+        """Make SQLite compile the next write as if no statement had ever used a view.
 
-        As part of an INSERT, that work would count toward the statement's limits on cursors and
-        table references. The statement could then fail only on nodes that haven't used the view.
+        SQLite computes a view's columns as part of the first statement that uses the view, and
+        keeps them. It also keeps the view's estimated row count from its last use. Both can change
+        what a later write does, and nodes have compiled different statements.
+
+        The leader has compiled the write already, so SQLite compiles it again in its first step.
+        Later rows of parameters need no reset, as long as all nodes compile the same statements.
+        Such a write therefore bypasses the cache of prepared statements, and is compiled once for
+        each row.
         """
-        self._query(f"PRAGMA table_info({quoted(view)})", can_cache=False)
+        self.forget_views()
+        self._query(_PARSE_SCHEMA, can_cache=False)
+        self._connection.authorizer = self._authorizer.writing  # See `load`.
+        self._initialize_virtual_tables()
 
     def follow_statement(self, effects: Effects) -> None:
         """Reload the schema after a statement that may have changed it, such as ROLLBACK TO.
@@ -156,10 +174,10 @@ class SchemaState:
             self._use(schema)
 
     def forget_views(self) -> None:
-        """Make SQLite discard what it has computed for views, which a new schema makes stale.
+        """Make SQLite discard what it has computed for views, and the rest of the schema.
 
         SQLite keeps a view's columns after DROP INDEX, and their affinities even after DROP TABLE.
-        A later write could then differ between nodes, or crash the process.
+        A statement could then miss a change of the schema, or crash the process.
         """
         if self._authorizer.schema.views:
             self.needs_flush = True
@@ -251,7 +269,7 @@ class SchemaState:
         """
         self._query("PRAGMA writable_schema = RESET")
         started = self._cpu_clock()
-        self._query("SELECT 1 FROM sqlite_schema LIMIT 0", can_cache=False)
+        self._query(_PARSE_SCHEMA, can_cache=False)
         seconds = self._cpu_clock() - started
         self.load()
         return seconds + self._virtual_seconds

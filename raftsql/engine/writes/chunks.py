@@ -105,7 +105,6 @@ class RequestLog:
         """
         before = self.size
         self.size += _FIELDS_BYTES + len(request.body)
-        self.size += sum(effects.view_bytes for effects in request.effects)
         self._count += 1
         self.inline.append(request)
         if self.size <= CHUNK_BYTES:

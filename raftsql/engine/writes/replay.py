@@ -150,8 +150,10 @@ def _run(writer: Writer, sql: str, rows: Sequence[Any], effects: Effects) -> Non
     """Run a statement for each row of parameters."""
     statements = writer.statements
     statements.like.prepare(sql, statements.schema)
+    statements.state.is_next_row = False
+    run = statements.cursor.executemany
     # Large programs must not add up in the cache of prepared statements.
-    run, can_cache = statements.cursor.executemany, writer.interrupter.kept_memory.has_room()
+    can_cache = not effects.uses_views and writer.interrupter.kept_memory.has_room()
     for group in [rows] if effects.is_repeatable else [[row] for row in rows]:
         if not effects.continues_buffer:
             statements.state.flush()

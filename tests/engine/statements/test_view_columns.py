@@ -1,4 +1,4 @@
-"""SQLite computes a view's columns at its first use. Writes must not depend on when that was."""
+"""SQLite computes a view's columns at its first use. Nodes must agree, whenever that was."""
 
 from __future__ import annotations
 
@@ -18,6 +18,12 @@ LOG = "CREATE TABLE log(value)"
 ON_INSERT = "CREATE TRIGGER i INSTEAD OF INSERT ON v BEGIN INSERT INTO log VALUES (1); END"
 ON_UPDATE = "CREATE TRIGGER u INSTEAD OF UPDATE ON v BEGIN INSERT INTO log VALUES (new.a); END"
 
+FAILS_ONCE = "CREATE VIEW v AS SELECT a COLLATE missing AS a, 1 AS rowid FROM t"
+"""The first use of this view fails, but SQLite keeps the columns for the second."""
+
+RUNS = 13
+"""The number of times that `assert_nodes_agree` runs its write."""
+
 
 def assert_restarting_follower_agrees(leader: Harness) -> None:
     follower = Harness(leader.path.with_name("follower.db"))
@@ -25,6 +31,34 @@ def assert_restarting_follower_agrees(leader: Harness) -> None:
         follower.reopen()
         follower.apply(entry)
     with closing(follower.machine):
+        assert dump(follower.path) == dump(leader.path)
+
+
+def assert_nodes_agree(leader: Harness, earlier: str, write: str) -> None:
+    """Run a write in every way, each time after a statement that only the leader compiles.
+
+    The write runs new and cached, alone, for several rows, in a transaction, and after a restart.
+    One follower never restarts, and another restarts before each entry.
+    """
+    for _ in range(3):
+        leader.sql(earlier)
+        leader.sql(write)
+    for _ in range(2):
+        leader.reopen()
+        leader.sql(earlier)
+        leader.many(write, [[]] * 3)
+    transaction = leader.machine.begin_transaction(Settings.FOREIGN_KEYS)
+    for sql in (earlier, write) * 3:
+        execute(transaction, sql)
+    assert isinstance(leader.commit(transaction), Done)
+    leader.reopen()
+    leader.sql(write)
+
+    assert_restarting_follower_agrees(leader)
+    follower = Harness(leader.path.with_name("running.db"))
+    with closing(follower.machine):
+        while rest := leader.log.entries[follower.machine.applied.index :]:
+            follower.batch(*rest)
         assert dump(follower.path) == dump(leader.path)
 
 
@@ -104,74 +138,65 @@ def test_view_forgets_function_that_new_table_hides(harness: Harness) -> None:
     assert_restarting_follower_agrees(harness)
 
 
-@pytest.mark.parametrize(
-    ("table", "column"),
-    [("t(a)", "a COLLATE missing"), ("t(a, b AS (a COLLATE 'missing'))", "b")],
-    ids=["view", "table"],
-)
-def test_rejects_unknown_collation(harness: Harness, table: str, column: str) -> None:
-    """The first use of such a view fails, but SQLite keeps the columns for the second."""
-    view = f"CREATE VIEW v AS SELECT {column} FROM t"
-    insert = "INSERT INTO v VALUES (1)"
-    errors = run_each(harness, LOG, f"CREATE TABLE {table}", view, ON_INSERT, insert, insert)
-    assert "no such collation sequence: missing" in errors[0]
+def test_rejects_table_with_unknown_collation(harness: Harness) -> None:
+    failed = harness.sql("CREATE TABLE t(a, b AS (a COLLATE 'missing'))")
+    assert "no such collation sequence: missing" in failed.message
 
 
 @pytest.mark.parametrize(
-    "use", ["INSERT INTO v VALUES (1)", "UPDATE OR IGNORE [V] SET a = 1", "SELECT * FROM above"]
+    "write",
+    [
+        "INSERT INTO v(a) VALUES (1)",
+        "INSERT INTO log SELECT name FROM pragma_table_info('v')",
+        "CREATE TABLE IF NOT EXISTS copy AS SELECT name FROM pragma_table_info('v')",
+    ],
+    ids=["insert", "pragma", "new table"],
 )
+def test_nodes_agree_on_view_with_unknown_collation(harness: Harness, write: str) -> None:
+    assert isinstance(harness.script(LOG, "CREATE TABLE t(a)", FAILS_ONCE, ON_INSERT), Done)
+    assert_nodes_agree(harness, "SELECT * FROM v", write)
+    assert "no such collation sequence: missing" in harness.sql(write).message
+
+
+def test_nodes_agree_on_view_that_is_content_of_full_text_table(harness: Harness) -> None:
+    view = FAILS_ONCE.replace(" AS a,", " AS unused, a,")
+    harness.script(LOG, "CREATE TABLE t(a)", "INSERT INTO t VALUES (1)", view)
+    harness.sql("CREATE VIRTUAL TABLE f USING fts5(a, content=v)")
+    write = "INSERT INTO log SELECT a FROM f"
+    run_each(harness, "SELECT a FROM v", write, write, "DROP TABLE f")
+
+
 @pytest.mark.parametrize("alias", ["new", '"OLD"'])
-def test_rejects_trigger_that_uses_view_with_its_row_names(
-    harness: Harness, use: str, alias: str
-) -> None:
-    """Inside the trigger, SQLite takes the column from the trigger's row."""
-    errors = run_each(
-        harness,
+def test_nodes_agree_on_view_with_alias_of_trigger_row(harness: Harness, alias: str) -> None:
+    """If a trigger is the first to use the view, SQLite takes the column from the trigger's row."""
+    harness.script(
         LOG,
         "CREATE TABLE t(a TEXT)",
         "CREATE TABLE fires(a INTEGER)",
+        "INSERT INTO fires VALUES (1)",
+        "INSERT INTO t VALUES (1)",
         f"CREATE VIEW v AS SELECT (SELECT {alias}.a) AS a FROM t AS {alias}",
-        "CREATE VIEW above AS SELECT * FROM v",
-        ON_INSERT,
         ON_UPDATE,
-        f"CREATE TRIGGER f AFTER UPDATE ON fires BEGIN {use}; END",
-        "UPDATE fires SET a = 1",
-        "INSERT INTO log SELECT type FROM pragma_table_info('v')",
+        "CREATE TRIGGER f AFTER UPDATE ON fires BEGIN UPDATE v SET a = 1; END",
     )
-    assert len(errors) == 1
-    assert "trigger f" in errors[0]
+    assert_nodes_agree(harness, "SELECT * FROM v", "UPDATE fires SET a = 1")
+    assert len(harness.rows("SELECT * FROM log")) == RUNS
 
 
-def test_rejects_collation_in_order_of_compound_view(harness: Harness) -> None:
+def test_nodes_agree_on_compound_view_with_collation(harness: Harness) -> None:
     """The column's declared type depends on whether the first statement had another compound."""
-    errors = run_each(
-        harness,
+    harness.script(
         LOG,
         "CREATE TABLE t(a VARCHAR(3))",
         "CREATE TABLE u(a TEXT)",
         "CREATE VIEW v AS SELECT a FROM t UNION SELECT a FROM u ORDER BY 1 COLLATE NOCASE",
-        "SELECT * FROM v UNION SELECT 3",
-        "INSERT INTO log SELECT type FROM pragma_table_info('v')",
     )
-    assert "ORDER BY" in errors[0]
+    write = "INSERT INTO log SELECT type FROM pragma_table_info('v')"
+    assert_nodes_agree(harness, "SELECT * FROM v UNION SELECT 3", write)
+    assert len(harness.rows("SELECT * FROM log")) == RUNS
 
 
-@pytest.mark.parametrize(
-    "query",
-    [
-        "SELECT * FROM (SELECT 1 AS a UNION SELECT 2) ORDER BY a COLLATE NOCASE",
-        "SELECT 1 COLLATE [rtrim] UNION SELECT 2 ORDER BY 1",
-        "SELECT 1 UNION SELECT max(2 ORDER BY 3 COLLATE binary)",
-        "SELECT (SELECT 1 UNION SELECT 2 ORDER BY 1), 3 COLLATE NOCASE",
-        "SELECT old.value FROM log AS old JOIN log AS new ON new.value > old.value",
-    ],
-)
-def test_accepts_similar_views(harness: Harness, query: str) -> None:
-    assert run_each(harness, LOG, f"CREATE VIEW v AS {query}", "SELECT * FROM v") == []
-
-
-def test_rejects_chain_that_is_too_long_only_for_unused_views(harness: Harness) -> None:
-    """SQLite allows 1,000 levels, and counts a view only while it computes the view's columns."""
+def test_rejects_long_chain_of_views_and_common_table_expressions(harness: Harness) -> None:
     chain = ", ".join(f"c{n + 1} AS (SELECT * FROM c{n})" for n in range(999))
     assert "nested too deeply" in statement_info(f"WITH {chain} SELECT * FROM c999").message
     chain = ", ".join(f"c{n + 1} AS (SELECT * FROM c{n})" for n in range(300))
@@ -198,12 +223,8 @@ def test_writer_never_runs_pragma_that_replaces_like(harness: Harness) -> None:
     assert harness.sql("SELECT 'a' LIKE 'A'").rows == [[1]]
 
 
-@pytest.fixture
-def late_insert(harness: Harness) -> str:
-    """Return a write that compiles only if SQLite already knows the columns of a view.
-
-    SQLite doesn't expand a common table expression once a trigger has 1,000 cursors.
-    """
+def test_nodes_agree_on_trigger_with_many_cursors(harness: Harness) -> None:
+    """Once a trigger has 1,000 cursors, SQLite can't compute the columns of this view."""
     body = "SELECT 1 FROM t, t, t, t, t;" * 200 + "INSERT INTO v VALUES (1);"
     harness.script(
         LOG,
@@ -212,69 +233,23 @@ def late_insert(harness: Harness) -> str:
         ON_INSERT,
         f"CREATE TRIGGER late AFTER INSERT ON t BEGIN {body} END",
     )
-    harness.sql("INSERT INTO v VALUES (1)")
-    return "INSERT INTO t VALUES (1)"
+    assert_nodes_agree(harness, "SELECT * FROM v", "INSERT INTO t VALUES (1)")
 
 
-def test_replays_trigger_that_inserts_into_unused_view(harness: Harness, late_insert: str) -> None:
-    assert run_each(harness, late_insert) == []
+def test_nodes_agree_on_view_in_unused_window(harness: Harness) -> None:
+    """Such a view adds to the expression's depth only at the view's first use."""
+    harness.script(LOG, f"CREATE VIEW v AS SELECT 1{' + 1' * 600} AS a")
+    query = "SELECT 1 WINDOW w AS (ORDER BY (SELECT a FROM v))"
+    write = f"UPDATE log SET value = ({query}){' + 1' * 600}"
+    assert_nodes_agree(harness, "SELECT * FROM v", write)
 
 
-def test_cached_write_runs_after_leader_forgets_view(harness: Harness, late_insert: str) -> None:
-    transaction = harness.machine.begin_transaction(Settings.FOREIGN_KEYS)
-    assert isinstance(execute(transaction, late_insert), Done)
-    assert "separate query" in execute(transaction, "EXPLAIN DROP TABLE log").message
-    assert isinstance(execute(transaction, late_insert), Done)
-    harness.commit(transaction)
-    assert_restarting_follower_agrees(harness)
-
-
-@pytest.mark.parametrize(
-    "windows", ["w AS (ORDER BY (SELECT a FROM v))", "w AS (), 'x' AS (PARTITION BY 1 IN v)"]
-)
-def test_rejects_table_in_window_clause(windows: str) -> None:
-    """In an unused window, a view adds to the expression's depth only at the view's first use."""
-    query = f"SELECT 1 WINDOW {windows}"
-    update = f"UPDATE log SET value = ({query}){' + 1' * 600}"
-    trigger = f"CREATE TRIGGER d AFTER DELETE ON log BEGIN {update}; END"
-    for sql in (update, trigger, f"CREATE VIEW above AS {query}"):
-        assert "WINDOW" in statement_info(sql).message
-    assert not statement_info(query).message
-
-
-def test_accepts_other_windows() -> None:
-    sql = (
-        "INSERT INTO log SELECT sum(a) OVER w + sum(a) OVER (ORDER BY (SELECT a FROM v))"
-        " FROM t WINDOW w AS (ORDER BY a IN (1, 2)) ORDER BY (SELECT a FROM v)"
-    )
-    assert not statement_info(sql).message
-
-
-def test_replays_long_insert_into_unused_view(harness: Harness) -> None:
-    """SQLite compiles the rows before it looks up the view, and each IN list takes a cursor."""
-    view = "CREATE VIEW v AS WITH c AS (SELECT 1 AS a) SELECT a FROM c"
-    insert = "INSERT INTO v VALUES (1)"
-    long_insert = insert + ", (1 IN (1, 2, 3))" * 1_100
-    assert run_each(harness, LOG, view, ON_INSERT, insert, long_insert) == []
-
-
-def test_names_of_views_count_toward_size_of_write(harness: Harness) -> None:
-    name, insert = "v" * 200_000, "INSERT INTO log VALUES (1)"
-    harness.script(
-        LOG,
-        f"CREATE VIEW {name} AS SELECT 1",
-        f"CREATE TRIGGER a INSTEAD OF INSERT ON {name} BEGIN SELECT 1; END",
-        f"CREATE TRIGGER b AFTER INSERT ON log BEGIN INSERT INTO {name} VALUES (1); END",
-    )
-    assert harness.script(*[insert] * 11).code == apsw.SQLITE_TOOBIG
-    assert harness.rows("SELECT * FROM log") == []
-
-    transaction = harness.machine.begin_transaction(Settings.FOREIGN_KEYS)
-    for _ in range(11):
-        assert isinstance(execute(transaction, insert), Done)
-    assert transaction.logged.chunk_count > 1
-    transaction.roll_back()
-
-    for _ in range(9):
-        harness.log.script(*[insert] * 10, on=harness.machine)
-    assert harness.machine.pipeline.is_full
+def test_only_writes_that_use_views_parse_the_schema(harness: Harness) -> None:
+    harness.script(LOG, "CREATE TABLE t(v)", "CREATE VIEW v AS SELECT 1 AS a", ON_INSERT)
+    state = harness.machine.statements.state
+    with patch.object(state, "forget_views", wraps=state.forget_views) as forget_views:
+        assert harness.sql("INSERT INTO t(v) VALUES ('v')").changes == 1
+        assert forget_views.call_count == 0
+        for sql in ("INSERT INTO v VALUES (?)", "INSERT INTO v VALUES (?) RETURNING a"):
+            assert isinstance(harness.many(sql, [[1]] * 10), Done)
+        assert forget_views.call_count == 2

@@ -1,12 +1,16 @@
-"""SQLite keeps a view's estimated row count from its last use. Writes must not depend on it."""
+"""SQLite keeps a view's estimated row count from its last use. Nodes must agree anyway."""
 
 from __future__ import annotations
 
 import pytest
 
-from raftsql.sql.commands import Done, ErrorCode, Failed, Settings
-from tests.engine.statements.test_view_columns import assert_restarting_follower_agrees
-from tests.support.engine import Harness, execute, rows
+from raftsql.sql.commands import Done
+from tests.engine.statements.test_view_columns import (
+    RUNS,
+    assert_nodes_agree,
+    assert_restarting_follower_agrees,
+)
+from tests.support.engine import Harness, rows
 
 LOWERS_ESTIMATE = "SELECT DISTINCT * FROM u LEFT JOIN v ON v.id = 1"
 
@@ -38,33 +42,13 @@ def schema(harness: Harness) -> None:
         f"UPDATE v SET a = '(' {DEPENDS_ON_PLAN}",
         "WITH c AS (SELECT a FROM u LIMIT 1) DELETE FROM main.V WHERE a IN 'c'",
         "UPDATE u SET a = 1",
+        f"UPDATE v SET a = {FIRST_ROW} WHERE id > 0 RETURNING {FIRST_ROW}",
     ],
-    ids=["delete", "update", "in table", "trigger"],
+    ids=["delete", "update", "in table", "trigger", "returning"],
 )
-def test_rejects_subquery_in_where(harness: Harness, write: str) -> None:
-    failed = harness.sql(write)
-    assert isinstance(failed, Failed)
-    assert failed.error_code is ErrorCode.NONDETERMINISTIC
-    assert harness.rows("SELECT * FROM log") == []
-
-
-@pytest.mark.parametrize(
-    "write",
-    [
-        "DELETE FROM v WHERE id IN (1, 2) AND b != 'SELECT'",
-        f"DELETE FROM v WHERE id > 0 RETURNING {FIRST_ROW}",
-        f"UPDATE v SET a = {FIRST_ROW}, b = {FIRST_ROW} WHERE id > 0",
-        "UPDATE v SET a = u.b FROM u WHERE u.a = v.a",
-    ],
-    ids=["list", "returning", "set", "from"],
-)
-def test_query_does_not_affect_other_writes_to_view(harness: Harness, write: str) -> None:
-    harness.sql("CREATE TRIGGER n INSTEAD OF UPDATE ON v BEGIN INSERT INTO log VALUES (new.a); END")
-    transaction = harness.machine.begin_transaction(Settings.FOREIGN_KEYS)
-    for sql in (LOWERS_ESTIMATE, write) * 3:
-        assert isinstance(execute(transaction, sql), Done)
-    harness.commit(transaction)
-    assert_restarting_follower_agrees(harness)
+def test_nodes_agree_on_write_with_subquery(harness: Harness, write: str) -> None:
+    assert_nodes_agree(harness, LOWERS_ESTIMATE, write)
+    assert len(harness.rows("SELECT * FROM log")) >= RUNS
 
 
 def test_replays_executemany_on_view_that_fills_full_text_table(harness: Harness) -> None:
@@ -94,7 +78,7 @@ def test_insert_into_view_is_never_cheap(harness: Harness) -> None:
 
 
 @pytest.mark.parametrize("write", ["DELETE FROM v", "UPDATE v SET a = 2"])
-def test_rejects_trigger_that_scans_view(harness: Harness, write: str) -> None:
+def test_nodes_agree_on_trigger_that_scans_view(harness: Harness, write: str) -> None:
     """After two cascades, a view that seems large is scanned in the order of an automatic index."""
     harness.script(
         "CREATE TABLE p0(id INTEGER PRIMARY KEY)",
@@ -104,7 +88,7 @@ def test_rejects_trigger_that_scans_view(harness: Harness, write: str) -> None:
         *(f"INSERT INTO t(a, b) VALUES (1, {b})" for b in range(60, 0, -1)),
         f"CREATE TRIGGER g AFTER DELETE ON p2 BEGIN {write} WHERE a = 1 AND random() % 99 < b; END",
     )
-    failed = harness.script(LOWERS_ESTIMATE, "DELETE FROM p0 WHERE id = 1")
-    assert_restarting_follower_agrees(harness)
-    assert isinstance(failed, Failed)
-    assert failed.error_code is ErrorCode.NONDETERMINISTIC
+    refill = " ".join(f"INSERT INTO p{level} VALUES (1);" for level in range(3))
+    harness.sql(f"CREATE TRIGGER refill AFTER DELETE ON p0 BEGIN {refill} END")
+    assert_nodes_agree(harness, LOWERS_ESTIMATE, "DELETE FROM p0 WHERE id = 1")
+    assert len(harness.rows("SELECT * FROM log")) >= RUNS
