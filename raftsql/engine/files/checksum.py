@@ -3,8 +3,9 @@
 The checksum is logical. The computation ignores page layout, free pages, index contents and the
 system tables, so a vacuumed copy, a backup and a rebuilt node all have the same checksum. The
 checksum covers the type of each value, and the raw bytes of invalid UTF-8. The segments of
-full-text indexes are omitted, because they contain counters that differ between nodes. With
-`cluster=True`, the checksum also covers sessions and the other replicated state.
+full-text indexes are omitted, because they contain counters that differ between nodes. If a
+full-text table doesn't store its own content, the checksum covers the terms in its index instead.
+With `cluster=True`, the checksum also covers sessions and the other replicated state.
 
 The work is done in small steps within one read transaction. The caller can stop the computation
 between steps.
@@ -13,14 +14,14 @@ between steps.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 import apsw
 import msgspec
 
-from raftsql.engine.errors import DatabaseCorrupted, is_checksum_failure
+from raftsql.engine.errors import DatabaseCorrupted, code_of, is_checksum_failure
 from raftsql.engine.sqlite import system_tables
 from raftsql.engine.sqlite.authorizer import INTERNAL_PREFIX
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
@@ -133,6 +134,9 @@ def compute(
         is_omitted = fold_name(name) in schema.segments or name.startswith(INTERNAL_PREFIX)
         if kind in ("table", "shadow") and not is_omitted:
             tables[name] = _table_checksum(connection, name, on_step)
+    for table in schema.virtual.values():
+        if table.contents:  # The table is contentless, or has external content.
+            tables[f"{table.name}_data"] = _terms_checksum(connection, table.name, on_step)
     return Checksum(_schema_digest(connection), tables)
 
 
@@ -174,9 +178,32 @@ def _table_checksum(
     """Return the checksum of a table's rows, in primary key order."""
     # Skip VIRTUAL generated columns: they follow from the others, and computing them may fail.
     columns = stored_columns(connection, name, (PLAIN, GENERATED_STORED))
+    return _rows_checksum(exact_rows(connection.execute, f"main.{quoted(name)}", columns), on_step)
+
+
+def _terms_checksum(
+    connection: apsw.Connection, name: str, on_step: Callable[[], None]
+) -> TableChecksum:
+    """Return the checksum of every occurrence of a term in the index of an FTS5 table."""
+    terms, cursor = "temp.raftsql_terms", connection.cursor()
+    cursor.execute(f"CREATE VIRTUAL TABLE {terms} USING fts5vocab(main, {quoted(name)}, instance)")
+    try:
+        columns = ["term", "doc", "col", "offset"]
+        return _rows_checksum(exact_rows(cursor.execute, terms, columns), on_step)
+    except apsw.CorruptError as error:
+        if code_of(error) != apsw.SQLITE_CORRUPT_VTAB:
+            raise
+        # SQL can corrupt such an index on all nodes, for example by deleting the wrong values.
+        return TableChecksum(0, bytes(_DIGEST_BYTES))
+    finally:
+        cursor.close(force=True)
+        connection.execute(f"DROP TABLE IF EXISTS {terms}")
+
+
+def _rows_checksum(source: Iterable[Sequence[Any]], on_step: Callable[[], None]) -> TableChecksum:
     digest = hashlib.blake2b(digest_size=_DIGEST_BYTES)
     encode_into, buffer, rows = _encoder.encode_into, bytearray(), 0
-    for row in exact_rows(connection.execute, f"main.{quoted(name)}", columns):
+    for row in source:
         rows += 1
         start = len(buffer)
         try:

@@ -13,7 +13,8 @@ The hook has three jobs:
 The digest doesn't cover everything, and `raftsql verify` compares the rest:
 
 * SQLite doesn't report the rows of CREATE TABLE AS, or its own changes to `sqlite_sequence`.
-* APSW can't report the values of a row with a VIRTUAL column or with invalid UTF-8.
+* APSW can't report the values of a row with invalid UTF-8 or with a VIRTUAL column. A row with a
+  VIRTUAL column is read by its rowid at the end of the request instead, if the table has rowids.
 * After `MAX_DIGESTED_ROWS` or `MAX_DIGESTED_BYTES`, a request's rows are only counted. The same
   applies after an allocation of `HUGE_ROW_BYTES` on the leader.
 * The rows of a DELETE without WHERE are only counted. The hook would make SQLite visit every row.
@@ -28,8 +29,10 @@ import apsw
 
 from raftsql.engine import heap_limit
 from raftsql.engine.errors import StatementFailure
-from raftsql.engine.sqlite.schema import Schema
+from raftsql.engine.sqlite.authorizer import Authorizer
+from raftsql.engine.sqlite.schema import GENERATED_STORED, PLAIN, Schema, rowid_name, stored_columns
 from raftsql.sql.commands import ErrorCode, Failed, LoggedRequest, encode
+from raftsql_common.tokens import quoted
 
 MAX_ROWID: Final = (1 << 63) - 2
 """The largest rowid that a write may use."""
@@ -88,8 +91,11 @@ def _is_valid_option(change: apsw.PreUpdate) -> bool:
 class ChangedRows:
     """The rows that the current request has changed on one connection."""
 
-    def __init__(self, connection: apsw.Connection) -> None:
+    def __init__(self, connection: apsw.Connection, authorizer: Authorizer) -> None:
         self._connection = connection
+        self._authorizer = authorizer
+        self._row_queries: dict[str, str | None] = {}
+        """The cached results of `_row_query`."""
         self._is_observing = False
         self._tables: frozenset[str] = frozenset()
         self._option_tables: frozenset[str] = frozenset()
@@ -99,6 +105,7 @@ class ChangedRows:
     def use_schema(self, schema: Schema) -> None:
         self._tables = schema.data_tables
         self._option_tables = schema.option_tables
+        self._row_queries = {}
 
     def reset(self, replayed: LoggedRequest | None = None) -> None:
         """Start a new request, or the replay of a logged one."""
@@ -110,6 +117,8 @@ class ChangedRows:
         self._sum = 0
         """The sum of the rows' checksums, which doesn't depend on the order of the changes."""
         self._spare_bytes = MAX_DIGESTED_BYTES
+        self._unread: list[tuple[str, int]] = []
+        """The table and rowid of each changed row with a VIRTUAL column that `_sum` lacks."""
         self.has_set_option = False
         """Whether the request has set an FTS5 option, which stays in memory after a rollback."""
         self.rejection: Failed | None = None
@@ -117,6 +126,9 @@ class ChangedRows:
 
     @property
     def digest(self) -> int:
+        """The digest of a request that has ended. Get it before other statements change rows."""
+        if self._unread:
+            self._add_unread_rows()
         return (self._sum + self.count) & 0xFFFFFFFF
 
     def observe(self, is_observing: bool) -> None:
@@ -152,8 +164,42 @@ class ChangedRows:
         try:
             # In a table without rowids, only the old values identify the row.
             values = new_values(change) if rowid else (change.old, new_values(change))
-        except (apsw.RangeError, UnicodeDecodeError):
+        except apsw.RangeError:
+            self._unread.append((table, rowid))
+            values = None
+        except UnicodeDecodeError:
             values = None
         row = encode((table, change.rowid, rowid, values))
         self._sum += crc32(row)
         self._spare_bytes -= len(row)
+
+    def _add_unread_rows(self) -> None:
+        """Add the current values of the changed rows that the hook could not report."""
+        unread, self._unread = sorted(set(self._unread)), []
+        with self._authorizer.disabled():
+            for table, rowid in unread:
+                if self.huge_row or self._spare_bytes < 0:
+                    return
+                if table not in self._row_queries:
+                    self._row_queries[table] = self._row_query(table)
+                if query := self._row_queries[table]:
+                    row = encode((table, rowid, self._read(query, rowid)))
+                    self._sum += crc32(row)
+                    self._spare_bytes -= len(row)
+
+    def _row_query(self, table: str) -> str | None:
+        """Return a query for a row's stored values, or None if there are no rowids to use."""
+        rowid = rowid_name(self._connection, table) if table in self._tables else None
+        if rowid is None:
+            return None
+        columns = stored_columns(self._connection, table, (PLAIN, GENERATED_STORED))
+        return f"SELECT {', '.join(columns)} FROM main.{quoted(table)} WHERE {rowid} = ?"
+
+    def _read(self, query: str, rowid: int) -> list[apsw.SQLiteValues] | None:
+        cursor = self._connection.cursor()
+        try:
+            return cursor.execute(query, (rowid,)).fetchall()
+        except UnicodeDecodeError:
+            return None
+        finally:
+            cursor.close(force=True)

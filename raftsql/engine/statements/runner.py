@@ -172,7 +172,7 @@ class Statements:
         self._pinned = pinned
         self.cursor = connection.cursor()
         self.budget = StatementBudget(connection, interrupter)
-        self.rows = ChangedRows(connection)
+        self.rows = ChangedRows(connection, authorizer)
         self.compiler = Compiler(connection, authorizer, self.execute_internal, cpu_clock)
         self.counters = ClientCounters(connection, authorizer)
         self.foreign_keys = ForeignKeys(connection, self.execute_internal)

@@ -27,6 +27,8 @@ CREATE VIEW seen AS SELECT name FROM keyed;
 CREATE TRIGGER added AFTER INSERT ON plain BEGIN INSERT INTO dense VALUES (new.a, 0, new.b); END;
 CREATE VIRTUAL TABLE words USING fts5(body);
 CREATE VIRTUAL TABLE older USING fts5(body, detail=none);
+CREATE VIRTUAL TABLE terms USING fts5(title, body, content='', contentless_delete=1);
+CREATE VIRTUAL TABLE "the names" USING fts5(name, content=keyed, content_rowid=id, detail=none);
 CREATE VIRTUAL TABLE boxes USING rtree(id, low, high);
 """
 
@@ -43,6 +45,10 @@ ROWS = [
     "INSERT INTO words VALUES ('the second word')",
     "INSERT INTO older VALUES ('the first word')",
     "INSERT INTO older VALUES ('another word')",
+    "INSERT INTO terms (rowid, body) VALUES (1, 'one two')",
+    "INSERT INTO terms (rowid, body) VALUES (2, 'two three'), (3, CAST(x'61ff' AS TEXT))",
+    "DELETE FROM terms WHERE rowid = 2",
+    "INSERT INTO [the names] (rowid, name) VALUES (2, 'A')",
     "INSERT INTO boxes VALUES (1, 0.5, 2.5), (2, 1, 9)",
 ]
 
@@ -151,6 +157,33 @@ def test_detects_different_schema_object(tmp_path: Path, change: str) -> None:
     right = compute_checksum(database(tmp_path / "right", change))
     assert checksum.compare(left, right) == checksum.Difference(schema=True, tables=[])
     assert left.total != right.total
+
+
+@pytest.mark.parametrize(
+    ("insert", "left", "right"),
+    [
+        ("terms (rowid, title, body) VALUES (9, {})", "'', 'word7'", "'', 'word0'"),
+        ("terms (rowid, title, body) VALUES (9, {})", "'', 'a b'", "'', 'b a'"),
+        ("terms (rowid, title, body) VALUES (9, {})", "'a', 'b'", "'b', 'a'"),
+        ("[the names] (rowid, name) VALUES (3, {})", "'é'", "'x'"),
+    ],
+    ids=["term", "position", "column", "external content"],
+)
+def test_detects_different_full_text_index(
+    tmp_path: Path, insert: str, left: str, right: str
+) -> None:
+    first = compute_checksum(database(tmp_path / "left", f"INSERT INTO {insert.format(left)}"))
+    second = compute_checksum(database(tmp_path / "right", f"INSERT INTO {insert.format(right)}"))
+    (table,) = checksum.compare(first, second).tables
+    assert table.removesuffix("_data") in insert
+
+
+def test_corrupted_full_text_index_is_a_difference(tmp_path: Path) -> None:
+    corrupt = "UPDATE terms_data SET block = x'ffffffff' WHERE id > 10"
+    database(tmp_path / "right", corrupt).close()
+    left = compute_checksum(database(tmp_path / "left"))
+    right = compute_checksum(apsw.Connection(str(tmp_path / "right")))
+    assert checksum.compare(left, right).tables == ["terms_data"]
 
 
 def test_invalid_utf8_is_compared_by_bytes(tmp_path: Path) -> None:

@@ -125,6 +125,49 @@ def test_divergence_is_detected_at_its_entry(
     assert follower.rows("SELECT * FROM t") == rows
 
 
+@pytest.mark.parametrize("interactive", [False, True], ids=["autocommit", "transaction"])
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "INSERT INTO g(a) SELECT sum(b) FROM t",
+        "UPDATE g SET rowid = 0, a = (SELECT sum(b) FROM t)",
+        "INSERT OR FAIL INTO g(a) VALUES ((SELECT sum(b) FROM t)), (NULL)",
+    ],
+    ids=["insert", "update", "failed"],
+)
+def test_virtual_column_does_not_hide_different_value(
+    harness: Harness, follower: Harness, sql: str, interactive: bool
+) -> None:
+    harness.script("CREATE TABLE g(v AS (a + 1), a NOT NULL)", "INSERT INTO g(a) VALUES (0)")
+    write(harness, sql, interactive=interactive)
+    follower.batch(*harness.log.entries[1:2])
+    follower.apply(harness.log.entries[-1])
+    corrupt(follower, "UPDATE t SET b = 9")
+    with pytest.raises(Diverged):
+        follower.apply(write(harness, sql, interactive=interactive))
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        ["INSERT INTO g(a) VALUES (CAST(x'ff' AS TEXT))"],
+        ["INSERT INTO g(a) VALUES (1)", "DELETE FROM g WHERE a = 1"],
+        ["INSERT INTO g(a) VALUES (1)", "DROP TABLE g"],
+        ["INSERT INTO g(a) VALUES (1)", "ALTER TABLE g RENAME a TO b"],
+        ["CREATE TABLE k(a PRIMARY KEY, v AS (a)) WITHOUT ROWID", "INSERT INTO k VALUES (1)"],
+    ],
+    ids=["invalid text", "deleted", "dropped", "altered", "without rowid"],
+)
+def test_replays_row_with_virtual_column_that_cannot_be_read_again(
+    harness: Harness, follower: Harness, script: list[str]
+) -> None:
+    harness.script("CREATE TABLE g(a, v AS (1))", "INSERT INTO g(a) VALUES (0)")
+    assert isinstance(harness.script(*script), Done)
+    for entry in harness.log.entries[1:]:
+        follower.apply(entry)
+    assert dump(follower.path) == dump(harness.path)
+
+
 def test_replayed_statement_is_still_authorized_for_a_client(
     harness: Harness, follower: Harness
 ) -> None:
