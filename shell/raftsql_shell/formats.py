@@ -503,3 +503,21 @@ FORMATS: Final[dict[str, tuple[Format, str]]] = {
     ),
 }
 MODES: Final = tuple(FORMATS)
+
+
+def plan_tree(rows: Sequence[Any]) -> str:
+    """Format the rows of EXPLAIN QUERY PLAN as a tree."""
+    children: dict[int, list[Any]] = {}
+    for row in rows:
+        children.setdefault(row[1], []).append(row)
+    lines: list[str] = []
+
+    def add_children(parent: int, prefix: str) -> None:
+        siblings = children.get(parent, [])
+        for number, row in enumerate(siblings, 1):
+            last = number == len(siblings)
+            lines.append(f"{prefix}{'└─ ' if last else '├─ '}{row[3]}")
+            add_children(row[0], prefix + ("   " if last else "│  "))
+
+    add_children(0, "")
+    return "\n".join(lines) or "no query plan: the statement does not read any table"

@@ -52,6 +52,12 @@ def main(arguments: Sequence[str], subcommands: Mapping[str, str] | None = None)
         client.connection.close()
 
 
+def _run_command(shell: Shell, line: str) -> None:
+    from raftsql_shell import commands  # Imported here because most scripts have only SQL.
+
+    commands.run(shell, line)
+
+
 def _run(client: Client, options: argparse.Namespace) -> int:
     at_terminal = sys.stdout.isatty()
     interactive = not options.work and sys.stdin.isatty() and at_terminal
@@ -62,7 +68,7 @@ def _run(client: Client, options: argparse.Namespace) -> int:
         screen=os.get_terminal_size().columns if at_terminal and not options.format else 0,
     )
     client.parameters.update(options.parameters)
-    shell = Shell(client, display, interactive=interactive)
+    shell = Shell(client, display, _run_command, interactive=interactive)
     if interactive:
         from raftsql_shell.prompt import Prompt
 

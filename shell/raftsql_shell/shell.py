@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, TextIO
@@ -17,9 +17,8 @@ from urllib.parse import parse_qsl
 from raftsql_driver import errors
 from raftsql_driver.conninfo import ConnInfo, consistency_level
 from raftsql_driver.sql.dumps import DumpLoader
-from raftsql_shell import commands
 from raftsql_shell.credentials import expand_url, parse_and_prompt
-from raftsql_shell.formats import Batches, DisplayOptions, Row, formatted
+from raftsql_shell.formats import Batches, DisplayOptions, Row, formatted, plan_tree
 from raftsql_shell.output import CommandError, Output, fold, format_error, pluralize, reason
 from raftsql_shell.statements import (
     UNNAMED,
@@ -121,6 +120,7 @@ class Shell:
         self,
         client: Client,
         options: DisplayOptions,
+        run_command: Callable[[Shell, str], None],
         *,
         interactive: bool = False,
         output: Output | None = None,
@@ -128,6 +128,7 @@ class Shell:
     ) -> None:
         self.client = client
         self.options = options
+        self._run_command = run_command
         self.output = output or Output()
         self.output.report = self.fail
         self.interactive = interactive
@@ -184,7 +185,7 @@ class Shell:
                     for sql in self.dump_loader.translate(item.text):
                         self.statement(sql, vertical=item.vertical)
                 else:
-                    commands.run(self, item.text)
+                    self._run_command(self, item.text)
             return True
         except errors.Error as error:
             self.fail(
@@ -222,8 +223,6 @@ class Shell:
 
         with closing(cursor):
             if self.interactive and names == PLAN_COLUMNS and not vertical:
-                from raftsql_shell.commands.sql import plan_tree
-
                 self.text(plan_tree([row for batch in fetched() for row in batch]))
             elif names:
                 self.show(names, fetched(), mode="vertical" if vertical else None)

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from raftsql_shell import commands
 from raftsql_shell.formats import DisplayOptions
 from raftsql_shell.output import Output
 from raftsql_shell.shell import Client, Shell
@@ -48,6 +49,7 @@ class CapturingShell(Shell):
         super().__init__(
             Client(url, timeout=10),
             DisplayOptions(mode="table"),
+            commands.run,
             output=Output(self.captured),
             notes=self.captured,
         )

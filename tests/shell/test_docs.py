@@ -19,7 +19,7 @@ TEXT = (Path(__file__).parents[2] / "docs/reference/shell.md").read_text(encodin
 PLAIN = TEXT.replace("\\|", "|")
 
 
-def problems(known: Iterable[commands.Command], text: str) -> list[str]:
+def problems(known: Iterable[commands.dispatch.Command], text: str) -> list[str]:
     """Return the problems with the commands' help text and documentation."""
     messages = []
     for command in known:
@@ -40,13 +40,13 @@ def test_detects_command_without_help_or_documentation() -> None:
     def undocumented(shell: object, arguments: list[str]) -> None:
         pass
 
-    new = commands.Command(".new", ".new [THING]", undocumented, raw=False)
+    new = commands.dispatch.Command(".new", ".new [THING]", undocumented, raw=False)
     assert problems([new], PLAIN) == [
         ".new is not documented with its usage",
         ".new: the summary must be one short sentence",
     ]
     with pytest.raises(AssertionError, match=r"\.new has no help"):
-        commands.command(".new [THING]")(undocumented)
+        commands.dispatch.command(".new [THING]")(undocumented)
 
 
 def test_every_documented_command_exists() -> None:

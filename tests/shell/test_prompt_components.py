@@ -16,7 +16,8 @@ from raftsql_shell import config
 from raftsql_shell import output as outputs
 from raftsql_shell.admin import NodeStatus
 from raftsql_shell.commands import sql as sql_commands
-from raftsql_shell.commands.sql import parse_seconds, plan_tree
+from raftsql_shell.commands.sql import parse_seconds
+from raftsql_shell.formats import plan_tree
 from raftsql_shell.output import CommandError, caret, find_position, fold, format_error
 from raftsql_shell.prompt import changes, interrupted_in_typeahead, status_line
 from raftsql_shell.statements import parse_value, quote_name

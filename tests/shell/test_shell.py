@@ -138,15 +138,15 @@ def test_translates_aliases(text: str, command: str) -> None:
 
 
 def test_every_alias_targets_existing_command() -> None:
-    targets = {command.split()[0] for _, command in commands.ALIASES}
+    targets = {command.split()[0] for _, command in commands.dispatch.ALIASES}
     assert targets <= set(commands.registry())
 
 
-@pytest.mark.parametrize("name", sorted(commands.SQLITE3_COMMANDS))
+@pytest.mark.parametrize("name", sorted(commands.dispatch.SQLITE3_COMMANDS))
 def test_sqlite3_command_hints_name_existing_commands(name: str) -> None:
     assert name not in commands.registry()
     with pytest.raises(CommandError) as raised:
-        commands.find(name)
+        commands.dispatch.find(name)
     hint = str(raised.value).partition("; ")[2]
     mentioned = {word.strip(",") for word in hint.split() if word.startswith(".")}
     assert mentioned <= set(commands.registry())

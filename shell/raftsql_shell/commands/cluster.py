@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final
 
-from raftsql_shell.commands import command
+from raftsql_shell.commands.dispatch import command
 from raftsql_shell.commands.sql import parse_seconds, repeat
 from raftsql_shell.formats import Row
 from raftsql_shell.members import (

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftsql_common import platform
 from raftsql_driver.conninfo import LEVELS, consistency_level
-from raftsql_shell.commands import command, find, on_or_off, registry
+from raftsql_shell.commands.dispatch import command, find, on_or_off, registry
 from raftsql_shell.formats import FORMATS, MODES
 from raftsql_shell.output import (
     CommandError,

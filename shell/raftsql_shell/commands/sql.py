@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from raftsql_common.tokens import SEMICOLON, iter_tokens
 from raftsql_shell import config
-from raftsql_shell.commands import command, words
+from raftsql_shell.commands.dispatch import command, words
+from raftsql_shell.formats import plan_tree
 from raftsql_shell.output import CommandError, caret, did_you_mean, fold, indent
 from raftsql_shell.statements import literal, parse_value, terminated
 
@@ -25,23 +26,6 @@ def explain(shell: Shell, sql: str) -> None:
     start = next((token.start for token in iter_tokens(sql) if token.kind is not SEMICOLON), 0)
     shell.last_statement = f"EXPLAIN QUERY PLAN {sql[start:]}"
     shell.text(plan_tree(shell.client.execute(shell.last_statement).fetchall()))
-
-
-def plan_tree(rows: Sequence[Any]) -> str:
-    children: dict[int, list[Any]] = {}
-    for row in rows:
-        children.setdefault(row[1], []).append(row)
-    lines: list[str] = []
-
-    def add_children(parent: int, prefix: str) -> None:
-        siblings = children.get(parent, [])
-        for number, row in enumerate(siblings, 1):
-            last = number == len(siblings)
-            lines.append(f"{prefix}{'└─ ' if last else '├─ '}{row[3]}")
-            add_children(row[0], prefix + ("   " if last else "│  "))
-
-    add_children(0, "")
-    return "\n".join(lines) or "no query plan: the statement does not read any table"
 
 
 @command(".check SQL", raw=True)
