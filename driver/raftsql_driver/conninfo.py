@@ -259,7 +259,12 @@ def database_name(path: str) -> str:
 
 def default_url(database: str) -> str:
     """Return RAFTSQL_URL with its database replaced."""
-    location, mark, query = os.environ.get("RAFTSQL_URL", "").strip().partition("?")
+    return with_database(os.environ.get("RAFTSQL_URL", ""), database)
+
+
+def with_database(url: str, database: str) -> str:
+    """Return a URL with its database replaced."""
+    location, mark, query = url.strip().partition("?")
     authority = location.split("://", 1)[-1].partition("/")[0]
     return f"{SCHEME}://{authority}/{database}{mark}{query}"
 

@@ -322,7 +322,7 @@ _SQL_WORDS: Final = (b"PRAGMA ", b"BEGIN", b"CREATE ", b"INSERT ", b"--", b"/*")
 def _confirm(admin: AdminClient, name: str) -> None:
     if not sys.stdin.isatty():
         raise CommandError(f"restore replaces the whole {admin.label}; pass --yes to confirm")
-    confirm(f"Replace the cluster's whole {admin.label} with {name}?")
+    confirm(f"Replace the whole {admin.label} with {name}?")
 
 
 DIFFERENT: Final = 1

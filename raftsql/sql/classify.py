@@ -128,10 +128,10 @@ _ALTERNATIVES: Final = {
     "MERGE": "use INSERT … ON CONFLICT … DO UPDATE",
     "REVOKE": "run `raftsql user revoke`",
     "SET": "use a PRAGMA or a connection option",
-    "SHOW": "use SELECT name FROM sqlite_schema, or the shell's .tables command",
+    "SHOW": "use SELECT name FROM sqlite_schema, or the shell's .tables or .databases command",
     "START": "use BEGIN",
     "TRUNCATE": "use DELETE FROM without a WHERE clause",
-    "USE": "remove it, because a cluster has only one database",
+    "USE": "put the database in the URL, or use the shell's .use command",
 }
 """Statements that other databases have, and their equivalents here."""
 

@@ -36,6 +36,7 @@ from pygments.token import Comment, Keyword, Name, Number, Operator, Punctuation
 from pygments.util import ClassNotFound
 
 from raftsql import __version__
+from raftsql_common.routing import MAIN
 from raftsql_common.tokens import BEGIN_MODES, KEYWORDS
 from raftsql_driver.sql.statements import Control, statement_traits
 from raftsql_shell import config as configs
@@ -144,8 +145,7 @@ class Prompt:
             print(f"-- {text}")
         try:
             with patch_stdout(raw=True):
-                is_open = self.shell.client.connection.in_transaction
-                text = prompt.prompt("raftsql*> " if is_open else "raftsql> ")
+                text = prompt.prompt(prompt_text(self.shell.client))
             if interrupted_in_typeahead(prompt.app.input):
                 print("canceled", flush=True)
                 return ""
@@ -214,6 +214,13 @@ class Prompt:
         with suppress(CommandError):
             return [*self.shell.client.parameters, *configs.favorites()]
         return list(self.shell.client.parameters)
+
+
+def prompt_text(client: Client) -> str:
+    """Return the prompt. Like a URL, it names the database unless that is `main`."""
+    database = client.address.database
+    path = "" if database == MAIN else f"/{database}"
+    return f"raftsql{path}{'*' if client.connection.in_transaction else ''}> "
 
 
 def _possible_effect(sql: str) -> str:
@@ -432,6 +439,7 @@ def status_line(status: NodeStatus | None, client: Client, seconds: float, width
         fields.append("DISCONNECTED")
     elif state and leader is None:
         fields.append("NO LEADER")
+    fields.append(client.address.database)
     fields.append(f"node {state['node_id']} {status.address}" if status and state else client.node)
     if leader is not None:
         fields.append("leader" if leader == state["node_id"] else f"leader: node {leader}")

@@ -15,7 +15,13 @@ from typing import TYPE_CHECKING, Any, Final, TextIO
 from urllib.parse import parse_qsl
 
 from raftsql_driver import errors
-from raftsql_driver.conninfo import ConnInfo, consistency_level
+from raftsql_driver.conninfo import (
+    ConnInfo,
+    consistency_level,
+    database_name,
+    default_url,
+    with_database,
+)
 from raftsql_driver.sql.dumps import DumpLoader
 from raftsql_shell.credentials import expand_url, parse_and_prompt
 from raftsql_shell.formats import Batches, DisplayOptions, Row, formatted, plan_tree
@@ -46,20 +52,21 @@ OK, FAILED, USAGE, UNREACHABLE = 0, 1, 2, 3
 class Client:
     """The shell's connection and the values of its named parameters.
 
-    The driver fails over automatically, so only `.connect` ever replaces the connection.
+    The driver fails over automatically, so only `.connect` and `.use` replace the connection.
     """
 
     def __init__(
         self, url: str | None, *, consistency: str | None = None, timeout: float | None = None
     ) -> None:
         self.parameters: dict[str, Any] = {}
-        self._open(url, consistency, timeout)
+        self._open(url, parse_and_prompt(url), consistency, timeout)
 
-    def _open(self, url: str | None, consistency: str | None, timeout: float | None) -> None:
+    def _open(
+        self, url: str | None, address: ConnInfo, consistency: str | None, timeout: float | None
+    ) -> None:
         from raftsql_driver import connect  # Imported here because `--help` does not need it.
 
         url = expand_url(url)
-        address = parse_and_prompt(url)
         self.connection: Connection = connect(
             url,
             password=address.password or None,
@@ -85,9 +92,17 @@ class Client:
         old, options = self.connection, dict(parse_qsl(url.partition("?")[2]))
         self._open(
             url,
+            parse_and_prompt(url),
             None if "consistency" in options else old.consistency,
             None if "timeout" in options else old.timeout,
         )
+        old.close()
+
+    def use(self, database: str) -> None:
+        """Switch to another database as the same user. If that fails, keep the connection."""
+        old, name = self.connection, database_name(database)
+        url = default_url(name) if self.url is None else with_database(self.url, name)
+        self._open(url, replace(self.address, database=name), old.consistency, old.timeout)
         old.close()
 
     def execute(self, sql: str) -> Cursor:

@@ -11,14 +11,15 @@ from blake3 import blake3
 
 from raftsql.net.messages import to_message
 from raftsql_common import frames
-from raftsql_proto import admin_pb2
+from raftsql_proto import admin_pb2, databases_pb2
 from raftsql_proto.admin_pb2_grpc import AdminServicer, add_AdminServicer_to_server
+from raftsql_proto.databases_pb2_grpc import CatalogServicer, add_CatalogServicer_to_server
 from tests.driver import fake
 
 VALIDATION_RESULTS = {
     "random()": frames.ValidationResult(0, "write", "pinned", "random", 0, 6),
     "ATTACH": frames.ValidationResult(
-        0, "rejected", "rejected", "ATTACH is not allowed: a cluster has one database", 0, 6
+        0, "rejected", "rejected", "ATTACH is not allowed: one database per query", 0, 6
     ),
 }
 
@@ -196,6 +197,13 @@ class ShellConnection(fake.Connection):
         return await super().dispatch(frame)
 
 
+class Catalog(CatalogServicer):
+    async def ListDatabases(self, _: Any, context: Any) -> Any:
+        main = {"name": "main", "leader": 1, "size_bytes": 4096}
+        orders = {"name": "orders", "problem": "the process is starting"}
+        return to_message(databases_pb2.ListDatabasesResponse, {"databases": [main, orders]})
+
+
 class ShellServer(fake.FakeServer):
     """A fake cluster that also supports admin commands."""
 
@@ -231,6 +239,7 @@ class ShellServer(fake.FakeServer):
     async def _serve(self, node: fake.Node, port: int) -> None:
         node.grpc = grpc.aio.server(options=[("grpc.so_reuseport", 0)])
         add_AdminServicer_to_server(Admin(self, node.number), node.grpc)
+        add_CatalogServicer_to_server(Catalog(), node.grpc)
         node.grpc_port = node.grpc.add_insecure_port("127.0.0.1:0")
         await node.grpc.start()
         await super()._serve(node, port)

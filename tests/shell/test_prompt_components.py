@@ -165,13 +165,15 @@ def test_favorites_round_trip_any_text() -> None:
 def test_status_line_drops_least_important_fields() -> None:
     view = NodeStatus("a:1", {"node_id": 1, "leader": 2, "term": 7})
     stale = SimpleNamespace(consistency="stale", in_transaction=True)
-    client: Any = SimpleNamespace(node="a:1", connection=stale)
-    whole = " IN TRANSACTION │ node 1 a:1 │ leader: node 2 │ term 7 │ stale │ 0.250 s"
+    client: Any = SimpleNamespace(
+        node="a:1", connection=stale, address=SimpleNamespace(database="shop")
+    )
+    whole = " IN TRANSACTION │ shop │ node 1 a:1 │ leader: node 2 │ term 7 │ stale │ 0.250 s"
     assert status_line(view, client, 0.25, width=100) == whole
     assert status_line(view, client, 0.25, width=20) == " IN TRANSACTION"
     stale.in_transaction = False
     lost = status_line(NodeStatus("a:1"), client, 0, width=100)
-    assert lost == " DISCONNECTED │ a:1 │ stale"
+    assert lost == " DISCONNECTED │ shop │ a:1 │ stale"
 
 
 NODE_1 = NodeStatus("a:1", {"node_id": 1, "leader": 1, "term": 3})

@@ -37,7 +37,10 @@ def test_classifies_transaction_control_in_every_spelling(
     ("text", "alternative"),
     [
         ("TRUNCATE TABLE t", "use DELETE FROM without a WHERE clause"),
-        ("show tables", "use SELECT name FROM sqlite_schema, or the shell's .tables command"),
+        (
+            "show tables",
+            "use SELECT name FROM sqlite_schema, or the shell's .tables or .databases command",
+        ),
         ("grant select ON t TO joe", "run `raftsql user grant`"),
         ("FOO", "start with SELECT, INSERT, UPDATE, DELETE or CREATE"),
     ],

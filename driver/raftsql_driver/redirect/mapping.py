@@ -104,7 +104,7 @@ def ignored_files(urls: Mapping[str, str]) -> Iterator[str]:
             restore = shlex.join(["raftsql", "restore", path, "--url", address])
             yield (
                 f"the SQLite database in {path} is ignored, because the path is redirected to"
-                f" raftsql; to replace the cluster's data with it, run `{restore}`, and then move"
+                f" raftsql; to replace the database's data with it, run `{restore}`, and then move"
                 " the file away"
             )
 

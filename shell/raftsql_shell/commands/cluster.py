@@ -27,7 +27,7 @@ STATUS_COLUMNS: Final = ("node", "address", "role", "term", "applied", "lag", "l
 
 @command(".status [--watch] [SECONDS]")
 def status(shell: Shell, watch: str = "", seconds: str = "1") -> None:
-    """Show the role, term and progress of every node.
+    """Show the database, and the role, term and progress of every node.
 
     `applied` is the index of the last log entry that the node has applied. `lag` is the number of
     committed entries that it has not applied yet. `latency` is the time it took to connect and get
@@ -37,6 +37,7 @@ def status(shell: Shell, watch: str = "", seconds: str = "1") -> None:
     """
 
     def draw(statuses: list[NodeStatus]) -> None:
+        shell.note(f"database {admin.database}")
         shell.table(STATUS_COLUMNS, status_rows(statuses), blank=True)
         for node in statuses:
             if holder := node.state.get("write_lock_holder"):

@@ -8,8 +8,9 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from raftsql_common import platform
+from raftsql_common import platform, routing
 from raftsql_driver.conninfo import LEVELS, consistency_level
+from raftsql_driver.errors import Unavailable
 from raftsql_shell.commands.dispatch import command, find, on_or_off, registry
 from raftsql_shell.formats import FORMATS, MODES
 from raftsql_shell.output import (
@@ -30,12 +31,52 @@ if TYPE_CHECKING:
 def connect(shell: Shell, url: str = "") -> None:
     """Connect to another cluster, or show the current connection.
 
-    If the new cluster is unreachable, the shell keeps the current connection.
+    If the new cluster is unreachable, the shell keeps the current connection. To switch to another
+    database of the same cluster, use `.use`.
     """
     if url:
         _require_no_transaction(shell)
-        shell.client.connect(url)
+        try:
+            shell.client.connect(url)
+        except Unavailable as error:
+            if routing.name_error(url):
+                raise
+            raise Unavailable(f"{error}. If {url} is a database, type .use {url}") from error
     shell.note(f"connected to {shell.client.address}")
+
+
+@command(".use DATABASE")
+def use(shell: Shell, database: str) -> None:
+    """Switch to another database of the cluster.
+
+    The shell logs in with the same user name and password. If that fails, it stays in the current
+    database. To log in as another user, use `.connect`.
+    """
+    _require_no_transaction(shell)
+    shell.client.use(database)
+    shell.note(f"using database {database}")
+
+
+@command(".databases")
+def databases(shell: Shell) -> None:
+    """List the databases, and mark the current one with *.
+
+    If the cluster has users, only an admin of the database main can list them.
+    """
+    from raftsql_shell.admin import Unauthenticated
+
+    current = shell.client.address.database
+    try:
+        listed = shell.client.admin.call("ListDatabases")["databases"]
+    except Unauthenticated as error:
+        raise CommandError(
+            f"only an admin of main can list the databases; the current database is {current}"
+        ) from error
+    rows = [
+        ("*" * (d["name"] == current), d["name"], d["leader"], d["size_bytes"], d["problem"])
+        for d in listed
+    ]
+    shell.table(("", "name", "leader", "bytes", "problem"), rows, blank=True)
 
 
 def _require_no_transaction(shell: Shell) -> None:
@@ -307,6 +348,8 @@ def backup_(shell: Shell, file: str, force: str = "") -> None:
     path = expand_path(file)
     result = backup.backup(shell.client.admin, path, force=bool(force))
     shell.note(f"backed up to {path} (index {result.index}, {result.size_bytes:,} bytes)")
+    if others := backup.other_databases(shell.client.admin):
+        shell.note(backup.left_out_note("backup", others))
 
 
 @command(".restore FILE [--yes]")
@@ -326,6 +369,8 @@ def restore_(shell: Shell, file: str, yes: str = "") -> None:
         confirm(f"Replace the whole {shell.client.admin.label} with {path}?")
     index = backup.restore(shell.client.admin, path)
     shell.note(f"restored {path} at index {index}")
+    if others := backup.other_databases(shell.client.admin):
+        shell.note(backup.left_out_note("restore", others))
 
 
 @command(".edit [SQL]", raw=True)

@@ -25,10 +25,9 @@ The function receives the shell, followed by the arguments that the command's us
 
 SQLITE3_COMMANDS: Final = {
     ".clone": "use .backup FILE",
-    ".databases": "run `raftsql database list`; .connect URL switches to another database",
     ".eqp": "put .explain before the statement",
     ".load": "raftsql does not support loadable extensions",
-    ".open": "use .connect URL to switch clusters, or .restore FILE to load a SQLite file",
+    ".open": "use .use DATABASE to switch databases, or .restore FILE to load a SQLite file",
     ".print": "use SELECT 'text'",
     ".save": "use .backup FILE",
     ".separator": "use .mode csv or .mode tsv",
@@ -48,6 +47,8 @@ ALIASES: Final = (
     (r"\\timing", ".timer"),
     (r"(?:source|\\i)\s+(\S+)", ".read {}"),
     (r"\\o\s+(\S+)", ".output {}"),
+    (r"(?:show\s+databases|\\l)", ".databases"),
+    (r"(?:use|\\c)\s+([a-z][\w-]*)", ".use {}"),
     (r"\\c\s+(\S+)", ".connect {}"),
 )
 _PATTERNS: Final = [

@@ -38,7 +38,7 @@ SUPPORTED: Final = """
 """Supported features that SQLAlchemy disables by default."""
 
 REJECTED: Final = {
-    "schemas": "ATTACH is not supported because a cluster has one database",
+    "schemas": "ATTACH is not supported because a connection has one database",
     "temporary_tables": "temporary tables are local to one connection on one node",
     "temp_table_reflection": "temporary tables are local to one connection on one node",
     "temp_table_reflect_indexes": "temporary tables are local to one connection on one node",

@@ -2,7 +2,7 @@
 /** The cluster view: a status summary, members, charts, leader history and timeline. */
 
 import { Actions } from './admin.js';
-import { consolePath, request } from './api.js';
+import { consolePath, DATABASE, request } from './api.js';
 import {
   bytes, clock, count, fill, h, icon, joinWithAnd, pluralize, milliseconds, rate, setText, seconds, tableHead, UNKNOWN,
 } from './dom.js';
@@ -20,6 +20,8 @@ export class ClusterView {
     this.title = 'Cluster';
     this.headline = h('h1', { id: 'headline' }, 'Connecting to the cluster …');
     this.summary = h('p', { class: 'below', id: 'below' });
+    this.scope = h('p', { class: 'below', id: 'scope', hidden: true },
+      `The charts and members on this page cover only the database ${DATABASE}.`);
     this.announced = h('p', { class: 'visually-hidden', role: 'status', 'aria-live': 'polite' });
     this.alerts = h('ul', { class: 'alerts', 'aria-label': 'Alerts' });
     this.holder = h('p', { class: 'holder', id: 'holder', hidden: true });
@@ -36,7 +38,7 @@ export class ClusterView {
     this.databases = new Databases();
     this.timeline = new Timeline();
     this.element = h('div', { class: 'view cluster' },
-      h('section', { class: 'hero' }, this.headline, this.summary, this.announced, this.alerts, this.holder),
+      h('section', { class: 'hero' }, this.headline, this.summary, this.scope, this.announced, this.alerts, this.holder),
       this.leaders.element,
       h('section', { class: 'plots', 'aria-label': 'Load' },
         Object.values(this.plots).map((plot) => plot.element)),
@@ -77,6 +79,7 @@ export class ClusterView {
     this.plots.latency.add(at, [rates.write_p50_ms, rates.write_p99_ms]);
     this.members.update(cluster);
     this.databases.update(cluster);
+    this.scope.hidden = DATABASE === 'main' && cluster.databases.length === 0;
     setText(this.headline, headline(cluster));
     setText(this.summary, healthSummary(cluster));
     setText(this.announced, headline(cluster));
