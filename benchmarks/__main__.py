@@ -12,6 +12,7 @@ import platform
 import signal
 import statistics
 import sys
+import sysconfig
 import tempfile
 import time
 from collections.abc import Callable, Iterable
@@ -86,7 +87,8 @@ def describe_conditions(
         "Commit": commit,
         "Cores": str(os.cpu_count()),
         "Machine": f"{model or platform.machine()}, {memory / 2**30:.0f} GiB of memory",
-        "Software": f"Linux {platform.release()}, Python {platform.python_version()}",
+        "Software": f"Linux {platform.release()}",
+        "Interpreter": describe_interpreter(),
         "Load average at the start": f"{os.getloadavg()[0]:.2f}",
         "Median time to write and sync 4 KiB": f"{_sync_seconds(directory) * 1000:.2f} ms",
         "Turns": f"{options.turns} of {options.seconds} s",
@@ -99,6 +101,20 @@ def describe_conditions(
         conditions[f"Idle round trip, {name}"] = f"{seconds * 1000:.2f} ms"
     return conditions | dict(
         cluster.describe() for cluster in dict.fromkeys(system.cluster for system in installed)
+    )
+
+
+def describe_interpreter() -> str:
+    """Name the build of Python that runs the nodes and the clients.
+
+    Only the options of `configure` are recorded. A distribution can also optimize without them.
+    """
+    options = sysconfig.get_config_var("CONFIG_ARGS") or ""
+    is_optimized = "--enable-optimizations" in options
+    return (
+        f"{platform.python_implementation()} {platform.python_version()}, built by "
+        f"{platform.python_compiler().strip()} and configured "
+        f"{'with' if is_optimized else 'without'} profile-guided optimization"
     )
 
 

@@ -9,6 +9,7 @@ from benchmarks import results
 from benchmarks.results import CONCURRENT, ETCD, LOCAL, POSTGRESQL, RAFTSQL, RQLITE, SQLITE
 from benchmarks.systems.base import Table
 from benchmarks.workloads.base import Workload
+from benchmarks.workloads.checkout import Checkout
 from benchmarks.workloads.page import Page
 from benchmarks.workloads.records import BulkLoad, Insert, ReadUpdate, Ycsb
 from benchmarks.workloads.tpcc import TpcC
@@ -57,6 +58,7 @@ def comparisons(shrink: int = 1) -> list[Scenario]:
 
     tpc_b = TpcB(branches=100, accounts_per_branch=1000 // shrink)
     tpc_c = TpcC(warehouses=4, customers=max(6, 90 // shrink), items=5000 // shrink)
+    checkout = Checkout(customers=10_000 // shrink, products=2000 // shrink)
     return [
         Scenario("insert-1", "Inserts, 1 client", insert, (*REPLICATED, raw)),
         Scenario("insert-tasks", "Inserts, 64 tasks", insert, REPLICATED, tasks=64),
@@ -70,6 +72,8 @@ def comparisons(shrink: int = 1) -> list[Scenario]:
         ycsb("C", 1.0),
         Scenario("bulk-load", "Bulk load, 1 client", BulkLoad(), REPLICATED),
         Scenario("django", "Django page, 1 client", Page(), (RAFTSQL, LOCAL, POSTGRESQL, SQLITE)),
+        Scenario("django-checkout", "Django checkout, 4 processes", checkout,
+                 (results.LOGIN, POSTGRESQL), 4),
         Scenario("tpc-b", "TPC-B (derived), 16 processes", tpc_b, TRANSACTIONAL, 16),
         Scenario("tpc-c", "TPC-C (derived), 8 processes", tpc_c, TRANSACTIONAL, 8, time_factor=3),
         Scenario("order", "ORM order, 16 processes", Order(10_000 // shrink), TRANSACTIONAL, 16),

@@ -18,6 +18,7 @@ MIN_SAMPLES_FOR_P99 = 100
 RAFTSQL = "raftsql"
 CONCURRENT = "raftsql, CONCURRENT"
 LOCAL = "raftsql, local reads"
+LOGIN = "raftsql, with a login"
 QUORUM = "raftsql, quorum reads"
 RQLITE = "rqlite"
 RQLITE_WEAK = "rqlite, weak reads"

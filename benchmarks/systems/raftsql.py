@@ -16,13 +16,18 @@ from raftsql_driver.conninfo import parse
 from raftsql_shell.admin import AdminClient
 
 PROGRAM = [sys.executable, "-m", "raftsql"]
+PASSWORD = "only-for-benchmarks"
 
 
-def url_of(*ports: int) -> str:
-    return f"raftsql://{','.join(f'{HOST}:{port}' for port in ports)}/"
+def url_of(*ports: int, user: str = "") -> str:
+    login = user and f"{user}:{PASSWORD}@"
+    return f"raftsql://{login}{','.join(f'{HOST}:{port}' for port in ports)}/"
 
 
 class Cluster(base.Cluster):
+    admin = ""
+    """The administrator's name, once the cluster has users."""
+
     def __init__(
         self, directory: Path, size: int = 3, learners: int = 0, flags: tuple[str, ...] = ()
     ) -> None:
@@ -46,7 +51,7 @@ class Cluster(base.Cluster):
         ]  # fmt: skip
 
     def status(self, port: int) -> dict[str, Any]:
-        return AdminClient(parse(url_of(port))).call("Status", seconds=5.0)
+        return AdminClient(parse(url_of(port, user=self.admin))).call("Status", seconds=5.0)
 
     def find_leader(self) -> int | None:
         statuses = {port: self.status(port) for port in self.ports}
@@ -64,11 +69,25 @@ class LocalCluster(Cluster):
         return [*super().command(node), f"--local-reads-group={os.getgid()}"]
 
 
+class LoginCluster(Cluster):
+    """A cluster that requires a login. The user `app` has the `write` role."""
+
+    def start(self) -> None:
+        super().start()
+        leader = self.endpoint().ports[0]
+        for user, role in ("root", "ROLE_ADMIN"), ("app", "ROLE_WRITE"):
+            admin = AdminClient(parse(url_of(leader, user=self.admin)))
+            admin.call("Change", user=user, add={"password": PASSWORD, "role": role})
+            self.admin = "root"
+
+
 class Client(base.Client):
     library = f"raftsql {raftsql.__version__}"
 
-    def __init__(self, endpoint: Endpoint, database: str = "", **options: Any) -> None:
-        self._url = url_of(*endpoint.ports) + database
+    def __init__(
+        self, endpoint: Endpoint, database: str = "", user: str = "", **options: Any
+    ) -> None:
+        self._url = url_of(*endpoint.ports, user=user) + database
         self.connection = raftsql.connect(self._url, autocommit=True, **options)
 
     def close(self) -> None:
@@ -132,5 +151,6 @@ SYSTEMS = [
     System(results.RAFTSQL, Cluster, Client, AsyncClient),
     System(results.CONCURRENT, Cluster, Client, options={"isolation_level": "CONCURRENT"}),
     System(results.QUORUM, Cluster, Client, options={"consistency": "quorum"}),
+    System(results.LOGIN, LoginCluster, Client, options={"user": "app"}),
     System(results.LOCAL, LocalCluster, LocalClient),
 ]

@@ -2,15 +2,10 @@
 
 from __future__ import annotations
 
-from functools import cache
 from random import Random
-from typing import Any
 
-import django
-from django.conf import settings
 from django.core.handlers.wsgi import WSGIHandler
-from django.db import connections, models
-from django.db.utils import ConnectionHandler
+from django.db import models
 from django.http import HttpRequest, HttpResponse
 from django.template import Context, Engine
 from django.test import RequestFactory, override_settings
@@ -19,11 +14,9 @@ from django.urls import path
 
 from benchmarks.systems.base import Client
 from benchmarks.workloads.base import Inconsistent, Operation
+from benchmarks.workloads.django_setup import use_database
 
 QUERIES = 20
-
-settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"], DEBUG_PROPAGATE_EXCEPTIONS=True)
-django.setup()
 
 
 class Row(models.Model):
@@ -76,16 +69,9 @@ def front_page(request: HttpRequest, category: int) -> HttpResponse:
 urlpatterns = [path("<int:category>", front_page)]
 
 
-@cache
-def _database_for(client: Client) -> Any:
-    """Return a Django connection to the client's database."""
-    database = {**client.django_settings(), "CONN_MAX_AGE": None}
-    return ConnectionHandler({"default": database})["default"]
-
-
 def page_request(client: Client, rng: Random, categories: int) -> Operation:
     """Return an operation that requests a random page from the client's database."""
-    database = connections["default"] = _database_for(client)
+    database = use_database(client)
     has_replica = "replica" in database.settings_dict["OPTIONS"]
     middleware = ["raftsql.django.ReadBarrierMiddleware"] if has_replica else []
     with override_settings(MIDDLEWARE=middleware):

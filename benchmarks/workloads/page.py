@@ -36,6 +36,6 @@ class Page(Workload):
         client.execute("ANALYZE")
 
     def operation(self, client: Client, rng: Random, number: int) -> Operation:
-        from benchmarks.workloads import blog  # Only the client process may configure Django.
+        from benchmarks.workloads import blog  # Importing it configures Django.
 
         return blog.page_request(client, rng, CATEGORIES)

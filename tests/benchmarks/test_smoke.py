@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import platform
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-from benchmarks.results import CONCURRENT, LOOPBACK, RAFTSQL, ROOT, Results
+from benchmarks.results import CONCURRENT, LOGIN, LOOPBACK, RAFTSQL, ROOT, Results
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.nightly]
 
@@ -16,7 +17,8 @@ pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.nightly]
 def test_smoke_run_saves_results_and_removes_data(tmp_path: Path) -> None:
     output = tmp_path / "results.json"
     command = [sys.executable, "-m", "benchmarks", "--smoke", "--no-peers", "--no-delay"]
-    command += ["--only", "insert-tasks", "tpc-c", f"--directory={tmp_path}", f"--output={output}"]
+    command += ["--only", "insert-tasks", "tpc-c", "django"]
+    command += [f"--directory={tmp_path}", f"--output={output}"]
     with subprocess.Popen(command, cwd=ROOT) as process:
         try:
             assert process.wait() == 0
@@ -25,4 +27,7 @@ def test_smoke_run_saves_results_and_removes_data(tmp_path: Path) -> None:
     results = Results.load(output)
     assert results.median("insert-tasks", LOOPBACK, RAFTSQL) is not None
     assert results.median("tpc-c", LOOPBACK, CONCURRENT) is not None
+    assert results.median("django-checkout", LOOPBACK, LOGIN) is not None
+    (conditions,) = results.runs.values()
+    assert platform.python_version() in conditions["Interpreter"]
     assert list(tmp_path.iterdir()) == [output]

@@ -1,0 +1,33 @@
+"""The settings that the Django applications share. Importing this module configures Django."""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import Any
+
+import django
+from django.conf import settings
+from django.db import connections
+from django.db.utils import ConnectionHandler
+
+from benchmarks.systems.base import Client
+
+settings.configure(
+    ROOT_URLCONF="benchmarks.workloads.blog",
+    ALLOWED_HOSTS=["*"],
+    DEBUG_PROPAGATE_EXCEPTIONS=True,
+    DEFAULT_AUTO_FIELD="django.db.models.BigAutoField",
+)
+django.setup()
+
+
+def use_database(client: Client) -> Any:
+    """Make the client's database Django's default database, and return Django's connection."""
+    database = connections["default"] = _database_for(client)
+    return database
+
+
+@cache
+def _database_for(client: Client) -> Any:
+    database = {**client.django_settings(), "CONN_MAX_AGE": None}
+    return ConnectionHandler({"default": database})["default"]
