@@ -67,7 +67,10 @@ def test_run_transaction_does_not_retry_after_timeout(cluster: Cluster) -> None:
 def test_status_shows_lock_holder_and_unlock_rolls_it_back(nodes: AdminCluster) -> None:
     leader = nodes.leader()
     url = f"raftsql://{nodes.addresses[leader - 1]}/"
-    with client.connect(url, autocommit=True) as other, client.connect(url) as holder:
+    with (
+        client.connect(url, autocommit=True) as other,
+        client.connect(url, application_name="holder") as holder,
+    ):
         holder.execute("PRAGMA idle_transaction_timeout = 60000")
         other.execute("CREATE TABLE t(a)")
         holder.execute("INSERT INTO t VALUES(?)", ("a secret",))
@@ -77,7 +80,7 @@ def test_status_shows_lock_holder_and_unlock_rolls_it_back(nodes: AdminCluster) 
         lock_holder = wait_until(lambda: blocking_holder(nodes.status(leader)), "a blocked write")
         assert lock_holder is not None
         assert lock_holder["statement"] == "INSERT INTO t VALUES(?)"
-        assert lock_holder["client"].startswith("raftsql-python at ipv4:127.0.0.1:")
+        assert lock_holder["client"].startswith("holder at ipv4:127.0.0.1:")
         follower = f"raftsql://{nodes.addresses[nodes.follower() - 1]}/"
         unlocked = raftsql("unlock", str(lock_holder["transaction"]), "--url", follower)
         assert unlocked.stdout.startswith(f"rolled back: transaction {lock_holder['transaction']} ")

@@ -17,7 +17,9 @@ while it has requests in flight:
 
 from __future__ import annotations
 
+import os
 import secrets
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from enum import Enum, auto
@@ -122,7 +124,7 @@ class Handshake:
         """Whether the connection leads to the process of the selected database."""
         self._route_response = b""
         self._login: Login | None = None
-        name = address.application_name or "raftsql-python"
+        name = address.application_name or _program_name()
         if address.user and not token:
             self._login = Login(address.user, address.password)
             nonce = self._login.nonce
@@ -420,3 +422,12 @@ class BaseStream:
             number, ticket = self._pending.popitem()
             if not ticket.done():
                 ticket.set_result(self._lost(number, self.closed, sent=number not in unsent))
+
+
+def _program_name() -> str:
+    """Return the name of the running script or module, or "python" if there is none."""
+    script = os.path.basename(sys.argv[0]) if sys.argv else ""
+    spec = getattr(sys.modules.get("__main__"), "__spec__", None)
+    if spec is not None and spec.name != "__main__":  # The program was started with `-m`.
+        return str(spec.name).removesuffix(".__main__")
+    return "python" if script in ("", "-", "-c", "-m") else script.encode(errors="replace").decode()

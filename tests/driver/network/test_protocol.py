@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import re
+import sys
 import tracemalloc
 from contextlib import suppress
+from importlib.machinery import ModuleSpec
 from pathlib import Path
 from typing import Any, get_args
 
@@ -205,3 +207,21 @@ def test_lost_response_reports_term_and_whether_statement_was_executing() -> Non
         (5, True),
         (5, False),
     ]
+
+
+@pytest.mark.parametrize(
+    ("script", "module", "name"),
+    [
+        ("/srv/shop/manage.py", None, "manage.py"),
+        ("/lib/celery/__main__.py", "celery.__main__", "celery"),
+        ("caf\udce9.py", None, "caf?.py"),
+        ("-c", None, "python"),
+    ],
+)
+def test_default_client_name_is_name_of_program(
+    monkeypatch: pytest.MonkeyPatch, script: str, module: str | None, name: str
+) -> None:
+    monkeypatch.setattr(sys, "argv", [script])
+    monkeypatch.setattr(sys.modules["__main__"], "__spec__", module and ModuleSpec(module, None))
+    output = Handshake("a:1", parse("raftsql://a:1/"), "").take_output()
+    assert output.endswith(f.encode_message([f.Hello(f.PROTOCOL, name)]))
