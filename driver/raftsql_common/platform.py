@@ -18,6 +18,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import IO, Final
 
 if sys.platform != "win32":
@@ -27,6 +28,20 @@ if sys.platform != "win32":
 IS_WINDOWS: Final = sys.platform == "win32"
 
 DEFAULT_EDITOR: Final = "notepad" if IS_WINDOWS else "vi"
+
+
+# Clocks.
+
+_MONOTONIC_CLOCK: Final = getattr(time, "CLOCK_UPTIME_RAW", getattr(time, "CLOCK_MONOTONIC", None))
+"""The clock that `time.monotonic` reads on macOS or Linux. Windows has neither."""
+
+monotonic: Final[Callable[[], float]] = (
+    partial(time.monotonic)
+    if sys.platform == "win32" or _MONOTONIC_CLOCK is None
+    else partial(time.clock_gettime, _MONOTONIC_CLOCK)
+)
+"""`time.monotonic` for clients. An application's tests may stop that clock with freezegun or
+time-machine, which would disable every timeout. Neither library replaces this one."""
 
 
 # Files.

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import re
 import socket
-import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from raftsql_common import platform
+from raftsql_common.platform import monotonic
 
 if TYPE_CHECKING:
     import asyncio
@@ -39,7 +39,7 @@ def _numeric_addresses(host: str, port: int) -> Any:
 
 def connect(host: str, port: int, seconds: float = CONNECT_SECONDS) -> socket.socket:
     """Return a socket that is connected to the first address of `host` that responds."""
-    deadline = time.monotonic() + min(seconds, CONNECT_SECONDS)
+    deadline = monotonic() + min(seconds, CONNECT_SECONDS)
     resolved = _numeric_addresses(host, port)
     if resolved is None:
         resolved = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
@@ -48,7 +48,7 @@ def connect(host: str, port: int, seconds: float = CONNECT_SECONDS) -> socket.so
     for remaining, (family, address) in zip(range(len(addresses), 0, -1), addresses, strict=True):
         sock = socket.socket(family, socket.SOCK_STREAM)
         try:
-            sock.settimeout(max(0.001, (deadline - time.monotonic()) / remaining))
+            sock.settimeout(max(0.001, (deadline - monotonic()) / remaining))
             sock.connect(address)
         except OSError as error:
             sock.close()

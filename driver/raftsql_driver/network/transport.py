@@ -26,6 +26,7 @@ from weakref import WeakSet
 
 from raftsql_common import platform, routing
 from raftsql_common.frames import Cancel, CloseWriteSession, Rollback
+from raftsql_common.platform import monotonic
 from raftsql_driver.errors import AuthenticationFailed, Error, InterfaceError, Unavailable
 from raftsql_driver.network import dial
 from raftsql_driver.network.cluster import (
@@ -107,7 +108,7 @@ class Stream(BaseStream):
 
     def __init__(self, node: str, handshake: Handshake, opened: socket.socket) -> None:
         super().__init__(node, handshake.frames, handshake.reader)
-        self.last_response_at = time.monotonic()
+        self.last_response_at = monotonic()
         self._socket = opened
         self._fileno = opened.fileno()
         self._decrypted: Any = getattr(opened, "pending", None)
@@ -151,7 +152,7 @@ class Stream(BaseStream):
             if self._waiting and (self._expected == 0 or self._collect_batch()):
                 self.exchange()
             while ticket.outcome is None:
-                remaining = deadline - time.monotonic()
+                remaining = deadline - monotonic()
                 if remaining <= 0:
                     return self._cancel(frame.id, ticket)
                 if self._reader is not None and not self._unsent:
@@ -334,7 +335,7 @@ class Stream(BaseStream):
             if not data:
                 self.end(f"{self.node}: {loss_reason(None)}")
                 return
-            self.last_response_at = time.monotonic()
+            self.last_response_at = monotonic()
             self._unresponsive_s = 0.0
             self.receive(data)
             if self.closed:
@@ -416,13 +417,13 @@ def open_stream(
     `on_silence` is called every `POLL_S` while a connected node sends nothing. It may raise an
     exception to abandon the handshake.
     """
-    deadline = time.monotonic() + seconds
+    deadline = monotonic() + seconds
     handshake = Handshake(node, address, token)
     host, _, port = node.rpartition(":")
     host = host.strip("[]")
 
     def wait_for(call: Callable[[], T]) -> T:
-        while time.monotonic() < deadline:
+        while monotonic() < deadline:
             opened.settimeout(POLL_S)
             with suppress(TimeoutError):
                 return call()
@@ -448,7 +449,7 @@ def open_stream(
             wait_for(on_error.enter_context(opened).do_handshake)
         while not handshake.frames:
             if output := handshake.take_output():
-                opened.settimeout(max(0.001, deadline - time.monotonic()))
+                opened.settimeout(max(0.001, deadline - monotonic()))
                 opened.sendall(output)
             handshake.receive(read())
         opened.setblocking(False)
@@ -515,7 +516,7 @@ class Cluster(BaseCluster):
         """Connect to the first reachable node. Raises Unavailable with each node's error."""
         reasons = []
         for node in list(self.state.routes.nodes):
-            stream = self.open(node, time.monotonic() + self.address.connect_timeout)
+            stream = self.open(node, monotonic() + self.address.connect_timeout)
             if not isinstance(stream, Lost):
                 self.state.routes.home = node
                 return
@@ -527,7 +528,7 @@ class Cluster(BaseCluster):
 
         If another thread is already opening the stream, wait for that thread.
         """
-        while (remaining := deadline - time.monotonic()) > 0:
+        while (remaining := deadline - monotonic()) > 0:
             stream = self.streams.get(node)
             if stream is not None:
                 return stream
@@ -550,11 +551,11 @@ class Cluster(BaseCluster):
         return Lost(f"timed out connecting to {node}", sent=False)
 
     def _open(self, node: str, deadline: float) -> Stream | Lost | None:
-        seconds = min(deadline - time.monotonic(), self.handshake_seconds)
+        seconds = min(deadline - monotonic(), self.handshake_seconds)
         try:
             stream = self._handshake(node, seconds)
         except Unavailable as error:
-            if time.monotonic() >= deadline:
+            if monotonic() >= deadline:
                 return None  # Only this caller's deadline has passed. The node may still be up.
             self.unreachable(node)
             return Lost(str(error), sent=False)
@@ -592,7 +593,7 @@ class Cluster(BaseCluster):
             stream.close(deposed_reason(stream.node))
         elif stream.liveness is _SUSPECTED and (node := next(unasked, "")):
             with suppress(Error):  # A rejected login must not fail a request to another node.
-                self.open(node, min(deadline, time.monotonic() + ASK_S))
+                self.open(node, min(deadline, monotonic() + ASK_S))
 
     def wake_retries(self) -> None:
         self._leader_reports += 1
@@ -601,7 +602,7 @@ class Cluster(BaseCluster):
 
     def request(self, step: Request) -> Any:
         stream = self.streams.get(step.node)
-        if stream is not None and time.monotonic() - stream.last_response_at > IDLE_S:
+        if stream is not None and monotonic() - stream.last_response_at > IDLE_S:
             stream.poll()
             stream = self.streams.get(step.node)
         if stream is None or stream.serial != step.serial:
@@ -633,8 +634,8 @@ class Cluster(BaseCluster):
 
         The streams are polled during the pause, which ends early if a node reports a new leader.
         """
-        until, before = time.monotonic() + step.seconds, self._leader_reports
-        while self._leader_reports == before and (remaining := until - time.monotonic()) > 0:
+        until, before = monotonic() + step.seconds, self._leader_reports
+        while self._leader_reports == before and (remaining := until - monotonic()) > 0:
             streams = [stream for stream in list(self.streams.values()) if not stream.has_reader]
             poller = platform.poll()
             for stream in streams:

@@ -8,7 +8,6 @@ so that a new connection doesn't need a handshake.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -16,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftsql_common import platform, routing
 from raftsql_common.frames import Cancel, MessageReader, Run
+from raftsql_common.platform import monotonic
 from raftsql_driver.errors import AuthenticationFailed, Unavailable
 from raftsql_driver.failover.session import WriteSession
 from raftsql_driver.network import dial
@@ -420,14 +420,14 @@ class AsyncCluster(BaseCluster):
         future: asyncio.Future[Any] = self.loop.create_future()
         stream.submit(step.frame, future)
         self.awaited[future] = step.deadline, stream, step.frame.id
-        if self._deadline_timer is None or step.deadline - time.monotonic() < COARSE_S:
+        if self._deadline_timer is None or step.deadline - monotonic() < COARSE_S:
             self._set_timer(future, step.deadline)
         return future
 
     async def request(self, step: Request) -> Any:
         if not step.serial and step.node not in self.streams:
             try:
-                async with asyncio.timeout(step.deadline - time.monotonic()):
+                async with asyncio.timeout(step.deadline - monotonic()):
                     opened = await self.open(step.node)
             except TimeoutError:
                 return Lost(f"timed out connecting to {step.node}", sent=False)
@@ -443,7 +443,7 @@ class AsyncCluster(BaseCluster):
 
     def _set_timer(self, future: asyncio.Future[Any], deadline: float) -> None:
         """Arrange for the future to expire at its deadline."""
-        remaining = deadline - time.monotonic()
+        remaining = deadline - monotonic()
         if remaining < COARSE_S:
             self.loop.call_later(remaining, self._expire, future)
         elif self._deadline_timer is None:
@@ -474,7 +474,7 @@ class AsyncCluster(BaseCluster):
 
     def _check_deadlines(self) -> None:
         """Expire overdue requests, and schedule the next check if any requests remain."""
-        now = time.monotonic()
+        now = monotonic()
         for future, (deadline, _, _) in self.awaited.items():
             if deadline <= now:
                 self._expire(future)
