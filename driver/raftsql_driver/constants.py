@@ -229,3 +229,6 @@ BUILT_IN_FUNCTIONS: Final = words(
 match the nodes' allowlist."""
 
 BUILT_IN_COLLATIONS: Final = words("binary nocase rtrim")
+
+TIME_ZONE_FUNCTIONS: Final = words("date datetime julianday strftime time timediff unixepoch")
+"""The functions that accept the `localtime` and `utc` modifiers. Nodes always run in UTC."""

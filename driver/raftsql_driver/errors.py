@@ -253,6 +253,11 @@ def from_sqlite(code: int, message: str, position: int = -1) -> DatabaseError:
     return error
 
 
+def sql_error(message: str) -> DatabaseError:
+    """Return the exception for an error that the driver reports in SQLite's place."""
+    return from_sqlite(sqlite3.SQLITE_ERROR, message)
+
+
 def suspected_of_crash() -> DatabaseError:
     """Return the error for a statement that may have crashed a leader and is not retried."""
     return from_sqlite(

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from raftsql_common.frames import Interrupt, Run, Settings, Work
 from raftsql_driver import conninfo, timeouts
-from raftsql_driver.callbacks import NO_CALLBACKS, reported_missing
+from raftsql_driver.callbacks import ClientFeatures, Need
 from raftsql_driver.conninfo import ConnInfo
 from raftsql_driver.constants import SQLITE_LIMIT_SQL_LENGTH, SQLITE_LIMIT_VARIABLE_NUMBER
 from raftsql_driver.errors import (
@@ -22,9 +22,9 @@ from raftsql_driver.errors import (
     Error,
     InvalidType,
     NotSupportedError,
-    OperationalError,
     ProgrammingError,
     describe_type,
+    sql_error,
 )
 from raftsql_driver.failover import retries
 from raftsql_driver.failover.retries import StatementResult
@@ -55,6 +55,8 @@ class ConnectionState:
         self.timeout = address.timeout
         self.min_timeout = 1.0
         """The lowest timeout that `set_busy_timeout` sets, which leaves time for a round trip."""
+        self.busy_timeout: float | None = None
+        """SQLite's busy timeout of a redirected connection, which may be less than `timeout`."""
         self.timeouts = timeouts.from_options(address)
         """The overrides of the server's timeouts, or None if there are none."""
         self.consistency = address.consistency
@@ -63,10 +65,9 @@ class ConnectionState:
         """The `Settings` bits that are sent with each statement."""
         self.limits: dict[int, int] = {}
         """The limits that `setlimit` has lowered."""
-        self.callbacks = NO_CALLBACKS
-        """The registered Python functions and collations. A registration replaces the mapping."""
-        self.replaced_callbacks: set[str] = set()
-        """The uppercase names of registered callbacks that the nodes' built-in ones replace."""
+        self.features = ClientFeatures()
+        self.keeps_partial_work = False
+        """Whether a failed script or `executemany` keeps its earlier changes, as in sqlite3."""
         self.trace: Callable[[str], Any] | None = None
         self.seen_index = 0
         """The highest log index whose effects this connection has seen."""
@@ -75,8 +76,10 @@ class ConnectionState:
         self.total_changes = 0
         self.node = ""
         """The address of the node that ran the last statement."""
-        self._latest: Run | None = None
+        self.latest: Run | None = None
         """The request for the most recent statement, which `interrupt` cancels."""
+        self.interrupts = 0
+        """The number of calls of `interrupt`."""
 
     @property
     def bookmark(self) -> str:
@@ -116,6 +119,8 @@ class ConnectionState:
     def set_busy_timeout(self, seconds: float) -> None:
         """Set `timeout` from a value that was meant as SQLite's busy timeout."""
         self.timeout = max(self.min_timeout, seconds)
+        if self.busy_timeout is not None:
+            self.busy_timeout = seconds
 
     def raise_timeouts(self) -> Callable[[], None]:
         """Increase the timeouts for a migration, and return a function that restores them."""
@@ -138,7 +143,7 @@ class ConnectionState:
                 f" maximum is {MAX_BODY_BYTES}); send fewer rows in each statement, or split a"
                 " large value into chunks and write each chunk to its own row"
             )
-        self._latest = run = Run(
+        self.latest = run = Run(
             id=0,
             work=work,
             body=body,
@@ -179,9 +184,10 @@ class ConnectionState:
 
         Nodes that are not running the statement ignore the request.
         """
-        if self._latest is not None:
+        self.interrupts += 1
+        if self.latest is not None:
             for node, stream in list(self.cluster.streams.items()):
-                self.cluster.send(Send(node, Interrupt(self._latest.id), stream.serial))
+                self.cluster.send(Send(node, Interrupt(self.latest.id), stream.serial))
 
     def trace_statement(self, sql: str) -> None:
         if self.trace is not None:
@@ -201,17 +207,25 @@ class ConnectionState:
     def check_parameter_count(self, values: Any) -> None:
         limit = self.limits.get(SQLITE_LIMIT_VARIABLE_NUMBER)
         if limit is not None and values and len(values) > limit:
-            raise OperationalError("too many SQL variables")
+            raise sql_error("too many SQL variables")
 
     def explain_missing_callback(self, error: Error) -> None:
         """Raise NotSupportedError if a statement failed because it needs a registered callback."""
-        if missing := reported_missing(str(error), self.callbacks):
-            kind, name = missing
-            explained = NotSupportedError(
-                f"the statement needs the Python {kind} {name!r}, but it runs on the cluster's"
-                f" nodes, which cannot call into this process; use a built-in {kind}, compute"
-                " the result in the application, or run the query as a local read (a session or"
-                " stale read outside a transaction, with the replica option)"
-            )
+        if need := self.features.reported_missing(str(error)):
+            explained = rejection(need)
             explained.__dict__.update(error.__dict__)
             raise explained from None
+
+
+def rejection(need: Need) -> NotSupportedError:
+    """Return the error for a statement that needs a client feature, but must run on a node."""
+    if need.kind == "time zone":
+        return NotSupportedError(
+            f"the statement needs {need} for 'localtime' or 'utc', but writes run on the cluster's"
+            " nodes, which use UTC; start the program with TZ=UTC, or compute the time in Python"
+        )
+    return NotSupportedError(
+        f"the statement needs {need}, but writes and pipelines run on the cluster's nodes, which"
+        " cannot call into this process; compute the values with a separate query, and pass them"
+        " as parameters"
+    )

@@ -7,7 +7,7 @@ The outcome of a request is either a frame from the node or `Lost`.
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 from inspect import GEN_CLOSED, getgeneratorstate
@@ -131,11 +131,15 @@ class Declined(Struct, frozen=True, eq=False):
 
     cause: Cause
     reason: str
-    error: Exception | None = None
-    """The error to raise if the query can't be sent to a node either."""
 
 
-Step: TypeAlias = Request | Send | Wait | Pause | LocalQuery
+class Compute(Struct):
+    """A step that calls a function that may block. The outcome is the function's result."""
+
+    function: Callable[[], Any]
+
+
+Step: TypeAlias = Request | Send | Wait | Pause | LocalQuery | Compute
 
 Steps: TypeAlias = Generator[Step, Any, T]
 """A generator that yields steps, receives their outcomes, and returns a `T`."""

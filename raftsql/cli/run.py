@@ -2,31 +2,43 @@
 
 The redirects travel in environment variables, so they miss some processes: one that isn't Python,
 that gets a new environment, or that uses another SQLite library. This process therefore stays
-alive, and stops the command if a redirected path is written as a local database.
+alive, and stops the command if a redirected path is written as a local database. It also tells the
+user which SQLite files were not redirected, and that deleting a placeholder has deleted no data.
 """
 
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import re
 import shutil
 import signal
 import subprocess
 import sys
-from contextlib import suppress
-from typing import Final
+import tempfile
+from collections import Counter
+from collections.abc import Iterable
+from contextlib import closing, suppress
+from typing import IO, Final
 
 from raftsql_common import platform
 from raftsql_driver.connection.blocking import connect
 from raftsql_driver.errors import Error, InvalidValue, ProgrammingError
-from raftsql_driver.redirect import mapping
+from raftsql_driver.redirect import hook, mapping
 
 CHECK_INTERVAL_SECONDS: Final = 0.25
+
+MAX_LISTED_FILES: Final = 20
+"""Maximum number of local SQLite files that are named when the command exits."""
 
 CANNOT_EXECUTE: Final = 126
 NOT_FOUND: Final = 127
 """The exit codes that a shell uses if it can't start a command."""
+
+_ANY_TABLE: Final = (
+    "SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name NOT GLOB 'sqlite_*' LIMIT 1"
+)
 
 _FORWARDED: Final = ("SIGHUP", "SIGINT", "SIGQUIT", "SIGTERM", "SIGUSR1", "SIGUSR2")
 
@@ -55,13 +67,30 @@ def run(name: str, parser: argparse.ArgumentParser, arguments: list[str]) -> int
         return 2
     for path, url in urls.items():
         try:
-            connect(url).close()
+            _prepare(path, url)
         except Error as error:
             _report(f"cannot redirect {path}: {error}")
             return 1
     for message in mapping.ignored_files(urls):
         _report(f"warning: {message}")
-    return _supervise(options.command, urls)
+    with tempfile.NamedTemporaryFile("rb", prefix="raftsql-run-") as file:
+        activity = Activity(file, urls)
+        code = _supervise(options.command, urls, activity)
+        activity.list_local_files()
+    return _exit_like(code)
+
+
+def _prepare(path: str, url: str) -> None:
+    """Check the connection, and create the placeholder if the database has tables.
+
+    Without the file, a program on a second host would look like a new installation to itself.
+    """
+    with closing(connect(url, autocommit=True)) as connection:
+        has_tables = connection.execute(_ANY_TABLE).fetchall()
+    if has_tables:
+        with suppress(OSError):
+            os.makedirs(os.path.dirname(hook.canonical(path)), exist_ok=True)
+        hook.create_placeholder(path)
 
 
 def _report(message: str) -> None:
@@ -96,9 +125,9 @@ def _check_interpreter(command: list[str]) -> None:
             return
 
 
-def _supervise(command: list[str], urls: dict[str, str]) -> int:
-    """Run the command, and return its exit code."""
-    environment = dict(os.environ)
+def _supervise(command: list[str], urls: dict[str, str], activity: Activity) -> int:
+    """Run the command, and return its exit code, or the negative number of a fatal signal."""
+    environment = {**os.environ, hook.REPORT_VARIABLE: activity.path}
     mapping.export(urls, environment)
     local_files = mapping.LocalFiles(urls)
     child = Child()
@@ -115,8 +144,51 @@ def _supervise(command: list[str], urls: dict[str, str]) -> int:
             process.terminate()
             process.wait()
             return 1
+        activity.check()
         if process.returncode is not None:
-            return _exit_like(process.returncode)
+            return process.returncode
+
+
+class Activity:
+    """Follows the file in which the command's processes report their use of SQLite files."""
+
+    def __init__(self, file: IO[bytes], redirected: Iterable[str]) -> None:
+        self.path = file.name
+        self._file = file
+        self._incomplete_line = b""
+        self._local_files: set[str] = set()
+        paths = {hook.canonical(path) for path in redirected}
+        self._placeholders = Counter(filter(mapping.is_placeholder, paths))
+        """How often each placeholder was created. A count is needed because the program may
+        connect again right after a deletion."""
+        self._deleted: set[str] = set()
+
+    def check(self) -> None:
+        """Read the new events, and warn once about each deleted placeholder."""
+        *lines, self._incomplete_line = (self._incomplete_line + self._file.read()).split(b"\n")
+        for line in lines:
+            with suppress(ValueError):  # A full disk may have cut a line short.
+                event, path = json.loads(line)
+                if event == hook.CREATED_PLACEHOLDER:
+                    self._placeholders[path] += 1
+                else:
+                    self._local_files.add(path)
+        for path, created in self._placeholders.items():
+            if path not in self._deleted and (created > 1 or not mapping.is_placeholder(path)):
+                self._deleted.add(path)
+                _report(
+                    f"warning: {path} was deleted or replaced, but its data is still on the"
+                    " cluster; to erase the data, drop its tables or use `raftsql database drop`"
+                )
+
+    def list_local_files(self) -> None:
+        """Name the SQLite files that the command has opened without a redirect."""
+        paths = sorted(self._local_files)
+        if len(paths) > MAX_LISTED_FILES:
+            paths[MAX_LISTED_FILES:] = [f"and {len(paths) - MAX_LISTED_FILES} more"]
+        if paths:
+            heading = "these SQLite files were not redirected, so they are not replicated:"
+            _report("\n  ".join([heading, *paths]))
 
 
 class Child:

@@ -16,6 +16,7 @@ import pytest
 
 import raftsql
 from raftsql.cli.main import main
+from raftsql_driver.redirect.mapping import is_placeholder
 from tests.driver.fake import FakeServer
 from tests.support.nodes import Cluster
 from tests.support.ports import free_port
@@ -80,7 +81,7 @@ def test_redirects_program_to_real_node(cluster: Cluster, monkeypatch: pytest.Mo
     subprocess.run(command_line("app.db", sys.executable, "-c", WRITE), check=True)
     with closing(raftsql.connect(cluster.url)) as connection:
         assert connection.execute("SELECT * FROM t").fetchall() == []
-    assert not Path("app.db").exists()
+    assert is_placeholder("app.db")
 
 
 @pytest.mark.e2e
@@ -96,7 +97,7 @@ def test_redirects_grandchild_and_keeps_existing_sitecustomize(
     result = subprocess.run(line, capture_output=True, text=True, check=False)
     assert (result.returncode, result.stdout, result.stderr) == (7, "mine\n", "")
     assert server.query("SELECT * FROM t") == []
-    assert not Path("app.db").exists()
+    assert is_placeholder("app.db")
 
 
 @pytest.mark.e2e
@@ -107,7 +108,7 @@ def test_python_without_raftsql_fails_only_for_redirected_path(
     monkeypatch.delenv("PYTHONPATH", raising=False)
     code = f"import sqlite3; sqlite3.connect('other.db'); {WRITE}"
     result = run(server, "other/bin/python", "-c", code)
-    assert result.stderr.splitlines()[-1].startswith("ImportError: cannot redirect")
+    assert "ImportError: cannot redirect" in result.stderr
     assert sorted(os.listdir()) == ["other", "other.db"]
 
 
@@ -127,6 +128,28 @@ def test_warns_once_about_existing_database_and_leaves_it_unchanged(server: Fake
     result = run(server, sys.executable, "-c", WRITE)
     assert (result.returncode, result.stderr.count("raftsql restore")) == (0, 1)
     assert Path("app.db").read_bytes() == before
+
+
+@pytest.mark.e2e
+def test_file_exists_at_start_only_if_database_has_tables(server: FakeServer) -> None:
+    assert run(server, "test", "-e", "app.db").returncode == 1
+    server.query("CREATE TABLE t(a)")
+    assert run(server, "test", "-e", "app.db").returncode == 0
+    assert is_placeholder("app.db")
+
+
+@pytest.mark.e2e
+def test_names_local_files_and_warns_about_deleted_placeholder(server: FakeServer) -> None:
+    code = """import os, sqlite3
+for name in ("app.db", "other.db", ":memory:", "", "file:other.db"):
+    sqlite3.connect(name, uri=True)
+os.remove("app.db")
+sqlite3.connect("app.db")
+"""
+    result = run(server, sys.executable, "-c", code)
+    warning, _, *files = result.stderr.splitlines()
+    assert (result.returncode, files) == (0, [f"  {os.path.abspath('other.db')}"])
+    assert "app.db was deleted" in warning
 
 
 @pytest.mark.e2e

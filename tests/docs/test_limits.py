@@ -33,6 +33,7 @@ CONSTANTS = {
         "raftsql.session.cursors.MAX_CURSOR_IDLE_MS raftsql.session.cursors.MAX_CURSOR_AGE_MS"
     ),
     "Time that `raftsql verify` waits for a node": "raftsql.backup.backups.VERIFY_SECONDS",
+    "Size of the copy": "raftsql_driver.local.copy.MAX_COPY_BYTES",
     "Size of a local result": "raftsql_driver.local.replica.MAX_RESULT_BYTES",
     "Time since the local node": "raftsql_driver.local.replica.MAX_AGE_SECONDS",
     "Time to wait for the local node": "raftsql_driver.local.reads.CATCH_UP_MS",

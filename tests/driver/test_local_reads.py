@@ -335,14 +335,21 @@ def test_function_belongs_to_its_connection(nodes, options, local):
         ("SELECT invert(0)", "session", raftsql.OperationalError, "ZeroDivisionError"),
         ("SELECT invert(b) FROM t", "session", raftsql.OperationalError, "no such column"),
         ("SELECT md5(invert(1))", "session", raftsql.NotSupportedError, "md5"),
-        ("SELECT invert(changes())", "session", raftsql.NotSupportedError, "changes"),
-        ("SELECT invert(1)", "linearizable", raftsql.NotSupportedError, "local read"),
     ],
 )
 def test_query_with_python_function_reports_why_it_failed(local, sql, level, error, keyword):
     local.create_function("invert", 1, lambda value: 1 / value)
     with pytest.raises(error, match=keyword):
         local.execute(sql, consistency=level)
+
+
+def test_query_with_python_function_uses_cluster_if_it_is_not_eligible(local):
+    local.create_function("same", 1, lambda value: value)
+    cursor = local.execute("SELECT same(a), changes() >= 0 FROM t")
+    assert (cursor.is_local, cursor.fetchall()) == (False, [(1, 1)])
+    local.create_function("abs", 1, lambda value: "mine")
+    assert local.execute("SELECT abs(a) FROM t").fetchall() == [("mine",)]
+    assert read_locally(local, "SELECT a FROM t") == [(1,)]
 
 
 # Timeouts, threads, forks and asyncio.

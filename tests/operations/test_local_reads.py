@@ -61,8 +61,7 @@ def test_reads_fall_back_while_node_is_down_and_return_afterward(cluster):
             # The reader's bookmark allows the old row, but the node's status expires.
             wait_until(lambda n=number: reader.execute(QUERY).fetchall() == [(n,)], "the new row")
             reader.read_barrier()
-            with pytest.raises(raftsql.Unavailable, match="twice"):
-                reader.execute("SELECT twice(1)", timeout=0.2)
+            assert reader.execute("SELECT twice(max(a)) FROM t").fetchall() == [(2 * number,)]
             recover()
             assert read_locally(reader, QUERY) == [(number,)]
 

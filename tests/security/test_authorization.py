@@ -22,6 +22,7 @@ from raftsql.api.console.app import CSRF_HEADER
 from raftsql_proto import admin_pb2
 from tests.support.nodes import Cluster, Node, raftsql
 from tests.support.ports import free_port
+from tests.support.secure_cluster import Secured
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
@@ -225,3 +226,12 @@ def test_remote_client_cannot_create_the_first_user(tmp_path: Path) -> None:
         cwd=Path(__file__).parents[2], capture_output=True, text=True, check=False,
     )  # fmt: skip
     assert done.stdout.splitlines() == ["1 True", "1 True", "0 False"], done.stderr
+
+
+def test_query_with_python_function_needs_same_permissions(secured: Secured) -> None:
+    with closing(secured.connect("ann")) as ann:
+        ann.create_function("same", 1, lambda value: value)
+        assert ann.execute("SELECT same(price) AS secrets FROM prices").fetchall() == [(7,)]
+        for sql in ("SELECT same(what) FROM secrets", "SELECT same(count(*)) FROM secrets"):
+            with pytest.raises(driver.ProgrammingError, match="secrets"):
+                ann.execute(sql)

@@ -29,6 +29,7 @@ from raftsql_driver.network.transport_async import AsyncCluster, shared_cluster
 from raftsql_driver.rows import RowT
 from raftsql_driver.sql.conversion import Parameters
 from raftsql_driver.steps import (
+    Compute,
     LocalQuery,
     LocalRows,
     Pause,
@@ -52,6 +53,7 @@ _PERFORM: Final[dict[type[Step], Callable[[AsyncCluster, Any], Any]]] = {
     Send: AsyncCluster.send,
     Wait: AsyncCluster.wait,
     LocalQuery: lambda _, query: query.replica.read_async(query),
+    Compute: lambda _, step: asyncio.to_thread(step.function),
 }
 """Maps each kind of step to the method that performs it. All methods except `send` are
 coroutines."""

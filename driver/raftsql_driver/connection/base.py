@@ -5,7 +5,8 @@ uses only the parts before it:
 
 1. `ConnectionState` has the settings, the counters and the bookmark, and builds requests.
 2. `TransactionControl` decides when transactions begin and end, and holds the pipeline.
-3. `Executor` executes statements, `executemany`, scripts and PRAGMAs.
+3. `Executor` executes statements, `executemany`, scripts and PRAGMAs. Its `ClientQueries`
+   run the queries that need a Python function.
 4. `LocalReads` reads from a node's database file, if the `replica` option is set.
 
 `BaseConnection` assembles the parts, and has the public members that need no I/O. `blocking` and
@@ -152,7 +153,7 @@ class BaseConnection(Generic[CursorT]):
     @property
     def isolation_level(self) -> IsolationLevel | None:
         """The rule for beginning transactions implicitly, or None in autocommit mode."""
-        return None if self._transactions.autocommit else self._transactions.isolation_level
+        return self._transactions.sqlite3_isolation_level
 
     @property
     def in_transaction(self) -> bool:

@@ -35,6 +35,7 @@ from raftsql_driver.rows import RowFactory, RowT
 from raftsql_driver.sql import dumps
 from raftsql_driver.sql.conversion import Parameters
 from raftsql_driver.steps import (
+    Compute,
     LocalQuery,
     LocalRows,
     Pause,
@@ -58,6 +59,7 @@ _PERFORM: Final[dict[type[Step], Callable[[Cluster, Any], Any]]] = {
     Send: Cluster.send,
     Wait: Cluster.wait,
     LocalQuery: lambda _, query: query.replica.read(query),
+    Compute: lambda _, step: step.function(),
 }
 
 
@@ -610,7 +612,7 @@ class Cursor(BaseCursor[Connection[RowT]], Generic[RowT]):
         """Execute several statements atomically.
 
         As in sqlite3, an implicit transaction is committed first. If the script contains
-        transaction control statements or connection PRAGMAs, the script is split at those
+        transaction control statements, connection PRAGMAs or VACUUM, the script is split at those
         statements, and each part is applied atomically.
 
         Args:
@@ -834,7 +836,8 @@ def connect(
             writers waiting. The default is set by the server.
         idle_transaction_timeout (float): Maximum time in seconds that a transaction may be idle
             while other writers are waiting. The default is set by the server.
-        application_name (str): The application's name, which appears in the nodes' logs.
+        application_name (str): The application's name, which appears in the nodes' logs. The
+            default is the name of the script or module that Python was started with.
         sslmode (str): `"disable"` or `"verify-full"`. `"require"` and `"verify-ca"` are treated as
             `"verify-full"`. By default, TLS is used if `sslrootcert` or `sslcert` is set.
         sslrootcert (str): The path of the CA certificate that verifies the nodes. The default is

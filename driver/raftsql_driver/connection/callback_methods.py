@@ -1,13 +1,8 @@
 """sqlite3's methods for registering Python functions, collations, hooks and extensions.
 
-Only local reads can call a registered function (see `local`). All other statements run on the
-nodes, which can't call into the application's process. Registering always succeeds, because many
-applications register functions whenever they connect, and rarely or never use them.
-
-- If the nodes don't have the function, they reject a statement that calls it. The driver replaces
-  the node's error with an error that explains why the registration didn't help.
-- If the nodes have a function with that name, statements use it, and the driver warns once. Local
-  reads don't use the Python function either, so that the result is the same everywhere.
+A query that needs a registered function runs in this process (`client_queries`), and a write that
+needs one is rejected. Registering succeeds anyway, because many applications register functions
+whenever they connect, and rarely or never use them.
 
 Registering an authorizer raises an error instead. An authorizer applies to every statement, so
 ignoring the authorizer would allow statements that the application forbids.
@@ -25,8 +20,6 @@ from typing import Any, Concatenate, Final, ParamSpec
 from raftsql_common.tokens import ascii_upper
 from raftsql_driver.callbacks import Callback, CallbackForm, CallbackKey, CallbackKind
 from raftsql_driver.constants import (
-    BUILT_IN_COLLATIONS,
-    BUILT_IN_FUNCTIONS,
     LIMITS,
     SQLITE_LIMIT_FUNCTION_ARG,
 )
@@ -34,8 +27,6 @@ from raftsql_driver.errors import InvalidType, InvalidValue, NotSupportedError, 
 from raftsql_driver.state import ConnectionState
 
 P = ParamSpec("P")
-
-_BUILT_IN: Final = {"function": BUILT_IN_FUNCTIONS, "collation": BUILT_IN_COLLATIONS}
 
 _MAX_NAME_BYTES: Final = 255
 
@@ -58,6 +49,7 @@ def _register(
     name: str,
     arguments: int,
     function: Callable[..., Any] | None,
+    is_deterministic: bool = False,
 ) -> None:
     state.check_open()
     kind: CallbackKind = "collation" if form == "collation" else "function"
@@ -65,21 +57,19 @@ def _register(
         raise InvalidType(f"the name of a {kind} must be a str, not {describe_type(name)}")
     key = CallbackKey(kind, ascii_upper(name), arguments)
     if function is None:
-        state.callbacks = {k: v for k, v in state.callbacks.items() if k != key}
-    elif key.name in _BUILT_IN[kind]:
-        state.replaced_callbacks.add(key.name)
-        _warn_once(
-            f"raftsql uses its built-in {kind} {name.lower()!r} instead of the Python {kind} with"
-            " that name, because the cluster's nodes cannot call into this process",
-            stacklevel=3,
-        )
+        state.features.register(key, None)
     else:
         _check_callback(key, function)
-        state.callbacks = {**state.callbacks, key: Callback(form, function)}
+        state.features.register(key, Callback(form, function, is_deterministic))
 
 
 def _check_callback(key: CallbackKey, function: object) -> None:
-    """Reject a callback that SQLite would reject when a local read registers it."""
+    """Reject a callback that SQLite would reject when a query registers it."""
+    if key[:2] == ("collation", "BINARY"):
+        raise NotSupportedError(
+            "cannot replace the collation BINARY, because the nodes use it for every comparison of"
+            " text; choose another name"
+        )
     if not callable(function):
         raise InvalidType(f"a {key.kind} must be callable, not {describe_type(function)}")
     if "\0" in key.name or len(key.name.encode(errors="replace")) > _MAX_NAME_BYTES:
@@ -113,19 +103,19 @@ class CallbackMethods:
     def create_function(
         self, name: str, narg: int, func: Callable[..., Any] | None, *, deterministic: bool = False
     ) -> None:
-        """Register a Python function for local reads, which need the `replica` option.
+        """Register a Python function that queries can call.
 
-        Any other statement that needs the function raises `NotSupportedError`. If the nodes have a
-        function with the same name, all statements use the nodes' function, and this method issues
-        a `RuntimeWarning` once.
+        Such a query runs in this process, on a copy of the columns that it reads, unless it is a
+        local read. A write that needs the function raises `NotSupportedError`. As in SQLite, the
+        function takes precedence over a built-in function with the same name.
 
         Args:
             name: The name of the SQL function.
             narg: The number of arguments, or -1 for any number.
             func: The function, or None to remove the registration.
-            deterministic: Ignored.
+            deterministic: Whether the result depends only on the arguments.
         """
-        _register(self._state, "scalar", name, narg, func)
+        _register(self._state, "scalar", name, narg, func, deterministic)
 
     def create_aggregate(
         self, name: str, n_arg: int, aggregate_class: Callable[[], Any] | None

@@ -58,7 +58,7 @@ from raftsql_driver.state import ConnectionState
 from raftsql_driver.steps import LocalRows, Lost, Request, Send, Steps, Wait
 from raftsql_driver.transactions.control import TransactionControl
 
-_decode_rows: Final = msgspec.msgpack.Decoder(list[tuple[Any, ...]]).decode
+decode_rows: Final = msgspec.msgpack.Decoder(list[tuple[Any, ...]]).decode
 
 _EMPTY: Final[Iterator[Any]] = iter(())
 
@@ -338,7 +338,7 @@ class BaseCursor(Generic[ConnectionT]):
             if page.cursor:
                 cluster = self._connection._state.cluster
                 self._remaining = RemainingRows(cluster, result.node, result.serial, page.cursor)
-            self._load(_decode_rows(page.rows), page.columns or [])
+            self._load(decode_rows(page.rows), page.columns or [])
         elif done is not None:
             if traits.counts:
                 self._rowcount = done.changes
@@ -386,7 +386,7 @@ class BaseCursor(Generic[ConnectionT]):
         current = self._connection._transactions.current
         transaction = 0 if current is None else current.number
         page = yield from remaining.next_page(state.call_timeout, transaction)
-        self._load(_decode_rows(page.rows))
+        self._load(decode_rows(page.rows))
         if remaining.number:
             remaining.prefetch(state.call_timeout, transaction)
         else:

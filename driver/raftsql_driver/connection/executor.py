@@ -2,19 +2,20 @@
 
 The driver handles transaction control and connection PRAGMAs itself. Every other statement is sent
 to a node. The statement runs in autocommit mode, runs in the open transaction, or begins a new
-transaction.
+transaction. A query that needs a Python function is the exception: see `client_queries`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import closing
 from functools import partial
-from typing import Any, Literal, NamedTuple, TypeAlias, cast
+from typing import Any, Literal, NamedTuple, TypeAlias, TypeVar, cast
 
 from raftsql_common.frames import (
     TIMEOUT_PRAGMAS,
     Column,
+    ErrorCode,
     Run,
     Settings,
     Statement,
@@ -22,6 +23,7 @@ from raftsql_common.frames import (
     encode,
 )
 from raftsql_driver import timeouts
+from raftsql_driver.connection.client_queries import ClientQueries
 from raftsql_driver.connection.cursor_base import AnyCursor
 from raftsql_driver.errors import (
     Error,
@@ -29,9 +31,9 @@ from raftsql_driver.errors import (
     InvalidType,
     InvalidUnicode,
     NotSupportedError,
-    OperationalError,
     ProgrammingError,
     QueryCancelled,
+    sql_error,
 )
 from raftsql_driver.failover import retries
 from raftsql_driver.failover.retries import StatementResult
@@ -43,6 +45,8 @@ from raftsql_driver.steps import Steps
 from raftsql_driver.transactions import bulk
 from raftsql_driver.transactions.control import Queued, TransactionControl
 from raftsql_driver.transactions.remote import BEGINS
+
+T = TypeVar("T")
 
 ExecuteArguments: TypeAlias = tuple[str, Parameters | None, str | None, float | None]
 """The arguments of `execute`: the SQL, the parameters, the consistency level and the timeout."""
@@ -75,6 +79,7 @@ class Executor:
     def __init__(self, state: ConnectionState, transactions: TransactionControl) -> None:
         self.state = state
         self.transactions = transactions
+        self._client = ClientQueries(state, transactions)
         self._cache_size = -2000
         """The value that PRAGMA cache_size returns. The nodes ignore this setting."""
 
@@ -88,9 +93,26 @@ class Executor:
         if (yield from self.start(cursor, sql, traits, deadline)):
             values = conversion.parameters(sql, parameters)
             state.check_parameter_count(values)
-            run = state.make_run(conversion.pack(sql[: traits.end], values), consistency)
+            body = conversion.pack(sql[: traits.end], values)
             alone = traits.reads and consistency is not None
-            yield from self.submit(cursor, sql, traits, run, deadline, alone=alone)
+            if state.features.may_need and (
+                need := (yield from self._client.need(sql, traits, values, deadline))
+            ):
+                with cursor._busy():
+                    columns, rows = yield from self._client.run(
+                        sql,
+                        traits,
+                        values,
+                        need,
+                        consistency=consistency,
+                        deadline=deadline,
+                        alone=alone,
+                    )
+                cursor._lastrowid = state.last_rowid
+                cursor._load(rows, columns)
+            else:
+                run = state.make_run(body, consistency)
+                yield from self.submit(cursor, sql, traits, run, deadline, alone=alone)
 
     def start(
         self, cursor: AnyCursor, sql: str, traits: StatementTraits, deadline: float
@@ -167,12 +189,32 @@ class Executor:
             raise InvalidType("executemany() requires an iterable of parameter rows")
         yield from transactions.sync()
         cursor._reset_result()
+        if state.features.may_need:
+            yield from self._client.need(sql, traits, None, state.deadline(timeout))
+        if state.features.has_time_zone:
+            rows = self._client.checked_rows(sql, rows)
         changed = written = 0
         make_run = partial(state.make_run, consistency=None, work=Work.MANY)
         next_deadline = partial(state.deadline, timeout)
+
+        def send(body: bytes) -> Steps[int]:
+            steps = transactions.send(make_run(body), traits, next_deadline(), sql, alone=False)
+            return _row_count((yield from self.complete(traits, steps)))
+
+        def send_rows(part: list[Any]) -> Steps[None]:
+            nonlocal changed
+            changed += yield from send(conversion.pack(sql, part))
+
         try:
             with cursor._busy():
-                if transactions.autocommit and transactions.current is None:
+                if not transactions.commits_at_once(traits):
+                    for chunk in chunks(sql, rows):
+                        changed += yield from send(chunk.body)
+                        written = chunk.end
+                elif state.keeps_partial_work:
+                    for chunk in chunks(sql, rows):
+                        yield from self._run_until_error(send_rows, conversion.rows_of(chunk))
+                else:
                     with closing(bulk.SpooledChunks()) as spooled:
                         yield from spooled.extend(chunks(sql, rows))
                         if spooled:
@@ -181,12 +223,6 @@ class Executor:
                                 state.cluster.state, spooled, make_run, next_deadline
                             )
                             changed = _row_count((yield from self.complete(traits, steps)))
-                    return
-                for chunk in chunks(sql, rows):
-                    run = make_run(chunk.body)
-                    steps = transactions.send(run, traits, next_deadline(), sql, alone=False)
-                    changed += _row_count((yield from self.complete(traits, steps)))
-                    written = chunk.end
         except Exception as error:  # This includes errors from the application's iterator.
             if isinstance(error, Error) and error.row >= 0:
                 error.row += written
@@ -197,6 +233,25 @@ class Executor:
         finally:
             cursor._reset_result()
             cursor._rowcount = changed
+
+    def _run_until_error(
+        self, run_atomically: Callable[[list[T]], Steps[None]], items: list[T]
+    ) -> Steps[None]:
+        """Run statements or rows of parameters, and keep the effects of those before an error.
+
+        A failed request has no effect, so its halves can be run again until one item fails alone.
+        """
+        in_transaction = self.transactions.current is not None
+        try:
+            return (yield from run_atomically(items))
+        except Error as error:
+            is_caused_by_item = error._error_code in (ErrorCode.SQL, ErrorCode.NONDETERMINISTIC)
+            has_ended = in_transaction and self._was_rolled_back_by(error)
+            if len(items) == 1 or has_ended or not is_caused_by_item:
+                raise
+        middle = len(items) // 2
+        yield from self._run_until_error(run_atomically, items[:middle])
+        yield from self._run_until_error(run_atomically, items[middle:])
 
     def _was_rolled_back_by(self, error: Exception) -> bool:
         """Return whether a statement's error has undone the transaction's earlier writes."""
@@ -212,36 +267,56 @@ class Executor:
     def execute_script(self, cursor: AnyCursor, script: str, timeout: float | None) -> Steps[None]:
         """Execute a script.
 
-        The script is split at transaction control statements, and each part is applied atomically.
+        The script is split at transaction control statements, VACUUM and queries that run in the
+        client. Each part is applied atomically.
 
-        As in sqlite3, an open implicit transaction is committed first, and the script doesn't begin
-        a transaction implicitly.
+        As in sqlite3, an open transaction is committed first unless `autocommit` has been set, and
+        the script doesn't begin a transaction implicitly.
         """
         state, transactions = self.state, self.transactions
         cursor._check_open()
         deadline = state.deadline(timeout)
         cursor._reset_result()
         yield from transactions.sync()
-        if transactions.is_legacy and not transactions.is_in_block:
+        if transactions.commits_before_script:
             yield from transactions.commit(deadline)
         batch: list[Statement] = []
         for sql in dumps.translate_script(statements.split(state.check_sql(script))):
             traits = statement_traits(sql)
-            if traits.control is Control.NONE:
+            need = None
+            if state.features.may_need and traits.control is Control.NONE:
+                need = yield from self._client.need(sql, traits, None, deadline)
+            if traits.control is Control.NONE and traits.keyword != "VACUUM" and need is None:
                 batch.append(Statement(sql))
                 continue
             yield from self._execute_batch(batch, deadline)
             batch = []
-            yield from self._control(cursor, traits, sql, deadline)
+            alone = transactions.is_legacy
+            if need is not None:
+                yield from self._client.run(
+                    sql, traits, None, need, consistency=None, deadline=deadline, alone=alone
+                )
+            elif traits.control is Control.NONE:
+                run = state.make_run(conversion.pack(sql, None), None)
+                steps = transactions.send(run, traits, deadline, sql, alone=alone)
+                yield from self.complete(traits, steps)
+            else:
+                yield from self._control(cursor, traits, sql, deadline)
             if traits.control is Control.SETTING and traits.argument in TIMEOUT_PRAGMAS:
                 deadline = state.deadline(timeout)
         yield from self._execute_batch(batch, deadline)
         cursor._reset_result()
 
     def _execute_batch(self, batch: list[Statement], deadline: float) -> Steps[None]:
-        """Execute statements atomically, in one request."""
-        if not batch:
-            return
+        """Execute the statements of a script that the nodes can run in one request."""
+        send = partial(self._send_batch, deadline=deadline)
+        if batch and self.state.keeps_partial_work:
+            yield from self._run_until_error(send, batch)
+        elif batch:
+            yield from send(batch)
+
+    def _send_batch(self, batch: list[Statement], deadline: float) -> Steps[None]:
+        """Execute statements atomically."""
         try:
             body = encode(batch)
         except UnicodeEncodeError as error:
@@ -288,7 +363,7 @@ class Executor:
         elif traits.control in (Control.COMMIT, Control.ROLLBACK):
             if transactions.current is None and (transactions.autocommit or transactions.is_legacy):
                 word = traits.control.name.lower()
-                raise OperationalError(f"cannot {word} - no transaction is active")
+                raise sql_error(f"cannot {word} - no transaction is active")
             is_commit = traits.control is Control.COMMIT
             yield from transactions.commit(deadline) if is_commit else transactions.rollback()
         elif traits.control is Control.SETTING:
@@ -303,7 +378,8 @@ class Executor:
         if name == statements.BUSY_TIMEOUT:
             if value is not None:
                 state.set_busy_timeout(statements.pragma_timeout(value))
-            cursor._load([(int(state.timeout * 1000),)], [Column("timeout", None)])
+            seconds = state.timeout if state.busy_timeout is None else state.busy_timeout
+            cursor._load([(round(seconds * 1000),)], [Column("timeout", None)])
         elif name in TIMEOUT_PRAGMAS:
             if value is not None:
                 state.timeouts = timeouts.after_pragma(state.timeouts, name, value)

@@ -16,7 +16,7 @@ from typing import Any
 
 from raftsql_common.frames import Begin, Consistency, Run
 from raftsql_driver.conninfo import Options
-from raftsql_driver.errors import Error, OperationalError, TransactionLost
+from raftsql_driver.errors import Error, TransactionLost, sql_error
 from raftsql_driver.failover.retries import StatementResult
 from raftsql_driver.sql.statements import Control, StatementTraits, statement_traits
 from raftsql_driver.state import ConnectionState
@@ -80,7 +80,7 @@ class ManagedTransactions(TransactionControl):
             return
         matches = [index for index, (other, _) in enumerate(deferred) if other == name]
         if not matches:
-            raise OperationalError(f"no such savepoint: {traits.argument}")
+            raise sql_error(f"no such savepoint: {traits.argument}")
         del deferred[matches[-1] + (traits.control is Control.ROLLBACK_TO) :]
 
     def send(

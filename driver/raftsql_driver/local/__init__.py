@@ -1,1 +1,1 @@
-"""Local reads, which run on the database file of a node on the same host."""
+"""Queries that run in this process: on the file of a node on the same host, or on a `copy`."""

@@ -6,8 +6,6 @@ continues as follows:
 - If the node is behind, the driver asks the node to catch up, and tries once more. Sending the
   query to the leader instead would advance the bookmark. Under constant writes, a follower would
   then stay behind the bookmark forever.
-- If the query needs a Python function, no node can run it. The driver retries the query locally
-  until the timeout.
 - Any other query goes to the cluster.
 """
 
@@ -19,22 +17,18 @@ from typing import Any, Final
 
 from raftsql_common import routing
 from raftsql_common.frames import Page, Settings
-from raftsql_driver.callbacks import needed_by
-from raftsql_driver.errors import Error, NotSupportedError, QueryCancelled, Unavailable
+from raftsql_driver.errors import Error, QueryCancelled
 from raftsql_driver.failover import retries
 from raftsql_driver.sql import conversion, statements
 from raftsql_driver.sql.conversion import Parameters
 from raftsql_driver.state import ConnectionState
-from raftsql_driver.steps import Cause, Declined, LocalQuery, LocalRows, Pause, Request, Steps
+from raftsql_driver.steps import Cause, LocalQuery, LocalRows, Request, Steps
 
 CATCH_UP_MS: Final = 500
 """Maximum time to wait for the local node to catch up, before the driver uses another node."""
 
 AVOID_SECONDS: Final = 2.0
 """Time for which the driver stops waiting for the local node after the node failed to catch up."""
-
-RETRY_SECONDS: Final = 0.05
-"""Interval between the attempts of a query that can run only locally."""
 
 MAX_SQL_LENGTH: Final = 1 << 20
 """Maximum length of a local query in characters. Nodes enforce the limits for longer queries."""
@@ -87,6 +81,12 @@ class LocalReads:
         traits = statements.statement_traits(sql)
         if not (traits.reads and traits.is_plain and traits.keyword in _QUERY_KEYWORDS):
             return None
+        features = state.features
+        # The file's indexes were built with the nodes' functions, so an override can't use them.
+        if (features.overrides or features.has_time_zone) and (
+            features.may_need and features.may_need(sql)
+        ):
+            return None
         is_stale = level == "stale"
         min_index = 0 if is_stale else state.seen_index
         max_staleness = state.max_staleness_ms() / 1000 if is_stale and state.max_staleness else 0
@@ -96,7 +96,7 @@ class LocalReads:
             self._cluster_id,
             sql,
             conversion.parameters(sql, parameters),
-            state.callbacks,
+            features.added,
             min_index,
             max_staleness,
             state.deadline(timeout),
@@ -117,23 +117,15 @@ class LocalReads:
 
     def retry(self, query: LocalQuery, outcome: Any) -> Steps[LocalRows | None]:
         """Retry a declined read locally. Return None if the query must go to the cluster."""
-        while True:
-            if outcome.cause is Cause.BEHIND and (yield from self._catch_up(query)):
-                outcome = yield query
-            if type(outcome) is LocalRows:
-                return outcome
-            if query.is_cancelled:
-                raise QueryCancelled("the statement was canceled")
-            if not (callback := needed_by(query.sql, query.callbacks)):
-                if outcome.cause is not Cause.FAILED:
-                    self._avoid_local_node(query.replica.node_id)
-                return None
-            is_late = self._state.cluster.state.clock() + RETRY_SECONDS >= query.deadline
-            if outcome.cause is Cause.FAILED or is_late:
-                raise _only_local_error(callback, outcome)
-            yield Pause(RETRY_SECONDS)
-            if type(outcome := (yield query)) is LocalRows:
-                return outcome
+        if outcome.cause is Cause.BEHIND and (yield from self._catch_up(query)):
+            outcome = yield query
+        if type(outcome) is LocalRows:
+            return outcome
+        if query.is_cancelled:
+            raise QueryCancelled("the statement was canceled")
+        if outcome.cause is not Cause.FAILED:
+            self._avoid_local_node(query.replica.node_id)
+        return None
 
     def _avoid_local_node(self, node_id: int) -> None:
         """Send session reads to the leader, if they currently go to the local node.
@@ -162,16 +154,3 @@ class LocalReads:
                 return True
         replica.avoided_until = clock() + AVOID_SECONDS
         return False
-
-
-def _only_local_error(callback: str, declined: Declined) -> Exception:
-    """Return the error for a declined query that can't go to the cluster."""
-    if declined.error is not None:
-        return declined.error
-    problem = f"the query needs the Python {callback}, so it can run only as a local read"
-    if declined.cause is Cause.FAILED:
-        return NotSupportedError(
-            f"{problem}, but it is not eligible: {declined.reason}; change the query, or compute"
-            " the result in the application"
-        )
-    return Unavailable(f"{problem}, but {declined.reason}; check the status of the local node")

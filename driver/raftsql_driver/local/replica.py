@@ -38,6 +38,7 @@ import msgspec
 
 from raftsql_common import platform
 from raftsql_common.frames import Column
+from raftsql_common.platform import monotonic
 from raftsql_common.replica_status import (
     DATABASE_FILE,
     STATUS_BYTES,
@@ -47,14 +48,12 @@ from raftsql_common.replica_status import (
 )
 from raftsql_common.tokens import ascii_upper, words
 from raftsql_driver.callbacks import NO_CALLBACKS, Callback, CallbackKey, Callbacks
-from raftsql_driver.constants import BUILT_IN_FUNCTIONS
+from raftsql_driver.constants import TIME_ZONE_FUNCTIONS
 from raftsql_driver.errors import (
-    Error,
     InterfaceError,
-    OperationalError,
     QueryCancelled,
     TimedOut,
-    from_sqlite,
+    sql_error,
 )
 from raftsql_driver.steps import Cause, Declined, LocalQuery, LocalRows
 
@@ -105,9 +104,6 @@ _NODE_FUNCTIONS: Final = words(
 )
 """The SQLite functions that nodes override or forbid. The functions that nodes add are not listed,
 because a query that calls them fails to compile locally."""
-
-_TIME_ZONE_FUNCTIONS: Final = words("date datetime julianday strftime time timediff unixepoch")
-"""The functions that accept the `localtime` and `utc` modifiers. Nodes always run in UTC."""
 
 _NODE_TABLES: Final = words("bytecode carray dbstat fts3tokenize fts4aux tables_used")
 """The built-in virtual tables that nodes restrict or forbid."""
@@ -250,6 +246,7 @@ class Replica:
         Raises:
             TimedOut: The call's timeout or the statement timeout has expired.
             QueryCancelled: The query was canceled.
+            OperationalError: A Python function has failed.
         """
         status = self.serving_status(query.cluster)
         if status is None:
@@ -339,12 +336,12 @@ class Replica:
 
     def before_fork(self) -> None:
         """Close all readers, and prevent new ones until `after_fork` is called."""
-        deadline = time.monotonic() + FORK_WAIT_SECONDS
+        deadline = monotonic() + FORK_WAIT_SECONDS
         self._lock.acquire()
         while True:
             while self._idle:
                 self._close(self._idle.pop())
-            if not self._readers or self._inherited or time.monotonic() > deadline:
+            if not self._readers or self._inherited or monotonic() > deadline:
                 return
             time.sleep(0.001)
 
@@ -418,7 +415,7 @@ class Reader:
 
     def run(self, query: LocalQuery, status: ReplicaStatus, inline: bool) -> LocalRows | Declined:
         """Run a query. Raises apsw.Error if the file can't be read."""
-        began = time.monotonic()
+        began = monotonic()
         timeout = (query.statement_timeout_ms or status.statement_timeout_ms) / 1000
         timeout = min(timeout, query.deadline - began)
         if query.callbacks is not self._callbacks:
@@ -437,13 +434,15 @@ class Reader:
         except Exception as error:
             if isinstance(error, apsw.Error) and not isinstance(error, _QUERY_ERRORS):
                 raise
-            return Declined(Cause.FAILED, str(error), _convert(error))
+            if isinstance(error, apsw.Error | UnicodeError) or not query.callbacks:
+                return Declined(Cause.FAILED, str(error))
+            raise sql_error(f"user-defined function raised exception: {error!r}") from error
         finally:
             self._query = None
             next(self._view, None)
         if isinstance(result, Declined):
             return result
-        return LocalRows(*result, index, status.address, time.monotonic() - began)
+        return LocalRows(*result, index, status.address, monotonic() - began)
 
     def _expire_stale_statements(self) -> None:
         """Make SQLite compile all statements again if the schema has changed.
@@ -508,13 +507,13 @@ class Reader:
         status = self._read_status()
         if status and (status.current_at is None or status.generation != self.generation):
             return True
-        return query.is_cancelled or time.monotonic() > self._stop_at
+        return query.is_cancelled or monotonic() > self._stop_at
 
     def _interrupted(self, query: LocalQuery, timeout: float, inline: bool) -> Declined:
         """Raise or return the outcome of a query that `_must_stop` has interrupted."""
         if query.is_cancelled:
             raise QueryCancelled("the statement was canceled") from None
-        if time.monotonic() <= self._stop_at:
+        if monotonic() <= self._stop_at:
             return _NOT_SERVING
         if inline:
             return _BLOCKING
@@ -532,7 +531,7 @@ class Reader:
             is_local = not (
                 name in _NODE_FUNCTIONS
                 or name.startswith("SQLITE_")
-                or (name in _TIME_ZONE_FUNCTIONS and not self.is_utc)
+                or (name in TIME_ZONE_FUNCTIONS and not self.is_utc)
             )
             return apsw.SQLITE_OK if is_local else apsw.SQLITE_DENY
         if action == apsw.SQLITE_READ and ascii_upper(table or "") in _NODE_TABLES:
@@ -576,21 +575,6 @@ def _start_aggregate(create: Callable[[], Any], methods: tuple[str, ...]) -> Any
     """Return a new aggregate object, followed by the functions that APSW calls with it."""
     aggregate = create()
     return aggregate, *(getattr(type(aggregate), method) for method in methods)
-
-
-def _convert(error: Exception) -> Error | None:
-    """Return the error for a failed query, or None if the query can run only on a node."""
-    message = str(error)
-    if isinstance(error, apsw.BindingsError):
-        return from_sqlite(apsw.SQLITE_RANGE, message)
-    if not isinstance(error, apsw.Error):
-        converted = OperationalError(f"user-defined function raised exception: {error!r}")
-        converted.__cause__ = error
-        return converted
-    name = ascii_upper(message.removeprefix("no such function: "))
-    if name in BUILT_IN_FUNCTIONS or message.startswith(("not authorized", "access to")):
-        return None
-    return from_sqlite(getattr(error, "extendedresult", apsw.SQLITE_ERROR), message)
 
 
 _replicas: Final[dict[Path, Replica]] = {}

@@ -5,8 +5,9 @@ adapters, converters and defaults. They also derive from sqlite3's classes, for 
 `isinstance` checks succeed, and the program's own subclasses can be placed in front of them, where
 `super()` leads to the driver.
 
-The inherited sqlite3 object is a closed in-memory database. A call that bypasses the driver, such
-as `sqlite3.Connection.commit(connection)`, therefore raises an error.
+The inherited sqlite3 object is a closed in-memory database, so a call that bypasses the driver
+raises an error. `hook` replaces `sqlite3.Connection` and `sqlite3.Cursor` to prevent such calls.
+This module takes the original classes from `_sqlite3`.
 """
 
 # The driver's method signatures differ from sqlite3's in their details.
@@ -14,17 +15,18 @@ as `sqlite3.Connection.commit(connection)`, therefore raises an error.
 
 from __future__ import annotations
 
+import _sqlite3
 import functools
 import sqlite3
-import warnings
+import time
 from collections.abc import Iterable, Mapping
 from contextlib import closing
-from itertools import pairwise
 from typing import Any, Final, NamedTuple, Self
 
-from raftsql_common.tokens import tokenize
 from raftsql_driver.connection import blocking
+from raftsql_driver.constants import LEGACY_TRANSACTION_CONTROL
 from raftsql_driver.errors import InvalidType, InvalidValue, NotSupportedError, from_sqlite
+from raftsql_driver.redirect.transactions import DEFAULT_BUSY_SECONDS, RedirectedTransactions
 from raftsql_driver.sql import statements
 
 _POSITIONAL: Final = (
@@ -63,14 +65,6 @@ _FIXED_CONFIG: Final = {
 _IGNORED_CONFIG: Final = frozenset({1005, 1006, 1007, 1010, 1013, 1014, 1017})
 """The options that only tune performance, or only decide whether SQLite rejects a statement."""
 
-# The nodes implement the functions that these libraries register on every SQLite connection.
-warnings.filterwarnings(
-    "ignore",
-    "raftsql uses its built-in function",
-    RuntimeWarning,
-    r"django\.db\.backends\.sqlite3\.|sqlalchemy\.dialects\.sqlite\.",
-)
-
 
 class Target(NamedTuple):
     """The cluster that a path is redirected to, and how the program has opened the path."""
@@ -81,8 +75,8 @@ class Target(NamedTuple):
 
 def connect(target: Target, database: object, /, *args: Any, **kwargs: Any) -> RedirectedConnection:
     """Connect to `target`. The other arguments are those of `sqlite3.connect`."""
-    factory = _by_name(args, kwargs).get("factory", sqlite3.Connection)
-    kind = _combined(factory, sqlite3.Connection, RedirectedConnection)
+    factory = _by_name(args, kwargs).get("factory", _sqlite3.Connection)
+    kind = _combined(factory, _sqlite3.Connection, RedirectedConnection)
     connection: RedirectedConnection = kind.__new__(kind)
     connection._target = target  # A subclass's constructor wouldn't pass it on.
     kind.__init__(connection, database, *args, **kwargs)
@@ -108,30 +102,54 @@ def _combined(factory: Any, base: type, redirected: type) -> Any:
     return type(factory.__name__, (factory, redirected), {"__module__": factory.__module__})
 
 
-class RedirectedConnection(blocking.Connection[Any], sqlite3.Connection):
+class RedirectedConnection(blocking.Connection[Any], _sqlite3.Connection):
     """A connection to a cluster that can take the place of a `sqlite3.Connection`."""
 
     _target: Target
+    _transactions: RedirectedTransactions
+    _transactions_type = RedirectedTransactions
 
     def __init__(self, database: object, *args: Any, **kwargs: Any) -> None:
         options = _by_name(args, kwargs)
         options.pop("factory", None)
-        busy_timeout = options.pop("timeout", 0)
+        busy_timeout = options.pop("timeout", DEFAULT_BUSY_SECONDS)
+        autocommit = options.pop("autocommit", LEGACY_TRANSACTION_CONTROL)
         super().__init__(self._target.url, cursor_factory=RedirectedCursor, **options)
-        sqlite3.Connection.__init__(self, ":memory:", check_same_thread=False)
-        sqlite3.Connection.close(self)
+        _sqlite3.Connection.__init__(self, ":memory:", check_same_thread=False)
+        _sqlite3.Connection.close(self)
         # SQLite's timeout only limits the wait for a lock. The driver's timeout must also cover the
         # statement and a failover, so the program may increase it, but not reduce it.
         self._state.min_timeout = self._state.timeout
+        self._state.busy_timeout = busy_timeout
         self._state.set_busy_timeout(busy_timeout)
+        self._state.keeps_partial_work = True
+        if time.timezone or time.altzone:
+            self._state.features.use_time_zone()
         self._state.settings = statements.with_setting(self._state.settings, "foreign_keys", "off")
+        if autocommit != LEGACY_TRANSACTION_CONTROL:
+            self.set_autocommit(autocommit)
 
-    def cursor(self, factory: Any = sqlite3.Cursor) -> Any:
-        return super().cursor(_combined(factory, sqlite3.Cursor, RedirectedCursor))
+    @staticmethod
+    def _driver_class() -> type:
+        """Return the class to which `hook` forwards calls of `sqlite3.Connection`'s methods."""
+        return RedirectedConnection
 
-    @property
-    def _has_own_regexp(self) -> bool:
-        return "REGEXP" in self._state.replaced_callbacks
+    @staticmethod
+    def _cursor_class(factory: Any) -> Any:
+        """Return a class like `factory`, a subclass of `sqlite3.Cursor`, that uses the driver."""
+        return _combined(factory, _sqlite3.Cursor, RedirectedCursor)
+
+    def commit(self) -> None:
+        self._run(self._transactions.end(commits=True))
+
+    def rollback(self) -> None:
+        self._run(self._transactions.end(commits=False))
+
+    def __exit__(self, kind: object, error: object, trace: object) -> None:
+        self._run(self._transactions.end_with_block(failed=error is not None))
+
+    def cursor(self, factory: Any = _sqlite3.Cursor) -> Any:
+        return super().cursor(self._cursor_class(factory))
 
     def getconfig(self, op: int, /) -> bool:
         if op in _CONFIG_PRAGMAS:
@@ -163,7 +181,7 @@ class RedirectedConnection(blocking.Connection[Any], sqlite3.Connection):
         return RedirectedCursor(self).executescript(script)
 
 
-class RedirectedCursor(blocking.Cursor[Any], sqlite3.Cursor):
+class RedirectedCursor(blocking.Cursor[Any], _sqlite3.Cursor):
     """A cursor of a `RedirectedConnection`."""
 
     _connection: RedirectedConnection
@@ -171,9 +189,14 @@ class RedirectedCursor(blocking.Cursor[Any], sqlite3.Cursor):
 
     def __init__(self, connection: RedirectedConnection, /) -> None:
         # sqlite3 would keep a reference to every cursor if they all used the same connection.
-        with closing(sqlite3.Connection(":memory:")) as placeholder:
-            sqlite3.Cursor.__init__(self, placeholder)
+        with closing(_sqlite3.Connection(":memory:")) as placeholder:
+            _sqlite3.Cursor.__init__(self, placeholder)
         super().__init__(connection)
+
+    @staticmethod
+    def _driver_class() -> type:
+        """Return the class to which `hook` forwards calls of `sqlite3.Cursor`'s methods."""
+        return RedirectedCursor
 
     def execute(self, sql: str, parameters: Any = (), /) -> Self:
         self._check(sql)
@@ -184,39 +207,17 @@ class RedirectedCursor(blocking.Cursor[Any], sqlite3.Cursor):
         return super().executemany(sql, (_adapted(sql, row) for row in rows))
 
     def executescript(self, script: str, /) -> Self:
-        if self._connection._target.is_read_only or self._connection._has_own_regexp:
+        if self._connection._target.is_read_only:
             for sql in statements.split(script):
                 self._check(sql)
         return super().executescript(script)
 
     def _check(self, sql: str) -> None:
-        """Reject a statement that the nodes would accept, but not run as the program expects."""
+        """Reject a write if the program has opened the database read-only."""
         if self._connection._target.is_read_only:
             traits = statements.statement_traits(sql)
             if traits.is_plain and not traits.reads:
                 raise from_sqlite(sqlite3.SQLITE_READONLY, "attempt to write a readonly database")
-        # The REGEXP operator fixes the order of the arguments, so the nodes' function can replace
-        # the program's. In a direct call, some programs pass the pattern last.
-        if self._connection._has_own_regexp and _calls_regexp(sql):
-            raise NotSupportedError(
-                "cannot call the Python function regexp(): raftsql's nodes cannot call into this"
-                " process; only the REGEXP operator is supported"
-            )
-
-
-def _calls_regexp(sql: str) -> bool:
-    """Return whether a statement contains `regexp(a, b)`, as opposed to `a REGEXP (b)`."""
-    if "regexp" not in sql.lower():
-        return False
-    callers: list[str] = []  # The token before each open parenthesis.
-    for previous, key in pairwise(["", *(token.key for token in tokenize(sql))]):
-        if key == "(":
-            callers.append(previous)
-        elif key == ")":
-            del callers[-1:]
-        elif key == "," and callers[-1:] == ["REGEXP"]:
-            return True
-    return False
 
 
 def _adapted(sql: str, parameters: Any) -> Any:

@@ -3,6 +3,10 @@
 Code can also reach SQLite without that function, for example through a reference that it took
 earlier. An audit hook rejects such an attempt, so that it can't open the local file.
 
+Programs also check that their file exists, or change its permissions, so a redirected path gets a
+*placeholder* file. SQLite would accept an empty file as a new database. The placeholder therefore
+contains text, which makes any process that bypasses the redirect fail.
+
 Every Python child process loads this file when it starts, even if it belongs to an environment
 without raftsql. The file therefore needs only the standard library of Python 3.8, until the program
 opens a redirected path.
@@ -11,15 +15,39 @@ opens a redirected path.
 from __future__ import annotations
 
 import functools
+import json
 import os
 import sqlite3
 import sys
 import warnings
+from abc import ABCMeta
+from contextlib import suppress
+from types import MethodDescriptorType
 from typing import Any, Final
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 VARIABLE: Final = "RAFTSQL_REDIRECTS"
 """The environment variable that passes the redirects to child processes, as a JSON object."""
+
+REPORT_VARIABLE: Final = "RAFTSQL_REDIRECT_REPORT"
+"""The environment variable that names the file through which processes inform `raftsql run`. Each
+line is a JSON array with an event and a path."""
+
+OPENED_LOCALLY: Final = "opened"
+"""The event for a SQLite file that is not redirected."""
+
+CREATED_PLACEHOLDER: Final = "placeholder"
+
+PLACEHOLDER: Final = (
+    b"This file is a placeholder. The database is on a raftsql cluster, so start the program with\n"
+    b"`raftsql run` or call `raftsql.redirect_sqlite3()`. Copying or deleting this file does not\n"
+    b"copy or delete the data.\n"
+)
+
+_SPECIAL_METHODS: Final = ("__init__", "__iter__", "__next__")
+
+_reported: Final[set[str]] = set()
+"""The local files that this process has reported."""
 
 _urls: Final[dict[str, str]] = {}
 """The cluster URL for each absolute path."""
@@ -30,7 +58,11 @@ def install(urls: dict[str, str]) -> None:
     if urls and not _urls:
         connect = _redirecting(sqlite3.connect)
         sqlite3.connect = sqlite3.dbapi2.connect = connect
-        sys.addaudithook(_reject_local_file)
+        for name in ("Connection", "Cursor"):
+            replacement = _forwarding(getattr(sqlite3, name))
+            setattr(sqlite3, name, replacement)
+            setattr(sqlite3.dbapi2, name, replacement)
+        sys.addaudithook(_check_local_file)
     _urls.update(urls)
 
 
@@ -50,9 +82,66 @@ def _redirecting(original: Any) -> Any:
                 " install raftsql in that Python environment"
             ) from error
         is_read_only = query.get("mode") == "ro" or query.get("immutable") in ("1", "true")
-        return connection.connect(connection.Target(url, is_read_only), database, *args, **kwargs)
+        opened = connection.connect(connection.Target(url, is_read_only), database, *args, **kwargs)
+        if not is_read_only and create_placeholder(canonical(path)):
+            _report(CREATED_PLACEHOLDER, canonical(path))
+        return opened
 
     return connect
+
+
+def _forwarding(base: Any) -> Any:
+    """Return a stand-in for sqlite3's connection or cursor class.
+
+    Subclasses often call an inherited method by name, as in `sqlite3.Cursor.execute(self, sql)`.
+    The stand-in passes such a call to the driver if the object is redirected, and otherwise to
+    `base`. Every instance of `base` counts as an instance of the stand-in.
+    """
+
+    def forward(name: str) -> Any:
+        @functools.wraps(getattr(base, name))
+        def method(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+            target = self._driver_class() if hasattr(type(self), "_driver_class") else base
+            return getattr(target, name)(self, *args, **kwargs)
+
+        return method
+
+    def create(cls: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if args and base.__name__ == "Cursor" and hasattr(type(args[0]), "_cursor_class"):
+            cls = args[0]._cursor_class(cls)
+        return base.__new__(cls)
+
+    def is_subclass(cls: type, other: type) -> Any:
+        return base in other.__mro__ if cls is stand_in else NotImplemented
+
+    members = {
+        name: forward(name)
+        for name, value in vars(base).items()
+        if isinstance(value, MethodDescriptorType) or name in _SPECIAL_METHODS
+    }
+    members.update(__new__=create, __subclasshook__=classmethod(is_subclass), __module__="sqlite3")
+    stand_in = ABCMeta(base.__name__, (base,), members)
+    return stand_in
+
+
+def create_placeholder(path: str) -> bool:
+    """Turn a missing or empty file into a placeholder, and return whether this call has done so.
+
+    A failure is ignored, because a program can use the cluster without a writable directory.
+    """
+    with suppress(OSError), open(path, "ab", buffering=0) as file:
+        if file.tell() == 0:
+            file.write(PLACEHOLDER)
+            return file.tell() == len(PLACEHOLDER)  # Another process may have been faster.
+    return False
+
+
+def _report(event: str, path: str) -> None:
+    """Inform `raftsql run`, if it has started this program and is still running."""
+    with suppress(KeyError, OSError):
+        descriptor = os.open(os.environ[REPORT_VARIABLE], os.O_WRONLY | os.O_APPEND)
+        with open(descriptor, "wb", buffering=0) as file:
+            file.write(json.dumps([event, path]).encode() + b"\n")
 
 
 def _parse(database: Any) -> tuple[str, dict[str, str]]:
@@ -94,10 +183,16 @@ def _warn_if_similar(path: str) -> None:
             )
 
 
-def _reject_local_file(event: str, arguments: tuple[Any, ...]) -> None:
-    if event == "sqlite3.connect" and _url_of(path := _parse(arguments[0])[0]):
+def _check_local_file(event: str, arguments: tuple[Any, ...]) -> None:
+    """Reject a redirected path that SQLite is about to open, and report any other file."""
+    if event != "sqlite3.connect" or not (path := _parse(arguments[0])[0]):
+        return
+    if _url_of(path):
         raise sqlite3.NotSupportedError(
             f"cannot open {path} as a local file, because it is redirected to raftsql; the program"
-            " must call sqlite3.connect() instead of sqlite3.Connection(), import `connect` only"
-            " after the redirect, and use super().__init__() in a connection factory"
+            " must call sqlite3.connect() instead of sqlite3.Connection(), and import names from"
+            " sqlite3 only after the redirect"
         )
+    if REPORT_VARIABLE in os.environ and (path := os.path.abspath(path)) not in _reported:
+        _reported.add(path)
+        _report(OPENED_LOCALLY, path)

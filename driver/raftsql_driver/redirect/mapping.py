@@ -30,6 +30,8 @@ def redirect_sqlite3(mapping: Mapping[PathT, str], /) -> None:
     to them. Python child processes inherit them through the `PYTHONPATH` and `RAFTSQL_REDIRECTS`
     environment variables.
 
+    The first connection creates a placeholder file at the path, which SQLite refuses to open.
+
     This function doesn't connect. It issues a `RuntimeWarning` if a path already contains a SQLite
     database, because that file is ignored. It issues another when the process exits, if something
     has bypassed the redirect and written to the local file.
@@ -87,13 +89,22 @@ def _absolute_path(name: object) -> str:
     return os.path.join(os.getcwd(), path)  # abspath() would misread `link/..`.
 
 
-def _is_sqlite_file(path: str) -> bool:
-    """Return whether a path contains a SQLite database."""
+def _starts_with(path: str, content: bytes) -> bool:
     try:
         with open(path, "rb") as file:
-            return file.read(len(_SQLITE_HEADER)) == _SQLITE_HEADER
+            return file.read(len(content)) == content
     except OSError:
         return False
+
+
+def _is_sqlite_file(path: str) -> bool:
+    """Return whether a path contains a SQLite database."""
+    return _starts_with(path, _SQLITE_HEADER)
+
+
+def is_placeholder(path: str) -> bool:
+    """Return whether a path contains the text that stands in for a redirected database."""
+    return _starts_with(path, hook.PLACEHOLDER)
 
 
 def ignored_files(urls: Mapping[str, str]) -> Iterator[str]:

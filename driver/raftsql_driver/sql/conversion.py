@@ -377,21 +377,35 @@ def chunks(sql: str, rows: Iterable[Any]) -> Iterator[Chunk]:
 
     Each row is encoded before the next row is read from `rows`. Memory use therefore stays limited,
     and an iterator may reuse the same list, dict or buffer for every row.
+
+    If `rows` raises an exception or a row is invalid, the earlier rows are yielded first.
     """
     capacity = MAX_CHUNK_BYTES - len(pack(sql, [])) - _ARRAY_HEADER_BYTES
-    encoded: list[bytes] = []
-    size = number = 0
-    for number, row in enumerate(rows):
-        try:
-            data = _encode(parameters(sql, row))
-        except UnicodeEncodeError as error:
-            raise _invalid_unicode(error) from None
-        except (DataError, ProgrammingError) as error:
-            raise type(error)(f"row {number}: {error}") from error
-        size += len(data)
-        if encoded and (size > capacity or len(encoded) == MAX_CHUNK_ROWS):
-            yield Chunk(number, pack(sql, list(map(msgspec.Raw, encoded))))
-            encoded, size = [], len(data)
-        encoded.append(data)
+    encoded: list[msgspec.Raw] = []
+    size = count = 0
+    failure = None
+    try:
+        for row in rows:
+            try:
+                data = _encode(parameters(sql, row))
+            except UnicodeEncodeError as error:
+                raise _invalid_unicode(error) from None
+            except (DataError, ProgrammingError) as error:
+                raise type(error)(f"row {count}: {error}") from error
+            size += len(data)
+            if encoded and (size > capacity or len(encoded) == MAX_CHUNK_ROWS):
+                yield Chunk(count, pack(sql, encoded))
+                encoded, size = [], len(data)
+            encoded.append(msgspec.Raw(data))
+            count += 1
+    except Exception as error:
+        failure = error
     if encoded:
-        yield Chunk(number + 1, pack(sql, list(map(msgspec.Raw, encoded))))
+        yield Chunk(count, pack(sql, encoded))
+    if failure is not None:
+        raise failure
+
+
+def rows_of(chunk: Chunk) -> list[msgspec.Raw]:
+    """Return the encoded rows of a chunk, which `pack` accepts."""
+    return msgspec.msgpack.decode(chunk.body, type=tuple[str, list[msgspec.Raw]])[1]

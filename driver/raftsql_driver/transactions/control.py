@@ -78,6 +78,11 @@ class TransactionControl:
         return LEGACY_TRANSACTION_CONTROL if self.autocommit else _LEGACY_WITHOUT_AUTOCOMMIT
 
     @property
+    def sqlite3_isolation_level(self) -> IsolationLevel | None:
+        """The value of sqlite3's `isolation_level` attribute, which is None in autocommit mode."""
+        return None if self.autocommit else self.isolation_level
+
+    @property
     def isolation_level(self) -> IsolationLevel:
         """The rule for beginning transactions.
 
@@ -92,6 +97,13 @@ class TransactionControl:
     def is_legacy(self) -> bool:
         """Whether transactions begin implicitly at the first write, as in sqlite3."""
         return not self.autocommit and self.isolation_level not in SERIALIZABLE
+
+    @property
+    def commits_before_script(self) -> bool:
+        """Whether `executescript` commits the open transaction first, as in sqlite3."""
+        if self.current is None or self.current.is_block:
+            return False
+        return self.is_legacy or (self.autocommit and not self._is_autocommit_explicit)
 
     @property
     def is_active(self) -> bool:
@@ -133,7 +145,7 @@ class TransactionControl:
         """
         self._state.check_open()
         yield from self.sync()
-        if autocommit and not self.autocommit:
+        if autocommit and not (self.autocommit and (self.current is None or self.is_in_block)):
             yield from self.commit(self._state.deadline(None))
         self.autocommit = autocommit
 
@@ -142,19 +154,26 @@ class TransactionControl:
 
         As in sqlite3, a transaction begins at the first INSERT, UPDATE or DELETE. Such a
         transaction acquires the write lock immediately, so conflicts are impossible. Earlier reads
-        and schema changes run in autocommit mode.
+        and schema changes run in autocommit mode. So does a write that starts with WITH, because
+        sqlite3 looks only at the first word, unless a framework has promised a transaction.
 
         With SERIALIZABLE or CONCURRENT, any statement begins a transaction, except for session and
         stale reads, which may return old data anyway.
         """
         if traits.locks:
             return Begin.IMMEDIATE
-        if traits.counts:
+        if traits.counts and (traits.keyword != "WITH" or self.is_managed):
             return self.begin_for_write
         before_read = SERIALIZABLE.get(self.isolation_level)
         if before_read is None or (traits.reads and consistency >= Consistency.SESSION):
             return Begin.NO
         return before_read if traits.reads else self.begin_for_write
+
+    def commits_at_once(self, write: StatementTraits) -> bool:
+        """Return whether a write would run outside a transaction."""
+        return self.current is None and (
+            self.autocommit or self.begins_before(write, Consistency.LINEARIZABLE) is Begin.NO
+        )
 
     @property
     def begin_for_write(self) -> Begin:
@@ -207,7 +226,7 @@ class TransactionControl:
         BEGIN IMMEDIATE is sent right away. Any other BEGIN is sent with the first statement.
         """
         if self.current is not None:
-            raise errors.OperationalError("cannot start a transaction within a transaction")
+            raise errors.sql_error("cannot start a transaction within a transaction")
         current = self._new_transaction(begin)
         current.is_block = is_block
         if begin is Begin.IMMEDIATE:
@@ -321,7 +340,7 @@ class TransactionControl:
         current, begins = self.current, self.current is None
         if current is None:
             if traits.control is not Control.SAVEPOINT:
-                raise errors.OperationalError(f"no such savepoint: {traits.argument}")
+                raise errors.sql_error(f"no such savepoint: {traits.argument}")
             current = self._new_transaction(self.begin_for_write)
             current.is_savepoint = self.autocommit or (self.is_legacy and not self.is_managed)
         names = current.savepoints

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import warnings
 
 import pytest
 
@@ -24,44 +23,11 @@ def test_driver_lists_the_functions_of_the_nodes() -> None:
     assert ALLOWED_FUNCTIONS | set(QUERY_FUNCTIONS) | set(LOCAL_FUNCTIONS) == BUILT_IN_FUNCTIONS
 
 
-@pytest.mark.parametrize(
-    ("sql", "name"),
-    [
-        ("SELECT Shout('a')", "shout"),
-        ("SELECT product(1)", "product"),
-        ("SELECT moving(1) OVER ()", "moving"),
-        ("SELECT 1 WHERE 'a' < 'b' COLLATE backward", "backward"),
-        ("INSERT INTO t VALUES (1, shout(1))", "shout"),
-        ("CREATE INDEX i ON t(b COLLATE backward)", "backward"),
-    ],
-)
-def test_only_statement_that_needs_callback_fails(table: Connection, sql: str, name: str) -> None:
-    table.create_function("shout", 1, str.upper, deterministic=True)
-    table.create_aggregate("product", 1, object)
-    table.create_window_function("moving", 1, object)
-    table.create_collation("backward", lambda a, b: 0)
-    assert table.execute("SELECT 'shout(1)' AS shout").fetchall() == [("shout(1)",)]
-    names_callback = f"(?i)Python .* '{name}'"
-    with pytest.raises(raftsql.NotSupportedError, match=names_callback):
-        table.execute(sql)
-    with pytest.raises(raftsql.NotSupportedError, match=names_callback), table.pipeline():
-        table.execute(sql)
-
-
 def test_removed_function_is_unknown(table: Connection) -> None:
     table.create_function("shout", 1, str.upper)
     table.create_function("shout", 1, None)
     with pytest.raises(raftsql.OperationalError):
         table.execute("SELECT shout('a')")
-
-
-def test_uses_built_in_function_and_warns_once(table: Connection) -> None:
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        for name in ("upper", "UPPER"):
-            table.create_function(name, 1, str.lower)
-    assert [(w.category, w.filename) for w in caught] == [(RuntimeWarning, __file__)]
-    assert table.execute("SELECT upper('a')").fetchall() == [("A",)]
 
 
 def test_hooks_are_never_ignored_silently(connection: Connection) -> None:
@@ -89,7 +55,6 @@ def test_async_methods_are_awaitable(nodes: Nodes) -> None:
             await connection.set_authorizer(None)
             with pytest.raises(raftsql.NotSupportedError):
                 connection.set_authorizer(lambda *_: raftsql.SQLITE_DENY)
-            with pytest.raises(raftsql.NotSupportedError, match="shout"):
-                await connection.execute("SELECT shout('a')")
+            assert await connection.execute_fetchall("SELECT shout('a')") == [("A",)]
 
     asyncio.run(main())

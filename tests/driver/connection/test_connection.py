@@ -275,14 +275,6 @@ def test_script_without_changes_counts_no_rows(table: Connection) -> None:
     assert (table.total_changes, table._state.changes) == (1, 1)
 
 
-def test_insert_without_new_rowid_keeps_lastrowid(table: Connection) -> None:
-    for last in (7, 0):  # The results of an upsert and of an insert into a WITHOUT ROWID table.
-        table._state.record(
-            statement_traits("INSERT"), StatementResult(f.Done(1, last), None, 1, "a:1", 5)
-        )
-        assert table._state.make_run(b"", None).last_insert_rowid == 7
-
-
 def test_tracks_counters_that_differ_from_rowcount(table: Connection) -> None:
     """The driver sends the latest reported change counters with the next statement.
 

@@ -18,6 +18,7 @@ import raftsql
 from raftsql_common.sqlite_config import DB_CONFIG
 from raftsql_driver.redirect import connection as redirected
 from tests.driver.fake import FakeServer
+from tests.support.nodes import Nodes
 
 Connect = Callable[..., Any]
 
@@ -171,12 +172,98 @@ def test_getconfig_returns_configuration_of_nodes(server: FakeServer) -> None:
             assert connection.getconfig(op) == DB_CONFIG.get(op, 0), op
 
 
-@pytest.mark.filterwarnings("ignore:raftsql uses its built-in function")
-def test_rejects_direct_call_of_own_regexp_function(server: FakeServer) -> None:
-    with closing(redirected.connect(redirected.Target(server.url), "app.db")) as connection:
-        connection.create_function("regexp", 2, lambda text, pattern: pattern in text)
-        for call in (connection.execute, connection.executescript):
-            with pytest.raises(sqlite3.NotSupportedError):
-                call("SELECT 1 WHERE regexp(lower('a'), '^a')")
-        connection.execute("SELECT 'regexp(a, b)' AS regexp, max(1, 2)")
-    assert not redirected._calls_regexp("SELECT a REGEXP (coalesce(b, c)), d FROM t")
+def test_write_that_starts_with_with_begins_no_transaction(connect: Connect) -> None:
+    connection = connect()
+    connection.execute("CREATE TABLE t(a)")
+    write = "WITH new(a) AS (VALUES (?)) INSERT INTO t SELECT a FROM new"
+    connection.execute(write, [1])
+    connection.executemany(write, [[2]])
+    connection.rollback()
+    assert connection.execute("SELECT a FROM t").fetchall() == [(1,), (2,)]
+
+
+@pytest.mark.parametrize("level", ["", None])
+@pytest.mark.parametrize("bad", [[2], [object()], None], ids=["duplicate", "invalid", "raises"])
+def test_executemany_keeps_rows_before_error(connect: Connect, level: Any, bad: Any) -> None:
+    connection = connect(isolation_level=level)
+    connection.execute("CREATE TABLE t(a UNIQUE)")
+    with pytest.raises((sqlite3.DatabaseError, TypeError)):
+        connection.executemany("INSERT INTO t VALUES (?)", map(list, [[1], [2], [3], bad, [5]]))
+    connection.commit()
+    assert connection.execute("SELECT a FROM t").fetchall() == [(1,), (2,), (3,)]
+
+
+@pytest.mark.parametrize("begin", ["", "BEGIN;"])
+def test_script_keeps_statements_before_error(connect: Connect, begin: str) -> None:
+    connection = connect()
+    inserts = "".join(f"INSERT INTO t VALUES ({a});" for a in (1, 2, 3, 2, 5))
+    with pytest.raises(sqlite3.IntegrityError):
+        connection.executescript(f"{begin} CREATE TABLE t(a UNIQUE); {inserts}")
+    connection.commit()
+    assert connection.execute("SELECT a FROM t").fetchall() == [(1,), (2,), (3,)]
+
+
+def test_script_commits_explicit_transaction_and_can_vacuum(connect: Connect) -> None:
+    connection = connect(isolation_level=None)
+    connection.execute("BEGIN")
+    connection.execute("CREATE TABLE t AS SELECT 1 AS a")
+    connection.executescript("DELETE FROM t; VACUUM; INSERT INTO t VALUES (2)")
+    assert not connection.in_transaction
+    assert connection.execute("SELECT a FROM t").fetchall() == [(2,)]
+
+
+@pytest.mark.parametrize("script", ["COMMIT", "ROLLBACK", "RELEASE a", "BEGIN; BEGIN"])
+def test_transaction_errors_have_error_code(connect: Connect, script: str) -> None:
+    with pytest.raises(sqlite3.OperationalError) as caught:
+        connect().executescript(script)
+    assert caught.value.sqlite_errorname == "SQLITE_ERROR"
+
+
+def test_explicit_autocommit_follows_rules_of_sqlite3(server: FakeServer, table: Any) -> None:
+    target = redirected.Target(server.url)
+    with closing(redirected.connect(target, "app.db", autocommit=False)) as connection:
+        connection.execute("INSERT INTO t(a) VALUES (1)")
+        connection.rollback()
+        assert (connection.in_transaction, connection.autocommit) == (True, False)
+        connection.execute("INSERT INTO t(a) VALUES (2)")
+        connection.autocommit = True
+        connection.isolation_level = "IMMEDIATE"
+        connection.execute("BEGIN")
+        with connection:
+            connection.execute("INSERT INTO t(a) VALUES (3)")
+        connection.execute("ROLLBACK")
+        assert connection.execute("SELECT a FROM t").fetchall() == [(2,)]
+        assert not connection.in_transaction
+
+
+@pytest.mark.parametrize("options", [{}, {"autocommit": False}])
+def test_failed_commit_ends_lost_transaction(server: FakeServer, table: Any, options: Any) -> None:
+    with closing(redirected.connect(redirected.Target(server.url), "", **options)) as connection:
+        connection.execute("INSERT INTO t(a) VALUES (1)")
+        server.faults.break_before = 1
+        for _ in range(2):
+            with pytest.raises(raftsql.TransactionLost):
+                connection.execute("INSERT INTO t(a) VALUES (2)")
+        for _ in range(2):  # A program that repeats the commit must not see it succeed.
+            with pytest.raises(raftsql.TransactionLost):
+                connection.commit()
+        connection.execute("INSERT INTO t(a) VALUES (3)")
+        connection.commit()
+    assert server.query("SELECT a FROM t") == [(3,)]
+
+
+@pytest.mark.e2e
+@pytest.mark.slow
+def test_short_busy_timeout_reports_locked_database(nodes: Nodes) -> None:
+    connect = partial(redirected.connect, redirected.Target(nodes.url), "app.db")
+    with closing(connect()) as holder, closing(connect(timeout=0.01)) as waiter:
+        timeouts = [each.execute("PRAGMA busy_timeout").fetchone() for each in (holder, waiter)]
+        assert timeouts == [(5000,), (10,)]
+        holder.execute("PRAGMA idle_transaction_timeout = 60000")
+        holder.execute("BEGIN EXCLUSIVE")
+        with pytest.raises(sqlite3.OperationalError) as caught:
+            waiter.execute("BEGIN IMMEDIATE")
+        assert caught.value.sqlite_errorcode == sqlite3.SQLITE_BUSY
+        holder.execute("CREATE TABLE t(a)")
+        holder.commit()
+        waiter.execute("BEGIN IMMEDIATE")

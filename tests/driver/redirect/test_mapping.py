@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 import raftsql
-from raftsql_driver.redirect.mapping import validate
+from raftsql_driver.redirect.mapping import is_placeholder, validate
 from tests.driver.fake import FakeServer
 from tests.support.ports import free_port
 
@@ -77,11 +77,60 @@ def test_redirects_every_name_of_the_file(server: FakeServer, table: Any, tmp_pa
         assert dbapi2.connect(database=path).execute("SELECT count(*) FROM t").fetchone() == (6,)
         assert connect("file:../app.db?mode=ro", uri=True)._target.is_read_only
         for name in [":memory:", "", "other.db", "file:../app.db?mode=memory"]:
-            assert type(connect(name, uri=True)) is sqlite3.Connection
+            assert type(connect(name, uri=True)).__module__ == "sqlite3"
     """
     assert run_program(tmp_path, server.url, code) == ""
     assert len(server.query("SELECT * FROM t")) == 6
-    assert not (tmp_path / "app.db").exists()
+    assert is_placeholder(str(tmp_path / "app.db"))
+
+
+@pytest.mark.e2e
+@pytest.mark.parametrize("exists", [False, True])
+def test_sqlite_refuses_to_open_placeholder(
+    server: FakeServer, tmp_path: Path, exists: bool
+) -> None:
+    if exists:
+        (tmp_path / "app.db").touch()
+    run_program(
+        tmp_path, server.url, "import os; sqlite3.connect('app.db'); os.chmod('app.db', 0o600)"
+    )
+    with (
+        closing(sqlite3.connect(tmp_path / "app.db")) as local,
+        pytest.raises(sqlite3.DatabaseError),
+    ):
+        local.execute("CREATE TABLE t(a)")
+
+
+@pytest.mark.e2e
+def test_subclasses_can_call_base_classes_by_name(server: FakeServer, tmp_path: Path) -> None:
+    code = """
+        class Cursor(sqlite3.Cursor):
+            def __init__(self, *args):
+                sqlite3.Cursor.__init__(self, *args)
+
+            def execute(self, sql, *args):
+                return sqlite3.Cursor.execute(self, sql.replace("%s", "?"), *args)
+
+        class Connection(sqlite3.Connection):
+            def __init__(self, *args, **kwargs):
+                sqlite3.Connection.__init__(self, *args, **kwargs)
+
+            def cursor(self):
+                return sqlite3.Connection.cursor(self, Cursor)
+
+        for name in ("app.db", ":memory:"):
+            connection = sqlite3.connect(name, factory=Connection)
+            connection.cursor().execute("CREATE TABLE t(a)")
+            Cursor(connection).execute("INSERT INTO t VALUES (%s)", [1])
+            sqlite3.Connection.commit(connection)
+            assert list(sqlite3.Cursor(connection).execute("SELECT * FROM t")) == [(1,)]
+            plain = sqlite3.connect(name)
+            assert isinstance(plain, sqlite3.Connection) and not isinstance(plain, Connection)
+            assert isinstance(plain.cursor(), sqlite3.Cursor)
+            assert not isinstance(plain, sqlite3.Cursor)
+    """
+    run_program(tmp_path, server.url, code)
+    assert server.query("SELECT * FROM t") == [(1,)]
 
 
 @pytest.mark.e2e

@@ -224,10 +224,10 @@ def test_chunks_respect_limit_when_rows_grow() -> None:
     assert max(map(len, bodies)) <= MAX_CHUNK_BYTES
 
 
-def test_invalid_row_fails_before_its_chunk_is_sent() -> None:
+def test_invalid_row_fails_after_the_rows_before_it() -> None:
     rows = iter([(1,)] * (MAX_CHUNK_ROWS + 100) + [(2**70,)])
     actual = chunks("INSERT", rows)
-    assert len(decoded([next(actual)[1]])) == MAX_CHUNK_ROWS
+    assert [len(decoded([next(actual)[1]])) for _ in range(2)] == [MAX_CHUNK_ROWS, 100]
     with pytest.raises(DataError):
         next(actual)
 

@@ -1,0 +1,155 @@
+"""Runs the queries that need a Python callback or the program's time zone, and rejects such writes.
+
+No client code runs on a node, so the data comes to the client (`local.copy`). The driver fetches
+it with ordinary queries. The user's permissions, the consistency level and an open transaction
+therefore apply as they would to the query itself.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing
+from typing import Any, Final
+
+from raftsql_common.frames import Column, Settings
+from raftsql_driver import errors
+from raftsql_driver.callbacks import Definition, Need, has_time_zone_modifier
+from raftsql_driver.connection.cursor_base import RemainingRows, decode_rows
+from raftsql_driver.failover import retries
+from raftsql_driver.failover.retries import StatementResult
+from raftsql_driver.local.copy import Copy, Query
+from raftsql_driver.sql import conversion
+from raftsql_driver.sql.statements import StatementTraits, statement_traits
+from raftsql_driver.state import ConnectionState, rejection
+from raftsql_driver.steps import Compute, Steps
+from raftsql_driver.transactions.control import TransactionControl
+
+_SCHEMA_SQL: Final = """SELECT type, name, tbl_name, sql FROM sqlite_schema
+    WHERE type IN ('table', 'view', 'index', 'trigger') AND sql IS NOT NULL"""
+
+_SCHEMA: Final = conversion.pack(_SCHEMA_SQL, None)
+
+_QUERY: Final = statement_traits(_SCHEMA_SQL)
+
+
+class ClientQueries:
+    """Handles a connection's statements that use a client feature. See `callbacks`."""
+
+    def __init__(self, state: ConnectionState, transactions: TransactionControl) -> None:
+        self._state = state
+        self._transactions = transactions
+
+    def need(
+        self, sql: str, traits: StatementTraits, parameters: Any, deadline: float
+    ) -> Steps[Need | None]:
+        """Return the reason to `run` a statement in the client, or None if a node can run it.
+
+        Raises:
+            NotSupportedError: Neither the client nor a node can run the statement.
+        """
+        features = self._state.features
+        if not (features.may_need and features.may_need(sql)):
+            return None
+        if traits.keyword in ("PRAGMA", "EXPLAIN"):
+            return None
+        if features.needs_schema:
+            features.use_schema((yield from self._schema_for_features(deadline)))
+        need = features.need(sql, parameters, is_query=traits.reads)
+        if need is not None and (not traits.reads or self._transactions.queue is not None):
+            raise rejection(need)
+        return need
+
+    def checked_rows(self, sql: str, rows: Iterable[Any]) -> Iterator[Any]:
+        """Yield the rows of `executemany`, but reject a row that selects the time zone."""
+        for row in rows:
+            if has_time_zone_modifier(row) and (
+                need := self._state.features.need(sql, row, is_query=False)
+            ):
+                raise rejection(need)
+            yield row
+
+    def _schema_for_features(self, deadline: float) -> Steps[list[Definition]]:
+        """Read the schema, without beginning a transaction or fixing its snapshot."""
+        current, run = self._transactions.current, self._state.make_run(_SCHEMA, None)
+        if current is not None and current.open and not current.reads_only:
+            result = yield from current.execute(run, deadline, reads=True)
+        else:
+            result = yield from retries.read(self._state.cluster.state, run, deadline)
+        rows: list[Any] = []
+        yield from self._fetch(result, rows.extend, deadline)
+        return list(map(Definition._make, rows))
+
+    def run(
+        self,
+        sql: str,
+        traits: StatementTraits,
+        parameters: Any,
+        need: Need,
+        *,
+        consistency: str | None,
+        deadline: float,
+        alone: bool,
+    ) -> Steps[tuple[list[Column], list[Any]]]:
+        """Run a query, and return its columns and rows. `alone` is as in `TransactionControl`."""
+        state, clock = self._state, self._state.cluster.state.clock
+        interrupts = state.interrupts
+
+        def must_stop() -> bool:
+            return state.interrupts != interrupts or clock() > deadline
+
+        def read(body: bytes, consume: Callable[[list[Any]], None], *texts: str) -> Steps[None]:
+            run = state.make_run(body, consistency)
+            result = yield from self._transactions.send(run, traits, deadline, *texts, alone=alone)
+            yield from self._fetch(result, consume, deadline)
+
+        counters = {
+            "last_insert_rowid": state.last_rowid,
+            "changes": state.changes,
+            "total_changes": state.total_changes,
+        }
+        is_case_sensitive = bool(state.settings & Settings.CASE_SENSITIVE_LIKE)
+        callbacks = state.features.callbacks
+        query = Query(sql[: traits.end], parameters, need, callbacks, counters, is_case_sensitive)
+        while not must_stop():  # Start again if another client has changed the schema.
+            rows: list[Any] = []
+            yield from read(_SCHEMA, rows.extend, sql)
+            schema = [Definition(*row) for row in rows if row[0] != "trigger"]
+            with closing(Copy(query, schema, must_stop)) as copy:
+                try:
+                    if select := copy.prepare():
+                        yield from read(conversion.pack(select, None), copy.store)
+                    if copy.is_current:
+                        result: tuple[list[Column], list[Any]] = yield Compute(copy.run)
+                        return result
+                except errors.Error:
+                    raise
+                except sqlite3.Error as error:
+                    if not must_stop():
+                        raise copy.explain(error) from None
+        if state.interrupts != interrupts:
+            raise errors.QueryCancelled("the statement was canceled")
+        raise errors.TimedOut(
+            f"timed out in a query that needs {need}; to allow more time, increase the timeout"
+        )
+
+    def _fetch(
+        self, result: StatementResult, consume: Callable[[list[Any]], None], deadline: float
+    ) -> Steps[None]:
+        """Pass each page of a query's rows to `consume`."""
+        state, current, page = self._state, self._transactions.current, result.page
+        state.record(_QUERY, result)
+        if page is None:
+            assert result.done is not None, "a result has a page or a summary"
+            return consume(result.done.rows or [])
+        transaction = 0 if current is None else current.number
+        remaining = RemainingRows(state.cluster, result.node, result.serial, page.cursor)
+        try:
+            while remaining.number:
+                timeout = deadline - state.cluster.state.clock()
+                remaining.prefetch(timeout, transaction)
+                consume(decode_rows(page.rows))
+                page = yield from remaining.next_page(timeout, transaction)
+        finally:
+            remaining.release()
+        return consume(decode_rows(page.rows))

@@ -1,0 +1,129 @@
+"""The transaction rules of sqlite3 that only a redirected connection follows.
+
+Once a program sets sqlite3's `autocommit` attribute, no statement begins a transaction implicitly,
+and `isolation_level` has no effect. If the value is False, `commit()` and `rollback()` begin the
+next transaction. That costs nothing here, because BEGIN is sent with the first statement.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftsql_common.frames import Begin, ErrorCode, Run
+from raftsql_driver import conninfo
+from raftsql_driver.conninfo import IsolationLevel
+from raftsql_driver.constants import LEGACY_TRANSACTION_CONTROL, SQLITE_BUSY
+from raftsql_driver.errors import Error, TimedOut, Unavailable, from_sqlite, sql_error
+from raftsql_driver.steps import Steps
+from raftsql_driver.transactions.control import TransactionControl
+from raftsql_driver.transactions.remote import SERIALIZABLE
+
+DEFAULT_BUSY_SECONDS: Final = 5.0
+"""The default `timeout` of `sqlite3.connect`."""
+
+MIN_BUSY_SECONDS: Final = 1.0
+"""The shortest wait for the write lock, which leaves time for a round trip and other commits."""
+
+
+class RedirectedTransactions(TransactionControl):
+    """The transactions of a program that was written for sqlite3."""
+
+    explicit_mode: bool | None = None
+    """The value that the program has given to `autocommit`, or None in the legacy mode."""
+    _failed_commit: tuple[Error, Run | None] | None = None
+    """The error of a commit that ended a lost transaction, and the request that preceded it."""
+
+    @property
+    def sqlite3_autocommit(self) -> int:
+        return super().sqlite3_autocommit if self.explicit_mode is None else self.explicit_mode
+
+    @property
+    def sqlite3_isolation_level(self) -> IsolationLevel | None:
+        if self.explicit_mode is None:
+            return super().sqlite3_isolation_level
+        return None if self._legacy_autocommit else self._isolation_level
+
+    def set_autocommit(self, autocommit: int) -> Steps[None]:
+        self._state.check_open()
+        if autocommit == LEGACY_TRANSACTION_CONTROL:
+            self.explicit_mode, self._is_autocommit_explicit = None, False
+            self.autocommit = self._legacy_autocommit
+            return
+        self.explicit_mode = bool(autocommit)
+        self.autocommit = self._is_autocommit_explicit = True
+        if not autocommit:
+            self._keep_open()
+        elif self.current is not None:
+            yield from self.commit(self._state.deadline(None))
+
+    def set_isolation_level(self, level: str | None) -> Steps[None]:
+        if self.explicit_mode is None:
+            yield from super().set_isolation_level(level)
+            return
+        self._legacy_autocommit = level is None
+        if level is not None:
+            self._isolation_level = conninfo.isolation_level(level)
+        else:
+            yield from self.end(commits=True)
+
+    def end(self, *, commits: bool) -> Steps[None]:
+        """Perform a call of the connection's `commit()` or `rollback()`."""
+        self._state.check_open()
+        if self.explicit_mode:
+            return
+        if self.explicit_mode is False and self.current is None:
+            verb = "commit" if commits else "rollback"
+            raise sql_error(f"cannot {verb} - no transaction is active")
+        try:
+            yield from self.commit(self._state.deadline(None)) if commits else self.rollback()
+        finally:
+            if self.explicit_mode is False:
+                self._keep_open()
+
+    def end_with_block(self, *, failed: bool) -> Steps[None]:
+        """Leave `with connection:`. Roll back if the block or the commit fails."""
+        try:
+            yield from self.end(commits=not failed)
+        except Error:
+            yield from self.end(commits=False)
+            raise
+
+    def begin(self, begin: Begin, deadline: float, *, is_block: bool = False) -> Steps[None]:
+        """Begin a transaction.
+
+        A program that lowers the busy timeout wants to learn that the database is locked, instead
+        of waiting until the cluster rolls back the lock's holder. It still waits for a failover.
+        """
+        seconds = self._state.busy_timeout or 0.0
+        if begin is Begin.IMMEDIATE and seconds < DEFAULT_BUSY_SECONDS:
+            soon = min(deadline, self._state.deadline(max(seconds, MIN_BUSY_SECONDS)))
+            try:
+                return (yield from super().begin(begin, soon, is_block=is_block))
+            except (TimedOut, Unavailable) as error:
+                if error._error_code == ErrorCode.TIMEOUT:
+                    raise from_sqlite(SQLITE_BUSY, "database is locked") from None
+        return (yield from super().begin(begin, deadline, is_block=is_block))
+
+    def _keep_open(self) -> None:
+        if self.current is None:
+            self._new_transaction(SERIALIZABLE.get(self._isolation_level, Begin.DEFERRED))
+
+    def commit(self, deadline: float) -> Steps[None]:
+        """Commit. If the transaction was lost, end it, because the program may never roll back.
+
+        Programs repeat a commit that fails with "database is locked". Such a repetition must not
+        report success, so it fails too, until the program rolls back or runs another statement.
+        """
+        if self._failed_commit is not None and self._failed_commit[1] is self._state.latest:
+            raise self._failed_commit[0].with_traceback(None)
+        try:
+            yield from super().commit(deadline)
+        except Error as error:
+            if self.is_lost:
+                yield from self.rollback()
+                self._failed_commit = error, self._state.latest
+            raise
+
+    def rollback(self) -> Steps[None]:
+        self._failed_commit = None
+        return super().rollback()
