@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 from typing import TYPE_CHECKING, Any, Final
 
@@ -50,10 +51,10 @@ def unavailable(name: str) -> HttpError:
 class Relay:
     """The host's side of one request."""
 
-    def __init__(self, child: Child, quota: Quota, scope: Scope) -> None:
-        """`quota` pays for the host's memory once the request has authenticated."""
+    def __init__(self, child: Child, quota_of: Callable[[int], Quota], scope: Scope) -> None:
+        """Once the request has authenticated, `quota_of` its user pays for the host's memory."""
         self._child = child
-        self._quota = quota
+        self._quota_of = quota_of
         self._scope = scope
         self._cleanup = ExitStack()
         self._may_have_written = False
@@ -101,9 +102,10 @@ class Relay:
         """Handle the child's messages, and return whether its response was complete."""
         async for message in channel.receive(dict):
             if message["type"] == AUTHENTICATED:
-                self._quota.acquire(RELAY_BYTES, has_begun=True)
-                self._cleanup.callback(self._quota.release, RELAY_BYTES)
-                mark_authenticated(self._scope, self._quota)
+                quota = self._quota_of(message["user"])
+                quota.acquire(RELAY_BYTES, has_begun=True)
+                self._cleanup.callback(quota.release, RELAY_BYTES)
+                mark_authenticated(self._scope, quota)
             elif message["type"] == WANTS_BODY:
                 upload = asyncio.create_task(self._upload(channel, receive))
                 self._cleanup.callback(upload.cancel)
@@ -177,7 +179,7 @@ class _Request:
     def mark_authenticated(self, quota: Quota) -> None:
         quota.acquire(HTTP_BYTES, has_begun=True)
         self._cleanup.callback(quota.release, HTTP_BYTES)
-        self._channel.send({"type": AUTHENTICATED})
+        self._channel.send({"type": AUTHENTICATED, "user": quota.user})
 
     async def receive(self) -> Message:
         if not self._wants_body:

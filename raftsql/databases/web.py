@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 from time import monotonic
 from typing import Final
+from weakref import WeakValueDictionary
 
 from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 from starlette.responses import Response
@@ -18,7 +20,7 @@ from raftsql.databases import control
 from raftsql.databases.metrics import DOWN, labeled, merged
 from raftsql.databases.relay import Relay, unavailable
 from raftsql.databases.supervisor import Child, Supervisor
-from raftsql.limits.quota import QuotaExceeded, Quotas
+from raftsql.limits.quota import Quota, QuotaExceeded, Quotas, Subquota
 from raftsql.net.http_connections import connection_of
 from raftsql.server.web import error_response
 from raftsql_common import routing
@@ -52,6 +54,8 @@ class Router:
         self._monitoring_only = monitoring_only
         self._quotas = Quotas()
         """The host's memory for other databases, each of which counts as one user."""
+        self._user_quotas: WeakValueDictionary[tuple[int, int], Quota] = WeakValueDictionary()
+        """The parts of those quotas that are in use, by the database's slot and the user's ID."""
         self._scrape: asyncio.Task[bytes] | None = None
         self._scraped_at = 0.0
 
@@ -88,7 +92,10 @@ class Router:
             raise HttpError(404, "no_such_database", routing.unknown_database(name))
         if isinstance(child, Route):
             raise unavailable(name)
-        await Relay(child, self._quotas[child.entry.slot], scope).run(receive, send)
+        await Relay(child, partial(self._quota_of, child.entry.slot), scope).run(receive, send)
+
+    def _quota_of(self, slot: int, user: int) -> Quota:
+        return self._user_quotas.setdefault((slot, user), Subquota(user, self._quotas[slot]))
 
     async def _metrics(self, scope: Scope) -> bytes:
         supervisor = self._supervisor()

@@ -99,10 +99,10 @@ class _Node:
 class Quota:
     """One user's use of a node. Call the methods only from the event loop."""
 
-    __slots__ = ("_busy_until", "_node", "_thread", "_user", "receiving", "used")
+    __slots__ = ("_busy_until", "_node", "_thread", "receiving", "used", "user")
 
     def __init__(self, user: int, node: _Node) -> None:
-        self._user = user
+        self.user = user
         self._node = node
         self._thread = asyncio.Lock()
         self._busy_until = 0.0
@@ -114,7 +114,7 @@ class Quota:
     def fits(self, size: int, *, has_begun: bool = False) -> bool:
         """Return whether `size` more bytes fit. Work that `has_begun` may use the overdraft."""
         limit = NODE_BYTES + OVERDRAFT_BYTES if has_begun else NODE_BYTES
-        own = self.used if self._user else 0  # The anonymous user may have everything.
+        own = self.used if self.user else 0  # The anonymous user may have everything.
         return size <= share_left(own, self._node.used, limit)
 
     def charge(self, size: int) -> None:
@@ -160,6 +160,26 @@ class Quota:
         `began` is the `perf_counter` value at which the caller began to work without yielding.
         """
         await asyncio.sleep(self.spend((perf_counter() - began) / LOOP_SHARE))
+
+
+class Subquota(Quota):
+    """One user's part of a quota that several users share by the same rule as a node's memory."""
+
+    __slots__ = ("__weakref__", "_shared")
+
+    def __init__(self, user: int, shared: Quota) -> None:
+        super().__init__(user, shared._node)
+        self._shared = shared
+
+    def fits(self, size: int, *, has_begun: bool = False) -> bool:
+        return self._shared.fits(size + (self.used if self.user else 0), has_begun=has_begun)
+
+    def charge(self, size: int) -> None:
+        self.used += size
+        self._shared.charge(size)
+
+    def release(self, size: int) -> None:
+        self.charge(-size)
 
 
 class Quotas(dict[int, Quota]):

@@ -6,9 +6,10 @@ import json
 import os
 import signal
 import ssl
+import sys
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
-from http.client import HTTPResponse, HTTPSConnection, IncompleteRead
+from contextlib import ExitStack, closing, contextmanager
+from http.client import HTTPConnection, HTTPResponse, HTTPSConnection, IncompleteRead
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -19,6 +20,8 @@ from raftsql.api.redaction import redact_status
 from raftsql_driver.conninfo import parse
 from raftsql_proto import users_pb2
 from raftsql_shell.admin import AdminClient
+from tests.databases.hosts import call
+from tests.support.nodes import Cluster
 from tests.support.ports import free_port
 from tests.support.secure_cluster import PASSWORDS, Secured
 from tests.support.waiting import WAIT_TIMEOUT_SECONDS, wait_until
@@ -260,3 +263,27 @@ def test_frozen_database_affects_no_other(site: Site) -> None:
         os.kill(pid, signal.SIGCONT)
     site.wait_until_ready("stock")
     assert site.query("stock", "SELECT x FROM t").json["rows"] == [["stock"]]
+
+
+@pytest.mark.slow
+def test_idle_connections_of_one_user_do_not_lock_out_the_others(tmp_path: Path) -> None:
+    port, lowered = free_port(), "quota.NODE_BYTES, quota.OVERDRAFT_BYTES = 8 << 20, 0"
+    script = (
+        f"from raftsql.cli.main import main; from raftsql.limits import quota; {lowered}; main()"
+    )
+    with Cluster(tmp_path) as cluster, ExitStack() as held:
+        node = cluster.node("--http", f"127.0.0.1:{port}", "--http-sql")
+        node.program = (sys.executable, "-c", script)
+        root = f"raftsql://root:password@{node.start().wait_until_ready().address}/"
+        call(node.url, "Change", user="root", add={"password": "password", "role": "ROLE_ADMIN"})
+        call(root, "CreateDatabase", name="orders")
+        call(root + "orders", "Change", user="guest", add={"password": "password"})
+
+        def connect(user: str) -> int:
+            connection: Any = HTTPConnection("127.0.0.1", port, timeout=WAIT_TIMEOUT_SECONDS)
+            held.callback(connection.close)
+            send(connection, "/db/orders/query", {"sql": "SELECT 1"}, f"{user}:password")
+            return read(connection).status
+
+        assert {connect("guest") for _ in range(40)} == {200, 429}
+        assert connect("root") == 200

@@ -10,7 +10,7 @@ from contextlib import suppress
 import pytest
 
 from raftsql.limits import quota
-from raftsql.limits.quota import NODE_BYTES, Quota, QuotaExceeded, Quotas
+from raftsql.limits.quota import NODE_BYTES, Quota, QuotaExceeded, Quotas, Subquota
 
 
 @pytest.fixture
@@ -30,6 +30,17 @@ def fill(user: Quota) -> int:
 
 def test_each_user_gets_half_of_what_the_others_leave(quotas: Quotas) -> None:
     assert [NODE_BYTES / fill(quotas[user]) for user in (1, 2, 3)] == [2, 4, 8]
+
+
+def test_users_of_a_shared_quota_each_get_half_of_what_the_others_leave(quotas: Quotas) -> None:
+    users = [Subquota(user, quotas[1]) for user in range(1, 20)]
+    used = [fill(user) for user in users]
+    assert NODE_BYTES / 4 <= used[0] < NODE_BYTES / 2
+    assert used[1] > NODE_BYTES / 16
+    assert quotas.used == sum(used) <= NODE_BYTES / 2
+    for user in users:
+        user.release(user.used)
+    assert quotas.used == 0
 
 
 def test_anonymous_user_gets_the_whole_node(quotas: Quotas) -> None:
