@@ -86,12 +86,25 @@ def _lack_of_space(writer: Writer) -> Failed | None:
     return _skipped(apsw.SQLITE_FULL, problem)
 
 
+class _DiskFilled(OSError):
+    """The free space has run out during a VACUUM, for example because of another database's."""
+
+
+def _check_progress(writer: Writer) -> bool:
+    """Raise Interrupted or _DiskFilled if the VACUUM must stop. Otherwise return False."""
+    if writer.interrupter.is_shutting_down:
+        raise Interrupted
+    if shutil.disk_usage(writer.path.parent).free < SPARE_BYTES:
+        raise _DiskFilled("other files have used the free disk space")
+    return False
+
+
 def _write_copy(writer: Writer) -> Failed | None:
     path, service = _copy_of(writer.path), ConnectionKind.SERVICE
     try:
         path.touch(mode=0o600)
         with closing(open_connection(writer.path, service, vfs=writer.vfs)) as source:
-            source.set_progress_handler(lambda: writer.interrupter.is_shutting_down, PROGRESS_STEPS)
+            source.set_progress_handler(lambda: _check_progress(writer), PROGRESS_STEPS)
             source.limit(apsw.SQLITE_LIMIT_VDBE_OP, MAX_INSTRUCTIONS)
             source.execute("PRAGMA synchronous = OFF")
             source.execute("VACUUM INTO ?", (str(path),))
@@ -99,8 +112,8 @@ def _write_copy(writer: Writer) -> Failed | None:
                 _restore_schema(source, copy)
                 if table := _renumbered_table(source, copy):
                     return _skipped(apsw.SQLITE_ERROR, f"it would renumber the rows of {table}")
-    except apsw.InterruptError as error:
-        raise Interrupted from error
+    except _DiskFilled as error:
+        return _skipped(apsw.SQLITE_FULL, error)
     except OSError as error:
         return _skipped(apsw.SQLITE_CANTOPEN, error)
     except SQL_ERRORS as error:
@@ -166,8 +179,9 @@ def _install_copy(writer: Writer) -> Failed | None:
             writer.connection.backup("main", copy, "main") as backup,
         ):
             while not backup.step(PAGES_PER_STEP):
-                if writer.interrupter.is_shutting_down:
-                    raise Interrupted
+                _check_progress(writer)
+    except _DiskFilled as error:
+        return _skipped(apsw.SQLITE_FULL, error)
     except apsw.Error as error:
         if not is_exhaustion(code_of(error)):
             raise

@@ -265,6 +265,7 @@ class DatabaseInstaller:
 
         def between_steps(percent: int) -> None:
             self.jobs.check()
+            self.file_store.need(0)  # Other databases may have used the space since the start.
             syncer.sync_if_due()
             on_progress(percent)
 

@@ -114,6 +114,17 @@ def test_node_without_space_skips_vacuum_and_stays_identical(
     assert checksum_file(full.path, cluster=True) == checksum_file(harness.path, cluster=True)
 
 
+def test_skips_vacuum_if_another_database_takes_the_space(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fill(harness)
+    before, free = free_pages(harness), iter([1 << 40])
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=next(free, 0)))
+    assert harness.sql("VACUUM").code == apsw.SQLITE_FULL
+    assert free_pages(harness) >= before > 0
+    assert not list(harness.path.parent.glob("*-vacuum*"))
+
+
 class QuotaDisk(FaultyDisk):
     """A disk on which the files whose names end with `suffix` can't grow beyond `max_bytes`."""
 
