@@ -6,11 +6,13 @@ users yet rejects every client.
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import binascii
 import json
 import logging
 import math
+import operator
 import secrets
 import time
 from collections import Counter
@@ -20,6 +22,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import IO, Any, Final
+from weakref import WeakValueDictionary
 
 import grpc
 import msgspec
@@ -118,6 +121,8 @@ class Authenticator:
         """The cluster's ID, or 0 until the node belongs to a cluster."""
         self.database = routing.MAIN
         """The name of the database that this process serves."""
+        self.check_password: Callable[[Callable[[str], bool], str], bool] = operator.call
+        """Calls a verifier's `matches` with a password, in a thread. It may delay the call."""
         self._clock = clock
         self.access: Callable[[], Access] = lambda: NO_USERS
         """A callback that returns an immutable view of the current users and grants."""
@@ -132,6 +137,8 @@ class Authenticator:
         )
         self._checks: Counter[str] = Counter()
         """The number of queued password checks for each address."""
+        self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        """Addresses take turns in the thread, so that a flood mainly delays its own address."""
         self._dummy_verifier = scram.Verifier(
             scram.COST, scram.BLOCK, *(secrets.token_bytes(size) for size in (16, 32, 32))
         )
@@ -252,7 +259,8 @@ class Authenticator:
         self._checks[host] += 1
         try:
             verifier = self._verifier(user)
-            return await self._thread.run(verifier.matches, password)
+            async with self._turns.setdefault(host, asyncio.Lock()):
+                return await self._thread.run(self.check_password, verifier.matches, password)
         finally:
             self._checks[host] -= 1
             self._checks += Counter()  # Drop the addresses whose count is zero.

@@ -21,12 +21,12 @@ import resource
 import socket
 import sys
 from collections import Counter, deque
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from mmap import mmap
 from operator import attrgetter
-from time import monotonic, thread_time
+from time import monotonic, sleep, thread_time
 from typing import Final, cast
 
 LOOP_SHARE: Final = 0.25
@@ -39,7 +39,11 @@ MAX_PAUSE_SECONDS: Final = 0.2
 """Maximum pause after one turn. A turn can be charged for unrelated work, such as an import or a
 garbage collection."""
 
-LEDGER_BYTES: Final = 8
+LEDGER_BYTES: Final = 16
+"""The size of two floats: the accounts of `Budget` and of `PasswordBudget`."""
+
+PASSWORD_SHARE: Final = 0.25
+"""Maximum fraction of one core that wrong passwords may use, in all processes with one ledger."""
 
 TURN_BYTES: Final = 1 << 10
 """Maximum number of bytes that are read from a guest in one turn, before decryption."""
@@ -212,6 +216,29 @@ class Budget:
         ((busiest, _),) = Counter(guest.source for guest in self._admitted).most_common(1)
         oldest = next(guest for guest in self._admitted if guest.source is busiest)
         return oldest if oldest.state is _State.EVICTABLE else None
+
+
+class PasswordBudget:
+    """Paces password checks, which run in a thread where a `Budget` can't measure them.
+
+    Only wrong passwords are charged. A process pauses only after its own charges, so an attack on
+    one database doesn't delay the logins to another.
+    """
+
+    def __init__(self, ledger: mmap) -> None:
+        self._ledger = memoryview(ledger).cast("d")
+        self._paid_until = 0.0
+
+    def check(self, matches: Callable[[str], bool], password: str) -> bool:
+        """Return `matches(password)`, after sleeping until earlier failures are paid for."""
+        sleep(max(0.0, self._paid_until - monotonic()))
+        began = thread_time()
+        if matches(password):
+            return True
+        seconds = thread_time() - began
+        paid_until = max(self._ledger[1], monotonic() - seconds) + seconds / PASSWORD_SHARE
+        self._ledger[1] = self._paid_until = paid_until
+        return False
 
 
 class Guest(asyncio.BufferedProtocol):

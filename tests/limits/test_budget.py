@@ -13,7 +13,7 @@ from typing import Any, cast
 import pytest
 
 from raftsql.limits import budget
-from raftsql.limits.budget import LEDGER_BYTES, LOOP_SHARE, Budget, Guest
+from raftsql.limits.budget import LEDGER_BYTES, LOOP_SHARE, Budget, Guest, PasswordBudget
 
 
 class Loop:
@@ -143,3 +143,25 @@ def test_one_slow_turn_pauses_the_others_only_briefly(loop: Loop) -> None:
     login = Client(loop, "user", 0.0005, turns=3)
     loop.run(2 * budget.MAX_PAUSE_SECONDS)
     assert len(login.iterations) == 3
+
+
+def test_processes_share_the_time_for_wrong_passwords(monkeypatch: pytest.MonkeyPatch) -> None:
+    now, ledger = [100.0], mmap(-1, LEDGER_BYTES)
+
+    def advance(seconds: float) -> None:
+        now[0] += seconds
+
+    def matches(password: str) -> bool:
+        advance(0.1)
+        return password == "right"
+
+    monkeypatch.setattr(budget, "sleep", advance)
+    for clock in ("monotonic", "thread_time"):
+        monkeypatch.setattr(budget, clock, lambda: now[0])
+    for attacked in [PasswordBudget(ledger) for _ in range(4)] * 50:
+        assert not attacked.check(matches, "wrong")
+    assert now[0] - 100 == pytest.approx(200 * 0.1 / budget.PASSWORD_SHARE, rel=0.05)
+
+    began, other = now[0], PasswordBudget(ledger)
+    assert all(other.check(matches, "right") for _ in range(3))
+    assert now[0] - began == pytest.approx(0.3)
