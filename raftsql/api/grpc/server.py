@@ -21,13 +21,13 @@ from contextlib import AbstractAsyncContextManager, aclosing, nullcontext, suppr
 from functools import partial
 from itertools import count
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any, Final, cast
 
 import grpc
 from google.protobuf.message import DecodeError
 
 from raftsql.api.grpc.frame_meter import FrameMeter
+from raftsql.api.grpc.socket_directory import SocketDirectory
 from raftsql.auth.authenticator import Authenticator, CallRejected
 from raftsql.limits.quota import HTTP_BYTES, Quota, Quotas
 from raftsql.net.calls import PEER_METHODS, Call, Context, credentials_in, database_in
@@ -134,8 +134,12 @@ class GrpcServer:
         for splice in list(self._splices.values()):
             splice.client.abort()
         await until(lambda: not self._splices, FLUSH_SECONDS)
+        self.remove_sockets()
+
+    def remove_sockets(self) -> None:
+        """Remove the server's temporary directories, before the process exits."""
         for backend in self._backends:
-            backend.directory.cleanup()
+            backend.directory.remove()
 
     def accept(self, connection: Connection) -> asyncio.Protocol:
         """Return the protocol that connects a client to this server."""
@@ -158,13 +162,13 @@ class _Backend:
     def __init__(self, server: grpc.aio.Server) -> None:
         """Bind the socket. Raises OSError."""
         self.server = server
-        self.directory = TemporaryDirectory(prefix="raftsql-", ignore_cleanup_errors=True)
-        self.path = Path(self.directory.name, "grpc")
-        self.peer_prefix = f"unix:{self.directory.name}/"
+        self.directory = SocketDirectory()
+        self.path = self.directory.socket
+        self.peer_prefix = f"unix:{self.directory.path}/"
         try:
             server.add_insecure_port(f"unix:{self.path}")
         except RuntimeError as error:
-            self.directory.cleanup()
+            self.directory.remove()
             raise OSError(
                 f"cannot create the Unix socket {self.path}; set TMPDIR to a shorter path"
             ) from error
