@@ -165,7 +165,7 @@ class StatusResponse(_message.Message):
     def __init__(self, node_id: _Optional[int] = ..., address: _Optional[str] = ..., cluster: _Optional[str] = ..., version: _Optional[str] = ..., fingerprint: _Optional[str] = ..., pid: _Optional[int] = ..., role: _Optional[_Union[NodeRole, str]] = ..., term: _Optional[int] = ..., leader: _Optional[int] = ..., leader_address: _Optional[str] = ..., first_index: _Optional[int] = ..., last_index: _Optional[int] = ..., stored_index: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., applying_seconds: _Optional[float] = ..., lease_valid: bool = ..., transferring_to: _Optional[int] = ..., age_ms: _Optional[int] = ..., pending_writes: _Optional[int] = ..., pending_reads: _Optional[int] = ..., transactions_open: _Optional[int] = ..., transactions_waiting: _Optional[int] = ..., write_lock_holder: _Optional[_Union[WriteLockHolder, _Mapping]] = ..., database_bytes: _Optional[int] = ..., wal_bytes: _Optional[int] = ..., journal_bytes: _Optional[int] = ..., sessions: _Optional[int] = ..., compactions: _Optional[int] = ..., waiting_for: _Optional[str] = ..., repair_reason: _Optional[str] = ..., failure: _Optional[str] = ..., members: _Optional[_Iterable[_Union[MemberStatus, _Mapping]]] = ..., removed: _Optional[_Iterable[int]] = ..., alive: bool = ..., ready: bool = ..., unready_reason: _Optional[str] = ..., uptime_seconds: _Optional[int] = ..., http: _Optional[str] = ..., console: _Optional[str] = ..., memory_bytes: _Optional[int] = ..., statements: _Optional[_Union[StatementCounts, _Mapping]] = ..., certificates_valid_until: _Optional[_Mapping[str, _timestamp_pb2.Timestamp]] = ..., archive: _Optional[_Union[ArchiveStatus, _Mapping]] = ..., last_verify: _Optional[_Union[VerifySummary, _Mapping]] = ..., cluster_version: _Optional[int] = ..., passwords_to_reencrypt: _Optional[int] = ..., database: _Optional[str] = ..., databases: _Optional[_Iterable[_Union[DatabaseSummary, _Mapping]]] = ...) -> None: ...
 
 class DatabaseSummary(_message.Message):
-    __slots__ = ("name", "id", "problem", "leader", "voters", "term", "size_bytes", "pid", "memory_bytes")
+    __slots__ = ("name", "id", "problem", "leader", "voters", "term", "size_bytes", "pid", "memory_bytes", "ready")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
@@ -175,6 +175,7 @@ class DatabaseSummary(_message.Message):
     SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
     PID_FIELD_NUMBER: _ClassVar[int]
     MEMORY_BYTES_FIELD_NUMBER: _ClassVar[int]
+    READY_FIELD_NUMBER: _ClassVar[int]
     name: str
     id: str
     problem: str
@@ -184,7 +185,8 @@ class DatabaseSummary(_message.Message):
     size_bytes: int
     pid: int
     memory_bytes: int
-    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., problem: _Optional[str] = ..., leader: _Optional[int] = ..., voters: _Optional[_Iterable[int]] = ..., term: _Optional[int] = ..., size_bytes: _Optional[int] = ..., pid: _Optional[int] = ..., memory_bytes: _Optional[int] = ...) -> None: ...
+    ready: bool
+    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., problem: _Optional[str] = ..., leader: _Optional[int] = ..., voters: _Optional[_Iterable[int]] = ..., term: _Optional[int] = ..., size_bytes: _Optional[int] = ..., pid: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., ready: bool = ...) -> None: ...
 
 class MemberStatus(_message.Message):
     __slots__ = ("node_id", "address", "voter", "priority", "leader", "match_index", "replication_state", "last_contact_ms", "version", "fingerprint", "max_cluster_version", "stuck")
@@ -315,18 +317,22 @@ class CompactResponse(_message.Message):
     def __init__(self, compacted_index: _Optional[int] = ..., durable_index: _Optional[int] = ...) -> None: ...
 
 class SetMemberRoleRequest(_message.Message):
-    __slots__ = ("node", "learner")
+    __slots__ = ("node", "learner", "force")
     NODE_FIELD_NUMBER: _ClassVar[int]
     LEARNER_FIELD_NUMBER: _ClassVar[int]
+    FORCE_FIELD_NUMBER: _ClassVar[int]
     node: int
     learner: bool
-    def __init__(self, node: _Optional[int] = ..., learner: bool = ...) -> None: ...
+    force: bool
+    def __init__(self, node: _Optional[int] = ..., learner: bool = ..., force: bool = ...) -> None: ...
 
 class RemoveMemberRequest(_message.Message):
-    __slots__ = ("node",)
+    __slots__ = ("node", "force")
     NODE_FIELD_NUMBER: _ClassVar[int]
+    FORCE_FIELD_NUMBER: _ClassVar[int]
     node: int
-    def __init__(self, node: _Optional[int] = ...) -> None: ...
+    force: bool
+    def __init__(self, node: _Optional[int] = ..., force: bool = ...) -> None: ...
 
 class MembersResponse(_message.Message):
     __slots__ = ("members",)

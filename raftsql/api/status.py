@@ -33,6 +33,7 @@ class DatabaseSummary(msgspec.Struct):
     size_bytes: int = 0
     pid: int | None = None
     memory_bytes: int | None = None
+    ready: bool = False
 
 
 class NodeStatus(DatabaseStatus, kw_only=True):

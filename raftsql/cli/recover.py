@@ -14,8 +14,9 @@ import argparse
 import sys
 from contextlib import ExitStack
 from pathlib import Path
+from typing import Final
 
-from raftsql.databases.catalog import Catalog, decode_catalog
+from raftsql.databases.catalog import ABANDONED_SUFFIX, Catalog, decode_catalog
 from raftsql.engine.errors import StateMachineStopped
 from raftsql.raft.membership import Member, Membership
 from raftsql.replica.database import StoppedDatabase
@@ -25,6 +26,8 @@ from raftsql.storage.errors import StorageError
 from raftsql.storage.files import Files
 from raftsql_common.routing import DIRECTORY
 from raftsql_shell.output import CommandError
+
+RESCUE: Final = "docs/guides/databases.md#rescue-a-database"
 
 
 def run(name: str, parser: argparse.ArgumentParser, arguments: list[str]) -> int:
@@ -103,7 +106,7 @@ def _recover(
         if missing is not None:
             print(f"  the restore file is missing; the node cannot continue without {missing}")
     others = [other for other in others if other.node_id in other.newest_membership().members]
-    _describe_others(decode_catalog(database.metadata), others)
+    left_out = _describe_others(decode_catalog(database.metadata), others)
     print("  Acknowledged writes that are not in this log will be lost. If several nodes survived,")
     print("  recover the one whose log ends in the highest term, and then at the highest entry.")
     print("  Move the data directories of the other survivors aside.")
@@ -124,19 +127,33 @@ def _recover(
         other.force_membership(_reduced(other.newest_membership(), {other.node_id: wanted[me]}))
     database.force_membership(_reduced(current, wanted))
     print(f"recovered. Start node {me} as usual; it is the only voter until other nodes join")
+    if left_out:
+        print(f"these databases were NOT recovered, as explained above: {', '.join(left_out)}")
     return 0
 
 
-def _describe_others(catalog: Catalog, others: list[StoppedDatabase]) -> None:
-    names = {entry.id: entry.name for entry in catalog.entries.values()}
+def _describe_others(catalog: Catalog, others: list[StoppedDatabase]) -> list[str]:
+    """Describe the databases other than `main`, and return those that the node may not serve."""
+    entries, left_out = dict(catalog.entries), []
     for other in others:
-        name, last = names.pop(other.cluster_id, other.cluster_id), other.last
+        key, last = other.cluster_id, other.last
+        if key in catalog.dropped:
+            continue
+        entry = entries.pop(key, None)
+        name = entry.name if entry else key
         print(f"  database {name}: the log ends at entry {last.index} of term {last.term}")
-    for name in names.values():
+        if entry is None or not entry.is_ready:
+            left_out.append(name)
+            print("    This node has not applied the end of that database's creation. If")
+            print("    `raftsql database list` lacks the database after the start, its data is in")
+            print(f"    {DIRECTORY}/{key} or {DIRECTORY}/{key}{ABANDONED_SUFFIX}. See {RESCUE}.")
+    for name in (entry.name for entry in entries.values() if entry.is_ready):
+        left_out.append(name)
         print(f"  database {name}: this node has no copy; drop it, create it and restore a backup")
     if catalog.entries:
         print("  Each database has its own log. If another survivor has a newer log of a database,")
         print("  back up that database from that node first, and restore it after the recovery.")
+    return left_out
 
 
 def _reduced(current: Membership, wanted: dict[int, str]) -> Membership:

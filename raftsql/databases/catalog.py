@@ -3,8 +3,10 @@
 A database is added before its Raft group exists, and becomes ready once the group is complete.
 Clients see only ready databases, so an interrupted creation leaves nothing that they could use.
 
-A node deletes a directory only if the catalog lists the database as dropped. A missing entry proves
-nothing, because the node may still be replaying its log, or `raftsql recover` may have lost it.
+A node deletes a directory only if the catalog lists the database as dropped by an operator. A
+missing entry proves nothing, because the node may still be replaying its log, or `raftsql recover`
+may have lost it. For the same reason, a creation that looks interrupted may have been completed, so
+the directory of an abandoned database is only moved aside.
 """
 
 from __future__ import annotations
@@ -30,6 +32,9 @@ MAX_DROPPED: Final = 1_000
 """Number of dropped databases that are remembered. A node that was down for more drops than this
 keeps the older directories."""
 
+ABANDONED_SUFFIX: Final = ".abandoned"
+"""The suffix that a node adds to the directory of an abandoned database."""
+
 CHANGE_SECONDS: Final = 10.0
 
 
@@ -48,6 +53,8 @@ class Catalog(Struct, frozen=True):
     entries: dict[str, Entry] = {}
     """The databases by ID."""
     dropped: tuple[str, ...] = ()
+    abandoned: tuple[str, ...] = ()
+    """The IDs of the databases that were removed before they became ready."""
 
     def find(self, name: str) -> Entry | None:
         """Return the ready database with this name, or None."""
@@ -78,11 +85,13 @@ class Catalog(Struct, frozen=True):
         return replace(self, entries=self.entries | {database_id: replace(entry, is_ready=True)})
 
     def drop(self, entry: Entry) -> Catalog:
-        """Drop a database, unless its entry has changed since the caller read it."""
+        """Drop or abandon a database, unless its entry has changed since the caller read it."""
         if self.entries.get(entry.id) != entry:
             return self
         entries = {key: other for key, other in self.entries.items() if key != entry.id}
-        return Catalog(entries, (*self.dropped, entry.id)[-MAX_DROPPED:])
+        if entry.is_ready:
+            return replace(self, entries=entries, dropped=(*self.dropped, entry.id)[-MAX_DROPPED:])
+        return replace(self, entries=entries, abandoned=(*self.abandoned, entry.id)[-MAX_DROPPED:])
 
 
 def _check_name(name: str) -> None:

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Final, NoReturn
 
 from grpc_health.v1 import health
 
+from raftsql.api.grpc.admin_service import MemberChange
 from raftsql.api.status import NodeStatus
 from raftsql.auth.authenticator import CallRejected
 from raftsql.auth.secret import read_secret
@@ -37,9 +38,8 @@ from raftsql.databases.group import GroupBootstrap, GroupPeers, Main, Reconciler
 from raftsql.databases.metrics import labeled
 from raftsql.databases.plan import host_of, inherited_admins
 from raftsql.databases.tunnels import TunnelDialer, receive_socket
-from raftsql.limits.budget import LEDGER_BYTES, Budget
+from raftsql.limits.budget import LEDGER_BYTES, Budget, PasswordBudget
 from raftsql.net.listener import Listener, PortKind, uses_reserved_descriptor
-from raftsql.raft.messages import NodeId
 from raftsql.raft.ready import RoleChange, RoleName
 from raftsql.replica.database import Database
 from raftsql.server import serve
@@ -97,7 +97,10 @@ class ChildServer(NodeServer):
         self._tunnels.setblocking(False)
         bootstrap = GroupBootstrap(start, self._main, dialer)
         super().__init__(settings, bootstrap, Tls(dialer, tls.clients))
-        self.budget = Budget(mmap(start.ledger_descriptor, LEDGER_BYTES))
+        ledger = mmap(start.ledger_descriptor, LEDGER_BYTES)
+        self.budget = Budget(ledger)
+        self.authenticator.check_password = PasswordBudget(ledger).check
+        self.share_disk(start.state.database_count)
         self.authenticator.database = self.audit.database = start.entry.name
         self.authenticator.always_required = start.state.requires_login
         self.admin.changing_member = _reject_change
@@ -158,11 +161,14 @@ class ChildServer(NodeServer):
                 case HostState():
                     self._main.state = message
                     self.authenticator.always_required = message.requires_login
+                    self.share_disk(message.database_count)
                     self._pace.hurry()
                 case Reload(settings):
                     self.reload(settings)
                 case Request():
                     self._spawn(self._respond(channel, message))
+        for server in self._grpc_servers:
+            server.remove_sockets()
         os._exit(FAILED)
 
     async def _respond(self, channel: Channel, request: Request) -> None:
@@ -196,10 +202,15 @@ class ChildServer(NodeServer):
         summary.voters = sorted(host for host, is_voter in hosts.items() if is_voter)
         lacks_vote = plan.hosts.get(own_host) and not hosts.get(own_host)
         if lacks_vote:
+            summary.ready = False
             summary.problem = summary.problem or "the node is catching up, and doesn't vote yet"
         admins = inherited_admins(self.database.state.access)
-        is_ready = not (status.unready_reason or lacks_vote)
-        return Report(summary, hosts, admins, status.passwords_to_reencrypt, is_ready)
+        if not plan.has_admins(admins):
+            summary.problem = summary.problem or (
+                "a change of the administrators of main is pending, so the former administrators"
+                " and passwords still work"
+            )
+        return Report(summary, hosts, admins, status.passwords_to_reencrypt)
 
     # The database.
 
@@ -225,8 +236,8 @@ class ChildServer(NodeServer):
         return super().exit_context()._replace(database=self._start.entry.name)
 
 
-def _reject_change(node: NodeId) -> NoReturn:
-    raise CallRejected(f"all databases have the members of main; change node {node} there")
+def _reject_change(change: MemberChange, force: bool) -> NoReturn:
+    raise CallRejected(f"all databases have the members of main; change node {change.node} there")
 
 
 def main() -> NoReturn:

@@ -33,6 +33,8 @@ class HostState(Struct, tag=True, frozen=True):
     addresses: dict[NodeId, str]
     preferred_host: NodeId
     requires_login: bool
+    database_count: int = 1
+    """The number of databases that share the disk, including `main`."""
 
 
 class Founding(Struct, frozen=True):
@@ -88,9 +90,6 @@ class Report(Struct, tag=True, frozen=True):
     admins: dict[str, int] = {}
     """The result of `inherited_admins` for the database's users."""
     passwords_to_reencrypt: int = 0
-    is_ready: bool = False
-    """Whether the child serves clients, and votes if its host does. It may still have a problem,
-    such as a failing archive."""
 
 
 async def copy_database(backups: Backups | None, target: Path) -> None:
@@ -112,6 +111,7 @@ def summarize(name: str, status: NodeStatus) -> DatabaseSummary:
         name=name,
         id=status.cluster or "",
         problem=problem,
+        ready=status.ready,
         leader=status.leader,
         voters=[member.node_id for member in status.members if member.voter],
         term=status.term,

@@ -31,6 +31,7 @@ from raftsql.databases.plan import (
     unused_node_id,
 )
 from raftsql.engine.files.backup import remove_internals
+from raftsql.engine.files.restore import copy_with_checksums
 from raftsql.engine.sqlite.fingerprint import fingerprint
 from raftsql.net.dialer import Dialer, Unreachable
 from raftsql.raft.membership import AddMember, RemoveMember
@@ -47,7 +48,6 @@ from raftsql_proto.databases_pb2_grpc import HostsStub
 log = logging.getLogger("raftsql.databases")
 
 READ_SECONDS: Final = 2.0
-CHANGE_SECONDS: Final = 10.0
 TRANSFER_SECONDS: Final = 2.0
 
 TRANSFER_PAUSE_MS: Final = 10_000
@@ -123,8 +123,11 @@ class GroupBootstrap(Bootstrap):
     def _start_from(self, source: Path, identity: Identity) -> None:
         try:
             remove_internals(source)
+            # The source's deleted rows remain in its free space, which this copy leaves out.
+            copy_with_checksums(source, compact := source.with_name("compact.db"))
+            source.unlink()
             bootstrap_branch(
-                self._settings.data_dir, source, self._files, identity, self.me.address
+                self._settings.data_dir, compact, self._files, identity, self.me.address
             )
             shutil.rmtree(source.parent)
         except apsw.Error as error:
@@ -219,9 +222,8 @@ class Reconciler:
         admins = inherited_admins(self._database.state.access)
         if group.term == term and not plan.has_admins(admins):
             body = encode(Inherit(plan.admins))
-            await self._database.propose(
-                CommandKind.ACCESS, body, CHANGE_SECONDS, preemption=PREEMPTION
-            )
+            # Without a timeout, the change keeps its place in the queue behind a long write.
+            await self._database.propose(CommandKind.ACCESS, body, 0, preemption=PREEMPTION)
         for change in plan.changes(membership, caught_up):
             if group.term == term:
                 with suppress(RequestError):  # For example, too few voters would be responsive.

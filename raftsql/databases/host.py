@@ -70,7 +70,9 @@ class HostServer(NodeServer):
 
     def start(self, datadir: DataDir) -> Database:
         main = super().start(datadir)
-        self.supervisor = Supervisor(main, self.settings, lambda: self.authenticator.is_required)
+        self.supervisor = Supervisor(
+            main, self.settings, lambda: self.authenticator.is_required, self.share_disk
+        )
         self._catalog.attach(main, self.supervisor)
         self._spawn(self.supervisor.run())
         self._spawn(self._catalog.clean_up())

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
 from itertools import count
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec import Struct
 
@@ -46,6 +46,42 @@ class Plan(Struct, frozen=True):
         yield from (PromoteMember(n) for n in group.learners if votes[n] and n in caught_up)
         yield from (RemoveMember(node) for node, vote in votes.items() if vote is None)
         yield from (DemoteMember(node) for node in group.voters if votes[node] is False)
+
+
+class Copies(NamedTuple):
+    """The hosts that have a copy of one database."""
+
+    voters: Collection[NodeId]
+    """The hosts that vote in the database's group. It is empty if they are unknown."""
+    unready: Collection[NodeId]
+    """The hosts that are running, but on which the database is not ready."""
+
+
+def objection(
+    databases: Mapping[str, Copies], voters: Collection[NodeId], leaving: NodeId, *, force: bool
+) -> str:
+    """Return why `leaving` must remain one of the `voters` of `main`, or an empty string.
+
+    The operator sees what the change does to `main`. It must not do more to any other database, so
+    each voter that remains has to be a working voter in every database.
+    """
+    remaining, problems = {*voters} - {leaving}, []
+    for name, copies in databases.items():
+        if remaining and {*copies.voters} == {leaving}:
+            return (
+                f"node {leaving} has the only copy of database {name}. Wait until `raftsql members`"
+                " shows that another node votes in that database, or drop the database"
+            )
+        if lacking := sorted(n for n in remaining if n not in copies.voters or n in copies.unready):
+            nodes = ", ".join(f"node {node}" for node in lacking)
+            problems.append(f"database {name} has no working voter on {nodes}")
+    if force or not problems:
+        return ""
+    return (
+        f"{'; '.join(problems)}. Without the vote of node {leaving}, fewer failures could lose"
+        " data. Wait until `raftsql members` reports no such database, or run `raftsql remove` or"
+        " `raftsql demote` with --force"
+    )
 
 
 def inherited_admins(access: Access) -> dict[str, int]:

@@ -7,37 +7,46 @@ The leader of `main` creates a database in four steps:
 3. Its own child founds the Raft group, and the other children join.
 4. It marks the database as ready.
 
-A creation is never resumed, so a group can't be founded twice. Instead, the leader drops every
+A creation is never resumed, so a group can't be founded twice. Instead, the leader abandons every
 database that is not ready and that it is not creating itself.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import secrets
+import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
+from itertools import starmap
 from pathlib import Path
 from typing import Final
 
+from raftsql.api.grpc.admin_service import MemberChange
 from raftsql.auth.authenticator import CallRejected
 from raftsql.cluster.leader_proxy import LeaderService, RetryLater
 from raftsql.databases.catalog import CHANGE_SECONDS, Catalog, Entry, change_catalog, read_catalog
 from raftsql.databases.control import Copy, Founding, copy_database, summarize
-from raftsql.databases.plan import Plan
+from raftsql.databases.plan import Copies, Plan, objection
 from raftsql.databases.supervisor import LOOKUP_SECONDS, Child, Supervisor
 from raftsql.databases.tunnels import TunnelDialer
 from raftsql.net.calls import Context
 from raftsql.net.dialer import Probe, Unreachable
 from raftsql.net.messages import to_message
+from raftsql.raft.membership import PromoteMember
 from raftsql.raft.messages import NodeId
 from raftsql.replica.database import Database, RequestError
 from raftsql.server.node import NodeServer
 from raftsql.util.clock import until
 from raftsql_common.routing import MAIN
+from raftsql_proto import admin_pb2
 from raftsql_proto import databases_pb2 as wire
+from raftsql_proto.admin_pb2_grpc import AdminStub
 from raftsql_proto.databases_pb2_grpc import CatalogStub, HostsStub
+
+log = logging.getLogger("raftsql.databases")
 
 MAX_CALL_SECONDS: Final = 86_400.0
 
@@ -47,9 +56,16 @@ JOIN_SECONDS: Final = 30.0
 MIN_BYTES_PER_SECOND: Final = 5 << 20
 """The slowest transfer of a clone to the other nodes that is waited for."""
 
+EMPTY_BYTES: Final = 16 << 20
+"""The disk space that an empty database takes, because its journal is preallocated."""
+
 SETTLE_SECONDS: Final = 8.0
 """Maximum time to wait for the effects of a change that will complete by itself."""
 
+CHECK_SECONDS: Final = 3.0
+"""Maximum time for which a removal waits for a database that is not ready, as in an election."""
+
+RECHECK_SECONDS: Final = 0.25
 CLEANUP_SECONDS: Final = 1.0
 POLL_SECONDS: Final = 0.05
 
@@ -135,11 +151,14 @@ class CatalogService(LeaderService):
                     await self._drop_abandoned()
 
     @asynccontextmanager
-    async def changing_member(self, node: NodeId) -> AsyncIterator[None]:
-        """After a member of `main` has changed, wait until every database has followed.
+    async def changing_member(self, change: MemberChange, force: bool) -> AsyncIterator[None]:
+        """Check that every database can afford a change, and afterward wait until all have made it.
 
         Otherwise the operator could stop a node that some database still needs for its majority.
         """
+        node = change.node
+        if not isinstance(change, PromoteMember):
+            await self._check_can_leave(node, force=force)
         yield
         member = self.running.group.committed_membership.members.get(node)
         vote = member and member.voter
@@ -155,6 +174,38 @@ class CatalogService(LeaderService):
         yield
         if self._plan().admins != before:
             await self._wait_for_all(_has_admins, "Check these databases with `raftsql status`")
+
+    async def _check_can_leave(self, node: NodeId, *, force: bool) -> None:
+        """Raise CallRejected if some database depends on the vote of a member."""
+        membership = self.running.group.committed_membership
+        if not membership.is_voter(node) or not self._supervisor.ready_children():
+            return
+        deadline = time.monotonic() + CHECK_SECONDS
+        while problem := objection(await self._copies(), membership.voters, node, force=force):
+            if time.monotonic() > deadline:
+                raise CallRejected(f"nothing was changed: {problem}")
+            await asyncio.sleep(RECHECK_SECONDS)
+
+    async def _copies(self) -> dict[str, Copies]:
+        """Ask the responsive hosts for the state of every database."""
+        reports: dict[NodeId, dict[str, admin_pb2.DatabaseSummary]] = {}
+
+        async def ask(node: NodeId, address: str) -> None:
+            reports[node], request = {}, admin_pb2.StatusRequest()
+            with suppress(Unreachable):
+                status = await self._dialer.call(
+                    address, "Status", request, CHECK_SECONDS, AdminStub
+                )
+                reports[node] = {database.id: database for database in status.databases}
+
+        await asyncio.gather(*starmap(ask, self._responsive_hosts().items()))
+
+        def copies_of(key: str) -> Copies:
+            ready = {n: r[key] for n, r in reports.items() if key in r and r[key].ready}
+            views = [{*summary.voters} for summary in ready.values()]
+            return Copies(set.intersection(*views) if views else (), reports.keys() - ready.keys())
+
+        return {c.entry.name: copies_of(c.entry.id) for c in self._supervisor.ready_children()}
 
     async def _wait_for_all(self, has_followed: Callable[[Child], bool], hint: str) -> None:
         def lagging() -> str:
@@ -181,13 +232,14 @@ class CatalogService(LeaderService):
     async def _drop_abandoned(self) -> None:
         for entry in read_catalog(self.running).entries.values():
             if not entry.is_ready and entry.id not in self._supervisor.creating:
+                log.warning("abandoning the incomplete database %s (%s)", entry.name, entry.id)
                 await change_catalog(self.running, partial(Catalog.drop, entry=entry))
 
     async def _create(self, name: str, source: str) -> str:
         main, database_id = self.running, f"{secrets.randbits(63) | 1:016x}"
         await self._current_catalog()
         await self._drop_abandoned()
-        size_bytes = await self._check_space(source) if source else 0
+        size_bytes = await self._check_space(source)
         self._supervisor.creating.add(database_id)
         try:
             catalog = await change_catalog(main, lambda now: now.add(name, database_id))
@@ -211,17 +263,19 @@ class CatalogService(LeaderService):
         return child
 
     async def _check_space(self, source: str) -> int:
-        """Check that a clone leaves every node's disk reserve intact, and return its size."""
-        if source == MAIN:
+        """Check that a new database leaves every node's reserve intact, and return its size."""
+        if not source:
+            size_bytes = 0
+        elif source == MAIN:
             size_bytes = summarize(MAIN, self._main.status()).size_bytes
         else:
             size_bytes = self._child(source).report.summary.size_bytes
         for node, available in (await self._available_bytes()).items():
             # This node also needs room for the snapshot that the others fetch.
-            needed = size_bytes * (2 if node == self.running.group.node_id else 1)
+            needed = EMPTY_BYTES + size_bytes * (2 if node == self.running.group.node_id else 1)
             if available < needed:
                 raise CallRejected(
-                    f"not enough disk space to clone {source}: node {node} needs"
+                    f"not enough disk space for the new database: node {node} needs"
                     f" {(needed - available >> 20) + 1} MiB more to keep min_free_bytes free"
                 )
         return size_bytes

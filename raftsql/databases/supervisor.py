@@ -26,10 +26,11 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from raftsql.api.grpc.socket_directory import remove_leaked_directories
 from raftsql.api.status import DatabaseSummary
 from raftsql.auth.authenticator import CallRejected
 from raftsql.databases import control
-from raftsql.databases.catalog import Entry, read_catalog
+from raftsql.databases.catalog import ABANDONED_SUFFIX, Catalog, Entry, read_catalog
 from raftsql.databases.control import Channel, Founding, HostState, Report, Response
 from raftsql.databases.plan import Plan, preferred_host
 from raftsql.databases.tunnels import BY_ID
@@ -47,6 +48,8 @@ log = logging.getLogger("raftsql.databases")
 
 COMMAND = (sys.executable, "-P", "-m", "raftsql.databases.child")
 
+COPY_SUFFIX: Final = ".copy"
+
 POLL_SECONDS: Final = 0.1
 
 MIN_BACKOFF_SECONDS: Final = 0.1
@@ -54,13 +57,18 @@ MAX_BACKOFF_SECONDS: Final = 10.0
 """Maximum delay before a restart. The delay doubles while a child fails sooner than this."""
 
 START_SECONDS: Final = 120.0
-"""Maximum time for which a database that doesn't start keeps its node from being ready."""
+"""Maximum time for which a database that doesn't start keeps its node from being ready. It is
+also the time that a new process has for its first report."""
 
 STOP_SECONDS: Final = 10.0
 """Maximum time for a child to transfer leadership and exit before it is killed."""
 
 SILENT_SECONDS: Final = 5.0
 """Time without a report after which a child counts as unresponsive."""
+
+HUNG_SECONDS = 30
+"""Time without a report after which a child is killed and restarted. The time doubles until the
+child becomes ready, so that a slow recovery can finish."""
 
 LOOKUP_SECONDS: Final = 1.0
 """Maximum time to confirm with a majority that this node's copy of `main` is current."""
@@ -95,6 +103,8 @@ class Child:
         self._report: Report | None = None
         """The latest report of the current process."""
         self._reported_at = 0.0
+        self._hangs = 0
+        """The number of times that the process has hung since it was last ready."""
         self._problem = "the process is starting"
         self._numbers = count(1)
         self._responses: dict[int, asyncio.Future[Response]] = {}
@@ -107,8 +117,8 @@ class Child:
         if self._report is None:
             return Report(DatabaseSummary(self.entry.name, self.entry.id, self._problem))
         if time.monotonic() - self._reported_at > SILENT_SECONDS:
-            problem = "the process is not responding"
-            return Report(msgspec.structs.replace(self._report.summary, problem=problem))
+            summary, problem = self._report.summary, "the process is not responding"
+            return Report(msgspec.structs.replace(summary, problem=problem, ready=False))
         return self._report
 
     @property
@@ -174,6 +184,7 @@ class Child:
             except (OSError, msgspec.DecodeError) as error:
                 code, self._problem = 1, f"cannot run the process: {error}"
             founding, self.exits = None, self.exits + 1
+            await asyncio.to_thread(remove_leaked_directories)
             if self._stopping.is_set():
                 return
             log.error("database %s: %s", self.entry.name, self._problem)
@@ -207,6 +218,7 @@ class Child:
                 popen = await asyncio.to_thread(_spawn, start)
             self._process = _Process(popen, channel, tunnels)
             stack.callback(asyncio.create_task(self._stop_when_asked(popen)).cancel)
+            stack.callback(asyncio.create_task(self._kill_when_hung(popen)).cancel)
             channel.send(self.state)  # The state and the settings may have changed meanwhile.
             if self._settings != start.settings:
                 channel.send(control.Reload(self._settings))
@@ -223,6 +235,8 @@ class Child:
             async for message in channel.receive(Report | Response):
                 if isinstance(message, Report):
                     self._report, self._reported_at = message, time.monotonic()
+                    if message.summary.ready:
+                        self._hangs = 0
                 else:
                     self._resolve(message)
         finally:
@@ -238,6 +252,20 @@ class Child:
         await self._stopping.wait()
         popen.terminate()
         await asyncio.sleep(STOP_SECONDS)
+        popen.kill()
+
+    async def _kill_when_hung(self, popen: subprocess.Popen[bytes]) -> None:
+        # Count the seconds instead of reading the clock, in case the host itself was suspended.
+        seconds = 0
+        while seconds < (HUNG_SECONDS if self._report else START_SECONDS) * 2**self._hangs:
+            reported_at = self._reported_at
+            await asyncio.sleep(1)
+            seconds = seconds + 1 if self._reported_at == reported_at else 0
+        log.error(
+            "database %s: the process has not responded for %d s, and is being restarted",
+            self.entry.name, seconds,
+        )  # fmt: skip
+        self._hangs += 1
         popen.kill()
 
 
@@ -283,8 +311,13 @@ class Supervisor:
     """The children of one host."""
 
     def __init__(
-        self, main: Database, settings: ServeSettings, requires_login: Callable[[], bool]
+        self,
+        main: Database,
+        settings: ServeSettings,
+        requires_login: Callable[[], bool],
+        share_disk: Callable[[int], None],
     ) -> None:
+        """`share_disk` is called with the number of databases whenever the catalog changes."""
         self.children: dict[str, Child] = {}
         """The child of each database in the catalog, by ID."""
         self.creating: set[str] = set()
@@ -292,8 +325,10 @@ class Supervisor:
         self._main = main
         self._settings = settings
         self._requires_login = requires_login
+        self._share_disk = share_disk
         self._directory = settings.data_dir / routing.DIRECTORY
-        self._dropped: tuple[str, ...] = ()
+        self._catalog = Catalog()
+        """The catalog at the last refresh."""
         self._deletions: set[asyncio.Task[None]] = set()
         self._ledger = platform.create_shared_memory(LEDGER_BYTES)
         weakref.finalize(self, self._ledger.close)
@@ -302,6 +337,7 @@ class Supervisor:
 
     async def run(self) -> None:
         """Follow the catalog. Runs until it is canceled."""
+        await asyncio.to_thread(remove_leaked_directories)
         while True:
             self.refresh()
             self.starting()  # Notice the end of the start, even if nobody asks.
@@ -321,9 +357,12 @@ class Supervisor:
         gone = [self.children.pop(key) for key in self.children.keys() - catalog.entries.keys()]
         for child in gone:
             child.kill()
-        if gone or catalog.dropped != self._dropped:
-            dropped, self._dropped = {*catalog.dropped} - {*self._dropped}, catalog.dropped
-            task = asyncio.create_task(self._delete(gone, dropped))
+        if catalog != self._catalog:
+            before, self._catalog = self._catalog, catalog
+            self._share_disk(len(catalog.entries) + 1)
+            dropped = {*catalog.dropped} - {*before.dropped}
+            abandoned = {*catalog.abandoned} - {*before.abandoned}
+            task = asyncio.create_task(self._remove(gone, dropped, abandoned))
             self._deletions.add(task)
             task.add_done_callback(self._deletions.discard)
 
@@ -339,7 +378,7 @@ class Supervisor:
         Its directory is deleted with an abandoned clone, so a late copy has nowhere to go.
         """
         prepare_directory(self._directory, self._settings.local_reads_group)
-        directory = self._directory / f"{entry.id}.copy"
+        directory = self._directory / (entry.id + COPY_SUFFIX)
         directory.mkdir(mode=0o700)
         return directory / "source.db"
 
@@ -353,7 +392,7 @@ class Supervisor:
         """Name an unready database while the node is starting, or return ""."""
         if time.monotonic() < self._starts_until:
             for child in self.ready_children():
-                if not child.report.is_ready:  # Omit the problem, which can quote SQL.
+                if not child.report.summary.ready:  # Omit the problem, which can quote SQL.
                     return f"database {child.entry.name} is starting"
             if self._main.state.has_joined and self._main.group.leader:
                 self._starts_until = 0.0
@@ -395,17 +434,29 @@ class Supervisor:
             {node: member.address for node, member in membership.members.items()},
             preferred_host(membership, entry.slot),
             self._requires_login(),
+            len(read_catalog(self._main).entries) + 1,
         )
 
-    async def _delete(self, children: list[Child], dropped: set[str]) -> None:
+    async def _remove(self, children: list[Child], dropped: set[str], abandoned: set[str]) -> None:
         await asyncio.gather(*(child.stop() for child in children))
-        await asyncio.to_thread(_delete_files, self._directory, dropped)
+        await asyncio.to_thread(remove_directories, self._directory, dropped, abandoned)
 
 
-def _delete_files(directory: Path, dropped: set[str]) -> None:
-    for path in list(directory.glob("*")):
+def remove_directories(parent: Path, dropped: set[str], abandoned: set[str]) -> None:
+    """Delete the directories of dropped databases, and move those of abandoned databases aside."""
+    copies = {database_id + COPY_SUFFIX for database_id in dropped | abandoned}
+    for path in list(parent.glob("*")):
         try:
-            if path.name.removesuffix(".copy") in dropped:
+            if path.name in copies:
                 shutil.rmtree(path)
+            elif path.name in dropped:
+                shutil.rmtree(path)
+                log.info("deleted %s, because its database was dropped", path)
+            elif path.name in abandoned:
+                log.warning(
+                    "the creation of a database was not completed, so its directory is now %s."
+                    " Unless `raftsql recover` has listed it, you can delete that directory",
+                    path.rename(path.with_suffix(ABANDONED_SUFFIX)),
+                )
         except OSError as error:
-            log.warning("cannot delete %s, which belongs to a dropped database: %s", path, error)
+            log.warning("cannot remove %s, whose database no longer exists: %s", path, error)

@@ -93,6 +93,7 @@ class Limits(NamedTuple):
     max_read_workers: int
     max_read_memory_bytes: int
     min_free_bytes: int
+    disk_shares: int
 
 
 class LocalReadAccess(NamedTuple):
@@ -178,6 +179,7 @@ class Database:
         loop.read_executor.pool.max_running = limits.max_read_workers
         loop.read_executor.pool.max_memory_bytes = limits.max_read_memory_bytes
         loop.disk_space.min_free_bytes = limits.min_free_bytes
+        loop.disk_space.shares = limits.disk_shares
 
     def start(self) -> None:
         """Start taking part in the Raft group, and serving requests."""

@@ -144,6 +144,7 @@ class NodeServer:
         self._archiving: asyncio.Task[None] | None = None
         self.budget = Budget()
         """Limits the unauthenticated connections of all ports together."""
+        self._database_count = 1
         self._listener: Listener | None = None
         self._grpc_servers: list[GrpcServer] = []
 
@@ -337,8 +338,15 @@ class NodeServer:
             settings.max_read_workers,
             settings.max_read_memory_bytes,
             settings.min_free_bytes,
+            settings.disk_shares or self._database_count,
         )
         database.configure(limits)
+
+    def share_disk(self, database_count: int) -> None:
+        """Set the number of databases on this node's disk, including this process's own."""
+        self._database_count = database_count
+        if self.database is not None:
+            self._configure(self.database)
 
     def status(self) -> NodeStatus:
         """Return the node's status. No leader or quorum is required."""

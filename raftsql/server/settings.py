@@ -238,6 +238,12 @@ class ServeSettings:
         quantity(units.BYTES, minimum=0),
         "Disk space that writes must leave free, but at most a fifth of the disk",
     )
+    disk_shares: int = _reloadable(
+        0,
+        integer("shares", minimum=0),
+        "Number of equal shares of the free disk space, of which a write may use one. 0 means one"
+        " share for each database",
+    )
     max_read_workers: int = _reloadable(
         16,
         integer("reads", minimum=1),

@@ -7,10 +7,12 @@ from pathlib import Path
 from typing import Any
 
 import raftsql
+from raftsql.databases.catalog import ABANDONED_SUFFIX
+from raftsql.storage.files import Files
 from raftsql_driver.conninfo import parse
 from raftsql_shell.admin import AdminClient
-from tests.support.nodes import Node
-from tests.support.waiting import WAIT_TIMEOUT_SECONDS
+from tests.support.nodes import STABLE_LEADER, Cluster, Node
+from tests.support.waiting import WAIT_TIMEOUT_SECONDS, wait_until
 
 
 def call(url: str, method: str, **fields: Any) -> dict[str, Any]:
@@ -43,4 +45,22 @@ def healthy(node: Node, name: str, **expected: Any) -> dict[str, Any]:
 
 
 def directories(node: Node) -> list[Path]:
-    return sorted(node.directory.glob("databases/*"))
+    """Return a node's directories of databases and copies, except those that it has moved aside."""
+    return sorted(p for p in node.directory.glob("databases/*") if p.suffix != ABANDONED_SUFFIX)
+
+
+def start_with_orders(cluster: Cluster, size: int = 3) -> list[Node]:
+    """Start nodes 1 to `size`. Node 1 leads `main`, and node 2 leads `orders`."""
+    first = cluster.node(*STABLE_LEADER)
+    for number in map(str, range(2, size + 1)):
+        cluster.node(*STABLE_LEADER, "--join", first.address, "--node-id", number)
+    cluster.start()
+    create_with_row(cluster.url, "orders")
+    return list(cluster.nodes)
+
+
+def kill(node: Node) -> None:
+    """Kill a node, and wait until its children have exited by themselves."""
+    node.kill()
+    for directory in directories(node):
+        wait_until(lambda path=directory: Files().lock(path / "lock"), "the child's exit").close()

@@ -6,7 +6,7 @@ import pytest
 
 from raftsql.auth.authenticator import CallRejected
 from raftsql.databases.catalog import MAX_DATABASES, Catalog
-from raftsql.databases.plan import Balancer, Plan, preferred_host, unused_node_id
+from raftsql.databases.plan import Balancer, Copies, Plan, objection, preferred_host, unused_node_id
 from raftsql.raft.membership import DemoteMember, Member, Membership, PromoteMember, RemoveMember
 from raftsql.sql.access import (
     NO_USERS,
@@ -59,6 +59,31 @@ def test_plan_promotes_only_caught_up_learners_and_promotes_first() -> None:
     plan = Plan({2: False, 3: True, 4: True, 5: False}, {})
     changes = list(plan.changes(group, caught_up={1003, 5}))
     assert changes == [PromoteMember(1003), RemoveMember(1), DemoteMember(2)]
+
+
+def test_only_an_operators_drop_allows_deletion() -> None:
+    assert CREATING.drop(CREATING.entries["1"]) == Catalog(abandoned=("1",))
+    assert READY.drop(READY.entries["1"]) == Catalog(dropped=("1",))
+
+
+@pytest.mark.parametrize(
+    ("copies", "is_allowed", "can_be_forced"),
+    [
+        pytest.param(Copies({1, 2, 3}, ()), True, True, id="same voters as main"),
+        pytest.param(Copies({2, 3}, {1}), True, True, id="only the leaving node lacks it"),
+        pytest.param(Copies({1, 2}, ()), False, True, id="replacement is a learner"),
+        pytest.param(Copies({1, 2, 3}, {3}), False, True, id="remaining voter has failed"),
+        pytest.param(Copies((), {1, 2, 3}), False, True, id="state is unknown"),
+        pytest.param(Copies({1}, {2, 3}), False, False, id="only copy"),
+    ],
+)
+def test_node_may_leave_only_if_no_database_depends_on_it(
+    copies: Copies, is_allowed: bool, can_be_forced: bool
+) -> None:
+    databases = {"billing": Copies({1, 2, 3}, ()), "orders": copies}
+    for force, expected in ((False, is_allowed), (True, can_be_forced)):
+        problem = objection(databases, [1, 2, 3], leaving=1, force=force)
+        assert (not problem) if expected else ("orders" in problem and "billing" not in problem)
 
 
 def test_node_ids_are_never_reused() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from raftsql.cli.recover import _other_directories
-from raftsql.databases.supervisor import _delete_files
+from raftsql.databases.supervisor import remove_directories
 
 ID = "0123456789abcdef"
 
@@ -18,8 +18,14 @@ def create(parent: Path, *names: str) -> None:
 
 def test_drop_keeps_moved_directory(tmp_path: Path) -> None:
     create(tmp_path, ID, f"{ID}.copy", f"{ID}.corrupted")
-    _delete_files(tmp_path, {ID})
+    remove_directories(tmp_path, {ID}, set())
     assert list(tmp_path.iterdir()) == [tmp_path / f"{ID}.corrupted"]
+
+
+def test_abandoned_database_is_moved_aside(tmp_path: Path) -> None:
+    create(tmp_path, ID, f"{ID}.copy")
+    remove_directories(tmp_path, set(), {ID})
+    assert list(tmp_path.glob("*/*")) == [tmp_path / f"{ID}.abandoned" / "identity"]
 
 
 def test_recover_ignores_moved_directory(tmp_path: Path) -> None:

@@ -13,11 +13,19 @@ from pathlib import Path
 import pytest
 
 import raftsql
-from raftsql.storage.files import Files
 from raftsql_shell.output import CommandError
-from tests.databases.hosts import call, create_with_row, directories, healthy, names, query
+from tests.databases.hosts import (
+    call,
+    create_with_row,
+    directories,
+    healthy,
+    kill,
+    names,
+    query,
+    start_with_orders,
+)
 from tests.support import nodes
-from tests.support.nodes import STABLE_LEADER, Cluster, Node
+from tests.support.nodes import STABLE_LEADER, Cluster
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
@@ -27,23 +35,6 @@ pytestmark = pytest.mark.e2e
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
     with Cluster(tmp_path) as cluster:
         yield cluster
-
-
-def start_with_orders(cluster: Cluster, size: int = 3) -> list[Node]:
-    """Start nodes 1 to `size`. Node 1 leads `main`, and node 2 leads `orders`."""
-    first = cluster.node(*STABLE_LEADER)
-    for number in map(str, range(2, size + 1)):
-        cluster.node(*STABLE_LEADER, "--join", first.address, "--node-id", number)
-    cluster.start()
-    create_with_row(cluster.url, "orders")
-    return list(cluster.nodes)
-
-
-def kill(node: Node) -> None:
-    """Kill a node, and wait until its children have exited by themselves."""
-    node.kill()
-    for directory in directories(node):
-        wait_until(lambda path=directory: Files().lock(path / "lock"), "the child's exit").close()
 
 
 def members(url: str) -> dict[int, bool]:
@@ -119,7 +110,7 @@ def test_removal_completes_after_removed_node_restarts(cluster: Cluster) -> None
     os.kill(stopped, signal.SIGSTOP)
     try:
         with pytest.raises(CommandError, match="pending in: orders"):
-            call(one.url, "RemoveMember", node=1)
+            call(one.url, "RemoveMember", node=1, force=True)
         assert one.stop() == 0
     finally:
         os.kill(stopped, signal.SIGKILL)

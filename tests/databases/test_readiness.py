@@ -15,15 +15,15 @@ from raftsql.databases.supervisor import Supervisor
 def test_reason_names_database_without_quoting_its_problem(monkeypatch: pytest.MonkeyPatch) -> None:
     summary = DatabaseSummary("orders", "1", "cannot replay 'confidential'")
     child = Mock(entry=Entry("orders", "1", 1), report=Report(summary))
-    supervisor = Supervisor(Mock(), MagicMock(), lambda: True)
+    supervisor = Supervisor(Mock(), MagicMock(), lambda: True, Mock())
     monkeypatch.setattr(supervisor, "ready_children", lambda: [child])
     assert "orders" in supervisor.starting()
     assert "confidential" not in supervisor.starting()
 
 
 def test_failing_archive_does_not_delay_readiness(monkeypatch: pytest.MonkeyPatch) -> None:
-    summary = DatabaseSummary("orders", "1", "archiving is failing")
-    child = Mock(entry=Entry("orders", "1", 1), report=Report(summary, is_ready=True))
-    supervisor = Supervisor(Mock(), MagicMock(), lambda: True)
+    summary = DatabaseSummary("orders", "1", "archiving is failing", ready=True)
+    child = Mock(entry=Entry("orders", "1", 1), report=Report(summary))
+    supervisor = Supervisor(Mock(), MagicMock(), lambda: True, Mock())
     monkeypatch.setattr(supervisor, "ready_children", lambda: [child])
     assert not supervisor.starting()

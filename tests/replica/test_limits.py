@@ -76,3 +76,38 @@ def test_running_write_must_leave_the_reserve(
         file.truncate(wal * MIB)
     failed = check(may_use_reserve)
     assert (failed and failed.code) == (apsw.SQLITE_FULL if fails else None)
+
+
+@pytest.mark.parametrize(
+    ("free_before", "wal", "used_by_others", "may_use_reserve", "fails"),
+    [
+        pytest.param(560, 45, 0, False, False, id="within a quarter"),
+        pytest.param(560, 55, 0, False, True, id="more than a quarter"),
+        pytest.param(560, 45, 100, False, True, id="other databases shrink the share"),
+        pytest.param(560, 10, 300, False, False, id="other databases are not charged to it"),
+        pytest.param(150, 15, 0, True, False, id="DELETE uses a quarter of the reserve"),
+        pytest.param(150, 20, 0, True, True, id="DELETE needs more"),
+    ],
+)
+def test_running_write_must_stay_within_its_databases_share(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    free_before: int,
+    wal: int,
+    used_by_others: int,
+    may_use_reserve: bool,
+    fails: bool,
+) -> None:
+    disk = SimpleNamespace(total=10_000 * MIB, free=free_before * MIB)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
+    monkeypatch.setattr(disk_space, "SAMPLE_SECONDS", 0)
+    node: Any = SimpleNamespace(low_on_disk=False, disks_are_full=False)
+    space = DiskSpace(tmp_path / "db", node)
+    space.min_free_bytes, space.shares = 160 * MIB, 4
+    space.refresh()
+    check = space.watch()
+    disk.free -= (wal + used_by_others) * MIB
+    with (tmp_path / "db-wal").open("wb") as file:
+        file.truncate(wal * MIB)
+    failed = check(may_use_reserve)
+    assert (failed and failed.code) == (apsw.SQLITE_FULL if fails else None)

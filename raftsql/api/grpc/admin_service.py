@@ -37,6 +37,9 @@ from raftsql_proto import admin_pb2
 
 MAX_CHANGE_SECONDS = 10.0
 
+MAX_MEMBER_SECONDS = 25.0
+"""Maximum time to check the databases, change a member, and wait until they have followed."""
+
 MAX_TRANSFER_SECONDS = 5.0
 
 MAX_REPAIR_SECONDS = 25.0
@@ -45,6 +48,8 @@ MAX_REPAIR_SECONDS = 25.0
 Request = TypeVar("Request")
 Response = TypeVar("Response")
 Handler = Callable[["AdminService", Request], Awaitable[Response]]
+MemberChange = PromoteMember | DemoteMember | RemoveMember
+MemberGuard = Callable[[MemberChange, bool], AbstractAsyncContextManager[object]]
 
 
 def on_leader(
@@ -90,8 +95,8 @@ class AdminService(LeaderService):
         self._restores: Restores | None = None
         self._verified: dict[str, Any] | None = None
         self.metrics: Callable[[], str] | None = None
-        self.changing_member: Callable[[int], AbstractAsyncContextManager[object]] = nullcontext
-        """Given a node ID, returns the context in which that member is changed or removed."""
+        self.changing_member: MemberGuard = lambda change, force: nullcontext()
+        """Given a change and the request's `force`, returns the context in which to make it."""
 
     def attach(self, database: Database, file_transfer: FileTransfer, mode: Mode) -> None:
         """Enable all methods. Call this once the node has joined a cluster."""
@@ -142,7 +147,7 @@ class AdminService(LeaderService):
             raise CallRejected("metrics are not available on this node")
         return admin_pb2.MetricsResponse(text=self.metrics())
 
-    @on_leader()
+    @on_leader(MAX_MEMBER_SECONDS)
     async def SetMemberRole(
         self, request: admin_pb2.SetMemberRoleRequest
     ) -> admin_pb2.MembersResponse:
@@ -155,18 +160,20 @@ class AdminService(LeaderService):
             )
         # Treat a learner that awaits promotion as a voter, so that demoting cancels the promotion.
         has_vote = member.voter or (request.learner and member.promote)
-        async with self.changing_member(node):
+        change = DemoteMember(node) if request.learner else PromoteMember(node)
+        async with self.changing_member(change, request.force):
             if has_vote == request.learner:
-                await self._change(DemoteMember(node) if request.learner else PromoteMember(node))
+                await self._change(change)
         return self._members()
 
-    @on_leader()
+    @on_leader(MAX_MEMBER_SECONDS)
     async def RemoveMember(
         self, request: admin_pb2.RemoveMemberRequest
     ) -> admin_pb2.MembersResponse:
-        async with self.changing_member(request.node):
+        change = RemoveMember(request.node)
+        async with self.changing_member(change, request.force):
             if request.node not in self.running.group.committed_membership.removed:
-                await self._change(RemoveMember(request.node))
+                await self._change(change)
         return self._members()
 
     @on_leader(repeatable=False)  # A repeated call would transfer leadership twice.

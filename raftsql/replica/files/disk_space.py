@@ -9,6 +9,10 @@ DROP and VACUUM may use. Two checks protect the reserve:
   write when it reaches the reserve. Sampling the file system covers everything that SQLite writes
   there, including temporary files. The WAL counts twice, because a checkpoint will copy it.
 
+The databases of a cluster share the disks, but their leaders are on different nodes. A leader can't
+see the writes that the others are executing, although its disk will have to store them too. The
+free space is therefore divided into equal shares, and a write may use only one of them.
+
 A write that uses very little space passes the second check even if the reserve is gone. Otherwise
 one node's full disk would stop a cluster whose majority has room.
 """
@@ -50,8 +54,11 @@ class DiskSpace:
         self._node = node
         self.min_free_bytes = 0
         """The configured amount of disk space to keep free (the reserve), in bytes."""
+        self.shares = 1
+        """The number of databases that may each be executing a large write at the same time."""
         self.reserve_bytes = 0
         self.free_bytes = 0
+        self._wal_bytes = 0
         self._available_bytes = 0
         """The worst-case free space in bytes after the WAL has been checkpointed."""
         self.cluster_is_low = False
@@ -61,7 +68,8 @@ class DiskSpace:
         disk = shutil.disk_usage(self._database.parent)
         self.reserve_bytes = min(self.min_free_bytes, disk.total // 5)
         self.free_bytes = disk.free
-        self._available_bytes = disk.free - wal_file_bytes(self._database)
+        self._wal_bytes = wal_file_bytes(self._database)
+        self._available_bytes = disk.free - self._wal_bytes
 
     def refresh(self) -> None:
         """Measure the free space, and update the low-disk flag that is sent to the leader."""
@@ -88,23 +96,32 @@ class DiskSpace:
     def watch(self) -> DiskCheck:
         """Return a disk space check for a write or transaction that starts executing now."""
         next_sample = time.monotonic() + SAMPLE_SECONDS
-        most_available = self._available_bytes
+        most_available, smallest_wal = self._available_bytes, self._wal_bytes
 
         def check(may_use_reserve: bool) -> Failed | None:
-            nonlocal next_sample, most_available
+            nonlocal next_sample, most_available, smallest_wal
             if (now := time.monotonic()) < next_sample:
                 return None
             next_sample = now + SAMPLE_SECONDS
             self._measure()
             available = self._available_bytes
             most_available = max(most_available, available)
+            smallest_wal = min(smallest_wal, self._wal_bytes)
             floor = self.reserve_bytes // (LAST_RESERVE_DIVISOR if may_use_reserve else 1)
-            if available >= floor or most_available - available < SMALL_WRITE_BYTES:
-                return None
-            return disk_full(
-                f"the statement would leave less than {floor >> 20} MiB free on the leader",
-                "Process fewer rows at a time, free disk space, or lower min_free_bytes",
-            )
+            if available < floor and most_available - available >= SMALL_WRITE_BYTES:
+                return disk_full(
+                    f"the statement would leave less than {floor >> 20} MiB free on the leader",
+                    "Process fewer rows at a time, free disk space, or lower min_free_bytes",
+                )
+            used = 2 * (self._wal_bytes - smallest_wal)
+            share = (available + used - floor) // self.shares
+            if self.shares > 1 and used > max(share, SMALL_WRITE_BYTES):
+                return disk_full(
+                    f"the write needs more than its database's share of the free disk space"
+                    f" (1/{self.shares}, or {max(share >> 20, 1)} MiB)",
+                    "Process fewer rows at a time, free disk space, or lower disk_shares",
+                )
+            return None
 
         return check
 
