@@ -61,6 +61,7 @@ from raftsql.session.metrics import shortened
 from raftsql.storage.datadir import check_directory, check_free
 from raftsql.storage.errors import DataDirError
 from raftsql.storage.files import Files
+from raftsql_common.routing import MAIN
 from raftsql_shell.admin import AdminClient, Unreachable
 from raftsql_shell.backup import (
     check_closed,
@@ -68,12 +69,11 @@ from raftsql_shell.backup import (
     check_target,
     check_unencrypted_name,
     left_out_note,
-    other_databases,
     send,
 )
 from raftsql_shell.credentials import parse_and_prompt
 from raftsql_shell.output import CommandError, Progress, confirm, reason
-from raftsql_shell.reports import differences
+from raftsql_shell.reports import differences, only_main
 
 
 def run(name: str, parser: argparse.ArgumentParser, arguments: list[str]) -> int:
@@ -164,7 +164,7 @@ def _backup(admin: AdminClient, options: argparse.Namespace) -> int:
     # The target directory of an encrypted backup must never contain plaintext.
     with files.temporary_file(Path(gettempdir()) if options.encrypt_to else directory) as copy:
         received = download(admin, node, copy, options)
-        left_out = _note_left_out("backup", other_databases(admin, node))
+        left_out = _note_left_out("backup", admin.other_databases(node))
         if store is None:
             write_backup(copy, sys.stdout.buffer, options)
             sys.stdout.buffer.flush()
@@ -242,7 +242,7 @@ def _restore(admin: AdminClient, options: argparse.Namespace) -> int:
         _check_header(path, options.file)
         if not options.yes:
             _confirm(admin, options.file)
-        return _restore_file(admin, path, options.file, other_databases(admin), options)
+        return _restore_file(admin, path, options.file, admin.other_databases(), options)
 
 
 def _restore_point(admin: AdminClient, options: argparse.Namespace) -> int:
@@ -258,7 +258,7 @@ def _restore_point(admin: AdminClient, options: argparse.Namespace) -> int:
                 "the archived database required a login, but this cluster has no users; restore"
                 " the users too with --all, or add an admin first with `raftsql user add`"
             )
-        others = sorted({*other_databases(admin), *(entry.name for entry in rebuilt.databases)})
+        others = sorted({*admin.other_databases(), *(entry.name for entry in rebuilt.databases)})
         return _restore_file(admin, rebuilt.path, name, others, options)
 
 
@@ -361,19 +361,61 @@ def _verify_flags(parser: argparse.ArgumentParser) -> None:
 
 def _verify(admin: AdminClient, options: argparse.Namespace) -> int:
     if options.file is None:
+        if others := _other_databases(admin):
+            return _verify_databases(admin, others, options)
         report = _verify_nodes(admin, options.timeout)
     else:
         with decrypted(options.file, str(options.file), options) as path:
             check_closed(path)
+            others = _other_databases(admin)
             report = _verify_nodes(admin, options.timeout)
             report["file"] = _compare_file(path, options.file, report)
     if options.json:
-        print(json.dumps(report, indent=2))
+        print(json.dumps(report | ({"left_out": others} if others else {}), indent=2))
     else:
         _print_verify(report)
+        for note in only_main(others, "omit --file to verify all"):
+            print(note)
     if not report["equal"] or not report.get("file", {}).get("equal", True):
         return DIFFERENT
     return 0 if report["complete"] else INCOMPLETE
+
+
+def _verify_databases(admin: AdminClient, others: list[str], options: argparse.Namespace) -> int:
+    """Verify `main` and the other databases, and check that they all have the same voters."""
+    reports = {}
+    for name in (MAIN, *others):
+        try:
+            report = reports[name] = admin.for_database(name).verify(options.timeout)
+        except CommandError as error:
+            report = reports[name] = {"equal": True, "complete": False, "problem": str(error)}
+        if options.json:
+            continue
+        print(f"database {name}: ", end="")
+        if "problem" in report:
+            print(f"could not be checked: {report['problem']}")
+        else:
+            _print_verify(report)
+        print(flush=True)
+    different = [name for name, report in reports.items() if not report["equal"]]
+    problems = [
+        f"database {n} was not fully checked" for n in reports if not reports[n]["complete"]
+    ]
+    problems += admin.roster().problems
+    if options.json:
+        summary = {"equal": not different, "complete": not problems, "problems": problems}
+        print(json.dumps(reports.pop(MAIN) | summary | {"databases": reports}, indent=2))
+    else:
+        lines = [*(f"the nodes DIFFER in database {name}" for name in different), *problems]
+        print("\n".join(lines) or f"all nodes are equal in all {len(reports)} databases")
+    return DIFFERENT if different else INCOMPLETE if problems else 0
+
+
+def _other_databases(admin: AdminClient) -> list[str]:
+    try:
+        return admin.other_databases()
+    except CommandError as error:  # Exit code 1 is reserved for data that differs.
+        raise Unreachable(str(error)) from error
 
 
 def _verify_nodes(admin: AdminClient, timeout: float) -> dict[str, Any]:

@@ -23,7 +23,7 @@ from raftsql.cli.backup_files import download, size_and_time, write_backup
 from raftsql.storage.files import Files
 from raftsql_common.routing import MAIN
 from raftsql_shell.admin import AdminClient
-from raftsql_shell.backup import check_target, check_unencrypted_name, other_databases
+from raftsql_shell.backup import check_target, check_unencrypted_name
 from raftsql_shell.output import CommandError, pluralize
 
 _EXTENSIONS: Final = {"": "", "gzip": ".gz", "zstd": ".zst"}
@@ -38,7 +38,7 @@ def backup_all(main: AdminClient, options: argparse.Namespace) -> int:
     started, destination = time.monotonic(), files.destination(options.file)
     node = "" if options.node is None else main.address_of(options.node)
     if node:  # Listing the databases needs a quorum.
-        others = other_databases(main, node)
+        others = main.other_databases(node)
     else:
         others = sorted({each["name"] for each in main.call("ListDatabases")["databases"]} - {MAIN})
     extension = f".db{_EXTENSIONS[options.compression]}"

@@ -18,6 +18,7 @@ import raftsql
 from raftsql.cli import JSON, URL, YES, Flags, add_arguments, add_subcommands, switch
 from raftsql.cli.health import check_databases, summarize
 from raftsql.server.settings import integer
+from raftsql_common.routing import MAIN
 from raftsql_driver.errors import Error, InterfaceError, ProgrammingError, Unavailable
 from raftsql_shell.admin import AdminClient, Unreachable
 from raftsql_shell.credentials import expand_url, parse_and_prompt
@@ -30,10 +31,11 @@ from raftsql_shell.members import (
     tolerance_warning,
 )
 from raftsql_shell.output import CommandError
-from raftsql_shell.reports import describe_holder
+from raftsql_shell.reports import describe_holder, only_main
 from raftsql_shell.shell import FAILED, UNREACHABLE, USAGE
 
 STATUS_SECONDS: Final = 4.0
+MEMBER_SECONDS: Final = 30.0
 
 
 def run(name: str, parser: argparse.ArgumentParser, arguments: list[str]) -> int:
@@ -139,6 +141,42 @@ def _members(members: list[Member]) -> Output:
     return members, format_table(MEMBER_COLUMNS, member_rows(members))
 
 
+def _list_members(admin: AdminClient, options: argparse.Namespace) -> Output:
+    roster = admin.roster()
+    return roster.members, "\n".join([_members(roster.members)[1], *roster.notes])
+
+
+def _on_one_database(command: Command) -> Command:
+    """Make a command name the databases that it leaves out."""
+
+    def run(admin: AdminClient, options: argparse.Namespace) -> Output:
+        value, text = command(admin, options)
+        others = admin.other_databases()
+        notes = only_main(others, "put another database's name in --url")
+        return value | ({"left_out": others} if others else {}), "\n".join([text, *notes])
+
+    return run
+
+
+def _on_each_database(
+    admin: AdminClient, others: list[str], run: Callable[[AdminClient], Output]
+) -> Output:
+    """Run a command on the URL's database and on `others`, even if it fails on some of them."""
+    if not others:
+        return run(admin)
+    values, lines, failed = {}, [], []
+    for name in (MAIN, *others):
+        try:
+            values[name], text = run(admin.for_database(name))
+        except CommandError as error:
+            failed.append(name)
+            text = f"failed: {error}"
+        lines.append(f"database {name}: {text}")
+    if failed:
+        raise CommandError("\n".join([f"failed in {', '.join(failed)}", *lines]))
+    return values.pop(MAIN) | {"databases": values}, "\n".join(lines)
+
+
 def _transfer(admin: AdminClient, options: argparse.Namespace) -> Output:
     status = admin.call("Status", seconds=STATUS_SECONDS) if options.away else None
     if status is not None and status["role"] != "leader":
@@ -158,15 +196,23 @@ def _unlock(admin: AdminClient, options: argparse.Namespace) -> Output:
 
 
 def _clock(admin: AdminClient, options: argparse.Namespace) -> Output:
-    response = admin.call("Clock", set=options.set)
-    ahead_seconds = (response["log_ms"] - response["now_ms"]) / 1000
-    ahead = "not ahead" if ahead_seconds < 1 else f"{ahead_seconds:.0f} s ahead"
-    return response, f"the log's clock is {ahead} of the nodes' clocks"
+    def run(database: AdminClient) -> Output:
+        response = database.call("Clock", set=options.set)
+        ahead_seconds = (response["log_ms"] - response["now_ms"]) / 1000
+        ahead = "not ahead" if ahead_seconds < 1 else f"{ahead_seconds:.0f} s ahead"
+        return response, f"the log's clock is {ahead} of the nodes' clocks"
+
+    return _on_each_database(admin, admin.other_databases(), run)
 
 
 def _snapshot(admin: AdminClient, options: argparse.Namespace) -> Output:
-    index = admin.snapshot()["compacted_index"]
-    return {"compacted_index": index}, f"the log is compacted up to entry {index}"
+    node = admin.first_node()
+
+    def run(database: AdminClient) -> Output:
+        index = database.snapshot(node.address)["compacted_index"]
+        return {"compacted_index": index}, f"the log is compacted up to entry {index}"
+
+    return _on_each_database(admin, [each["name"] for each in node.state["databases"]], run)
 
 
 def _promote(admin: AdminClient, options: argparse.Namespace) -> Output:
@@ -174,7 +220,7 @@ def _promote(admin: AdminClient, options: argparse.Namespace) -> Output:
 
 
 def _demote(admin: AdminClient, options: argparse.Namespace) -> Output:
-    return _members(admin.call("SetMemberRole", node=options.node, learner=True)["members"])
+    return _take_vote(admin, options, "SetMemberRole", warn=True, learner=True)
 
 
 def _remove(admin: AdminClient, options: argparse.Namespace) -> Output:
@@ -182,9 +228,19 @@ def _remove(admin: AdminClient, options: argparse.Namespace) -> Output:
         if not sys.stdin.isatty():
             raise CommandError(f"removing node {options.node} is permanent; pass --yes to confirm")
         confirm_removal(admin.main.leader(), options.node)
-    remaining, table = _members(admin.call("RemoveMember", node=options.node)["members"])
-    warning = tolerance_warning(remaining) if options.yes else ""
-    return remaining, f"{table}\n{warning}".rstrip("\n")
+    return _take_vote(admin, options, "RemoveMember", warn=options.yes)
+
+
+def _take_vote(
+    admin: AdminClient, options: argparse.Namespace, method: str, *, warn: bool, **fields: bool
+) -> Output:
+    response = admin.call(
+        method, seconds=MEMBER_SECONDS, node=options.node, force=options.force, **fields
+    )
+    members, table = _members(response["members"])
+    warning = tolerance_warning(members) if warn else ""
+    notes = admin.main.roster().notes if options.force else []
+    return members, "\n".join(filter(None, [table, warning, *notes]))
 
 
 def _number_argument(name: str, description: str, *, optional: bool = False) -> Flags:
@@ -193,18 +249,20 @@ def _number_argument(name: str, description: str, *, optional: bool = False) -> 
     return {name: {"type": positive_number, "help": description, **default}}
 
 
+_FORCE: Final = switch("--force", "Proceed even if some database has fewer voters than main")
+
 COMMANDS: Final[dict[str, tuple[Flags, Command]]] = {
     "status": ({}, _status),
-    "members": ({}, lambda admin, _: _members(admin.leader()["members"])),
+    "members": ({}, _list_members),
     "promote": (_number_argument("node", "ID of the learner to promote"), _promote),
-    "demote": (_number_argument("node", "ID of the voter to demote"), _demote),
-    "remove": (_number_argument("node", "ID of the node to remove") | YES, _remove),
+    "demote": (_number_argument("node", "ID of the voter to demote") | _FORCE, _demote),
+    "remove": (_number_argument("node", "ID of the node to remove") | YES | _FORCE, _remove),
     "transfer": (
         _number_argument(
             "node", "ID of the new leader (default: an up-to-date voter)", optional=True
         )
         | switch("--away", "Do nothing unless the node in --url is the leader"),
-        _transfer,
+        _on_one_database(_transfer),
     ),
     "unlock": (
         _number_argument(
@@ -212,7 +270,7 @@ COMMANDS: Final[dict[str, tuple[Flags, Command]]] = {
             "Number of the transaction, from the leader's status (default: the current holder)",
             optional=True,
         ),
-        _unlock,
+        _on_one_database(_unlock),
     ),
     "clock": (
         switch("--set", "Reset the log's clock to the majority of the nodes' clocks"),

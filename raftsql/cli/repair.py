@@ -60,8 +60,34 @@ def _repair(options: argparse.Namespace) -> int:
         index = admin.call("Repair", seconds=REPAIR_SECONDS, keep=options.keep)["index"]
         report = _wait_for_repair(admin, options.keep, index)
         advice = _summary(report, options.keep)
-    print(json.dumps(report, indent=2) if options.json else f"{_describe(report)}\n{advice}")
-    return 1 if _faulty(report) else 0
+    others = {name: _inspect(admin.for_database(name)) for name in admin.other_databases()}
+    if options.json:
+        print(json.dumps(report | ({"databases": others} if others else {}), indent=2))
+    else:
+        if others:
+            print(f"database {MAIN}:")
+        print(f"{_describe(report)}\n{advice}")
+        for name, other in others.items():
+            print(_describe_other(name, other))
+    is_faulty = any("problem" in each or _faulty(each) for each in (report, *others.values()))
+    return 1 if is_faulty else 0
+
+
+def _inspect(admin: AdminClient) -> dict[str, Any]:
+    try:
+        return admin.call("Inspect")
+    except CommandError as error:
+        return {"problem": str(error)}
+
+
+def _describe_other(name: str, report: dict[str, Any]) -> str:
+    """Describe a database other than the one in the URL."""
+    if "problem" in report:
+        return f"\ndatabase {name}: could not be checked: {report['problem']}"
+    if not _faulty(report):
+        return f"\ndatabase {name}: {_advice(report)}"
+    advice = f"put /{name} in --url, and {_advice(report)}"
+    return f"\ndatabase {name}:\n{_describe(report)}\n{advice}"
 
 
 def _wait_for_repair(admin: AdminClient, keep: int, index: int) -> dict[str, Any]:

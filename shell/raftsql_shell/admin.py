@@ -35,7 +35,7 @@ from raftsql_shell.channels import (
     load_credentials,
     open_channel,
 )
-from raftsql_shell.members import no_such_node
+from raftsql_shell.members import Roster, no_such_node
 from raftsql_shell.messages import to_dict
 from raftsql_shell.output import CommandError
 from raftsql_shell.reports import NO_LEADER
@@ -177,10 +177,30 @@ class AdminClient:
         """
         responded = [status for status in statuses if status.state]
         if not responded:  # Try again with a longer timeout, or raise the reason for the failure.
-            responded = [NodeStatus(*self._call_any("Status", self._known, CALL_SECONDS, {}))]
+            responded = [self.first_node()]
         leaders = [status for status in responded if status.state["role"] == "leader"]
         followers = [status for status in responded if status.state["leader_address"]]
         return max(leaders or followers or responded[:1], key=lambda status: status.state["term"])
+
+    def first_node(self) -> NodeStatus:
+        """Return the status of the first node in the URL that responds."""
+        return NodeStatus(*self._call_any("Status", self._known, CALL_SECONDS, {}))
+
+    def other_databases(self, node: str = "") -> list[str]:
+        """Return the databases besides `main`, according to `node` or else the leader.
+
+        A URL that names another database asks for only that one, so the list is then empty.
+        """
+        if self.database != routing.MAIN:
+            return []
+        status = self.call("Status", node) if node else self.leader()
+        return [database["name"] for database in status["databases"]]
+
+    def roster(self) -> Roster:
+        """Return the members, and how the other databases differ from them."""
+        statuses = self.statuses()
+        states = [status.state for status in statuses if status.state]
+        return Roster.of(self.closest_to_leader(statuses).state, states)
 
     def address_of(self, node: int) -> str:
         """Return the address at which this client reaches a member."""

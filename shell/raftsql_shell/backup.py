@@ -15,7 +15,7 @@ from typing import IO, TYPE_CHECKING, Any, Final
 
 from blake3 import blake3
 
-from raftsql_common import platform, routing
+from raftsql_common import platform
 from raftsql_common.exact_rows import exact_rows
 from raftsql_common.tokens import MAX_STATEMENT_CHARACTERS
 from raftsql_driver.errors import OperationalError
@@ -111,16 +111,6 @@ def send(admin: AdminClient, file: IO[bytes], size_bytes: int = 0) -> Any:
             "the leader did not report the result of the restore; check `raftsql status`"
         )
     return last
-
-
-def other_databases(admin: AdminClient, node: str = "") -> list[str]:
-    """Return the databases that a command on `main` leaves out, according to one node.
-
-    A URL that names another database asks for only that one, so the list is then empty.
-    """
-    if admin.database != routing.MAIN:
-        return []
-    return sorted(database["name"] for database in admin.call("Status", node)["databases"])
 
 
 def left_out_note(command: str, names: list[str]) -> str:

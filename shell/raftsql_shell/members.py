@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftsql_shell.formats import Row
 from raftsql_shell.output import CommandError, confirm, pluralize
@@ -30,6 +30,53 @@ def member_rows(members: list[Member]) -> list[Row]:
         )
         for member in members
     ]
+
+
+class Roster(NamedTuple):
+    """The members of `main`, and how the voters of the other databases differ from them."""
+
+    members: list[Member]
+    """Each member has `missing_databases`: those in which it should vote, but doesn't."""
+    databases: list[str]
+    problems: list[str]
+
+    @classmethod
+    def of(cls, view: dict[str, Any], statuses: list[dict[str, Any]]) -> Roster:
+        """Combine the status of the leader, or another `view`, with that of every known node."""
+        voters = {member["node_id"] for member in view["members"] if member["voter"]}
+        missing, problems = {}, []
+        for listed in view["databases"]:
+            name = listed["name"]
+            reports = {
+                status["node_id"]: report
+                for status in (view, *statuses)
+                for report in status["databases"]
+                if report["id"] == listed["id"]
+            }
+            ready = [report for report in reports.values() if report["ready"]]
+            newest = max(ready, key=lambda report: report["term"], default={"voters": ()})
+            unready = {node for node, report in reports.items() if not report["ready"]}
+            missing[name] = voters - ({*newest["voters"]} - unready)
+            if missing[name]:
+                problems.append(f"database {name} has no working voter on {_nodes(missing[name])}")
+            if extra := {*newest["voters"]} - voters:
+                problems.append(f"database {name} still needs the vote of {_nodes(extra)}")
+        members = [
+            member | {"missing_databases": [n for n in missing if member["node_id"] in missing[n]]}
+            for member in view["members"]
+        ]
+        return cls(members, list(missing), problems)
+
+    @property
+    def notes(self) -> list[str]:
+        """The lines that follow the table of members."""
+        if self.problems or not self.databases:
+            return [f"warning: {problem}" for problem in self.problems]
+        return [f"all {len(self.databases) + 1} databases have these voters"]
+
+
+def _nodes(nodes: set[int]) -> str:
+    return ", ".join(f"node {node}" for node in sorted(nodes))
 
 
 def build_in(fingerprint: str | None) -> str | None:
@@ -63,6 +110,8 @@ def confirm_removal(status: dict[str, Any], node: int) -> None:
     question = f"Permanently remove node {node} at {members.pop(node)['address']}?"
     if risk := _risk(list(members.values())):
         question = f"warning: without node {node}, the cluster will have {risk}\n{question}"
+    if names := [database["name"] for database in status["databases"]]:
+        question = f"node {node} will leave the databases main, {', '.join(names)}\n{question}"
     confirm(question)
 
 

@@ -25,6 +25,13 @@ def describe_holder(holder: dict[str, Any]) -> str:
     return text + (f"; last statement: {holder['statement']}" if holder.get("statement") else "")
 
 
+def only_main(others: list[str], hint: str) -> list[str]:
+    """Return a line that names the databases that a command has left out, if there are any."""
+    if not others:
+        return []
+    return [f"this covers only the database main, not {', '.join(others)}; {hint}"]
+
+
 def differences(report: dict[str, Any]) -> Iterator[str]:
     """Yield a line for each table that differs between nodes in a `verify` report."""
     for difference in report["differences"]:

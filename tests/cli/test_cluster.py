@@ -16,7 +16,7 @@ from typing import IO
 
 import pytest
 
-from raftsql.cli import backup, backup_files
+from raftsql.cli import backup_files
 from raftsql.cli.cluster import UNREACHABLE
 from raftsql.cli.main import main
 from raftsql_driver.conninfo import parse
@@ -227,7 +227,7 @@ def test_backup_follows_symlink(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
         return SimpleNamespace(index=1, size_bytes=6, digest=b"")
 
     monkeypatch.setattr(backup_files, "receive", received)
-    monkeypatch.setattr(backup, "other_databases", lambda *_: [])
+    monkeypatch.setattr(AdminClient, "other_databases", lambda *_: [])
     (tmp_path / "disk").mkdir()
     (tmp_path / "newest.db").symlink_to(tmp_path / "disk/copy.db")
     assert main(["backup", str(tmp_path / "newest.db"), "--unchecked"]) == 0

@@ -27,6 +27,9 @@ class Cluster:
         self.leader: int | None = 1
         self.choices: list[int] = []
 
+    def other_databases(self) -> list[str]:
+        return []
+
     def call(self, method: str, **fields: Any) -> dict[str, Any]:
         if method == "Repair":
             self.choices.append(fields["keep"])

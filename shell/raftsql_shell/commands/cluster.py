@@ -16,7 +16,7 @@ from raftsql_shell.members import (
     tolerance_warning,
 )
 from raftsql_shell.output import CommandError
-from raftsql_shell.reports import NO_LEADER, describe_holder, differences
+from raftsql_shell.reports import NO_LEADER, describe_holder, differences, only_main
 
 if TYPE_CHECKING:
     from raftsql_shell.admin import NodeStatus
@@ -83,7 +83,10 @@ def members(shell: Shell) -> None:
     `match` is the highest log index that the leader knows to be replicated on the member.
     `last contact` is the time since the leader last received a message from the member.
     """
-    _show_members(shell, shell.client.admin.leader()["members"])
+    roster = shell.client.admin.roster()
+    _show_members(shell, roster.members)
+    for note in roster.notes:
+        shell.note(note)
 
 
 @command(".leader")
@@ -101,6 +104,7 @@ def transfer(shell: Shell, node: str = "0") -> None:
     """Transfer leadership to NODE, or to the most up-to-date voter."""
     response = shell.client.admin.call("Transfer", node=_parse_node_id(node))
     shell.note(f"node {response['leader']} is now the leader")
+    _note_left_out(shell, "each database has its own leader")
 
 
 @command(".unlock")
@@ -115,6 +119,7 @@ def unlock(shell: Shell) -> None:
         if holder
         else "no transaction holds the write lock"
     )
+    _note_left_out(shell, "each database has its own write lock")
 
 
 @command(".promote NODE")
@@ -169,6 +174,7 @@ def snapshot(shell: Shell, node_id: str = "") -> None:
     response = admin.snapshot(node)
     row = (node, response["durable_index"], response["compacted_index"])
     shell.table(("node", "snapshot index", "compacted index"), [row])
+    _note_left_out(shell, "`raftsql snapshot` covers all")
 
 
 @command(".verify")
@@ -191,6 +197,12 @@ def verify(shell: Shell) -> None:
             "the nodes that responded are equal, but some nodes could not be checked"
         )
     shell.note(f"all nodes are equal at index {report['index']}")
+    _note_left_out(shell, "`raftsql verify` covers all")
+
+
+def _note_left_out(shell: Shell, hint: str) -> None:
+    for note in only_main(shell.client.admin.other_databases(), hint):
+        shell.note(note)
 
 
 def _parse_node_id(text: str) -> int:

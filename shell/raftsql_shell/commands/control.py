@@ -348,7 +348,7 @@ def backup_(shell: Shell, file: str, force: str = "") -> None:
     path = expand_path(file)
     result = backup.backup(shell.client.admin, path, force=bool(force))
     shell.note(f"backed up to {path} (index {result.index}, {result.size_bytes:,} bytes)")
-    if others := backup.other_databases(shell.client.admin):
+    if others := shell.client.admin.other_databases():
         shell.note(backup.left_out_note("backup", others))
 
 
@@ -369,7 +369,7 @@ def restore_(shell: Shell, file: str, yes: str = "") -> None:
         confirm(f"Replace the whole {shell.client.admin.label} with {path}?")
     index = backup.restore(shell.client.admin, path)
     shell.note(f"restored {path} at index {index}")
-    if others := backup.other_databases(shell.client.admin):
+    if others := shell.client.admin.other_databases():
         shell.note(backup.left_out_note("restore", others))
 
 
