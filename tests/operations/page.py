@@ -51,6 +51,7 @@ class Operator:
         substitutions: Mapping[str, str],
         systemctl: Callable[[str], None],
         release: Path = ROOT,
+        variables: Mapping[str, str] | None = None,
     ) -> None:
         """Create a shell.
 
@@ -59,13 +60,14 @@ class Operator:
             substitutions: Maps documented addresses and paths to those of the test cluster.
             systemctl: Simulates `systemctl VERB raftsql`. Receives the verb.
             release: The source tree that provides the `raftsql` command.
+            variables: Additional environment variables, such as `RAFTSQL_URL`.
         """
         self._substitutions = dict(substitutions)
         self._systemctl = systemctl
         self._directory = directory
         programs = directory / "bin"
         install_launcher(programs, forked=release == ROOT)
-        self._environment = environment(release)
+        self._environment = environment(release) | dict(variables or {})
         self._environment["PATH"] = f"{programs}:{os.environ['PATH']}"
 
     def run(self, command: str) -> subprocess.CompletedProcess[str]:

@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import sys
 import time
+from importlib import import_module
 from pathlib import Path
 
 from raftsql.cli.main import main
+from raftsql.databases import supervisor
 
 
 def inject(path: Path) -> None:
@@ -27,6 +29,10 @@ def inject(path: Path) -> None:
 
 
 if __name__ == "__main__":
-    directory = Path(sys.argv[sys.argv.index("--data-dir") + 1])
-    inject(directory.with_suffix(".skew"))
+    if sys.argv[1] == "child":
+        inject(Path(sys.argv[2]))
+        import_module("raftsql.databases.child").main()
+    skew = Path(sys.argv[sys.argv.index("--data-dir") + 1]).with_suffix(".skew")
+    inject(skew)
+    supervisor.COMMAND = (sys.executable, "-m", __spec__.name, "child", str(skew))  # type: ignore[assignment]
     sys.exit(main(sys.argv[1:]))

@@ -14,9 +14,11 @@ from pathlib import Path
 import pytest
 
 import raftsql as driver
+from tests.databases.hosts import call
 from tests.docs.markdown import ROOT
 from tests.operations.load import Load
 from tests.operations.page import Operator, block, environment
+from tests.operations.tenants import USERS, Tenants
 from tests.support.nodes import STABLE_LEADER, Cluster, Node, launch
 from tests.support.waiting import wait_until
 
@@ -221,3 +223,24 @@ def test_builds_that_compute_different_values(machines: list[Machine], release: 
         upgrade(second, ROOT)
     assert_sines(machines, [math.sin(1)] * 2)
     assert_verified(first)
+
+
+@pytest.mark.timeout(400)
+def test_upgrade_covers_every_database(tmp_path: Path, release: Path) -> None:
+    with Tenants(tmp_path) as tenants:
+        tenants.set_up()
+        operator = tenants.operator()
+        operator.run_all(block(UPGRADE, "raftsql verify"))
+        for node in tenants.nodes:
+            tenants.wait_for_voters()
+            assert node.stop() == 0
+            node.launch(node.command(), environment(release), release)
+            node.wait_for(lambda status: status["ready"], "the node to become ready")
+
+        def versions() -> set[int]:
+            return {call(tenants.url_of(name), "Status")["cluster_version"] for name in USERS}
+
+        wait_until(lambda: versions() == {2}, "the new cluster version in every database")
+        tenants.wait_for_voters()
+        operator.run_all(block(UPGRADE, "raftsql verify")[:1])
+        tenants.check()

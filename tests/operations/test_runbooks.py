@@ -1,113 +1,294 @@
-"""Follows the runbooks for a lost node and a lost quorum on real nodes."""
+"""Follows each runbook on a cluster with three databases, using the documented commands.
+
+Every test ends by checking the rows, the users and the voters of every database.
+"""
 
 from __future__ import annotations
 
+import json
+import shutil
+import subprocess
+import sys
+import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 import raftsql
-from tests.operations.documented import documented, voters
-from tests.operations.page import Operator, block
-from tests.support.nodes import Cluster, Node
+from raftsql_shell.output import CommandError
+from tests.databases.hosts import call, healthy, kill
+from tests.operations.page import block
+from tests.operations.tenants import USERS, Tenants
+from tests.operations.test_fatal_writes import HANG
+from tests.support.admin_cluster import corrupt_table, modify_offline
+from tests.support.nodes import Cluster, Node, wait_until_archived
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(400)]
 
-ROWS = 300
-LOST_QUORUM = "runbooks/lost-quorum.md"
-REPLACE_NODE = "runbooks/replace-node.md"
+
+def steps(runbook: str, *prefixes: str) -> list[str]:
+    """Return the commands of the runbook's blocks that start with these prefixes."""
+    return [command for prefix in prefixes for command in block(f"runbooks/{runbook}.md", prefix)]
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Tenants]:
+    with Tenants(tmp_path_factory.mktemp("tenants")) as tenants:
+        tenants.set_up()
+        yield tenants
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    with documented(tmp_path) as cluster:
-        with raftsql.connect(cluster.url, autocommit=True) as connection:
-            connection.execute("CREATE TABLE item(id INTEGER PRIMARY KEY)")
-            connection.executemany("INSERT INTO item VALUES (?)", [(n,) for n in range(ROWS)])
-        yield cluster
+def tenants(shared: Tenants) -> Tenants:
+    """The shared cluster. Its node IDs and leaders depend on the earlier tests."""
+    for node in shared.nodes:
+        for old in node.directory.parent.glob("data.*"):
+            shutil.rmtree(old)
+    return shared
 
 
-def operator_on(cluster: Cluster, node: Node, substitutions: dict[str, str]) -> Operator:
-    """Return a shell on the node's simulated machine."""
+def leader_of(tenants: Tenants, database: str) -> tuple[Node, int]:
+    """Return the node that leads a database, and its node ID in that database."""
 
-    def systemctl(verb: str) -> None:
-        if verb == "start":
-            node.start()
-        elif node.process is not None:
-            assert node.stop() == 0
+    def find() -> tuple[Node, int] | None:
+        statuses = [(node, call(node.url + database, "Status")) for node in tenants.nodes]
+        return next(((n, s["node_id"]) for n, s in statuses if s["role"] == "leader"), None)
 
-    directory = cluster.directory / f"operator{len(list(cluster.directory.glob('operator*')))}"
-    data_dir = {"/var/lib/raftsql/data": str(node.directory)}
-    return Operator(directory, substitutions | data_dir, systemctl)
+    return wait_until(find, f"a leader of {database}")
 
 
-def assert_complete_and_writable(cluster: Cluster) -> None:
-    with raftsql.connect(cluster.url, autocommit=True, timeout=20) as connection:
-        row = connection.execute("SELECT count(*) FROM item WHERE id < ?", (ROWS,)).fetchone()
-        assert row == (ROWS,)
-        connection.execute("CREATE TABLE written(a)")
+def wait_for_archive(tenants: Tenants, database: str) -> None:
+    wait_until_archived(lambda: call(leader_of(tenants, database)[0].url + database, "Status"))
 
 
-def test_recovers_from_lost_quorum_with_one_survivor(cluster: Cluster) -> None:
-    survivor, *lost = cluster.nodes
-    index = cluster.leader().status()["commit_index"]
-    wait_until(lambda: survivor.status()["applied_index"] >= index, "the survivor to catch up")
+def test_replace_node(tenants: Tenants) -> None:
+    for lost in tenants.nodes[1:]:
+        node_id = lost.status()["node_id"]
+        kill(lost)
+        operator = tenants.operator(lost, {"remove 3": f"remove {node_id}"})
+        operator.run_all(steps("replace-node", "raftsql members", "raftsql remove", "systemctl"))
+        tenants.wait_for_voters()
+        (verified,) = operator.run_all(steps("replace-node", "raftsql verify"))
+        assert "equal in all 3 databases" in verified.stdout
+        assert lost.status()["node_id"] != node_id
+    tenants.check()
+
+
+def test_corrupted_node(tenants: Tenants) -> None:
+    victim = tenants.nodes[2]
+    node_id = victim.status()["node_id"]
+    assert victim.stop() == 0
+    corrupt_table(victim.directory, "sqlite_raftsql_facts")
+    assert victim.start().wait_for_exit() == 3
+    operator = tenants.operator(victim, {"remove 3": f"remove {node_id}"})
+    operator.run_all(steps("corrupted-node", "raftsql remove", "mv "))
+    (status,) = steps("corrupted-node", "raftsql status")
+    wait_until(lambda: '"ready": true' in operator.run(status).stdout, "readiness")
+    tenants.wait_for_voters()
+    operator.run_all(steps("corrupted-node", "raftsql verify"))
+    tenants.check()
+
+
+def test_divergence(tenants: Tenants) -> None:
+    leader, node_id = leader_of(tenants, "orders")
+    directory = leader.directory / "databases" / healthy(leader, "orders")["id"]
+    modify_offline(directory, "UPDATE account SET cents = 7")
+    with tenants.connect("orders") as orders:
+        orders.execute("UPDATE account SET cents = cents + 1")
+
+    def inspect() -> str:
+        done = tenants.operator().run(*steps("divergence", "raftsql repair --url"))
+        return done.stdout if done.returncode == 1 and done.stdout.count("is blocked") == 2 else ""
+
+    assert "put /orders in --url" in wait_until(inspect, "a blocked repair")
+    operator = tenants.operator(None, {"--keep 1": f"--keep {node_id}"}, database="orders")
+    operator.run_all(steps("divergence", "raftsql repair --keep"))
+    tenants.wait_for_voters()
+    tenants.operator().run_all(["raftsql verify"])
+    tenants.check()
+
+
+def test_lost_quorum(tenants: Tenants) -> None:
+    first, survivor, third = tenants.nodes
+    tenants.operator().run_all(["raftsql verify"])  # The survivor has now applied every write.
+    for name in USERS:
+        wait_for_archive(tenants, name)
     node_id = survivor.status()["node_id"]
-    for node in lost:
-        node.kill()
-    substitutions = {
-        "--node 2": f"--node {node_id}",
-        "2=10.0.0.2:4001": f"{node_id}={survivor.address}",
-        "10.0.0.2:4001": survivor.address,
-    }
-    operator = operator_on(cluster, survivor, substitutions)
-
-    (status,) = operator.run_all(block(LOST_QUORUM, "raftsql status --json"))
-    assert '"last_index"' in status.stdout
-    operator.run_all(block(LOST_QUORUM, "raftsql backup"))
-    operator.run_all(block(LOST_QUORUM, "systemctl stop"))
-    (preview,) = block(LOST_QUORUM, "raftsql recover")
-    assert "--yes" in operator.run_all([preview])[0].stdout
-    operator.run_all(block(LOST_QUORUM, f"{preview} --yes"))
-    wait_until(survivor.is_leader, "the survivor to become the leader")
-    (verify,) = block(LOST_QUORUM, "raftsql verify")
-    operator.run_all([f"{verify} --file rescued.db"])
-
-    for node in lost:
-        operator_on(cluster, node, {}).run_all(block(LOST_QUORUM, "mv /var/lib/raftsql/data"))
-        node.wait_until_ready()
-    wait_until(lambda: len(voters(survivor)) == 3, "three voters")
-    assert set(voters(survivor)).isdisjoint({1, 2, 3} - {node_id})
-    assert_complete_and_writable(cluster)
-    operator.run_all([verify])
+    for node in (first, third):
+        kill(node)
+    operator = tenants.operator(survivor, {"--node 2": f"--node {node_id}", " 2=": f" {node_id}="})
+    status, backup = operator.run_all(steps("lost-quorum", "raftsql status", "raftsql backup"))
+    assert all(name in backup.stdout for name in USERS)
+    (branch,) = steps("lost-quorum", "raftsql branch")
+    operator.run_all([branch])
+    for each in json.loads(status.stdout)["databases"]:
+        name = each["name"]
+        operator.run_all([f"{branch.replace('archived', name)}/databases/{name}-{each['id']}"])
+    operator.run_all(steps("lost-quorum", "systemctl stop"))
+    (preview,) = steps("lost-quorum", "raftsql recover")
+    plan = operator.run_all([preview])[0].stdout
+    assert all(f"database {name}: the log ends" in plan for name in ("orders", "billing"))
+    operator.run_all(steps("lost-quorum", f"{preview} --yes"))
+    for node in (first, third):
+        tenants.operator(node).run_all(steps("lost-quorum", "mv "))
+    tenants.wait_for_voters()
+    operator.run_all(steps("lost-quorum", "raftsql verify"))
+    tenants.check()
 
 
-def test_replaces_node_after_machine_is_lost(cluster: Cluster) -> None:
-    first, _, lost = cluster.nodes
-    node_id = lost.status()["node_id"]
-    lost.kill()
-    substitutions = {
-        "remove 3": f"remove {node_id} --url {first.address}",
-        "members": f"members --url {first.address}",
-    }
-    operator = operator_on(cluster, lost, substitutions)
-    for prefix in ("raftsql members", "raftsql remove", "systemctl stop"):
-        operator.run_all(block(REPLACE_NODE, prefix))
-    wait_until(lambda: len(set(voters(first)) - {node_id}) == 3, "the new node to become a voter")
-    assert node_id not in voters(first)
-    assert_complete_and_writable(cluster)
+def test_deleted_rows(tenants: Tenants) -> None:
+    with tenants.connect("billing", "root") as billing:
+        wait_for_archive(tenants, "billing")
+        billing.execute("CREATE TABLE customers(id INTEGER PRIMARY KEY, name)")
+        billing.execute("INSERT INTO customers(name) VALUES ('Anna'), ('Boris')")
+        billing.execute("DELETE FROM customers")
+    wait_for_archive(tenants, "billing")
+    (history,) = steps("deleted-rows", "raftsql history")
+    (writes,) = tenants.operator(database="billing").run_all([f"{history} --json"])
+    entry = json.loads(writes.stdout)[-1]["entry"] - 1
+    with Cluster(tenants.directory) as temporary:
+        before = temporary.node(name="before")
+        actual = {"before --entry 48212": f"{before.directory} --entry {entry}"}
+        operator = tenants.operator(None, actual | {"127.0.0.1:4011": before.address}, "billing")
+        operator.run_all(steps("deleted-rows", "raftsql branch"))
+        before.start().wait_until_ready()
+        *_, rows = operator.run_all(steps("deleted-rows", "raftsql 127.0.0.1", "raftsql -f"))
+    assert rows.stdout.split() == ["id,name", "1,Anna", "2,Boris"]
+    tenants.check()
+
+
+def test_blocked_writes(tenants: Tenants) -> None:
+    with tenants.connect("orders", autocommit=False) as orders:
+        orders.execute("DELETE FROM account")
+        leader, _ = leader_of(tenants, "orders")
+        number = call(leader.url + "orders", "Status")["write_lock_holder"]["transaction"]
+        operator = tenants.operator(None, {"unlock 1207": f"unlock {number}"}, database="orders")
+        status, _ = operator.run_all(steps("blocked-writes", "raftsql status", "raftsql unlock"))
+        assert f"write lock  transaction {number}" in status.stdout
+        with pytest.raises(raftsql.TransactionLost):
+            orders.commit()
+    tenants.check()
+
+
+def test_hung_write(tenants: Tenants) -> None:
+    leader, _ = leader_of(tenants, "orders")
+    pid = healthy(leader, "orders")["pid"]
+    with (
+        tenants.connect("orders", statement_timeout=0.5) as orders,
+        pytest.raises(raftsql.OperationalError, match="could not interrupt"),
+    ):
+        orders.execute(HANG.replace("INTO t", "INTO account(cents)"))
+    wait_until(lambda: healthy(leader, "orders")["pid"] != pid, "a restart")
+    operator = tenants.operator()
+    wait_until(lambda: operator.run("raftsql status").stdout.startswith("healthy"), "health")
+    tenants.check()
+
+
+def test_clock_skew(tmp_path: Path) -> None:
+    program = (sys.executable, "-m", "tests.operations.skewed_node")
+    with Tenants(tmp_path, program=program) as tenants:
+        tenants.set_up()
+        for seconds in (365 * 86_400, 0):
+            for node in tenants.nodes:
+                node.directory.with_suffix(".skew").write_text(str(seconds))
+            wait_until(lambda: all(is_ahead(tenants, name) for name in USERS), "a frozen clock")
+        operator = tenants.operator()
+        shown, reset = operator.run_all(steps("clock-skew", "raftsql clock", "raftsql clock --set"))
+        assert (shown.stdout.count(" s ahead"), reset.stdout.count("not ahead")) == (3, 3)
+        assert not any(is_ahead(tenants, name) for name in USERS)
+        tenants.check()
+
+
+def is_ahead(tenants: Tenants, database: str) -> bool:
+    """Return whether a write gets a time that is days in the future."""
+    sql = "UPDATE account SET cents = unixepoch() WHERE id = 1 RETURNING cents - ? > 86400"
+    with tenants.connect(database) as connection:
+        return bool(connection.execute(sql, (time.time(),)).fetchall()[0][0])
+
+
+MIB = 1 << 20
+RESERVE = 60 * MIB
+
+
+@pytest.fixture
+def disks(tmp_path: Path) -> Iterator[list[Path]]:
+    """A small file system for each node."""
+    paths = [tmp_path / f"disk{number}" for number in (1, 2, 3)]
+    with ExitStack() as mounted:
+        for path in paths:
+            path.mkdir()
+            mount = ["mount", "-t", "tmpfs", "-o", "size=360M", "tmpfs", path]
+            if subprocess.run(mount, capture_output=True, check=False).returncode:
+                pytest.skip("mounting a file system requires root on Linux")
+            mounted.callback(subprocess.run, ["umount", "--lazy", path], check=True)
+        yield paths
+
+
+def error_of(tenants: Tenants, database: str, sql: str, *parameters: object) -> str:
+    """Run a write, and return its error if the disk is too full, or else an empty string."""
+    with tenants.connect(database, "root") as connection:
+        try:
+            connection.execute(sql, parameters)
+        except raftsql.OperationalError as error:
+            if error.sqlite_errorname != "SQLITE_FULL":
+                raise
+            return str(error)
+    return ""
+
+
+def pids_of(tenants: Tenants) -> list[int]:
+    return [call(node.url + name, "Status")["pid"] for node in tenants.nodes for name in USERS]
+
+
+def test_disk_full(tmp_path: Path, disks: list[Path]) -> None:
+    large = (
+        "CREATE TABLE large AS WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n"
+        " WHERE i < ?) SELECT zeroblob(10000) || i AS x FROM n"
+    )
+    small = "INSERT INTO spare VALUES (1)"
+    with Tenants(tmp_path, "--min-free-bytes", str(RESERVE)) as tenants:
+        tenants.set_up()
+        call(tenants.url_of(""), "CreateDatabase", name="unused")
+        assert not error_of(tenants, "orders", "CREATE TABLE spare(x)")
+        pids = pids_of(tenants)
+
+        # Each of these writes would fit alone, but together they exceed the disks.
+        rows = 0.45 * (min(shutil.disk_usage(disk).free for disk in disks) - RESERVE) // 10_300
+        with ThreadPoolExecutor() as threads:
+            errors = threads.map(lambda name: error_of(tenants, name, large, rows), USERS)
+            assert all("disk_shares" in error for error in errors)
+
+        def is_rejected() -> bool:
+            for disk in disks:  # The rejected writes release their space gradually.
+                with (disk / "other-data").open("ab") as file:
+                    file.write(bytes(max(0, shutil.disk_usage(disk).free - RESERVE * 2 // 3)))
+            return "reserve" in error_of(tenants, "orders", small)
+
+        wait_until(is_rejected, "a rejected write")
+        with pytest.raises(CommandError, match="disk space"):
+            call(tenants.url_of(""), "CreateDatabase", name="more")
+        operator = tenants.operator()
+        (snapshot,) = operator.run_all(steps("disk-full", "raftsql snapshot"))
+        assert snapshot.stdout.count("compacted") == 4
+        assert not error_of(tenants, "orders", "DELETE FROM spare")
+        operator.run_all(["raftsql database drop unused --yes"])
+        for disk in disks:
+            (disk / "other-data").unlink()
+        for name in USERS:
+            sql = "UPDATE account SET cents = 1"
+            wait_until(lambda: not error_of(tenants, name, sql), "writes to resume")  # noqa: B023
+        tenants.check()
+        assert pids == pids_of(tenants)
 
 
 def test_removed_node_reports_removal_and_is_not_ready(cluster: Cluster) -> None:
-    first, _, removed = cluster.nodes
-    node_id = removed.status()["node_id"]
-    substitutions = {"remove 3": f"remove {node_id} --url {first.address}"}
-    operator_on(cluster, first, substitutions).run_all(block(REPLACE_NODE, "raftsql remove"))
-    wait_until(
-        lambda: "removed from the cluster" in removed.output(), "the node to log its removal"
-    )
+    first, removed = cluster.start_nodes(2)
+    call(first.url, "RemoveMember", node=removed.status()["node_id"])
+    wait_until(lambda: "removed from the cluster" in removed.output(), "the node to log it")
     status = removed.status()
     assert status["role"] == "removed"
     assert not status["ready"]
