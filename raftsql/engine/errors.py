@@ -142,8 +142,15 @@ class Interrupted(Exception):
     """The work on the writer connection was rolled back because the node is shutting down."""
 
 
-class OverBudget(Exception):
-    """A statement was abandoned because it is not cheap. It has to run again without a budget."""
+class Detour(Exception):
+    """The plain path can't run a statement, and has left no effect. The general path must run it.
+
+    `reason` completes the sentence "The statement ..." for operators.
+    """
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(reason)
+        self.reason = reason
 
 
 class DatabaseLocked(Exception):

@@ -1,7 +1,7 @@
 """Applies committed entries and received snapshots to the database, in log order.
 
-The work runs in the writer thread, unless it only needs to commit cheap statements that have
-already executed. A RESTORE entry splits a batch: the installer replaces the database file, and the
+The work runs in the writer thread, unless the entries are plain statements that this leader has
+executed. A RESTORE entry splits a batch: the installer replaces the database file, and the
 rest of the batch is applied afterward.
 """
 
@@ -63,7 +63,7 @@ class Applier:
 
         Otherwise return None, and pass the results to `Replica.applied` later.
         """
-        short = self._replica.io.machine.pipeline.commits_cheaply(entries)
+        short = self._replica.io.machine.pipeline.applies_plainly(entries)
         job, done = partial(self._apply, entries), partial(self._applied, entries)
         results = self._database.submit(job, done, short=short)
         self._running = _Running(entries[-1].index, time.monotonic()) if results is None else None

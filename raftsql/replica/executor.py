@@ -13,7 +13,6 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Any, NoReturn, TypeVar
 
-from raftsql.engine.errors import DatabaseLocked
 from raftsql.util.threads import start_daemon
 
 T = TypeVar("T")
@@ -72,13 +71,17 @@ class SerialExecutor:
         if short and not self._queued:
             try:
                 return job()
-            except DatabaseLocked:
-                pass  # The job has had no effect yet. Retry it in the thread, where it can block.
             except BaseException as error:
-                job = partial(_raise, error)  # Report all errors the same way, via the thread.
+                self._report(error)
+                return None
         self._queued += 1
         self._jobs.put((job, done))
         return None
+
+    def _report(self, error: BaseException) -> None:
+        """Report the failure of an immediate job in the same way as all others, via the thread."""
+        self._queued += 1
+        self._jobs.put((partial(_raise, error), lambda _: None))
 
     async def run(self, job: Callable[[], T]) -> T:
         """Run a job in the thread and return its result.

@@ -120,6 +120,7 @@ class ReplicaLoop:
 
         # These `ReplicaIO` methods are bound directly, because wrappers would slow every request.
         self.on_database = database.submit
+        self.run_plain = database.run_plain
         self.query = self.read_executor.run
         self.now_ms = now_ms
         self.clock_ms = self.clock.now_ms

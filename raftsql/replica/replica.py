@@ -107,7 +107,7 @@ class Replica:
         self.io = io
         self.writes = PendingWrites()
         self.reads = PendingReads(node, io.query, io.now_ms)
-        lock = self.lock = WriteLock(io.now_ms)
+        lock = self.lock = WriteLock()
         proposer = self.proposer = Proposer(node, io, self.writes)
         commits = self.commits = PendingCommits(node, io, lock, proposer, self.writes)
         self.batcher = WriteBatcher(io, lock, proposer, commits, self.writes)
@@ -150,9 +150,8 @@ class Replica:
     @property
     def has_work(self) -> bool:
         """Whether `advance` may be able to make progress."""
-        if self.node.has_ready or self.reads.has_new or self.proposer.has_chunks:
-            return True
-        return self.lock.can_grant
+        is_due = self.node.has_ready or self.lock.is_due or self.reads.has_new
+        return is_due or self.proposer.has_chunks
 
     def _unavailable(self) -> str:
         return "the node is shutting down" if self.stopped else self.suspended
@@ -171,6 +170,8 @@ class Replica:
             write.reply.rejected(ErrorCode.NOT_LEADER, not_leader(self.known_leader))
         else:
             self.writes.enqueue(write)
+            if len(self.writes.queued) == 1:
+                self.batcher.take_place()
 
     def read(self, read: Read) -> None:
         if self.stopped or self.suspended or self.node.removed:
@@ -217,11 +218,15 @@ class Replica:
         This is safe because the Raft core holds back any message that depends on the save.
         """
         if self.leads:
-            self.batcher.take_place()
+            if self.writes.queued:
+                self.batcher.take_place()
             self.lock.grant()
             if self.lock.holder is None:
                 self.commits.flush()
-        self.proposer.advance_chunks()
+        else:
+            self.lock.is_due = False
+        if self.proposer.has_chunks:
+            self.proposer.advance_chunks()
         if self.reads.has_new:
             self.reads.begin()
         is_awaited = bool(self.reads.waiting or self.changes)
@@ -263,8 +268,8 @@ class Replica:
         is_applied = bool(ready.committed) and not self._applying
         # A new read may need a deferred apply.
         has_read = bool(ready.reads or ready.reads_rejected)
-        can_grant = self.leads and self.lock.can_grant
-        return is_saved or is_applied or has_read or can_grant or ready.role_change is not None
+        has_changed = self.lock.is_due or ready.role_change is not None
+        return is_saved or is_applied or has_read or has_changed
 
     def _defers_follower_apply(self) -> bool:
         """Return whether a follower should defer its next apply, and set a timer if so.
@@ -313,6 +318,12 @@ class Replica:
         if self.reads.follows_apply:
             self.reads.applied()
         self.scheduler.applied()
+        self._recheck_lock()
+
+    def _recheck_lock(self) -> None:
+        if self.writes.queued:
+            self.batcher.take_place()
+        self.lock.recheck()
 
     def installed(self, snapshot: SnapshotMeta) -> None:
         self.node.installed(snapshot)
@@ -362,6 +373,7 @@ class Replica:
         elif self.suspended:
             self.reads.stop(self.suspended)
         self.scheduler.expire(now)
+        self._recheck_lock()
 
     def suspend(self, reason: str, health: Health = Health.STUCK) -> None:
         """Stop applying entries and serving requests, because the database is unusable.

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from enum import Enum
+from operator import attrgetter
 from typing import Final, Protocol, assert_never
 
 from msgspec import Struct
@@ -138,9 +139,11 @@ class Write(Struct, eq=False):
     """The term in which the write was proposed."""
     observer: RequestObserver | None = None
     statement: Statement | Batch | None = None
-    """The decoded `body`, or None if the engine has to decode the body."""
-    exceeded_budget: bool = False
-    """Whether the write has turned out not to be cheap, so that it needs the writer thread."""
+    """The decoded `body`, or None if the general path has to decode the body."""
+    detour: str = ""
+    """The reason why the write takes the general path, or an empty string. See `Detour`."""
+    started_ms: int = 0
+    """The time on the replica's clock at which the write began to execute, or 0."""
     spent_ms: int = 0
     """The duration of an attempt that timed out and was requeued. It counts toward the timeout."""
 
@@ -274,6 +277,8 @@ MAX_QUEUED_WRITES = 20_000
 MAX_QUEUED_WRITE_BYTES = 64 << 20
 """Maximum total size of the writes that wait to be executed, in bytes."""
 
+_BODY: Final = attrgetter("body")
+
 _NOT_REPLICATED = "the node lost leadership before the write was replicated"
 
 
@@ -309,7 +314,7 @@ class PendingWrites:
                 break
             batch.append(self.queued.popleft())
         if self.queued:
-            self._queued_bytes -= sum(len(write.body) for write in batch)
+            self._queued_bytes -= sum(map(len, map(_BODY, batch)))
         else:
             self._queued_bytes = 0
         return batch
@@ -317,7 +322,7 @@ class PendingWrites:
     def put_back(self, writes: Sequence[Write]) -> None:
         """Return writes that a batch did not execute to the front of the queue."""
         self.queued.extendleft(reversed(writes))
-        self._queued_bytes += sum(len(write.body) for write in writes)
+        self._queued_bytes += sum(map(len, map(_BODY, writes)))
 
     def proposed(self, batch: Iterable[Write], proposal: Proposed) -> None:
         """Record that the writes were appended to the log at consecutive indexes."""

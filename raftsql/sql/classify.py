@@ -481,14 +481,6 @@ def _end_of_blank(sql: str) -> int:
     return end
 
 
-def may_touch_schema(sql: str) -> bool:
-    """Return whether a statement may be a CREATE INDEX or a DROP, or an EXPLAIN of one."""
-    if leading_word(sql) not in ("CREATE", "DROP", "EXPLAIN"):
-        return False
-    first = islice(iter_tokens(without_leading_blank(sql)), 6)  # EXPLAIN QUERY PLAN CREATE UNIQUE
-    return any(token.key in ("INDEX", "DROP") for token in first)
-
-
 def is_blank(sql: str) -> bool:
     """Return whether `sql` contains only whitespace, comments and semicolons."""
     return not without_leading_blank(sql)

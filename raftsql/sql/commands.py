@@ -185,6 +185,10 @@ class Effects(msgspec.Struct, array_like=True, frozen=True):
         return self.changes_rows and not needs_work
 
 
+PLAIN_WRITE: Final = Effects(changes_rows=True)
+"""The effects of a write that needs no work before or after its steps."""
+
+
 class LoggedRequest(msgspec.Struct, array_like=True, frozen=True):
     """A request as the leader executed it, with everything that a replay needs."""
 

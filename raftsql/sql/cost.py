@@ -14,8 +14,8 @@ Only running a statement can show that it meets all three. The event loop theref
 statement, and abandons it at the first violation. The statement then runs again elsewhere.
 
 The read connection (`engine/queries/inline_reader.py`) compiles new queries itself, so it checks
-their text and their tables first. The writer (`engine/statements/budget.py`) has compiled each
-statement in its thread before, so it checks the bytecode and the time that compiling took.
+their text and their tables first. The writer (`engine/writes/plain.py`) has compiled each statement
+in its thread before, so it checks the bytecode and the time that compiling took.
 """
 
 from __future__ import annotations
@@ -32,17 +32,12 @@ MAX_CHEAP_STEPS: Final = 20_000
 MAX_CHEAP_VALUE_BYTES: Final = 32 << 10
 """Maximum size of a parameter, a column, an intermediate value or a written row."""
 
-MAX_CHEAP_STATEMENTS: Final = 256
-"""Maximum number of cheap statements that run in the event loop as one job of the writer. The
-job may have to compile each of them again, so a statement that compiles slowly counts as several.
-That number is the statement's weight."""
-
 MAX_CHEAP_BYTES: Final = 64 << 10
-"""Maximum total size in bytes of the SQL and parameters of such a job."""
+"""Maximum size of a request on the writer connection, and of its result."""
 
 MAX_CHEAP_SECONDS: Final = 0.1
-"""Maximum duration of such a job. Abandoning a write is expensive, so this limit is too high to be
-reached when the operating system briefly pauses the process."""
+"""Maximum duration of a batch or a request on the writer connection. Abandoning a write is
+expensive, so this limit is too high to be reached when the operating system pauses the process."""
 
 MAX_CHEAP_INSTRUCTIONS: Final = 1_000
 """Maximum length of a statement's bytecode."""
@@ -88,17 +83,18 @@ CHEAP_FUNCTIONS: Final = words(
 
 _CALLS: Final = frozenset({"Function", "PureFunc", "AggStep", "AggStep1"})
 
-_SLOW_OPCODES: Final = frozenset({"Clear", "Count", "Program", "SorterSort", "VOpen", "VUpdate"})
-"""Instructions that process or sort a whole table, call a virtual table, or run a trigger or a
-foreign key action. SQLite doesn't check the budget while it returns from nested triggers."""
+_SLOW_OPCODES: Final = {
+    "Clear": "deletes a whole table",
+    "Count": "counts a whole table",
+    "Program": "fires a trigger or a foreign key action",
+    "SorterSort": "sorts without an index",
+    "VOpen": "uses a virtual table",
+    "VUpdate": "uses a virtual table",
+}
+"""Instructions that the budget can't limit. For example, SQLite doesn't check the budget while it
+returns from nested triggers."""
 
-_VARIABLE_OPCODES: Final = frozenset(
-    {"Column", "Concat", "Delete", "InitCoroutine", "Next", "Prev", *_CALLS}
-)
-"""Instructions that loop, touch an existing row, or compute a longer value."""
-
-_MAX_PLAIN_INSTRUCTIONS: Final = 200
-"""Maximum length of a program that runs without a budget. Each instruction can copy a parameter."""
+TOO_COMPLEX: Final = "is too complex"
 
 _DELETES_PER_ROW: Final = 2
 """A DELETE has one Delete instruction for the row, and one for the index entry that found it."""
@@ -110,39 +106,34 @@ the authorizer."""
 _CLAUSES: Final = words("from where group having order limit")
 
 
-def has_cheap_steps(program: Sequence[Any]) -> bool:
-    """Return whether a statement does little work between two checks of its budget.
+def obstacle_in(program: Sequence[Any]) -> str:
+    """Return why a statement may do much work between two checks of its budget, or "".
 
     `program` holds the rows of the statement's EXPLAIN. SQLite checks the budget in every iteration
     of a loop, so the work in between is at most one pass through the program. The limit on values
     doesn't stop SQLite from skipping or freeing a huge one, so a pass may touch only a few rows.
     """
     if len(program) > MAX_CHEAP_INSTRUCTIONS:
-        return False
+        return TOO_COMPLEX
     stored, read, deletes = set(), set(), 0
     for _, opcode, p1, _, _, operand, *_ in program:
         if opcode in _SLOW_OPCODES:
-            return False
-        if opcode in _CALLS and ascii_upper(operand.partition("(")[0]) not in CHEAP_FUNCTIONS:
-            return False
+            return _SLOW_OPCODES[opcode]
+        if opcode in _CALLS and ascii_upper(name := operand.split("(")[0]) not in CHEAP_FUNCTIONS:
+            return f"calls {name}()"
         if opcode == "Blob" and operand is None and p1 <= MAX_CHEAP_VALUE_BYTES:
             continue  # A small Bloom filter.
         length = p1 if opcode == "Blob" else len(operand or "")  # EXPLAIN cuts a blob at a NUL.
         if length > MAX_CHEAP_CHARACTERS // 2:  # The limit could cut an error message.
-            return False
+            return "contains a large constant"
         if opcode in ("OpenRead", "OpenWrite", "ReopenIdx"):
             stored.add(p1)
         elif opcode == "Column":
             read.add(p1)
         elif opcode == "Delete":  # SQLite also uses Delete for an update or a replacement.
             deletes += 1
-    return len(stored & read) <= MAX_CHEAP_TABLES and deletes <= _DELETES_PER_ROW
-
-
-def needs_budget(program: Sequence[Any]) -> bool:
-    """Return whether a statement with cheap steps could exceed the budget. A plain INSERT can't."""
-    is_long = len(program) > _MAX_PLAIN_INSTRUCTIONS
-    return is_long or any(opcode in _VARIABLE_OPCODES for _, opcode, *_ in program)
+    is_simple = len(stored & read) <= MAX_CHEAP_TABLES and deletes <= _DELETES_PER_ROW
+    return "" if is_simple else TOO_COMPLEX
 
 
 def has_cheap_text(sql: str, expensive_tables: Set[str]) -> bool:

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
-from itertools import dropwhile, pairwise
+from itertools import dropwhile, pairwise, repeat
 from typing import Final
 
 from raftsql.sql.commands import Parameters, Value
@@ -111,7 +111,7 @@ class InsertTemplate:
         executed with `parameters`."""
         if not self._fits(parameters):
             return RowidSource.UNKNOWN
-        explicit = sum(_is_explicit(slot, parameters) for slot in self._slots)
+        explicit = sum(map(_is_explicit, self._slots, repeat(parameters)))
         if explicit == 0:
             return RowidSource.GENERATED
         return RowidSource.EXPLICIT if explicit == self.row_count else RowidSource.UNKNOWN
@@ -131,6 +131,25 @@ class InsertTemplate:
         values: list[Value] = list(parameters) if isinstance(parameters, list) else []
         values += range(first_rowid, first_rowid + self.row_count)
         return [None if index is None else values[index] for index in self._order]
+
+
+@dataclass(frozen=True)
+class Insert:
+    """An INSERT into a table with rowids."""
+
+    table: str
+    template: InsertTemplate | None = None
+    """The rewritten statement, or None if the statement cannot be rewritten."""
+    highest_sql: str = ""
+    """If there is a template, a query for the table's highest rowid."""
+    exists_sql: str = ""
+    """If there is a template, a query for whether the table has a given rowid."""
+
+    @property
+    def size(self) -> int:
+        """The approximate number of characters in this object."""
+        template_size = 0 if self.template is None else self.template.size
+        return template_size + len(self.highest_sql) + len(self.exists_sql)
 
 
 def _is_explicit(slot: _Slot, parameters: Parameters) -> bool:

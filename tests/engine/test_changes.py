@@ -172,6 +172,7 @@ def test_concurrent_transaction_does_not_make_expiry_depend_on_batches(
     expiry_ms = log.clock_ms + changes.RETENTION_MS
     transaction = ConcurrentTransaction(pipeline, ON, ZERO_COUNTERS, None, ConcurrencyStats())
     assert isinstance(execute(transaction, "INSERT INTO t(a) VALUES (2)", clock_ms=expiry_ms), Done)
+    transaction.end_request(lambda: None, keep_lock=False)
     log.clock_ms = expiry_ms + 100
     harness.sql("INSERT INTO t(a) VALUES (3)")
     command = transaction.commit(request(settings=ON), clock_ms=log.clock_ms, check=lambda: None)
@@ -187,7 +188,7 @@ def test_concurrent_transaction_does_not_make_expiry_depend_on_batches(
 def test_commit_that_drops_changes_is_not_cheap(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, limit: str | None
 ) -> None:
-    sql = "INSERT INTO t(b) VALUES (1)"
+    sql, harness.log.tries_plain_path = "INSERT INTO t(b) VALUES (1)", True
     for _ in range(20):
         harness.sql(sql)
     if limit == "age":
@@ -195,7 +196,7 @@ def test_commit_that_drops_changes_is_not_cheap(
     elif limit == "size":
         monkeypatch.setattr(changes, "MAX_RETAINED_BYTES", 100)
     entry = harness.log.sql(sql, on=harness.machine)
-    assert harness.machine.pipeline.commits_cheaply([entry]) is (limit is None)
+    assert harness.machine.pipeline.applies_plainly([entry]) is (limit is None)
 
 
 def test_recording_stops_after_watch_expires(harness: Harness) -> None:

@@ -7,11 +7,11 @@ also execute on top of commits that are not applied yet. A round checks that:
 - Running the committed transactions on plain SQLite, in log order, gives every result that their
   clients saw, and the same data.
 - A follower that replays the log has the same data and the same change feed.
-- A transaction never conflicts while the other clients only roll back. The other clients still
-  evict the transaction from the writer connection, so a missed replay dependency would change one
-  of the transaction's results.
+- A transaction never conflicts while the other clients only roll back. A missed dependency in a
+  trial would change one of the transaction's results.
 - Transactions that only insert rows with generated rowids never conflict.
-- A replay in the event loop has a budget, and exceeding a budget changes no result.
+- The general path never runs in the event loop, and exceeding the budget of the plain path changes
+  no result. In some rounds, the plain path is turned off.
 """
 
 from __future__ import annotations
@@ -27,10 +27,9 @@ from typing import Any, Final
 from unittest.mock import patch
 
 from raftsql.engine.apply import StateMachine
-from raftsql.engine.statements import budget
 from raftsql.engine.statements.headers import COMMAND, HEADER_BYTES, kind_of
-from raftsql.engine.statements.interrupt import Check
-from raftsql.engine.transactions.concurrent import ConcurrentTransaction
+from raftsql.engine.statements.runner import Statements
+from raftsql.engine.writes import plain
 from raftsql.raft.messages import Entry
 from raftsql.raft.ready import Save
 from raftsql.replica.requests import Read, Write
@@ -51,7 +50,6 @@ from raftsql.sql.commands import (
     decode_write,
     encode,
 )
-from raftsql.sql.cost import MAX_CHEAP_STEPS
 from tests.fuzz.comparison import assert_equal
 from tests.fuzz.concurrent_workload import (
     COMMIT,
@@ -79,8 +77,8 @@ MODES: Final = [Mode.CONCURRENT] * 6 + [Mode.DEFERRED, Mode.IMMEDIATE]
 
 class Phase(Enum):
     MIXED = auto()
-    CHEAP = auto()
-    """A phase with only cheap statements, in which unapplied commits accumulate."""
+    PLAIN = auto()
+    """A phase with only plain statements, in which unapplied commits accumulate."""
     ONE_COMMITTER = auto()
     INSERTS = auto()
 
@@ -113,40 +111,29 @@ class Simulation:
         self.leader.io.save = self._save  # type: ignore[method-assign]
         self.history: list[Committed] = []
         self.stacked_steps = 0
-        """The number of steps in which a concurrent transaction ran on top of unapplied commits."""
+        """The number of trials that repeated statements on top of unapplied commits."""
         self.leader.lead()
         for sql in SCHEMA:
             self.leader.wrote(sql)
         if rng.random() < 0.5:
             self.leader.replica.write(Write(CommandKind.WATCH, b"", RecordingReply()))
             self.leader.settle()
-        self.leader.io.on_database = self._on_database  # type: ignore[method-assign]
+        self.leader.io.run_plain = self._run_plain  # type: ignore[method-assign]
+        self._is_plain_enabled = rng.random() < 0.85
 
-    def _on_database(
-        self, job: Callable[[], Any], done: Callable[[Any], None] = lambda _: None, *, short: bool
-    ) -> Any:
-        """Submit a database job.
-
-        Some jobs get so few steps that they exceed their budget. If the job runs in the event loop,
-        assert that every replay has a budget.
-        """
-        io, replay = self.leader.io, ConcurrentTransaction._replay
-        steps = self._rng.randrange(40) if self._rng.random() < 0.05 else MAX_CHEAP_STEPS
-
-        def run() -> Any:
-            with patch.multiple(budget, MAX_CHEAP_STEPS=steps, PENALTY_RUNS=1):
-                return job()
-
-        if not short or io.has_jobs:
-            return FakeIO.on_database(io, run, done, short=False)
-
-        def checked(transaction: ConcurrentTransaction, step: Any, check: Check) -> bool:
-            interrupter = io.machine.pipeline.writer.interrupter
-            assert interrupter.is_overdue, f"replayed in the event loop: {step.sql}"
-            return replay(transaction, step, check)
-
-        with patch.object(ConcurrentTransaction, "_replay", checked):
-            return run()
+    def _run_plain(self, job: Callable[[], Any]) -> Any:
+        """Run a job on the plain path. Some jobs get so few steps that they exceed their budget."""
+        budget = {"MAX_CHEAP_STEPS": self._rng.randrange(40), "CHECK_STEPS": 1}
+        stats, pipeline = self.leader.replica.scheduler.concurrency, self.leader.io.machine.pipeline
+        before, is_stacked = stats.replayed_statements, bool(pipeline.executed)
+        with (
+            patch.multiple(plain, PENALTY_RUNS=1, **(budget if self._rng.random() < 0.05 else {})),
+            patch.object(plain.PlainPath, "is_enabled", self._is_plain_enabled),
+            patch.object(Statements, "_start_request", _fail_in_event_loop),
+        ):
+            result = FakeIO.run_plain(self.leader.io, job)
+        self.stacked_steps += is_stacked and stats.replayed_statements > before
+        return result
 
     def _save(self, save: Save) -> bool:
         self.leader.stored += save.entries
@@ -157,8 +144,8 @@ class Simulation:
         rng, leader, workload = self._rng, self.leader, self._workload
         if phase is Phase.INSERTS:
             generators = workload.inserts()
-        elif phase is Phase.CHEAP:
-            generators = workload.cheap()
+        elif phase is Phase.PLAIN:
+            generators = workload.plain()
         elif rng.random() < 0.4:
             generators = workload.collisions() if phase is Phase.MIXED else workload.chains()
         else:  # Statements of a small subset are more likely to affect each other.
@@ -182,9 +169,6 @@ class Simulation:
 
     def _step(self, acknowledge_rate: float) -> None:
         rng, leader = self._rng, self.leader
-        pipeline = leader.io.machine.pipeline
-        if pipeline.executed and pipeline.transaction and pipeline.transaction.is_evictable:
-            self.stacked_steps += 1
         leader.io.wall_ms += 1
         if rng.random() < 0.5:
             leader.io.finish_jobs(1)
@@ -198,10 +182,10 @@ class Simulation:
     def _client(self, phase: Phase, number: int, generators: list[Generator]) -> Process:
         rng = self._rng
         may_commit = phase is not Phase.ONE_COMMITTER or number == 0
-        may_conflict = phase in (Phase.MIXED, Phase.CHEAP) or not may_commit
+        may_conflict = phase in (Phase.MIXED, Phase.PLAIN) or not may_commit
         for _ in range(TRANSACTIONS):
             settings = Settings.FOREIGN_KEYS
-            if phase is not Phase.CHEAP and rng.random() < 0.05:
+            if phase is not Phase.PLAIN and rng.random() < 0.05:
                 settings |= rng.choice([Settings.RECURSIVE_TRIGGERS, Settings.DEFER_FOREIGN_KEYS])
             if may_commit and rng.random() < 0.2:
                 yield from self._autocommit(settings, self._request(phase, generators, 0))
@@ -218,7 +202,7 @@ class Simulation:
 
     def _request(self, phase: Phase, generators: list[Generator], order: int) -> list[Query]:
         rng = self._rng
-        if phase is Phase.CHEAP or rng.random() < 0.93:
+        if phase is Phase.PLAIN or rng.random() < 0.93:
             return [rng.choice(generators)(order)]
         tables, is_unique = rng.choices(["items", "notes"], k=3), phase is Phase.INSERTS
         return [self._workload.insert(t, is_unique=is_unique, is_batch=False) for t in tables]
@@ -233,7 +217,9 @@ class Simulation:
             work, body = Work.MANY, statement.body
         else:
             work, body = Work.EXECUTE, encode(statement)
-        self.leader.replica.write(Write(CommandKind.WRITE, body, reply, settings, work=work))
+        write = Write(CommandKind.WRITE, body, reply, settings, work=work)
+        write.statement = None if work is Work.SCRIPT else statement
+        self.leader.replica.write(write)
         yield reply
         requests = [(queries, _outcome(reply))]
         self.history.append(Committed(settings, True, requests, (reply.indexes[0], False)))
@@ -282,6 +268,10 @@ class Simulation:
         transaction.execute(TransactionRequest(statements, 100, reply), read)
         self.leader.replica.reads.begin()
         return reply
+
+
+def _fail_in_event_loop(*_: object) -> None:
+    raise AssertionError("the general path has run in the event loop")
 
 
 def _statement(query: Query) -> Statement | Batch:
@@ -376,6 +366,6 @@ def run_round(directory: Path, seed: int, note: Callable[[str], None]) -> str:
         check_serializable(simulation.history, leader)
         check_follower(directory / "follower.db", leader, rng)
     return (
-        f"{len(simulation.history)} committed, {simulation.stacked_steps} steps on unapplied"
+        f"{len(simulation.history)} committed, {simulation.stacked_steps} trials on unapplied"
         f" commits, {leader.replica.scheduler.concurrency}"
     )

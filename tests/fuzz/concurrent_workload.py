@@ -107,7 +107,7 @@ class Workload:
             lambda order: self._child(order) if order else self.insert("orders", is_unique=True),
         ]
 
-    def cheap(self) -> list[Generator]:
+    def plain(self) -> list[Generator]:
         """Return generators of statements that can run on top of unapplied commits."""
         plain, key = self._plain, self._key
         return [
@@ -150,7 +150,7 @@ class Workload:
         plain, key, table, rng = self._plain, self._key, self._table, self._rng
         return [
             *self.inserts(),
-            *self.cheap(),
+            *self.plain(),
             *self.chains(),
             lambda _: self.insert(table(), is_unique=False),
             lambda _: self.insert(table(), is_unique=False),

@@ -3,6 +3,10 @@
 Two databases get the same random schema and rows. In the second database, the tables for which the
 user `ann` has no grant are then modified. Every query and write by `ann` must still have the same
 result on both databases.
+
+Writes take the plain path on the first database if they can, and the general path on the second.
+Some writes run several times while a grant is revoked and given again, so an outdated plan would
+also cause a difference.
 """
 
 from __future__ import annotations
@@ -19,7 +23,7 @@ from raftsql.engine.files.checksum import checksum_file
 from raftsql.engine.queries.reader import ConnectionCounters, Page
 from raftsql.engine.sqlite.schema import OBJECTS_SQL, Schema
 from raftsql.session.admission import AdmittedRequest
-from raftsql.sql.access import AddUser, Grant, Role
+from raftsql.sql.access import AddUser, Grant, Revoke, Role
 from raftsql.sql.admission import statement_info
 from raftsql.sql.classify import StatementKind
 from raftsql.sql.commands import CommandKind, Settings, of_user
@@ -59,10 +63,15 @@ def run_round(directory: Path, seed: int, note: Callable[[str], None]) -> str:
     rng = Random(seed)
     grammar = Grammar(rng)
     databases = [Harness(directory / "one.db"), Harness(directory / "other.db")]
+    databases[0].log.tries_plain_path = True
 
     def write(sql: str, settings: Settings, benches: list[Harness]) -> list[Any]:
         note(sql)
         return [harness.sql(sql, settings=settings, checks=MAX_CHECKS) for harness in benches]
+
+    def change_access(change: object, by: Settings = ROOT) -> None:
+        for harness in databases:
+            harness.apply(harness.log.append(CommandKind.ACCESS, change, settings=by))
 
     while len(databases[0].log.entries) < STATEMENTS:
         sql = grammar.generate("define" if len(grammar.columns) < 6 else "statement")
@@ -70,13 +79,10 @@ def run_round(directory: Path, seed: int, note: Callable[[str], None]) -> str:
             write(sql, Settings.FOREIGN_KEYS, databases)
             grammar.load_schema(databases[0].path)
     granted, secret = _split_tables(databases[0].path, rng)
-    for harness in databases:
-        harness.apply(harness.log.append(CommandKind.ACCESS, AddUser("root", b"", Role.ADMIN)))
-        harness.apply(harness.log.append(CommandKind.ACCESS, AddUser("ann", b""), settings=ROOT))
-        for table in granted:
-            role = Role.WRITE if len(table) % 2 else Role.READ
-            change = Grant("ann", role, table)
-            harness.apply(harness.log.append(CommandKind.ACCESS, change, settings=ROOT))
+    change_access(AddUser("root", b"", Role.ADMIN), Settings.FOREIGN_KEYS)
+    change_access(AddUser("ann", b""))
+    for table in granted:
+        change_access(Grant("ann", _role_for(table), table))
     for table in secret:
         for sql in (
             f"DELETE FROM {quoted(table)} WHERE rowid % 2",
@@ -98,7 +104,13 @@ def run_round(directory: Path, seed: int, note: Callable[[str], None]) -> str:
             sql = grammar.generate(rng.choice(["insert", "update", "delete", "search"]))
             if not _is_admitted_write(sql):
                 continue
-            results = [repr(result) for result in write(sql, ANN, databases)]
+            runs = [write(sql, ANN, databases) for _ in range(rng.choice([1, 3]))]
+            if len(runs) > 1 and granted:
+                table = rng.choice(granted)
+                for change in Revoke("ann", table), Grant("ann", _role_for(table), table):
+                    change_access(change)
+                    runs += [write(sql, ANN, databases) for _ in range(3)]
+            results = [repr(each) for each in zip(*runs, strict=True)]
             assert _checksums(databases[0], granted) == _checksums(databases[1], granted), (
                 f"written by {sql}"
             )
@@ -113,7 +125,11 @@ def run_round(directory: Path, seed: int, note: Callable[[str], None]) -> str:
             f"{sql}\n  {results[0]:.300}\n  {results[1]:.300}\n  has {granted}"
         )
         allowed += "may not" not in results[0]
-    return f"{allowed} of {ATTEMPTS} allowed"
+    return f"{allowed} of {ATTEMPTS} allowed, {databases[0].log.plain_writes} plain writes"
+
+
+def _role_for(table: str) -> Role:
+    return Role.WRITE if len(table) % 2 else Role.READ
 
 
 def _is_admitted_write(sql: str) -> bool:

@@ -2,6 +2,9 @@
 
 This module takes the place of Raft and of the replica loop. It calls the engine in the same order
 as the replica loop does, but the caller decides when entries are committed and applied.
+
+Most statements try the plain path first, often with a tiny budget. Some autocommit writes run on
+both paths, which must produce the same result and the same command.
 """
 
 from __future__ import annotations
@@ -15,19 +18,15 @@ from typing import Final, TypeVar
 from unittest.mock import patch
 
 from raftsql.engine.apply import StateMachine
-from raftsql.engine.errors import OverBudget
+from raftsql.engine.errors import Detour
 from raftsql.engine.queries.reader import Page
-from raftsql.engine.sqlite.authorizer import AuthorizerMode
-from raftsql.engine.statements import budget
 from raftsql.engine.statements.interrupt import Check
-from raftsql.engine.statements.runner import COMMAND_ERRORS
-from raftsql.engine.transactions.large_results import LargeResult
 from raftsql.engine.transactions.ordinary import OpenTransaction
+from raftsql.engine.writes import plain
 from raftsql.engine.writes.pipeline import Executed
 from raftsql.raft.messages import Entry, EntryKind
 from raftsql.replica.requests import Read
 from raftsql.session.admission import AdmittedRequest
-from raftsql.sql.classify import leading_word
 from raftsql.sql.commands import (
     Batch,
     CommandKind,
@@ -36,11 +35,12 @@ from raftsql.sql.commands import (
     Failed,
     Settings,
     Statement,
+    Work,
     decode_result,
+    encode,
 )
-from raftsql.sql.cost import MAX_CHEAP_STEPS
 from raftsql_common.frames import decode_rows
-from tests.support.engine import TIMED_OUT, Log, request
+from tests.support.engine import TIMED_OUT, Log, execute_plain, make_plan, plain_path, request
 from tests.support.readers import Outcome, Readers
 
 T = TypeVar("T")
@@ -111,15 +111,25 @@ class ReplicaSet:
         self._previous = None
         write = request(work=admitted.work, settings=settings)
         write.body = admitted.body
-        pipeline = self.leader.machine.pipeline
-        self._examine(admitted.statements[0], settings, seed)
-
-        def execute() -> Executed | None:
+        machine, clock_ms, command = self.leader.machine, self.log.clock_ms, None
+        if admitted.work is Work.EXECUTE:
+            write.statement = admitted.statements[0]
+            self._make_plan(write.statement, settings, seed)
+            command = self._try_plain(
+                lambda: execute_plain(machine, write, clock_ms=clock_ms, seed=seed), seed
+            )
+        if command is None or seed % 3 == 0:
+            if command is not None:
+                machine.pipeline.withdraw(command)
             check = self._timeout(checks)
-            return pipeline.execute(write, clock_ms=self.log.clock_ms, seed=seed, check=check)
-
-        command = self._try_budget(execute, seed) if pipeline.is_cheap_request(write) else execute()
-        assert command is not None
+            general = machine.pipeline.execute(write, clock_ms=clock_ms, seed=seed, check=check)
+            assert general is not None
+            if command is not None and general.result != encode(TIMED_OUT):
+                self.counts["on both paths"] += 1
+                assert (command.result, command.payload) == (general.result, general.payload), (
+                    f"the paths differ: {command!r:.300}, instead of {general!r:.300}"
+                )
+            command = general
         return self._append(command)
 
     def command(self, kind: CommandKind, body: object, **header: object) -> Done | Failed:
@@ -132,7 +142,7 @@ class ReplicaSet:
 
     def begin(self, settings: Settings) -> None:
         """Begin a transaction, on top of the uncommitted ones if the scheduler would allow it."""
-        if self._previous != settings or not self.leader.machine.pipeline.is_cheap:
+        if self._previous != settings or not self.leader.machine.pipeline.is_plain:
             self.replicate()
         self._previous = settings
         self.transaction = self.leader.machine.begin_transaction(settings)
@@ -141,28 +151,22 @@ class ReplicaSet:
         self, statement: Statement | Batch, settings: Settings, seed: int, checks: int
     ) -> Done | Failed:
         """Execute a statement in the open transaction."""
-        transaction, pipeline = self.transaction, self.leader.machine.pipeline
+        transaction, machine, clock_ms = self.transaction, self.leader.machine, self.log.clock_ms
         assert transaction is not None
-        is_simple = isinstance(statement, Statement) and settings == transaction.settings
+        result: Done | Failed | None = None
+        if isinstance(statement, Statement) and settings == transaction.settings:
+            self._make_plan(statement, settings, seed)
 
-        def execute() -> Done | Failed:
-            result = transaction.change_settings(settings) or transaction.execute(
-                statement, clock_ms=self.log.clock_ms, seed=seed, check=self._timeout(checks)
-            )
-            if isinstance(result, LargeResult):
-                rows = [list(row) for _, page in result.pages() for row in decode_rows(page)]
-                return Done(
-                    result.changes, transaction.counters.last_insert_rowid, result.columns, rows
-                )
-            return result
+            def execute() -> Done:
+                job = plain_path(machine, settings)
+                return transaction.execute_plain(job, statement, clock_ms, seed)
 
-        if is_simple:
-            self._examine(statement, settings, seed)
-        if is_simple and pipeline.is_cheap_statement(statement.sql, settings):
-            result = self._try_budget(execute, seed) if pipeline.can_redo else execute()
-        else:
+            result = self._try_plain(execute, seed)
+        if result is None:
             self.replicate()
-            result = execute()
+            result = transaction.change_settings(settings) or transaction.execute(
+                statement, clock_ms=clock_ms, seed=seed, check=self._timeout(checks)
+            )
         if isinstance(result, Failed) and result.ended:
             self.roll_back()
         return result
@@ -184,32 +188,20 @@ class ReplicaSet:
             self.transaction.roll_back()
             self.transaction = None
 
-    def _examine(self, statement: Statement | Batch, settings: Settings, seed: int) -> None:
+    def _make_plan(self, statement: Statement | Batch, settings: Settings, seed: int) -> None:
         """Make most statements known to the leader, as if they had run before."""
-        writer, sql = self.leader.machine.pipeline.writer, statement.sql
-        if seed % 4 == 0 or isinstance(statement, Batch) or writer.settings != settings:
-            return
-        if leading_word(sql) not in ("SELECT", "INSERT", "REPLACE", "UPDATE", "DELETE", "WITH"):
-            return
-        authorizer, compiler = writer.authorizer, writer.statements.compiler
-        with patch.object(authorizer, "mode", AuthorizerMode.CLIENT), suppress(*COMMAND_ERRORS):
-            compiled = compiler.describe(sql)
-            compiler.remember(sql, compiled)
-            compiler.examine(sql, statement.parameters, compiled)
+        machine = self.leader.machine
+        if seed % 4 and isinstance(statement, Statement) and machine.settings == settings:
+            make_plan(machine, statement)
 
-    def _try_budget(self, job: Callable[[], T], seed: int) -> T:
-        """Run a job under a budget, which is often tiny. If necessary, run it again without one."""
-        pipeline = self.leader.machine.pipeline
-        steps = (seed + len(self.log.entries)) % 60
-        steps = steps if steps < 45 else MAX_CHEAP_STEPS
-        with patch.multiple(budget, MAX_CHEAP_STEPS=steps, PENALTY_RUNS=0):
-            result = pipeline.within_budget(job, lambda: 0)
-        if not isinstance(result, OverBudget):
-            self.counts["within budget"] += 1
-            return result
-        self.counts["over budget"] += 1
-        self.replicate()
-        return job()
+    def _try_plain(self, job: Callable[[], T | None], seed: int) -> T | None:
+        """Run a job on the plain path, often with a tiny budget. Return None after a detour."""
+        steps, result = (seed + len(self.log.entries)) % 120, None
+        budget = {"MAX_CHEAP_STEPS": steps, "CHECK_STEPS": 1} if steps < 45 else {}
+        with patch.multiple(plain, PENALTY_RUNS=0, **budget), suppress(Detour):
+            result = job()
+        self.counts["general" if result is None else "plain"] += 1
+        return result
 
     def _append(self, command: Executed) -> Done | Failed:
         assert command.chunks is None, "the fuzzer's writes fit in one entry"

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from raftsql.engine.writes.pipeline import Pipeline
 from tests.support.replica_harness import ReplicaHarness
 
 HarnessFactory = Callable[..., ReplicaHarness]
@@ -46,13 +45,6 @@ def leader(make_harness: HarnessFactory) -> ReplicaHarness:
 
 
 @pytest.fixture
-def cheap_statements(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Treat all statements except DDL and WITH as cheap enough for the event loop, even on first
-    use, and run them without a budget.
-    """
-    monkeypatch.setattr(
-        Pipeline,
-        "weight",
-        lambda self, sql, settings: None if sql.startswith(("WITH", "CREATE", "SAVEPOINT")) else 1,
-    )
-    monkeypatch.setattr(Pipeline, "within_budget", lambda self, job, now_ms: job())
+def known_statements(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let ordinary statements take the plain path at their first use, instead of their third."""
+    monkeypatch.setattr(ReplicaHarness, "knows_statements", True)

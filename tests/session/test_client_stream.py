@@ -97,7 +97,7 @@ def test_leader_does_not_decode_an_admitted_write_again(
     harness.execute("CREATE TABLE other (a)")
     if has_reservation:
         harness.execute("INSERT INTO t (y) VALUES (1)", transaction=1, begin=Begin.CONCURRENT)
-    assert harness.stage.io.machine.pipeline.reservations.is_empty is not has_reservation
+    assert bool(harness.stage.io.machine.pipeline.reservations.tables) is has_reservation
     for module in (runner, pipeline, reservations):
         for name in ("decode_statement", "decode_many"):
             monkeypatch.setattr(module, name, None, raising=False)

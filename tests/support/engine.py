@@ -6,19 +6,25 @@ import shutil
 import tempfile
 import weakref
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import cached_property
 from itertools import count
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import apsw
 
 from raftsql.engine.apply import StateMachine
+from raftsql.engine.errors import Detour
 from raftsql.engine.sqlite import system_tables
+from raftsql.engine.sqlite.authorizer import AuthorizerMode
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.engine.statements.interrupt import Check
+from raftsql.engine.statements.runner import COMMAND_ERRORS
 from raftsql.engine.transactions.ordinary import OpenTransaction
 from raftsql.engine.writes.pipeline import Executed
+from raftsql.engine.writes.plain import PlainPath, obstacle
 from raftsql.raft.messages import Entry, EntryKind
 from raftsql.replica.requests import CommandReply, Write
 from raftsql.sql import commands
@@ -53,6 +59,42 @@ def request(body: object = None, **fields: Any) -> Write:
     return Write(CommandKind.WRITE, commands.encode(body), CommandReply(), **fields)
 
 
+def plain_path(machine: StateMachine, settings: int = commands.Settings.FOREIGN_KEYS) -> PlainPath:
+    """Start a job on the plain path that has unlimited time and disk space. Raises Detour."""
+    return PlainPath(machine.pipeline, settings, lambda: 0, lambda _: None)
+
+
+def execute_plain(
+    machine: StateMachine, write: Write, *, clock_ms: int = CLOCK_MS, seed: int = 1
+) -> Executed | None:
+    """Execute an autocommit write on the plain path. Return None if it takes a detour."""
+    with suppress(Detour), machine.guard:
+        plain = plain_path(machine, write.settings)
+        plain.open()
+        return plain.execute(write, clock_ms, seed)
+    return None
+
+
+def is_plain(machine: StateMachine, sql: str) -> bool:
+    """Return whether the leader has a plan that lets a statement take the plain path."""
+    return not obstacle(machine.pipeline, Statement(sql))
+
+
+def make_plan(machine: StateMachine, statement: Statement) -> None:
+    """Let the leader make its plan for a statement, as if the statement had run twice."""
+    if leading_word(sql := statement.sql) not in _PLANNED_WORDS:
+        return
+    compiler = machine.statements.compiler
+    with patch.object(machine.authorizer, "mode", AuthorizerMode.CLIENT), suppress(*COMMAND_ERRORS):
+        plan = compiler.describe(sql)
+        if not plan.effects.changes_schema:
+            compiler.remember(sql, plan)
+            compiler.examine(sql, statement.parameters, plan)
+
+
+_PLANNED_WORDS = "SELECT", "INSERT", "REPLACE", "UPDATE", "DELETE", "WITH"
+
+
 def logged_write(sql: str, *, after: Sequence[str] = (), clock_ms: int, **header: Any) -> bytes:
     """Return the log payload of a leader that executed `sql` after the statements in `after`."""
     log = Log()
@@ -72,6 +114,9 @@ class Log:
     def __init__(self) -> None:
         self.entries: list[Entry] = []
         self.clock_ms = CLOCK_MS
+        self.tries_plain_path = False
+        """Whether writes try the plain path first. Otherwise they all take the general path."""
+        self.plain_writes = 0
 
     @cached_property
     def _leader(self) -> StateMachine:
@@ -109,8 +154,11 @@ class Log:
         is_vacuum = isinstance(body, Statement) and leading_word(body.sql) == "VACUUM"
         if is_vacuum and "INTO" not in body.sql:
             return self.append(CommandKind.VACUUM, body, **header)
-        pinned, pipeline = self._pinned(header), (on or self._updated_leader()).pipeline
-        command = pipeline.execute(request(body, **header), check=timeout_after(checks), **pinned)
+        pinned, machine = self._pinned(header), on or self._updated_leader()
+        write = request(body, **header)
+        command = execute_plain(machine, write, **pinned) if self.tries_plain_path else None
+        self.plain_writes += command is not None
+        command = command or machine.pipeline.execute(write, check=timeout_after(checks), **pinned)
         assert command is not None
         return self.plain(EntryKind.COMMAND, command.payload)
 

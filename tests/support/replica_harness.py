@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from raftsql.engine.apply import StateMachine
+from raftsql.engine.errors import Detour
 from raftsql.engine.queries.reader import Page, ServerCursor
 from raftsql.engine.statements.interrupt import DiskCheck
 from raftsql.raft.config import Config
@@ -55,7 +56,7 @@ from raftsql.sql.commands import (
     encode,
 )
 from raftsql_common.frames import decode_rows
-from tests.support.engine import logged_write
+from tests.support.engine import logged_write, make_plan
 from tests.support.readers import Readers
 
 
@@ -167,6 +168,11 @@ class FakeIO:
         self._jobs.append(lambda: done(job()))
         return None
 
+    def run_plain(self, job: Callable[[], Any]) -> Any:
+        if self.database_paused or self._jobs:
+            raise Detour("arrives while the writer thread is busy")
+        return job()
+
     @property
     def has_jobs(self) -> bool:
         """Whether database jobs are pending and not paused."""
@@ -228,6 +234,9 @@ class FakeIO:
 
 class ReplicaHarness:
     """Node 1 of a cluster, with methods that act as its peers and its clients."""
+
+    knows_statements = False
+    """Whether the leader gets a plan for each statement in advance, as if it had run before."""
 
     def __init__(self, directory: Path, nodes: int, **limits: int) -> None:
         self.peers = list(range(2, nodes + 1))
@@ -344,15 +353,21 @@ class ReplicaHarness:
 
     # Clients.
 
+    def statement(self, sql: str, parameters: Parameters = None) -> Statement:
+        """Return a statement that a client is about to send."""
+        statement = Statement(sql, parameters)
+        if self.knows_statements and self.replica.leads and not self.io.machine.is_stopped:
+            make_plan(self.io.machine, statement)
+        return statement
+
     def write(self, sql: str, *parameters: Any, **fields: Any) -> RecordingReply:
         """Queue an autocommit write.
 
         The replica starts the write in the next iteration of its loop.
         """
-        reply = RecordingReply()
-        self.replica.write(
-            Write(CommandKind.WRITE, encode(Statement(sql, list(parameters))), reply, **fields)
-        )
+        reply, statement = RecordingReply(), self.statement(sql, list(parameters))
+        body = encode(statement)
+        self.replica.write(Write(CommandKind.WRITE, body, reply, statement=statement, **fields))
         return reply
 
     def wrote(self, sql: str, *parameters: Any) -> Done:
@@ -409,7 +424,7 @@ class Client:
     ) -> RecordingReply:
         """Run a statement, or several as one request."""
         reply = RecordingReply()
-        statements = [Statement(sql) for sql in texts]
+        statements = [self.harness.statement(sql) for sql in texts]
         limits = StatementLimits(timeout_ms)
         request = TransactionRequest(statements, size, reply, deadline_ms, limits=limits)
         self.transaction.execute(request, None)
@@ -422,7 +437,8 @@ class Client:
         """Run a statement that the client has classified as read-only."""
         reply = RecordingReply()
         read = Read(sql, parameters, reply)
-        self.transaction.execute(TransactionRequest([Statement(sql, parameters)], 10, reply), read)
+        statement = self.harness.statement(sql, parameters)
+        self.transaction.execute(TransactionRequest([statement], 10, reply), read)
         self.harness.settle()
         return reply
 

@@ -99,9 +99,9 @@ class SingleNode:
         return index, decode_result(payload)
 
     async def sql(self, sql: str, *parameters: Any, **fields: Any) -> Any:
-        body = encode(Statement(sql, list(parameters) or None))
+        statement = Statement(sql, list(parameters) or None)
         kind = CommandKind.VACUUM if sql == "VACUUM" else CommandKind.WRITE
-        return (await self.propose(kind, body, **fields))[1]
+        return (await self.propose(kind, encode(statement), statement=statement, **fields))[1]
 
     async def restore(self, restore: Restore, **fields: Any) -> tuple[int, Any]:
         return await self.propose(CommandKind.RESTORE, encode(restore), **fields)

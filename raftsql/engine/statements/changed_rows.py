@@ -100,7 +100,6 @@ class ChangedRows:
         self._tables: frozenset[str] = frozenset()
         self._option_tables: frozenset[str] = frozenset()
         self.reset()
-        self.observe(True)
 
     def use_schema(self, schema: Schema) -> None:
         self._tables = schema.data_tables
@@ -109,6 +108,8 @@ class ChangedRows:
 
     def reset(self, replayed: LoggedRequest | None = None) -> None:
         """Start a new request, or the replay of a logged one."""
+        if not self._is_observing:
+            self.observe(True)
         self._is_replay = replayed is not None
         self.huge_row = 0 if replayed is None else replayed.huge_row
         """The number of the first row that may be huge, or 0."""

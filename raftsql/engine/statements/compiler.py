@@ -5,6 +5,9 @@ therefore bypasses SQLite's statement cache, and the authorizer's observations a
 `CompiledStatement`. Later uses rely on the cached `CompiledStatement`. This cache is cleared after
 a change of the schema, the permissions or the connection's settings.
 
+A `CompiledStatement` is the statement's *plan*. It holds every decision that depends only on the
+text: the permissions, the tables, the rowid rewrite, and whether the plain path may run it.
+
 Only the leader uses this module. A replay doesn't check or cache anything.
 """
 
@@ -29,15 +32,22 @@ from raftsql.sql.classify import (
     leading_word,
     without_leading_blank,
 )
-from raftsql.sql.commands import Column, Effects, ErrorCode, Failed, Parameters, size_of_columns
+from raftsql.sql.commands import (
+    PLAIN_WRITE,
+    Column,
+    Effects,
+    ErrorCode,
+    Failed,
+    Parameters,
+    size_of_columns,
+)
 from raftsql.sql.cost import (
     MAX_CHEAP_COMPILE_SECONDS,
-    MAX_CHEAP_SECONDS,
-    MAX_CHEAP_STATEMENTS,
     MAX_CHEAP_VALUE_BYTES,
-    has_cheap_steps,
-    needs_budget,
+    TOO_COMPLEX,
+    obstacle_in,
 )
+from raftsql.sql.inserts import Insert
 from raftsql.sql.references import tables_read
 from raftsql_common.tokens import tokenize
 
@@ -55,6 +65,9 @@ MAX_CACHED_PROGRAM_BYTES: Final = 2 << 20
 A short statement can expand to hundreds of megabytes. It must not fill the statement cache, which
 limits only the number of statements, or be compiled again in the event loop. The measurement
 includes the bound parameters, so it is repeated at each use of a large statement."""
+
+NEW_STATEMENT: Final = "is new, or changes the schema"
+"""The obstacle of a statement that has not been examined. That happens at its second run."""
 
 _ROW_CHANGING_WORDS: Final = frozenset({"INSERT", "REPLACE", "UPDATE", "DELETE", "WITH"})
 
@@ -78,7 +91,8 @@ class Tables:
 
     used: frozenset[str]
     written: frozenset[str]
-    inserts: bool
+    moves_savepoints: bool = False
+    """Whether the statement can affect every table, by undoing earlier statements."""
 
 
 @dataclass(slots=True)
@@ -112,24 +126,14 @@ class CompiledStatement:
     """The IDs of the users who have already passed the permission check for this statement."""
     compile_seconds: float = 0.0
     """The CPU time that compiling took."""
-    is_examined: bool = False
-    """Whether `Compiler.examine` has run. Until then, `is_cheap` is not known."""
-    has_cheap_steps: bool = False
-    """Whether the statement is cheap as long as it stays within its budget."""
-    needs_budget: bool = True
-    """Whether the statement's cost depends on the data."""
+    obstacle: str = NEW_STATEMENT
+    """The reason why the statement is not plain (see `plain.py`), or an empty string."""
     penalty_runs: int = 0
-    """The number of runs until the statement, which has exceeded its budget, is tried again."""
-
-    @property
-    def is_cheap(self) -> bool:
-        """Whether the event loop may try to run the statement. See `raftsql.sql.cost`."""
-        return self.has_cheap_steps and not self.penalty_runs
-
-    @property
-    def weight(self) -> int:
-        """The statement's share of `MAX_CHEAP_STATEMENTS`, which includes compiling it again."""
-        return 1 + int(self.compile_seconds / MAX_CHEAP_SECONDS * MAX_CHEAP_STATEMENTS)
+    """The number of runs until the statement, which has exceeded its budget, is plain again."""
+    is_analyzed: bool = False
+    """Whether `RowidReservations` has set `insert`."""
+    insert: Insert | None = None
+    """The rowid rewrite, if the statement is an INSERT into a table with rowids."""
 
 
 class Compiler:
@@ -202,6 +206,11 @@ class Compiler:
             self.clear_cache()
         self._cached_characters += _characters(sql, statement)
         self.cache[sql] = statement
+
+    def set_insert(self, statement: CompiledStatement, insert: Insert | None) -> None:
+        """Store the result of analyzing an INSERT in its plan."""
+        statement.is_analyzed, statement.insert = True, insert
+        self._cached_characters += 0 if insert is None else insert.size
 
     def clear_cache(self) -> None:
         self.cache.clear()
@@ -319,7 +328,7 @@ class Compiler:
         uses_counters = authorizer.uses_counters or authorizer.schema.uses_counters
         inserts = changes_rows and word not in ("UPDATE", "DELETE")
         # PRAGMA foreign_key_check does not report parent tables.
-        tables = None if uses_counters or word == "PRAGMA" else self._tables(inserts=inserts)
+        tables = None if uses_counters or word == "PRAGMA" else self._tables()
         changed = authorizer.row_changes
         writes_virtual = any(table in authorizer.schema.virtual for _, table in changed)
         effects = (
@@ -364,48 +373,48 @@ class Compiler:
         names.update(*(schema.triggers[name].reads for name in authorizer.fired_triggers))
         return any(map(schema.may_use_view, names))
 
-    def _tables(self, *, inserts: bool) -> Tables | None:
+    def _tables(self) -> Tables | None:
         uses = self._authorizer.uses
         used = frozenset(table for _, table in uses)
         if any(map(self._authorizer.schema.may_expose_other_tables, used)):
             return None
-        return Tables(used, frozenset(table for access, table in uses if access == WRITES), inserts)
+        written = frozenset(table for access, table in uses if access == WRITES)
+        return Tables(used, written, self._authorizer.moves_savepoints)
 
     def examine(self, sql: str, parameters: Parameters, statement: CompiledStatement) -> None:
-        """Inspect a statement's bytecode to set `has_cheap_steps`.
+        """Decide whether a cached statement is plain, at a run on the general path.
 
         Getting the bytecode requires compiling the statement again, which pays off only for a
         statement that is used more than once.
         """
-        statement.is_examined = True
+        statement.penalty_runs = max(0, statement.penalty_runs - 1)
+        if statement.obstacle is NEW_STATEMENT:
+            try:
+                statement.obstacle = self._obstacle(sql, parameters, statement)
+            except (*SQL_ERRORS, StatementFailure):  # An optimization must never fail a statement.
+                statement.obstacle = TOO_COMPLEX
+
+    def _obstacle(self, sql: str, parameters: Parameters, statement: CompiledStatement) -> str:
         effects = statement.effects
-        if effects.has_nested_counters:  # Loading the counters can be slow.
-            return
-        if effects.uses_views:  # Each run parses the schema again.
-            return
-        if statement.is_large or effects.clears_table or statement.reads_local_state:
-            return
-        if not effects.changes_rows and leading_word(sql) != "SELECT":
-            return
-        try:
-            if not self._compiles_quickly(sql, statement):
-                return
-            program = self._query(
-                f"EXPLAIN {without_leading_blank(sql)}", parameters, can_cache=False
-            )
-        except (*SQL_ERRORS, StatementFailure):  # An optimization must never fail the statement.
-            return
-        statement.needs_budget = needs_budget(program)
+        if effects.clears_table:
+            return "deletes a whole table"
+        if statement.tables is None or statement.reads_local_state:
+            return "may use a virtual table, a system table or a function such as changes()"
+        if effects != PLAIN_WRITE and not (effects.is_query and leading_word(sql) == "SELECT"):
+            return "uses a view, or is not an ordinary SELECT, INSERT, UPDATE or DELETE"
         # Under a budget, SQLite would silently replace a longer blob constant with NULL.
-        longest = max(len(sql), self._authorizer.schema.max_definition_length)
-        if longest <= MAX_CHEAP_VALUE_BYTES or not statement.needs_budget:
-            statement.has_cheap_steps = has_cheap_steps(program)
+        if max(len(sql), self._authorizer.schema.max_definition_length) > MAX_CHEAP_VALUE_BYTES:
+            return "or a definition in the schema is very long"
+        if statement.is_large or not self._compiles_quickly(sql, statement):
+            return TOO_COMPLEX
+        explain = f"EXPLAIN {without_leading_blank(sql)}"
+        return obstacle_in(self._query(explain, parameters, can_cache=False))
 
     def _compiles_quickly(self, sql: str, statement: CompiledStatement) -> bool:
-        if statement.weight > 1:  # The time may include other work, such as garbage collection.
-            again = self._compile_only(sql).compile_seconds
-            statement.compile_seconds = min(statement.compile_seconds, again)
-        return statement.compile_seconds <= MAX_CHEAP_COMPILE_SECONDS
+        if statement.compile_seconds <= MAX_CHEAP_COMPILE_SECONDS:
+            return True
+        # The time may include other work, such as garbage collection.
+        return self._compile_only(sql).compile_seconds <= MAX_CHEAP_COMPILE_SECONDS
 
 
 def _characters(sql: str, statement: CompiledStatement) -> int:

@@ -55,8 +55,6 @@ class Interrupter:
         self.check: Check | None = None
         """The callback that enforces the running statement's limits. Any thread may call the
         callback."""
-        self.is_overdue: Callable[[], bool] | None = None
-        """The time limit of a job whose statements must be cheap (`budget.py`), or else None."""
         self.is_paused = False
         """Whether one of raftsql's internal statements is running, which must not be interrupted.
         `poll` still calls `check`, so that the watchdog notices if such a statement hangs."""
@@ -65,9 +63,6 @@ class Interrupter:
         self.is_shutting_down = False
         """Set by any thread to interrupt the running statement and all later ones."""
         self.kept_memory = KeptMemory()
-        self.is_expensive = False
-        """Whether the client's request has done work that is not cheap. Only such a request is
-        measured, so that a job in the event loop never has to reopen the connection."""
         self._interrupts = False
         self._memory_limit = 0
         self._lock = threading.Lock()
@@ -104,7 +99,7 @@ class Interrupter:
         """Apply `check` to the statements that run until `finish`.
 
         An interrupt from `poll` can outlast its statement, and fail internal statements too. The
-        caller must therefore handle an error from any statement, and test `Writer.must_roll_back`
+        caller must therefore handle an error from any statement, and ask for `Writer.recovery`
         after `finish`. If `interrupts` is false, only the progress handler stops statements.
         """
         self._interrupts = interrupts
@@ -148,12 +143,9 @@ class Interrupter:
         """
         self()
         with self._lock:
-            error, self.check, self.error = self.error, None, None
+            error, check, self.check, self.error = self.error, self.check, None, None
         self.limit_memory()
         if self.is_shutting_down:
             raise Interrupted
-        if self.is_expensive:
-            self.is_expensive = False
-            excess = self.kept_memory.measure()
-            return error or excess
-        return error
+        excess = None if check is no_limit else self.kept_memory.measure()
+        return error or excess

@@ -42,20 +42,17 @@ class KeptMemory:
 
     def reset(self) -> None:
         """Start counting for a new connection, after the old one was closed."""
-        self._baseline, self._growth = apsw.memory_used(), 0
+        self._baseline = apsw.memory_used()
+        self.is_bloated = False
+        """Whether the connection must be reopened. Any thread may read this attribute."""
 
     def measure(self) -> Failed | None:
         """Update the growth between two requests, and return an error if it exceeds the limit."""
         used = apsw.memory_used()
         self._baseline = min(self._baseline, used)
-        self._growth = used - self._baseline
-        return _TOO_LARGE if self._growth > MAX_KEPT_BYTES else None
+        self.is_bloated = used - self._baseline > BLOATED_BYTES
+        return _TOO_LARGE if used - self._baseline > MAX_KEPT_BYTES else None
 
     def has_room(self) -> bool:
         """Return whether the growth is below `BLOATED_BYTES` now, even within a request."""
         return apsw.memory_used() - self._baseline <= BLOATED_BYTES
-
-    @property
-    def is_bloated(self) -> bool:
-        """Whether the connection must be reopened. Any thread may read this property."""
-        return self._growth > BLOATED_BYTES

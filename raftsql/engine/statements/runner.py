@@ -1,4 +1,4 @@
-"""Runs clients' statements on the leader's writer connection.
+"""The general path: runs any statement of a client, in the leader's writer thread.
 
 `Statements` runs a request, builds its result, and describes it for the log (`logged`). All clients
 share the writer connection, and a replay must change the same rows on every node. The class
@@ -41,7 +41,6 @@ from raftsql.engine.errors import (
 from raftsql.engine.sqlite.authorizer import Authorizer, AuthorizerMode
 from raftsql.engine.sqlite.connection import PinnedEnvironment
 from raftsql.engine.sqlite.schema import Schema
-from raftsql.engine.statements.budget import StatementBudget
 from raftsql.engine.statements.changed_rows import ChangedRows
 from raftsql.engine.statements.compiler import CompiledStatement, Compiler, may_clear_table
 from raftsql.engine.statements.counters import ClientCounters
@@ -171,7 +170,6 @@ class Statements:
         authorizer.is_interrupted = interrupter
         self._pinned = pinned
         self.cursor = connection.cursor()
-        self.budget = StatementBudget(connection, interrupter)
         self.rows = ChangedRows(connection, authorizer)
         self.compiler = Compiler(connection, authorizer, self.execute_internal, cpu_clock)
         self.counters = ClientCounters(connection, authorizer)
@@ -283,14 +281,8 @@ class Statements:
         done = self._done(statement, result, self.connection.last_insert_rowid())
         return replace(done, columns=None, rows=None)
 
-    def describe(self, sql: str) -> CompiledStatement:
-        """Compile and check a statement without running it. This may raise OverBudget."""
-        if sql not in self.compiler.cache:
-            self.budget.require_no_limit()
-        return self.compiler.describe(sql)
-
     def query(self, sql: str, parameters: Parameters, statement: CompiledStatement) -> apsw.Cursor:
-        """Start a query that `describe` has checked."""
+        """Start a query that `Compiler.describe` has checked."""
         self._check_width(sql, parameters, statement)
         self._authorizer.run(is_query=True)
         return self.connection.execute(sql, parameters, can_cache=not statement.is_large)
@@ -326,8 +318,6 @@ class Statements:
 
     def _run(self, sql: str, parameters: Parameters, result: _Result) -> CompiledStatement:
         """Check and run a statement once, and add its changes and rows to `result`."""
-        if sql not in self.compiler.cache:  # Undoing a replacement of LIKE is not cheap either.
-            self.budget.require_no_limit()
         self.like.prepare(sql, self.schema)
         self.state.is_next_row = False
         return self._run_row(sql, parameters, result)
@@ -335,7 +325,6 @@ class Statements:
     def _run_row(self, sql: str, parameters: Parameters, result: _Result) -> CompiledStatement:
         cached = self.compiler.lookup(sql)
         if cached is None:
-            self.budget.require_no_limit()
             # The hook affects the bytecode, so it must be the same as in a replay.
             clears_table = may_clear_table(sql) and self.compiler.describe(sql).effects.clears_table
             self.rows.observe(not clears_table)
@@ -344,18 +333,12 @@ class Statements:
                 cursor, statement = self.compiler.compile(sql, parameters, start)
             result.fetch(cursor, statement)
         else:
-            if self.state.needs_flush and cached.needs_budget:
-                self.budget.require_no_limit()  # A virtual table could ignore the limits' errors.
-            statement, budget = cached, self.budget.limit(cached)
-            if not cached.is_examined:
-                self.compiler.examine(sql, parameters, cached)
+            statement = cached
+            self.compiler.examine(sql, parameters, cached)
             self._check_width(sql, parameters, cached)
             self._start(cached)
-            with budget:
-                cursor = self.cursor.execute(
-                    sql, parameters, can_cache=not cached.effects.uses_views
-                )
-                result.fetch(cursor, cached)
+            cursor = self.cursor.execute(sql, parameters, can_cache=not cached.effects.uses_views)
+            result.fetch(cursor, cached)
         schema_before, effects = self.schema, self._finish()
         if effects.changes_schema:
             self.state.check_schema(sql, schema_before)
@@ -467,8 +450,9 @@ class Statements:
     def deferred_key_error(self) -> Failed | None:
         """Return the error that COMMIT would raise now because of deferred foreign keys."""
         # ROLLBACK TO restores SQLite's count of violations, even if deferral is off by then.
+        state = self.state
         may_have_deferred = (
-            self.schema.defers or self.state.needs_reload or self.state.has_savepoints
+            self._authorizer.schema.defers or state.needs_reload or state.has_savepoints
         )
         return self.foreign_keys.deferred_error(may_have_deferred=may_have_deferred)
 
@@ -497,12 +481,6 @@ class Statements:
         return None
 
     # Errors.
-
-    def abandon(self) -> None:
-        """Forget a statement that has raised OverBudget. The caller must roll back."""
-        self._running = self._authorizer.rejection = None
-        self.counters.finish_statement(ran=False)
-        self._interrupter.finish()
 
     def failure(self, error: Exception, sql: str) -> Failed:
         """Return the result for an error, or raise StateMachineStopped if this node has failed."""
@@ -554,30 +532,15 @@ class Statements:
 
         OR FAIL, ON CONFLICT FAIL and RAISE(FAIL) keep the changes that precede the error.
         """
-        if not self._has_conflict_resolution(error):
+        if not isinstance(error, apsw.ConstraintError) or self.must_undo(error):
+            return False
+        if code_of(error) == apsw.SQLITE_CONSTRAINT_DATATYPE:  # It ignores conflict resolutions.
             return False
         if self._targets_virtual_table:
             # Within a transaction, SQLite also leaves the changes of an aborted UPDATE FROM. It
             # counts only those that it keeps deliberately.
             return self.counters.changes > 0
         return self.schema.uses_fail or _FAIL.search(sql) is not None
-
-    def was_undone(self, error: Exception) -> bool:
-        """Return whether SQLite has rolled back exactly the failed statement, assuming no OR FAIL.
-
-        SQLite guarantees such a rollback only for constraint violations. After other errors, some
-        of the statement's changes may remain.
-        """
-        return (
-            self._has_conflict_resolution(error)
-            and self.connection.in_transaction
-            and self.deferred_key_error() is None
-        )
-
-    def _has_conflict_resolution(self, error: Exception) -> bool:
-        if not isinstance(error, apsw.ConstraintError) or self.must_undo(error):
-            return False
-        return code_of(error) != apsw.SQLITE_CONSTRAINT_DATATYPE
 
 
 def _failed_while_running(error: Exception) -> bool:

@@ -1,23 +1,24 @@
 """BEGIN CONCURRENT: an optimistic, serializable transaction that holds no lock between statements.
 
-SQLite allows one write transaction at a time. A concurrent transaction therefore exists as a
-*history*: its statements, with their clocks, seeds and result digests. To execute a statement,
-the transaction borrows the write lock and starts an *attempt*, which is an `OpenTransaction`:
+SQLite allows one write transaction at a time. A concurrent transaction therefore exists only as a
+*history*: its statements, with their clocks, seeds and result digests. Each request is a *trial*:
 
-1. Replay the earlier writes that the statement could observe, based on the tables that they use.
-   An attempt that skips part of the history is *partial*.
+1. Repeat the history on the latest state.
 2. Execute the statement, and add it to the history.
-3. Leave the attempt open. The next writer *evicts* the attempt, that is, rolls it back. If there
-   is no other writer, the next statement can usually continue in the same attempt.
+3. Roll everything back.
 
-COMMIT needs a *complete* attempt, which has run the whole history, including queries, on the latest
-state. If every result equals the one that the client saw, the transaction is equivalent to one that
-ran entirely at that point, and the attempt commits like any other transaction. A different result
-is a conflict. Skipping too much in step 1 can thus cause a conflict, but never a wrong commit.
+COMMIT repeats the whole history, including queries, and keeps the changes. If every result equals
+the one that the client saw, the transaction is equivalent to one that ran entirely at that point. A
+different result is a conflict.
 
-Some transactions are unsuitable for replays, for example because they are long or change the
-schema. Such a transaction *falls back*: it makes its attempt complete, keeps the write lock, and
-continues as an ordinary transaction.
+A trial on the plain path repeats only the writes that its statement could observe, and compares
+nothing. Skipping too much can thus cause a conflict at COMMIT, but never a wrong commit. A trial on
+the general path repeats and compares everything. A client therefore never gets an error that an
+outdated result has caused, such as a duplicate key. It gets a conflict, which it can retry.
+
+Some transactions are unsuitable for trials, for example because they are long or change the schema.
+Such a transaction *falls back*: it doesn't roll its trial back, keeps the write lock, and continues
+as an ordinary transaction.
 """
 
 from __future__ import annotations
@@ -30,25 +31,32 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from raftsql.engine.errors import OverBudget
-from raftsql.engine.statements.compiler import Tables
+from raftsql.engine.errors import Detour
+from raftsql.engine.sqlite.schema import Schema
+from raftsql.engine.statements.compiler import CompiledStatement, Tables
 from raftsql.engine.statements.interrupt import ABANDONED, Check
-from raftsql.engine.transactions.interface import ReplayCost, cost_of
 from raftsql.engine.transactions.large_results import LargeResult
-from raftsql.engine.transactions.ordinary import ABORTED, OpenTransaction, conflict
-from raftsql.engine.transactions.read_set import OBJECT_BYTES, ReadSet, size_of
+from raftsql.engine.transactions.ordinary import ABORTED, DONE, OpenTransaction, conflict
+from raftsql.engine.transactions.read_set import (
+    OBJECT_BYTES,
+    ReadSet,
+    find_changed_plain_read,
+    size_of,
+)
 from raftsql.engine.writes.pipeline import Executed, Pipeline, WriteRequest
-from raftsql.engine.writes.reservations import Reservation, packed_form
+from raftsql.engine.writes.plain import FAILS, PlainPath, savepoint_plan
+from raftsql.engine.writes.reservations import Reservation, Rewritten, packed_form
 from raftsql.raft.messages import Entry
-from raftsql.sql.classify import may_touch_schema
 from raftsql.sql.commands import (
     Batch,
     Counters,
     Done,
     ErrorCode,
     Failed,
+    LoggedRequest,
     Settings,
     Statement,
+    WriteBody,
     encode,
 )
 
@@ -85,7 +93,7 @@ class ViewReads:
     read_set: ReadSet
     newer_entries: Sequence[Entry] | None = None
     """The log entries after the read view, or None if they are unknown. `ClientTransaction`
-    updates this field each time it acquires the write lock."""
+    updates this field before the reads may be repeated."""
 
     @property
     def are_current(self) -> bool:
@@ -122,11 +130,7 @@ class _Step(Struct, eq=False):
 
 
 class ConcurrentTransaction:
-    """A concurrent `Transaction`, from its first write until its COMMIT or ROLLBACK.
-
-    The caller must hold the write lock during each call. Once `keeps_lock` is true, the caller must
-    also keep the lock between calls.
-    """
+    """A concurrent `Transaction`, from its first write until its COMMIT or ROLLBACK."""
 
     def __init__(
         self,
@@ -143,307 +147,357 @@ class ConcurrentTransaction:
         self._stats = stats
         self._reads = reads
         self._history: list[_Step] = []
-        self._size = sum(
-            size_of(read.sql, read.parameters) for read in (reads.read_set if reads else ())
-        )
+        self._size = 0
+        for read in reads.read_set if reads else ():
+            self._size += size_of(read.sql, read.parameters)
         self._reservations: list[Reservation] = []
+        self._schema: Schema | None = None
+        """The writer's schema in the last trial. A new object may still describe the same one."""
         self._schema_version: int | None = None
         self._clock_ms = 0
         self._last_rowid = counters.last_insert_rowid
-        self._attempt: OpenTransaction | None = None
-        self._partial: set[_Step] | None = None
-        """The recorded statements that have run in the open attempt, if the attempt replayed only
-        part of the transaction. None if the attempt replayed the whole transaction."""
+        self._trial: OpenTransaction | None = None
+        """The transaction in which the general path has repeated the history, if any."""
+        self._command: Executed | None = None
+        """The command that `commit_plain` has returned."""
         self.keeps_lock = False
         """Whether the transaction has fallen back to keeping the write lock."""
         self.aborted = False
         """Whether the transaction was rolled back."""
 
+    # The plain path.
+
+    def execute_plain(
+        self, plain: PlainPath, statement: Statement, clock_ms: int, seed: int
+    ) -> Done:
+        """Execute a statement in a trial on the plain path. Raises Detour."""
+        if self._trial is not None:
+            return self._trial.execute_plain(plain, statement, clock_ms, seed)
+        self._require_same_database(plain)
+        with self._writer.guard:
+            # Perhaps only the rewritten form of an INSERT has run, so its plan may not be plain.
+            plan = self._writer.statements.compiler.cache.get(statement.sql)
+            steps = self._dependencies(plan or plain.plan(statement.sql))
+            plain.begin_trial()
+            try:
+                if self._schema is None:
+                    self._has_same_schema()
+                for step in steps:
+                    self._repeat_plain(plain, step)
+                return self._execute_plain(plain, statement, clock_ms, seed)
+            finally:
+                plain.end_trial()
+
+    def _require_same_database(self, plain: PlainPath) -> None:
+        if self.aborted or plain.pipeline is not self._pipeline:
+            raise Detour(FAILS)
+        if self._schema is not None and self._schema is not self._writer.authorizer.schema:
+            raise Detour("follows a possible change of the schema")
+
+    def _dependencies(self, plan: CompiledStatement) -> list[_Step]:
+        """Return the earlier statements that a statement could observe, directly or through
+        others. Raises Detour if they are unknown."""
+        if plan.tables is None:
+            raise Detour(plan.obstacle)
+        needed, used = [], plan.tables.used
+        for step in reversed(self._history):
+            if step.tables is None:
+                raise Detour("follows statements that took the general path")
+            if step.tables.moves_savepoints or not used.isdisjoint(step.tables.written):
+                needed.append(step)
+                used |= step.tables.used
+        return needed[::-1]
+
+    def _repeat_plain(self, plain: PlainPath, step: _Step) -> tuple[CompiledStatement, Done]:
+        if not isinstance(statement := step.statement, Statement):
+            raise Detour("follows statements that took the general path")
+        self._stats.replayed_statements += 1
+        plan = plain.plan(statement.sql)
+        return plan, plain.run(plan, statement, step.clock_ms, step.seed, step.previous_rowid)
+
+    def _execute_plain(
+        self, plain: PlainPath, original: Statement, clock_ms: int, seed: int
+    ) -> Done:
+        reservations = self._pipeline.reservations
+        if (rewritten := reservations.reserve(original)) is None:
+            raise Detour("is an INSERT whose rowids cannot be reserved")
+        statement, reservation, _ = rewritten
+        assert isinstance(statement, Statement), "a rewrite keeps the kind of request"
+        clock_ms, size = max(self._clock_ms, self._writer.clock_ms, clock_ms), _size_of(statement)
+        try:
+            if not self._has_room(size):
+                raise Detour("is large, or part of a large transaction")
+            plan = plain.plan(statement.sql)
+            done = plain.run(plan, statement, clock_ms, seed, self._last_rowid)
+        except Detour:
+            if reservation is not None:
+                reservations.cancel(reservation)
+            raise
+        self._record(original.sql, rewritten, size, clock_ms, seed, done, plan.tables)
+        self._last_rowid = done.last_insert_rowid
+        return done
+
+    def commit_plain(
+        self, plain: PlainPath, request: WriteRequest, clock_ms: int
+    ) -> Executed | Failed:
+        """Like `commit`, on the plain path. Raises Detour."""
+        if self._trial is not None:
+            return self._count(self._trial.commit_plain(plain, request, clock_ms))
+        self._require_same_database(plain)
+        pipeline, writer = self._pipeline, self._writer
+        with writer.guard:
+            plain.begin_trial()
+            try:
+                if pipeline.session_result(request):
+                    raise Detour("is a retry")
+                logged = self._repeat_all_plain(plain)
+            except Detour:
+                plain.end_trial()
+                raise
+            plain.end_trial(keep=not isinstance(logged, Failed))
+            if isinstance(logged, Failed):
+                self._stats.conflicts += 1
+                self.roll_back()
+                return logged
+            body = WriteBody(logged, DONE, True, writer.build)
+            clock_ms = max(self._clock_ms, writer.clock_ms, clock_ms)
+            self._command = pipeline.append(request, body, DONE, clock_ms, is_plain=True)
+            return self._count(self._command)
+
+    def _repeat_all_plain(self, plain: PlainPath) -> list[LoggedRequest] | Failed:
+        """Repeat the reads and the history. Return the requests for the log, or the conflict."""
+        if (reads := self._stale_reads) and (
+            changed := find_changed_plain_read(
+                plain, reads.read_set, reads.newer_entries, self._clock_ms, 0
+            )
+        ):
+            return conflict(changed.sql)
+        logged = []
+        for step in self._history:
+            if not self._claim_rowids(step):
+                return conflict(step.sql)
+            plan, done = self._repeat_plain(plain, step)
+            if _digest(done) != step.digest:
+                return conflict(step.sql)
+            if not plan.effects.is_query:
+                logged.append(plain.logged(plan, encode(step.statement), step.clock_ms, step.seed))
+        plain.check_deferred_keys()
+        return logged
+
+    # The general path.
+
     def execute(
         self, statement: Statement | Batch, *, clock_ms: int, seed: int, check: Check
     ) -> Done | Failed:
-        """Execute one statement like `OpenTransaction.execute`, or return a conflict."""
-        if self.aborted:
-            return ABORTED
+        """Execute one statement like `OpenTransaction.execute`, or return a conflict.
+
+        Call `end_request` after the request's last statement.
+        """
+        trial = self._open_trial(check)
+        if isinstance(trial, Failed):
+            return trial
         result = None
-        # Compiling some DDL can cause a rollback, which an evictable attempt doesn't survive.
-        if not (self.keeps_lock or may_touch_schema(statement.sql) or self._is_too_long(statement)):
-            result = self._execute_optimistically(statement, clock_ms, seed, check)
+        if not self.keeps_lock and self._has_room(_size_of(statement)):
+            result = self._execute_step(trial, statement, clock_ms, seed, check)
         if result is None:
-            result = self.keep_lock(check) or self._open_attempt.execute(
-                statement, clock_ms=clock_ms, seed=seed, check=check
-            )
-        if self._attempt is None or self._attempt.aborted:
+            self._fall_back()
+            result = trial.execute(statement, clock_ms=clock_ms, seed=seed, check=check)
+        if trial.aborted:
             self.roll_back()
         return result
 
-    def _is_too_long(self, statement: Statement | Batch) -> bool:
-        return (
-            len(self._history) >= MAX_HISTORY_STATEMENTS
-            or self._size + _size_of(statement) > MAX_HISTORY_BYTES
-        )
-
-    def _execute_optimistically(
-        self, statement: Statement | Batch, clock_ms: int, seed: int, check: Check
+    def _execute_step(
+        self,
+        trial: OpenTransaction,
+        original: Statement | Batch,
+        clock_ms: int,
+        seed: int,
+        check: Check,
     ) -> Done | Failed | None:
-        """Execute a statement and record it for replay.
-
-        If the transaction must first fall back to keeping the write lock, return None without
-        executing the statement.
-        """
-        if failed := self._ensure_attempt(self._dependencies(statement), check):
-            return failed
-        writer = self._writer
+        """Execute a statement and add it to the history, or return None if that is impossible."""
+        writer, reservations = self._writer, self._pipeline.reservations
         with writer.guard:
+            if failed := trial.open(check):
+                return failed
             writer.interrupter.start(check, interrupts=False)  # Compiling can be slow.
-            rewritten = self._pipeline.reservations.reserve(statement)
+            rewritten = reservations.reserve(original)
             writer.interrupter.finish()  # After an error, `check` also stops the statement.
         if rewritten is None:
             return None
-        sql, (statement, reservation, explicit_table) = statement.sql, rewritten
-        if reservation is not None:
-            if self._is_too_long(statement):  # The rowids can make it much larger.
-                self._pipeline.reservations.cancel(reservation)
-                writer.statements.budget.require_no_limit()  # `replay_cost` didn't foresee this.
-                return None
-            self._reservations.append(reservation)
-
-        self._clock_ms = max(self._clock_ms, writer.clock_ms, clock_ms)
-        previous_rowid = self._last_rowid
-        try:
-            result = self._run(statement, self._clock_ms, seed, previous_rowid, check)
-        except OverBudget:
-            if reservation is not None:
-                self._pipeline.reservations.cancel(self._reservations.pop())
-            raise
-        if self._open_attempt.aborted:
-            return result
-        self._last_rowid = self._open_attempt.counters.last_insert_rowid
-        step = _Step(
-            sql, statement, self._clock_ms, seed, _digest(result), self._tables(statement.sql),
-            reservation, explicit_table, previous_rowid,
-        )  # fmt: skip
-        self._history.append(step)
-        self._contest_rowids(step)
-        self._size += _size_of(statement)
-        if self._partial is not None:
-            self._partial.add(step)
-        if writer.rollback_loads_schema:
-            writer.interrupter.is_overdue = None  # The statement can no longer be abandoned.
-            return self.keep_lock(check) or result
+        statement, reservation, _ = rewritten
+        size = _size_of(statement)
+        if reservation is not None and not self._has_room(size):  # Rowids can add much.
+            reservations.cancel(reservation)
+            return None
+        clock_ms = max(self._clock_ms, writer.clock_ms, clock_ms)
+        result = trial.execute(statement, clock_ms=clock_ms, seed=seed, check=check, is_step=True)
+        plan = writer.statements.compiler.cache.get(statement.sql) or savepoint_plan(statement.sql)
+        tables = None if plan is None else plan.tables
+        self._record(original.sql, rewritten, size, clock_ms, seed, result, tables)
+        self._last_rowid = trial.counters.last_insert_rowid
         return result
 
-    def validate(self, check: Check) -> Failed | None:
-        """Check that the transaction's earlier statements still have the same results, replaying
-        them if necessary.
-
-        If a result has changed, roll the transaction back and return the conflict.
-        """
-        if self.keeps_lock:
-            return None
-        if failed := self._ensure_attempt(None, check):
-            return failed
-        # A repeated read can replace LIKE, and an eviction must be cheap.
-        return self.keep_lock(check) if self._writer.rollback_loads_schema else None
-
     def change_settings(self, settings: Settings, check: Check) -> Failed | None:
-        """Apply `settings` to subsequent statements.
-
-        Changing the settings makes the transaction keep the write lock until it ends.
-        """
-        if self.aborted:
-            return ABORTED
+        """Apply `settings` to the remaining statements. A change causes a fallback."""
         if settings == self._settings and not self.keeps_lock:
             return None
-        failed = self.keep_lock(check) or self._open_attempt.change_settings(settings, check)
-        if failed is not None:
+        trial = self._open_trial(check)
+        if isinstance(trial, Failed):
+            return trial
+        self._fall_back()
+        if failed := trial.change_settings(settings, check):
             self.roll_back()
         return failed
 
-    def keep_lock(self, check: Check) -> Failed | None:
-        """Validate the transaction, and keep the write lock until the transaction ends.
-
-        Return an error if validation fails.
-        """
-        if self.keeps_lock:
+    def end_request(self, check: Check, *, keep_lock: bool) -> Failed | None:
+        """Roll the request's trial back, or else fall back. Return the conflict, if any."""
+        if self.keeps_lock or self.aborted:
             return None
-        if failed := self._ensure_attempt(None, check):
-            return failed
-        self._open_attempt.keep_lock(check)
-        self.keeps_lock = True
-        self._history, self._reads = [], None
-        self._stats.fallbacks += 1
+        trial = self._open_trial(check)  # A request for the write lock has no statements.
+        if isinstance(trial, Failed):
+            return trial
+        if keep_lock or not self._writer.is_plain:  # Every trial would load the schema again.
+            self._fall_back()
+        else:
+            self._trial = None
+            trial.roll_back()
         return None
 
     def commit(self, request: WriteRequest, *, clock_ms: int, check: Check) -> Executed | Failed:
-        """Validate the transaction and return its log command, as `OpenTransaction.commit` does.
+        """Repeat the history, and return the transaction's command or an error."""
+        trial = self._open_trial(check)
+        if isinstance(trial, Failed):
+            return trial
+        return self._count(trial.commit(request, clock_ms=clock_ms, check=check))
 
-        Return an error if validation or the COMMIT fails.
+    def _open_trial(self, check: Check) -> OpenTransaction | Failed:
+        """Return the open trial, or start one by repeating the reads and the history.
+
+        If a result has changed or `check` has failed, roll the transaction back and return the
+        error.
         """
         if self.aborted:
             return ABORTED
-        # `validate` could fall back, which is pointless for a transaction that is about to end.
-        if not self.keeps_lock and (failed := self._ensure_attempt(None, check)):
-            return failed
-        command = self._open_attempt.commit(request, clock_ms=clock_ms, check=check)
-        if isinstance(command, Executed):
-            self._stats.commits += 1
-            self._release_rowids()
-        elif command.ended:
-            self.roll_back()
-        else:
-            # A deferred foreign key is violated, and the transaction stays open. The history does
-            # not record this error, so a later replay could not validate it.
-            self.keep_lock(check)
-        return command
+        if self._trial is not None:
+            return self._trial
+        failed: Failed | None = DATABASE_RESTORED
+        if not self._writer.is_stopped:
+            trial = self._trial = OpenTransaction(self._pipeline, self._settings, self._counters)
+            if (failed := self._repeat_all(trial, check)) is None:
+                return trial
+        self.roll_back()
+        if interrupted := check():
+            return interrupted if interrupted is ABANDONED else replace(interrupted, ended=True)
+        self._stats.conflicts += 1
+        return failed or ABORTED
+
+    def _repeat_all(self, trial: OpenTransaction, check: Check) -> Failed | None:
+        with self._writer.guard:
+            if not self._has_same_schema():
+                return SCHEMA_CHANGED
+        if reads := self._stale_reads:
+            changed = trial.find_changed_read(
+                reads.read_set, reads.newer_entries, clock_ms=self._clock_ms, seed=0, check=check
+            )
+            if changed is not None:
+                return conflict(changed.sql)
+        for step in self._history:
+            self._stats.replayed_statements += 1
+            with self._writer.guard:
+                if trial.open(check) or not self._claim_rowids(step):
+                    return conflict(step.sql)
+            result = trial.execute(
+                step.statement, clock_ms=step.clock_ms, seed=step.seed, check=check, is_step=True
+            )
+            if trial.aborted or _digest(result) != step.digest:
+                return conflict(step.sql)
+        return None
+
+    def _fall_back(self) -> None:
+        """Keep the open trial and the write lock until the transaction ends."""
+        if not self.keeps_lock:
+            self.keeps_lock = True
+            self._history, self._reads = [], None
+            self._stats.fallbacks += 1
+
+    # Both paths.
 
     def roll_back(self) -> None:
         """Roll the transaction back. The caller need not hold the write lock."""
         self.aborted = True
         self._history, self._reads = [], None
         self._release_rowids()
-        if self._attempt is not None:
-            self._attempt.roll_back()
+        if self._trial is not None:
+            self._trial.roll_back()
+        elif self._command is not None:
+            self._pipeline.withdraw(self._command)
 
-    def _contest_rowids(self, step: _Step) -> None:
+    def _count(self, command: Executed | Failed) -> Executed | Failed:
+        """Update the state after a COMMIT, and return its outcome."""
+        if isinstance(command, Executed):
+            self._stats.commits += 1
+            self._release_rowids()
+        elif command.ended or command is ABANDONED:
+            self.roll_back()
+        else:
+            # A deferred foreign key is violated, and the transaction stays open. The history does
+            # not record this error, so a later trial could not validate it.
+            self._fall_back()
+        return command
+
+    def _has_room(self, size: int) -> bool:
+        is_short = len(self._history) < MAX_HISTORY_STATEMENTS
+        return is_short and self._size + size <= MAX_HISTORY_BYTES
+
+    def _record(
+        self,
+        sql: str,
+        rewritten: Rewritten,
+        size: int,
+        clock_ms: int,
+        seed: int,
+        result: Done | Failed,
+        tables: Tables | None,
+    ) -> None:
+        """Add a statement that has run to the history."""
+        statement, reservation, explicit_table = rewritten
+        step = _Step(
+            sql, statement, clock_ms, seed, _digest(result), tables, reservation, explicit_table,
+            self._last_rowid,
+        )  # fmt: skip
+        self._history.append(step)
+        self._size += size
+        self._clock_ms = clock_ms
+        if reservation is not None:
+            self._reservations.append(reservation)
+        if explicit_table is not None:
+            self._pipeline.reservations.contest([explicit_table], own=self._reservations)
+
+    def _has_same_schema(self) -> bool:
+        """Return whether the history has run on the current schema, and remember that schema."""
+        ((version,),) = self._writer.statements.execute_internal("PRAGMA schema_version")
+        is_same = not self._history or version == self._schema_version
+        self._schema, self._schema_version = self._writer.authorizer.schema, version
+        return is_same
+
+    @property
+    def _stale_reads(self) -> ViewReads | None:
+        """The reads from the read view, if they have to be repeated."""
+        return None if self._reads is None or self._reads.are_current else self._reads
+
+    def _claim_rowids(self, step: _Step) -> bool:
+        """Prepare to repeat a step, and return whether its reserved rowids are still unused.
+
+        INSERT OR REPLACE would report the same result after replacing another client's row.
+        """
+        reservations = self._pipeline.reservations
         if step.explicit_table is not None:
-            self._pipeline.reservations.contest([step.explicit_table], own=self._reservations)
+            reservations.contest([step.explicit_table], own=self._reservations)
+        return step.reservation is None or reservations.is_free(step.reservation)
 
     def _release_rowids(self) -> None:
         while self._reservations:
             self._pipeline.reservations.release(self._reservations.pop())
-
-    # Choosing the statements to replay.
-
-    def _tables(self, sql: str) -> Tables | None:
-        compiled = self._pipeline.compiled(sql, self._settings)
-        return None if compiled is None else compiled.tables
-
-    def _dependencies(self, statement: Statement | Batch) -> list[_Step] | None:
-        """Return the earlier writes that a statement could observe, directly or through other
-        writes. Return None if the statement needs a complete attempt."""
-        tables = self._tables(statement.sql)
-        if tables is None or (
-            tables.inserts and not self._pipeline.reservations.can_reserve(statement)
-        ):
-            return None
-        needed, used = [], set(tables.used)
-        for step in reversed(self._history):
-            if step.tables is None:
-                return None
-            if not used.isdisjoint(step.tables.written):
-                needed.append(step)
-                used |= step.tables.used
-        return needed[::-1]
-
-    def _attempt_contains(self, steps: list[_Step] | None) -> bool:
-        """Return whether an attempt is open and has run all of `steps`.
-
-        If `steps` is None, return whether a complete attempt is open.
-        """
-        if self._attempt is None or self._attempt.aborted:
-            return False
-        return self._partial is None or (steps is not None and self._partial.issuperset(steps))
-
-    def replay_cost(self, statement: Statement | None) -> ReplayCost:
-        """Return the cost of the replays that `statement` needs. Pass None for COMMIT."""
-        if self.keeps_lock:
-            return ReplayCost.CHEAP
-        steps = None
-        if statement is not None and not self._is_too_long(statement):
-            steps = self._dependencies(statement)
-        if self._attempt_contains(steps):
-            return ReplayCost.CHEAP
-        replayed = [step.statement for step in (self._history if steps is None else steps)]
-        if any(isinstance(each, Batch) for each in replayed):
-            return ReplayCost.UNLIMITED
-        texts = [each.sql for each in replayed]
-        if steps is None and (stale := self._stale_reads):
-            texts += [read.sql for read in stale.read_set]
-        return cost_of(self._pipeline, texts, self._settings)
-
-    @property
-    def _stale_reads(self) -> ViewReads | None:
-        """The reads from the read view, if a complete attempt has to repeat them."""
-        return None if self._reads is None or self._reads.are_current else self._reads
-
-    # Replaying.
-
-    @property
-    def _open_attempt(self) -> OpenTransaction:
-        assert self._attempt is not None, "an attempt was started"
-        return self._attempt
-
-    def _ensure_attempt(self, steps: list[_Step] | None, check: Check) -> Failed | None:
-        """Start a new attempt, unless the open attempt already contains `steps`.
-
-        If `steps` is None, the attempt must be complete. If a result has changed or `check` has
-        failed, roll the transaction back and return the error.
-        """
-        if self._attempt_contains(steps):
-            return None
-        failed = self._start_attempt(steps, check)
-        if failed is None:
-            return None
-        self.roll_back()
-        if interrupted := check():
-            return interrupted if interrupted is ABANDONED else replace(interrupted, ended=True)
-        self._stats.conflicts += 1
-        return failed
-
-    def _start_attempt(self, steps: list[_Step] | None, check: Check) -> Failed | None:
-        writer = self._writer
-        if writer.is_stopped:
-            return DATABASE_RESTORED
-        attempt = OpenTransaction(self._pipeline, self._settings, self._counters, is_evictable=True)
-        self._attempt = attempt
-        with writer.guard:
-            ((version,),) = writer.statements.execute_internal("PRAGMA schema_version")
-        if self._history and version != self._schema_version:
-            return SCHEMA_CHANGED
-        self._schema_version = version
-
-        stale = self._stale_reads
-        if steps is None and stale and (failed := self._repeat_reads(stale, check)):
-            return failed
-        is_complete = steps is None or (stale is None and len(steps) == len(self._history))
-        self._partial = None if is_complete else set(steps or ())
-
-        for step in self._history if steps is None else steps:
-            self._stats.replayed_statements += 1
-            if not self._replay(step, check):
-                return conflict(step.sql)
-        return None
-
-    def _repeat_reads(self, reads: ViewReads, check: Check) -> Failed | None:
-        """Repeat the earlier reads, and return the conflict if a result may have changed."""
-        attempt = self._open_attempt
-        changed = attempt.find_changed_read(
-            reads.read_set, reads.newer_entries, clock_ms=self._clock_ms, seed=0, check=check
-        )
-        if changed is None and attempt.aborted:  # A query has run out of memory.
-            changed = next(iter(reads.read_set))
-        return None if changed is None else conflict(changed.sql)
-
-    def _replay(self, step: _Step, check: Check) -> bool:
-        """Execute a step again, and return whether it has the same result."""
-        # INSERT OR REPLACE would report the same result after replacing another client's row.
-        with self._writer.guard:
-            if step.reservation and not self._pipeline.reservations.is_free(step.reservation):
-                return False
-        result = self._run(step.statement, step.clock_ms, step.seed, step.previous_rowid, check)
-        self._contest_rowids(step)
-        return not self._open_attempt.aborted and _digest(result) == step.digest
-
-    def _run(
-        self, statement: Statement | Batch, clock_ms: int, seed: int, last_rowid: int, check: Check
-    ) -> Done | Failed:
-        attempt = self._open_attempt
-        if self._partial is not None:
-            # Every result includes last_insert_rowid(), and a partial attempt may have skipped the
-            # INSERT that set the value.
-            attempt.counters = replace(attempt.counters, last_insert_rowid=last_rowid)
-        return attempt.execute(statement, clock_ms=clock_ms, seed=seed, check=check)
 
 
 def _digest(result: Done | Failed) -> bytes:
@@ -463,5 +517,5 @@ def _digest(result: Done | Failed) -> bytes:
 def _size_of(statement: Statement | Batch) -> int:
     """Estimate the memory that a statement occupies, including its decoded parameters."""
     rows = statement.many.rows if isinstance(statement, Batch) else [statement.parameters]
-    objects = sum(1 + len(row or ()) for row in rows)
+    objects = len(rows) + sum(map(len, filter(None, rows)))
     return len(packed_form(statement)) + objects * OBJECT_BYTES

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from enum import Enum, auto
 from typing import Final, Protocol
 
 from raftsql.engine.statements.interrupt import Check
-from raftsql.engine.writes.pipeline import Executed, Pipeline, WriteRequest
+from raftsql.engine.writes.pipeline import Executed, WriteRequest
+from raftsql.engine.writes.plain import PlainPath
 from raftsql.sql.commands import Batch, Done, Failed, Settings, Statement
-from raftsql.sql.cost import MAX_CHEAP_STATEMENTS
 
 _SAVEPOINT: Final = Statement("SAVEPOINT raftsql_request")
 
@@ -18,44 +17,28 @@ _ROLLBACK_TO: Final = Statement("ROLLBACK TO raftsql_request")
 _RELEASE: Final = Statement("RELEASE raftsql_request")
 
 
-class ReplayCost(Enum):
-    """The estimated cost of replaying earlier statements before a request can run."""
-
-    CHEAP = auto()
-    """The statements are cheap, so the event loop may try them within its budget."""
-    LIMITED = auto()
-    """The statements are cheap, but the work before them needs the writer thread."""
-    UNLIMITED = auto()
-    """The replays may take any amount of time."""
-
-
-def cost_of(pipeline: Pipeline, texts: Sequence[str], settings: Settings) -> ReplayCost:
-    """Return the cost of running the statements in `texts` again."""
-    total = 0
-    for sql in texts:
-        weight = pipeline.weight(sql, settings)
-        if weight is None or (total := total + weight) > MAX_CHEAP_STATEMENTS:
-            return ReplayCost.UNLIMITED
-    return ReplayCost.CHEAP
-
-
 class Transaction(Protocol):
     """An ordinary or concurrent transaction that has acquired the write lock at least once.
 
-    Except for `roll_back`, the caller must hold the write lock during each call. `check` limits all
-    SQL that a call runs, including replays.
+    The methods that take a `PlainPath` run on the event loop, and may raise `Detour`. The other
+    methods are the general path, on which `check` limits all SQL, including replays. Except for
+    `roll_back`, no other writer may have work in progress during a call.
     """
 
-    @property
-    def aborted(self) -> bool:
-        """Whether the transaction was rolled back."""
+    aborted: bool
+    """Whether the transaction was rolled back."""
+    keeps_lock: bool
+    """Whether the caller must also hold the write lock between requests."""
 
-    @property
-    def keeps_lock(self) -> bool:
-        """Whether the caller must also hold the write lock between calls."""
+    def execute_plain(
+        self, plain: PlainPath, statement: Statement, clock_ms: int, seed: int
+    ) -> Done:
+        """Execute a request that consists of one plain statement."""
 
-    def replay_cost(self, statement: Statement | None) -> ReplayCost:
-        """Return the cost of the replays that `statement` needs. Pass None for COMMIT."""
+    def commit_plain(
+        self, plain: PlainPath, request: WriteRequest, clock_ms: int
+    ) -> Executed | Failed:
+        """Like `commit`, for a transaction whose statements are all plain."""
 
     def execute(
         self, statement: Statement | Batch, *, clock_ms: int, seed: int, check: Check
@@ -65,11 +48,8 @@ class Transaction(Protocol):
     def change_settings(self, settings: Settings, check: Check) -> Failed | None:
         """Apply `settings` to the remaining statements. An error aborts the transaction."""
 
-    def validate(self, check: Check) -> Failed | None:
-        """If an earlier result is out of date, roll back and return the conflict."""
-
-    def keep_lock(self, check: Check) -> Failed | None:
-        """Validate the transaction, and set `keeps_lock` for the rest of it."""
+    def end_request(self, check: Check, *, keep_lock: bool) -> Failed | None:
+        """End a request on the general path, and set `keeps_lock` if necessary or requested."""
 
     def commit(self, request: WriteRequest, *, clock_ms: int, check: Check) -> Executed | Failed:
         """Validate the transaction, and return the command that the caller must propose."""

@@ -4,8 +4,7 @@ A transaction takes the same path as an autocommit write (see `pipeline`), but o
 requests. Each statement executes when it arrives, and the client sees its result immediately.
 COMMIT turns the statements that had an effect into one command.
 
-A concurrent transaction uses *evictable* instances of `OpenTransaction`. Another writer may roll
-back an evictable transaction between two statements (see `concurrent`).
+On the general path, a concurrent transaction runs each request in a new `OpenTransaction`.
 """
 
 from __future__ import annotations
@@ -18,23 +17,25 @@ import apsw
 from msgspec import Raw
 from msgspec.structs import replace
 
-from raftsql.engine.errors import is_from_callback
+from raftsql.engine.errors import Detour, is_from_callback
 from raftsql.engine.queries.reader import Row
 from raftsql.engine.statements.interrupt import ABANDONED, Check, no_limit
 from raftsql.engine.statements.runner import COMMAND_ERRORS
 from raftsql.engine.transactions import large_results
-from raftsql.engine.transactions.interface import ReplayCost
 from raftsql.engine.transactions.read_set import (
     ReadSet,
     RecordedRead,
+    find_changed_plain_read,
     find_changed_read,
     tables_written,
 )
-from raftsql.engine.writes.chunks import RequestLog
+from raftsql.engine.writes.chunks import CHUNK_BYTES, RequestLog
 from raftsql.engine.writes.pipeline import Executed, Pipeline, WriteRequest
+from raftsql.engine.writes.plain import PlainPath
 from raftsql.engine.writes.replay import replay_requests
-from raftsql.engine.writes.writer import setting_pragmas
+from raftsql.engine.writes.writer import Recovery, setting_pragmas
 from raftsql.raft.messages import Entry
+from raftsql.sql.admission import MAX_INTEGER
 from raftsql.sql.commands import (
     Batch,
     Column,
@@ -49,7 +50,7 @@ from raftsql.sql.commands import (
     WriteBody,
     encode,
 )
-from raftsql.sql.cost import MAX_CHEAP_BYTES, MAX_CHEAP_STATEMENTS
+from raftsql.sql.cost import MAX_CHEAP_BYTES
 
 ABORTED: Final = Failed(
     ErrorCode.SQL,
@@ -93,15 +94,9 @@ class _Outcome(Enum):
 class OpenTransaction:
     """A `Transaction` from the moment it gets the write lock until its COMMIT or ROLLBACK."""
 
-    def __init__(
-        self,
-        pipeline: Pipeline,
-        settings: Settings,
-        counters: Counters,
-        *,
-        is_evictable: bool = False,
-    ) -> None:
-        pipeline.evict()
+    keeps_lock = True
+
+    def __init__(self, pipeline: Pipeline, settings: Settings, counters: Counters) -> None:
         assert pipeline.transaction is None, "another transaction holds the write lock"
         self._pipeline = pipeline
         self._writer = writer = pipeline.writer
@@ -112,57 +107,25 @@ class OpenTransaction:
         """The client's counters after its last statement."""
         self.logged = RequestLog(writer.path.parent)
         """The statements that followers have to replay."""
-        self._weight: int | None = 0
-        """The total weight of the logged statements, or None if one of them is not cheap."""
+        self.is_plain = True
+        """Whether the plain path has run all logged statements."""
         self._clock_ms = writer.clock_ms
         self.aborted = False
         """Whether an error has rolled back the transaction. If so, `roll_back` is the only valid
         operation."""
         self._command: Executed | None = None
         """The transaction's command, once `commit` has succeeded."""
-        self.is_evictable = is_evictable
-        """Whether the transaction is rolled back as soon as other work needs the database."""
-        self._has_savepoint = False
-        """Whether the transaction began with a savepoint. If so, eviction rolls back to the
-        savepoint, and the earlier commands don't have to be replayed."""
-        with writer.guard:
-            if is_evictable:
-                pipeline.open()
-            if pipeline.is_open:
+        if pipeline.is_open:
+            with writer.guard:
                 self.restore(no_limit)
-            if is_evictable and pipeline.executed:
-                writer.statements.execute_internal("SAVEPOINT raftsql")
-                self._has_savepoint = True
         pipeline.transaction = self
-
-    @property
-    def is_cheap(self) -> bool:
-        """Whether the transaction's statements may be replayed in the event loop."""
-        if self._weight is None or self._weight > MAX_CHEAP_STATEMENTS:
-            return False
-        return self.logged.size <= MAX_CHEAP_BYTES and not self.logged.chunk_count
-
-    @property
-    def keeps_lock(self) -> bool:
-        return not self.is_evictable
-
-    def replay_cost(self, statement: Statement | None) -> ReplayCost:
-        return ReplayCost.CHEAP
-
-    def validate(self, check: Check) -> Failed | None:
-        return None  # No other write can run while the transaction is open.
-
-    def keep_lock(self, check: Check) -> Failed | None:
-        self.is_evictable = False
-        return None
 
     def restore(self, check: Check) -> None:
         """Apply the transaction's settings to the connection, and replay its statements."""
-        self._has_savepoint = False
         self._writer.start_write(self.settings, allows_savepoints=True)
         replay_requests(self._writer, self.logged, check=check)
 
-    def _open(self, check: Check) -> Failed | None:
+    def open(self, check: Check) -> Failed | None:
         """Replay the transaction if it was unwound. Return an error if that has aborted it.
 
         A replay takes as long as all earlier statements together, so the request's limits apply.
@@ -177,33 +140,88 @@ class OpenTransaction:
     def abort(self) -> None:
         self.aborted = True
 
+    # The plain path.
+
+    def execute_plain(
+        self, plain: PlainPath, statement: Statement, clock_ms: int, seed: int
+    ) -> Done:
+        """Execute a statement on the plain path. Raises Detour."""
+        writer = self._writer
+        with writer.guard:
+            self._open_plain()
+            if self._pipeline.reservations.tables:
+                statement = plain.avoid_reserved_rowids(statement)
+            plan, body = plain.plan(statement.sql), encode(statement)
+            # Only the general path can deal with the file for a large transaction's statements.
+            if len(body) > MAX_CHEAP_BYTES or self.logged.size > CHUNK_BYTES - 2 * MAX_CHEAP_BYTES:
+                raise Detour("is large, or part of a large transaction")
+            clock_ms = self._clock_ms = max(self._clock_ms, writer.clock_ms, clock_ms)
+            done = plain.run(plan, statement, clock_ms, seed, self.counters.last_insert_rowid)
+            if not plan.effects.is_query:
+                self.logged.append(plain.logged(plan, body, clock_ms, seed))
+            if plan.effects.changes_rows:
+                total = min(self.counters.total_changes + done.changes, MAX_INTEGER)
+                self.counters = Counters(done.last_insert_rowid, done.changes, total)
+            return done
+
+    def find_changed_plain_read(
+        self,
+        plain: PlainPath,
+        read_set: ReadSet,
+        entries: Sequence[Entry] | None,
+        clock_ms: int,
+        seed: int,
+    ) -> RecordedRead | None:
+        """Like `find_changed_read`, on the plain path. Raises Detour."""
+        with self._writer.guard:
+            self._open_plain()
+            clock_ms = max(self._writer.clock_ms, clock_ms)
+            return find_changed_plain_read(plain, read_set, entries, clock_ms, seed)
+
+    def commit_plain(
+        self, plain: PlainPath, request: WriteRequest, clock_ms: int
+    ) -> Executed | Failed:
+        """Like `commit`, on the event loop. Raises Detour."""
+        if not self._pipeline.is_plain:
+            raise Detour("follows statements that took the general path")
+        return self.commit(request, clock_ms=clock_ms)
+
+    def _open_plain(self) -> None:
+        if self.aborted or (not self._pipeline.is_open and self.open(no_limit)):
+            raise Detour("is part of a transaction that was aborted")
+
+    # The general path.
+
     def execute(
-        self, statement: Statement | Batch, *, clock_ms: int, seed: int, check: Check
+        self,
+        statement: Statement | Batch,
+        *,
+        clock_ms: int,
+        seed: int,
+        check: Check,
+        is_step: bool = False,
     ) -> Done | Failed:
         """Execute one statement.
 
         After an error, the transaction stays open if it would stay open in SQLite. If a row of an
         `executemany` fails, the changes of the earlier rows are kept. An error from `check`, such
         as a timeout, always aborts the transaction.
+
+        If `is_step` is set, a concurrent transaction has chosen the statement's time and rowids.
         """
         assert self._command is None, "the transaction is committed"
         if self.aborted:
             return ABORTED
         writer = self._writer
         with writer.guard:
-            if failed := self._open(check):
+            if failed := self.open(check):
                 return failed
-            writer.interrupter.start(check, interrupts=False)
-            if self.is_evictable:
-                self._clock_ms = clock_ms  # A replayed statement keeps its original time.
+            if is_step:
+                self._clock_ms = clock_ms
             else:
                 self._clock_ms = max(self._clock_ms, writer.clock_ms, clock_ms)
+                writer.interrupter.start(check, interrupts=False)  # Compiling can be slow.
                 statement = self._pipeline.reservations.avoid(statement)
-            # Only cheap statements are certain to leave the schema and the savepoint alone.
-            if self._has_savepoint and not self._pipeline.is_cheap_statement(
-                statement.sql, self.settings
-            ):
-                self._release_savepoint()
             writer.pinned.set(self._clock_ms, seed)
             writer.interrupter.start(check)
             result, outcome = self._run(statement)
@@ -215,7 +233,7 @@ class OpenTransaction:
                 self._pipeline.unwind()  # The statement may have changed rows.
                 self.roll_back()
                 return result if result is ABANDONED else replace(result, ended=True)
-            if outcome is _Outcome.OMIT or writer.must_roll_back:
+            if outcome is _Outcome.OMIT or writer.recovery() is Recovery.ROLL_BACK:
                 self._pipeline.unwind()  # The next statement replays the transaction.
             return result
 
@@ -228,25 +246,21 @@ class OpenTransaction:
             return ABORTED
         if settings == self._current_settings:
             return None
-        assert not self.is_evictable, "only the holder of the write lock may change its settings"
         pragmas = setting_pragmas(settings ^ self._current_settings, settings)
         body = encode(Statement("; ".join(pragmas)))
         with self._writer.guard:
-            if failed := self._open(check):
+            if failed := self.open(check):
                 return failed
-            self._release_savepoint()
             change = LoggedRequest(Work.EXECUTE, Raw(body), settings=settings)
             if failed := self.logged.append(change):
                 self.roll_back()
                 return replace(failed, ended=True)
             self._writer.use_settings(settings)
-        self._current_settings, self._weight = settings, None
+        self._current_settings, self.is_plain = settings, False
         return None
 
-    def _release_savepoint(self) -> None:
-        if self._has_savepoint:
-            self._has_savepoint = False
-            self._writer.statements.execute_internal("RELEASE raftsql")
+    def end_request(self, check: Check, *, keep_lock: bool) -> Failed | None:
+        return None  # The transaction keeps the lock anyway.
 
     def _run(self, statement: Statement | Batch) -> tuple[Done | Failed, _Outcome]:
         statements, sql = self._writer.statements, statement.sql
@@ -261,7 +275,6 @@ class OpenTransaction:
         return result, outcome
 
     def _store(self, columns: list[Column], fetched: tuple[Row, ...], cursor: apsw.Cursor) -> Done:
-        self._writer.statements.budget.require_no_limit()
         return large_results.store(self._writer.path.parent, columns, fetched, cursor)
 
     def _outcome_of(self, error: Exception, statement: Statement | Batch) -> _Outcome:
@@ -269,9 +282,9 @@ class OpenTransaction:
         if statements.must_undo(error):
             return _Outcome.ABORT
         if statements.has_effect and (statements.rows.has_set_option or is_from_callback(error)):
-            # A batch or OR FAIL keeps earlier rows, and an evictable transaction is never replayed.
+            # A batch or OR FAIL keeps earlier rows.
             may_keep_rows = isinstance(statement, Batch) or isinstance(error, apsw.ConstraintError)
-            return _Outcome.ABORT if may_keep_rows or self.is_evictable else _Outcome.OMIT
+            return _Outcome.ABORT if may_keep_rows else _Outcome.OMIT
         return _Outcome.LOG if self._writer.connection.in_transaction else _Outcome.ABORT
 
     def _log(self, statement: Statement | Batch, result: Done | Failed) -> Failed | None:
@@ -283,11 +296,10 @@ class OpenTransaction:
         if not statements.has_effect:
             return None
         if isinstance(statement, Batch):
-            work, body, weight = Work.MANY, statement.body, None
+            work, body = Work.MANY, statement.body
         else:
             work, body = Work.EXECUTE, encode(statement)
-            weight = self._pipeline.weight(statement.sql, self.settings)
-        self._weight = None if weight is None or self._weight is None else self._weight + weight
+        self.is_plain = False
         return self.logged.append(statements.logged(work, body, failed=isinstance(result, Failed)))
 
     def find_changed_read(
@@ -309,25 +321,14 @@ class OpenTransaction:
             self._pipeline.open()
             writer.pinned.set(max(self._clock_ms, writer.clock_ms, clock_ms), seed)
             writer.interrupter.start(check)
-            changed = self._find_changed_read(read_set, entries)
+            statements, written = writer.statements, None
+            if entries is not None:
+                written = tables_written(entries, statements.compiler.cache, self.settings)
+            changed = find_changed_read(statements, read_set, written)
             writer.interrupter.finish()
-            if writer.must_roll_back:
+            if writer.recovery() is Recovery.ROLL_BACK:
                 self._pipeline.unwind()
             return changed
-
-    def _find_changed_read(
-        self, read_set: ReadSet, entries: Sequence[Entry] | None
-    ) -> RecordedRead | None:
-        statements = self._writer.statements
-        if entries is None:
-            return find_changed_read(statements, read_set, None)
-        # Repeating cheap queries is usually faster than finding out which tables have changed.
-        if self._writer.interrupter.is_overdue is not None:
-            changed = find_changed_read(statements, read_set, None)
-            if changed is None or self._writer.must_roll_back:
-                return changed
-        written = tables_written(entries, statements.compiler.cache, self.settings)
-        return find_changed_read(statements, read_set, written)
 
     def commit(
         self, request: WriteRequest, *, clock_ms: int, check: Check = no_limit
@@ -343,7 +344,7 @@ class OpenTransaction:
             return ABORTED
         pipeline, writer = self._pipeline, self._writer
         with writer.guard:
-            if failed := self._open(check):
+            if failed := self.open(check):
                 return failed
             statements = writer.statements
             if failed := statements.deferred_key_error():
@@ -355,15 +356,15 @@ class OpenTransaction:
             clock_ms = max(self._clock_ms, writer.clock_ms, clock_ms)
             if stored := pipeline.session_result(request):
                 self.roll_back()
-                body, result, weight, chunks = WriteBody([], result=stored), stored, None, None
+                body = WriteBody([], result=stored)
+                self._command = pipeline.append(request, body, stored, clock_ms)
             else:
-                self._release_savepoint()
                 pipeline.transaction = None
                 body = WriteBody(self.logged.inline, DONE, True, writer.build)
-                result = DONE
-                weight = self._weight if self.is_cheap else None
-                chunks = self.logged if self.logged.chunk_count else None
-            self._command = pipeline.append(request, body, result, clock_ms, weight, chunks)
+                chunks = None if self.logged.spool is None else self.logged
+                self._command = pipeline.append(
+                    request, body, DONE, clock_ms, chunks=chunks, is_plain=self.is_plain
+                )
             return self._command
 
     def roll_back(self) -> None:
@@ -375,13 +376,7 @@ class OpenTransaction:
         self.logged.close()
         if pipeline.transaction is self:
             self.aborted, pipeline.transaction = True, None
-            if self._writer.must_reconnect:
-                pipeline.unwind()
-            elif self._has_savepoint and pipeline.is_open:
-                with self._writer.guard:
-                    self._writer.statements.execute_internal("ROLLBACK TO raftsql")
-                    self._release_savepoint()
-            elif self.logged or not pipeline.executed:
+            if self.logged or not pipeline.executed or self._writer.must_reconnect:
                 pipeline.unwind()
         elif self._command is not None:
             pipeline.withdraw(self._command)

@@ -11,7 +11,7 @@ digests. A query is skipped if none of its tables has been written to (see `tabl
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from hashlib import blake2b
 from itertools import islice
 from typing import Any, Final
@@ -19,10 +19,12 @@ from typing import Any, Final
 import apsw
 import msgspec
 
+from raftsql.engine.errors import Detour
 from raftsql.engine.queries.reader import MAX_PAGE_ROWS, Page, ServerCursor
 from raftsql.engine.statements.compiler import CompiledStatement
 from raftsql.engine.statements.headers import COMMAND, HEADER_BYTES, header_of
 from raftsql.engine.statements.runner import COMMAND_ERRORS, Statements
+from raftsql.engine.writes.plain import PlainPath
 from raftsql.raft.messages import Entry
 from raftsql.sql.access import READS, WRITES
 from raftsql.sql.classify import leading_word
@@ -32,6 +34,7 @@ from raftsql.sql.commands import (
     CommandKind,
     Failed,
     Parameters,
+    Statement,
     changes_data,
     encode,
     texts_of,
@@ -153,8 +156,11 @@ def size_of(sql: str, parameters: Parameters) -> int:
     items = (
         [*parameters, *parameters.values()] if isinstance(parameters, dict) else parameters or []
     )
-    lengths = sum(len(item) for item in items if isinstance(item, str | bytes))
-    return len(sql) + lengths + OBJECT_BYTES * len(items)
+    size = len(sql) + OBJECT_BYTES * len(items)
+    for item in items:
+        if isinstance(item, str | bytes):
+            size += len(item)
+    return size
 
 
 # Tables written since the read view.
@@ -203,6 +209,28 @@ _SAVEPOINTS: Final = frozenset({"SAVEPOINT", "RELEASE", "ROLLBACK"})
 # Validating a read set.
 
 
+def find_changed_plain_read(
+    plain: PlainPath, read_set: ReadSet, entries: Sequence[Entry] | None, clock_ms: int, seed: int
+) -> RecordedRead | None:
+    """Like `find_changed_read`, on the plain path. Raises Detour.
+
+    `entries` holds the log entries after the read view, or is None if they are unknown. Repeating
+    a plain query is faster than finding out which tables they have changed.
+    """
+    for read in read_set:
+        if not read.is_comparable or read.failed is not None or read.cursor is not None:
+            raise Detour("follows a query that has failed or has returned many rows")
+        plan = plain.plan(read.sql)
+        done = plain.run(plan, Statement(read.sql, read.parameters), clock_ms, seed, 0)
+        if not read.matches(plan.columns, iter(done.rows or ())):
+            writer = plain.pipeline.writer
+            cache = writer.statements.compiler.cache
+            written = None if entries is None else tables_written(entries, cache, writer.settings)
+            if _may_read(plan, read.sql, written, writer.statements):
+                return read
+    return None
+
+
 def find_changed_read(
     statements: Statements, read_set: ReadSet, written: frozenset[str] | None
 ) -> RecordedRead | None:
@@ -220,8 +248,8 @@ def find_changed_read(
             continue  # A query plan contains no table data.
         try:
             statements.like.prepare(read.sql, statements.schema)
-            cached = statements.describe(read.sql)
-            if read.is_comparable and not cached.is_examined:
+            cached = statements.compiler.describe(read.sql)
+            if read.is_comparable:
                 statements.compiler.examine(read.sql, read.parameters, cached)
             if not _may_read(cached, read.sql, written, statements):
                 continue
@@ -234,9 +262,8 @@ def find_changed_read(
                 or size > MAX_COMPARED_BYTES
             ):
                 return read
-            with statements.budget.limit(cached):
-                if not _has_same_result(statements, read, cached):
-                    return read
+            if not _has_same_result(statements, read, cached):
+                return read
         except COMMAND_ERRORS as error:
             if not _is_same_failure(read, statements.failure(error, read.sql)):
                 return read

@@ -6,6 +6,9 @@ don't see the write until SQLite commits, which happens only after Raft has comm
 write that fails is rolled back, and its command contains only the error. A statement that times
 out, fills the disk or crashes SQLite therefore never reaches a follower.
 
+An ordinary statement takes the plain path (`plain.py`), on the event loop. `Pipeline.execute` is
+the general path for autocommit writes, and runs only in the writer thread.
+
 The open SQLite transaction acts as a cache of the effects of the commands in `Pipeline.executed`.
 If the log commits exactly those commands, applying them is one COMMIT. In every other case the
 transaction is rolled back (`unwind`), and the leader replays the committed entries like a follower.
@@ -15,14 +18,14 @@ after which SQLite has rolled back the whole transaction.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Final, Protocol, TypeVar
+from collections.abc import Sequence
+from operator import attrgetter
+from typing import Final, Protocol
 
 import msgspec
 from msgspec import Struct
 
-from raftsql.engine.errors import MALFORMED, Diverged, OverBudget
-from raftsql.engine.statements.compiler import CompiledStatement
+from raftsql.engine.errors import MALFORMED, Diverged
 from raftsql.engine.statements.headers import COMMAND, HEADER_BYTES, header_of
 from raftsql.engine.statements.interrupt import ABANDONED, Check, no_limit
 from raftsql.engine.statements.runner import COMMAND_ERRORS
@@ -30,11 +33,9 @@ from raftsql.engine.writes.chunks import RequestLog, needs_chunks
 from raftsql.engine.writes.replay import replay
 from raftsql.engine.writes.reservations import AutocommitWrite, RowidReservations
 from raftsql.engine.writes.sessions import storable
-from raftsql.engine.writes.writer import Writer
+from raftsql.engine.writes.writer import Recovery, Writer
 from raftsql.raft.messages import Entry
 from raftsql.sql.commands import (
-    PRAGMA_SETTINGS,
-    USER_SHIFT,
     Batch,
     CommandKind,
     Counters,
@@ -45,22 +46,21 @@ from raftsql.sql.commands import (
     Statement,
     Work,
     WriteBody,
-    decode_statement,
     decode_write,
     encode,
     encode_command,
     texts_in,
 )
-from raftsql.sql.cost import MAX_CHEAP_BYTES, MAX_CHEAP_SECONDS, MAX_CHEAP_STATEMENTS
-
-T = TypeVar("T")
+from raftsql.sql.cost import MAX_CHEAP_SECONDS
 
 MAX_REDONE_SECONDS: Final = 1.0
-"""Maximum duration of the uncommitted work that a statement may roll back by exceeding its budget.
-On top of more work, a statement that could exceed its budget runs in the writer thread."""
+"""Maximum duration of the uncommitted work on top of which the plain path may run. If a plain write
+fails, that work has to be replayed."""
 
 MAX_EXECUTED_BYTES: Final = 16 << 20
 """Maximum total size of the uncommitted commands and their results. Above it, new writes wait."""
+
+_PAYLOAD: Final = attrgetter("payload")
 
 
 class WriteRequest(Protocol):
@@ -81,9 +81,6 @@ class Executed(Struct, eq=False):
 
     payload: bytes
     result: bytes
-    weight: int | None
-    """The total weight of the command's statements, or None if any statement is not cheap enough
-    for the event loop (see `raftsql.sql.cost`)."""
     chunks: RequestLog | None = None
     """The statements of a large write, or None. The caller must propose the chunks before the
     command's payload."""
@@ -94,19 +91,14 @@ class PipelinedTransaction(Protocol):
     changes."""
 
     logged: RequestLog
-    is_evictable: bool
-
-    @property
-    def is_cheap(self) -> bool: ...
+    is_plain: bool
+    """Whether the plain path has run all logged statements."""
 
     def restore(self, check: Check) -> None:
         """Run the transaction's statements again after `Pipeline.unwind`."""
 
     def abort(self) -> None:
         """Fail the transaction's later statements, because the underlying data has changed."""
-
-    def roll_back(self) -> None:
-        """Undo the transaction's changes, and remove it from the pipeline."""
 
 
 class Pipeline:
@@ -121,19 +113,13 @@ class Pipeline:
         """Whether a SQLite transaction is open that contains `executed` and `transaction`."""
         self.reservations = RowidReservations(writer)
         self._executed_bytes = 0
+        self._are_plain = True
+        """Whether the plain path has run all commands since `executed` was last empty."""
         self.unwound_results: dict[int, bytes] = {}
         """The results of this leader's committed commands that have to be replayed, by log index.
         The log doesn't contain large results."""
         self._spent_seconds = 0.0
         """The time that was spent on the uncommitted work. A replay would take about as long."""
-
-    @property
-    def next_index(self) -> int:
-        """The expected log index of the next command.
-
-        If the command is logged at a different index, the leader has to replay the command.
-        """
-        return self.writer.applied.index + len(self.executed) + 1
 
     @property
     def has_room(self) -> bool:
@@ -152,24 +138,6 @@ class Pipeline:
 
     # Executing.
 
-    def within_budget(self, job: Callable[[], T], now_ms: Callable[[], int]) -> T | OverBudget:
-        """Run a job, and abandon it as soon as one of its statements turns out not to be cheap.
-
-        Interrupting a write rolls back the whole SQLite transaction. An abandoned job therefore
-        unwinds the pipeline, and the caller must run the job again without a budget.
-        """
-        deadline_ms = now_ms() + MAX_CHEAP_SECONDS * 1000
-        self.writer.interrupter.is_overdue = lambda: now_ms() > deadline_ms
-        try:
-            return job()
-        except OverBudget:
-            with self.writer.guard:
-                self.writer.statements.abandon()
-            self.unwind()
-            return OverBudget()
-        finally:
-            self.writer.interrupter.is_overdue = None
-
     def execute(
         self, write: WriteRequest, *, clock_ms: int, seed: int, check: Check
     ) -> Executed | None:
@@ -177,32 +145,30 @@ class Pipeline:
 
         Return None if `check` has reported that the client abandoned the write.
         """
-        self.evict()
         assert self.transaction is None, "an interactive transaction holds the write lock"
         writer = self.writer
         clock_ms = max(clock_ms, writer.clock_ms)
         with writer.guard:
             self.open()
             if stored := self.session_result(write):
-                return self.append(write, WriteBody([], result=stored), stored, clock_ms, 0)
+                return self.append(write, WriteBody([], result=stored), stored, clock_ms)
             writer.start_write(write.settings)
             writer.pinned.set(clock_ms, seed)
-            weight = self._request_weight(write)
             request = AutocommitWrite(write.work, write.body, write.statement)
-            result, is_kept = self._run(request, write.counters, check, is_cheap=bool(weight))
+            result, is_kept = self._run(request, write.counters, check)
             if result is ABANDONED:
                 return None
             packed = encode(result)
             if not (is_kept and writer.statements.has_effect):
                 if not self.executed:
                     self.open()  # There is nothing to replay, so later writes may join.
-                return self.append(write, WriteBody([], storable(packed)), packed, clock_ms, weight)
+                return self.append(write, WriteBody([], storable(packed)), packed, clock_ms)
             failed = isinstance(result, Failed)
             logged = writer.statements.logged(write.work, request.body, failed=failed)
             if needs_chunks(request.body):
                 return self._append_large(write, logged, packed)
             body = WriteBody([logged], storable(packed), build=writer.build)
-            return self.append(write, body, packed, clock_ms, weight)
+            return self.append(write, body, packed, clock_ms)
 
     def _append_large(self, write: WriteRequest, logged: LoggedRequest, result: bytes) -> Executed:
         """Add the command of an autocommit write that is too large for one log entry."""
@@ -212,30 +178,40 @@ class Pipeline:
             chunks.close()
             self.unwind()
             result = encode(failed)
-            return self.append(write, WriteBody([], result), result, clock_ms, None)
+            return self.append(write, WriteBody([], result), result, clock_ms)
         body = WriteBody([], storable(result), build=self.writer.build)
-        return self.append(write, body, result, clock_ms, None, chunks)
+        return self.append(write, body, result, clock_ms, chunks=chunks)
 
     def _run(
-        self, write: AutocommitWrite, counters: Counters, check: Check, *, is_cheap: bool
+        self, write: AutocommitWrite, counters: Counters, check: Check
     ) -> tuple[Done | Failed, bool]:
-        """Run a write. Return the write's result, and whether the write's changes were kept.
+        """Run a write. Return the write's result, and whether the write's changes were kept."""
+        statements, has_savepoint = self.writer.statements, bool(self.executed)
+        if has_savepoint:  # It protects the earlier writes.
+            statements.execute_internal("SAVEPOINT raftsql")
+        result, keep = self._attempt(write, counters, check)
+        match self.writer.recovery(keep=keep):
+            case Recovery.NONE:
+                if has_savepoint:
+                    statements.execute_internal("RELEASE raftsql")
+            case Recovery.UNDO_REQUEST if has_savepoint:
+                statements.execute_internal("ROLLBACK TO raftsql; RELEASE raftsql")
+            case _:
+                self.unwind()
+        return result, keep
 
-        A savepoint protects the earlier writes in case this write has to be undone. Cheap
-        statements run without a savepoint, because a savepoint would double their cost. After the
-        most common errors, SQLite rolls back a single statement automatically.
-        """
+    def _attempt(
+        self, write: AutocommitWrite, counters: Counters, check: Check
+    ) -> tuple[Done | Failed, bool]:
+        """Run a write. Return the write's result, and whether its changes are to be kept."""
         writer, statements = self.writer, self.writer.statements
         result: Done | Failed
-        has_savepoint, is_undone = bool(self.executed) and not is_cheap, False
-        if has_savepoint:
-            statements.execute_internal("SAVEPOINT raftsql")
         writer.interrupter.start(check)
         try:
-            if self.reservations.is_empty:
-                result = statements.run(write.work, write.body, counters, write.statement)
-            else:
+            if self.reservations.tables:
                 result = self.reservations.run(write, counters)
+            else:
+                result = statements.run(write.work, write.body, counters, write.statement)
             keep = True
         except msgspec.MsgspecError:
             result, keep = MALFORMED, False
@@ -243,31 +219,12 @@ class Pipeline:
             sql = "" if write.work is Work.SCRIPT else texts_in(write.work, write.body)[0][0]
             result = statements.failure(error, sql)
             keep = write.work is Work.EXECUTE and statements.may_keep_rows(error, sql)
-            is_undone = is_cheap and not keep and statements.was_undone(error)
-        interrupted = writer.interrupter.finish()
-        keep = keep and writer.connection.in_transaction
-        failed = interrupted
-        if keep and failed is None:
-            failed = statements.deferred_key_error() or statements.commit_error(check)
-        if failed is not None:
-            result, keep = failed, False
-        if writer.must_roll_back or not (
-            keep or is_undone or (has_savepoint and self._can_use_savepoint(result))
-        ):
-            self.unwind()
-        elif has_savepoint:
-            if not keep:
-                statements.execute_internal("ROLLBACK TO raftsql")
-            statements.execute_internal("RELEASE raftsql")
-        return result, keep
-
-    def _can_use_savepoint(self, result: Done | Failed) -> bool:
-        """Return whether ROLLBACK TO is enough to undo the write that has just failed."""
-        assert isinstance(result, Failed), "only a failed write is undone"
-        statements = self.writer.statements
-        statements.state.after_undo()
-        # Only the end of a transaction resets the schema and the state of virtual tables.
-        return not statements.state.needs_reload
+        if interrupted := writer.interrupter.finish():
+            return interrupted, False
+        if not (keep and writer.connection.in_transaction):
+            return result, False
+        failed = statements.deferred_key_error() or statements.commit_error(check)
+        return failed or result, failed is None
 
     def session_result(self, write: WriteRequest) -> bytes | None:
         """Return the result of a write that must not execute, or None for a new write.
@@ -285,15 +242,18 @@ class Pipeline:
         body: WriteBody,
         result: bytes,
         clock_ms: int,
-        weight: int | None,
+        *,
         chunks: RequestLog | None = None,
+        is_plain: bool = False,
     ) -> Executed:
         """Create the command for a finished write, add it to `executed`, and return it.
 
         For a large write, the statements are in `chunks` instead of `body`. No other write may then
         execute until the command is applied.
         """
-        writer, index = self.writer, self.next_index
+        writer = self.writer
+        # If the command is logged at another index, the leader has to replay it.
+        index = writer.applied.index + len(self.executed) + 1
         session, sequence, acknowledged = write.session, write.sequence, write.acknowledged
         if chunks is None:
             kind, packed = CommandKind.WRITE, encode(body)
@@ -310,9 +270,11 @@ class Pipeline:
                 writer.recorder.set_index(index)
             if session and (body.requests or self.session_result(write) is None):
                 writer.sessions.record(index, session, sequence, acknowledged, body.result)
-        earlier_bytes = self._executed_bytes if self.executed else 0
-        self._executed_bytes = earlier_bytes + len(payload) + len(result)
-        self.executed.append(Executed(payload, result, weight, chunks))
+        if not self.executed:
+            self._executed_bytes, self._are_plain = 0, True
+        self._executed_bytes += len(payload) + len(result)
+        self._are_plain &= is_plain
+        self.executed.append(Executed(payload, result, chunks))
         return self.executed[-1]
 
     def open(self, check: Check = no_limit) -> None:
@@ -344,7 +306,6 @@ class Pipeline:
         Otherwise, roll back SQLite's transaction and return an empty list. The caller must then
         replay the entries.
         """
-        self.evict()
         if not self._holds(entries):
             self.unwind()
             self._forget(entries)
@@ -357,14 +318,13 @@ class Pipeline:
         """Return whether the open SQLite transaction contains the effects of the first few
         `entries`, and nothing else."""
         executed, transaction = self.executed, self.transaction
-        if not self.is_open:
+        if not self.is_open or (transaction is not None and transaction.logged):
             return False
-        if transaction is not None and transaction.logged and not transaction.is_evictable:
-            return False
-        return 0 < len(executed) <= len(entries) and all(
-            entry.payload == command.payload
-            for entry, command in zip(entries, executed, strict=False)
-        )
+        return 0 < len(executed) <= len(entries) and self._begins_with(entries[: len(executed)])
+
+    def _begins_with(self, entries: Sequence[Entry]) -> bool:
+        commands = self.executed[: len(entries)]
+        return list(map(_PAYLOAD, entries)) == list(map(_PAYLOAD, commands))
 
     def _forget(self, entries: Sequence[Entry]) -> None:
         """Remove the commands in `entries` from the front of `executed`.
@@ -379,23 +339,8 @@ class Pipeline:
                 return
             self.unwound_results[entry.index] = self.executed.pop(0).result
 
-    def evict(self) -> None:
-        """Roll back the open transaction if it is a concurrent transaction that may be evicted.
-
-        See `concurrent.py`.
-        """
-        if self.transaction is not None and self.transaction.is_evictable:
-            self.transaction.roll_back()
-
     def unwind(self) -> None:
-        """Roll back the SQLite transaction, but keep the commands for `open` to replay.
-
-        An evictable transaction is aborted instead. The owning `ConcurrentTransaction` has a record
-        of the statements, and starts a new attempt when necessary.
-        """
-        if self.transaction is not None and self.transaction.is_evictable:
-            self.transaction.abort()
-            self.transaction = None
+        """Roll back the SQLite transaction, but keep the commands for `open` to replay."""
         if self.is_open:
             self.is_open = False
             with self.writer.guard:
@@ -419,81 +364,29 @@ class Pipeline:
     # job is then queued for the thread anyway.
 
     @property
-    def is_cheap(self) -> bool:
+    def is_plain(self) -> bool:
         """Whether the uncommitted work may be committed, undone or replayed in the event loop."""
-        if self.writer.rollback_loads_schema:
+        if self.executed and not self._are_plain:
             return False
-        if self._spent_seconds > MAX_CHEAP_SECONDS:
+        if self.transaction is not None and not self.transaction.is_plain:
             return False
-        weight = size = 0
-        for command in self.executed:
-            if command.weight is None:
-                return False
-            weight += command.weight
-            size += len(command.payload)
-        transaction = self.transaction
-        if transaction is not None and not transaction.is_cheap:
-            return False
-        return weight <= MAX_CHEAP_STATEMENTS and size <= MAX_CHEAP_BYTES
+        return self._spent_seconds <= MAX_CHEAP_SECONDS and self.writer.is_plain
 
     @property
-    def can_redo(self) -> bool:
-        """Whether the uncommitted work may be put at risk in `within_budget`."""
-        return self._spent_seconds <= MAX_REDONE_SECONDS and not self.writer.rollback_loads_schema
+    def admits_plain_work(self) -> bool:
+        """Whether the plain path may run on top of the uncommitted work, and may roll it back."""
+        if self.is_open:
+            return self._spent_seconds <= MAX_REDONE_SECONDS and self.writer.is_plain
+        return self.is_plain
 
     @property
     def redo_ms(self) -> int:
-        """The expected duration of the replay after a job has exceeded its budget."""
-        return int(1000 * min(self._spent_seconds, MAX_REDONE_SECONDS))
+        """The expected duration of the replay that the next request has to begin with."""
+        return 0 if self.is_open else int(1000 * min(self._spent_seconds, MAX_REDONE_SECONDS))
 
-    def fits_budget(self, sql: str, settings: int) -> bool:
-        """Return whether a cheap statement is certain to stay within its budget on its own."""
-        compiled = self.writer.statements.compiler.cache.get(sql)
-        if compiled is None or settings >> USER_SHIFT not in compiled.allowed_users:
-            return False  # The statement would be compiled again.
-        return compiled.is_cheap and not compiled.needs_budget and self.reservations.is_empty
-
-    def is_cheap_request(self, write: WriteRequest) -> bool:
-        """Return whether a request is one cheap statement."""
-        return self._request_weight(write) is not None
-
-    def _request_weight(self, write: WriteRequest) -> int | None:
-        if write.work is not Work.EXECUTE or len(write.body) > MAX_CHEAP_BYTES:
-            return None
-        try:
-            statement = write.statement or decode_statement(write.body)
-        except msgspec.MsgspecError:
-            return None
-        return self.weight(statement.sql, write.settings)
-
-    def is_cheap_statement(self, sql: str, settings: int) -> bool:
-        """Return whether an earlier run with the same `settings` has shown `sql` to be cheap."""
-        return self.weight(sql, settings) is not None
-
-    def weight(self, sql: str, settings: int) -> int | None:
-        """Return the weight of a cheap statement, or None if it is not known to be cheap."""
-        compiled = self.compiled(sql, settings)
-        return compiled.weight if compiled is not None and compiled.is_cheap else None
-
-    def compiled(self, sql: str, settings: int) -> CompiledStatement | None:
-        """Return the cached properties of a statement, if it has run with the same settings.
-
-        The properties of an INSERT may come from its rewritten form (see `reservations.py`). Both
-        forms have the same cost and use the same tables.
-        """
-        current = self.writer.settings
-        if settings != current and (settings ^ current) & PRAGMA_SETTINGS:
-            return None
-        cache = self.writer.statements.compiler.cache
-        compiled = cache.get(sql)
-        if compiled is not None and compiled.is_examined:
-            return compiled
-        rewritten = self.reservations.rewritten_sql(sql)
-        return compiled if rewritten is None else cache.get(rewritten, compiled)
-
-    def commits_cheaply(self, entries: Sequence[Entry]) -> bool:
-        """Return whether applying `entries` only requires a COMMIT of cheap statements."""
+    def applies_plainly(self, entries: Sequence[Entry]) -> bool:
+        """Return whether `entries` may be applied in the event loop."""
         recorder = self.writer.recorder
         if recorder is not None and not recorder.saves_cheaply(self.writer.clock_ms):
             return False
-        return len(entries) == len(self.executed) and self._holds(entries) and self.is_cheap
+        return self._begins_with(entries) and self.is_plain

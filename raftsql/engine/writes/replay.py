@@ -9,6 +9,9 @@ A replay compares only whether a request succeeded and which rows it changed (`c
 Error messages, column names and returned rows can depend on a connection's state, even if the data
 is equal.
 
+Most writes need no work around their steps. They are replayed like a plain statement on the leader
+(`plain.py`), with only a clock, a seed and a digest.
+
 A replay doesn't use `Compiler` or fill its cache. A client's statement is therefore authorized even
 if a replay has already prepared the same SQL.
 """
@@ -20,13 +23,14 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
-from raftsql.engine.errors import Diverged, is_unexpected, stop_if_local
+from raftsql.engine.errors import Diverged, Interrupted, is_unexpected, stop_if_local
 from raftsql.engine.sqlite.authorizer import AuthorizerMode
 from raftsql.engine.statements.headers import Header, decode_large
 from raftsql.engine.statements.interrupt import Check, no_limit
-from raftsql.engine.statements.runner import COMMAND_ERRORS
+from raftsql.engine.statements.runner import COMMAND_ERRORS, Statements
 from raftsql.engine.writes.writer import Writer
 from raftsql.sql.commands import (
+    PLAIN_WRITE,
     Effects,
     LoggedRequest,
     Work,
@@ -36,8 +40,11 @@ from raftsql.sql.commands import (
     decode_statement,
     texts_in,
 )
+from raftsql.sql.cost import MAX_CHEAP_BYTES
 
 log = logging.getLogger("raftsql.engine")
+
+_PLAIN: Final = [PLAIN_WRITE]
 
 SHOWN_CHARACTERS: Final = 200
 """Maximum length of the SQL in a log message."""
@@ -79,7 +86,7 @@ def replay(
                 f"the write in entry {index} succeeded on the leader, but violates a deferred"
                 " foreign key on this node"
             )
-        if writer.statements.flush_error() is not None:
+        if writer.statements.state.needs_flush and writer.statements.flush_error() is not None:
             raise Diverged(f"a virtual table cannot store the rows of entry {index}")
     if session:
         sessions.record(index, session, sequence, header.acknowledged, body.result)
@@ -104,31 +111,69 @@ def replay_requests(
             writer.use_settings(request.settings)
             continue
         writer.pinned.set(request.clock_ms, request.seed)
-        if request.counters is not None:
-            statements.counters.load(request.counters)
         statements.rows.reset(request)
-        writer.authorizer.run(is_query=False)
         mode, writer.authorizer.mode = writer.authorizer.mode, AuthorizerMode.REPLAY
-        writer.interrupter.start(check)
-        problem, is_incomplete = None, False
         try:
-            _run_request(writer, request)
-        except COMMAND_ERRORS as error:
-            if check is no_limit:
-                stop_if_local(error)
+            if check is no_limit and _is_plain(statements, request):
+                problem = _replay_plain(writer, request)
             else:
-                is_incomplete = is_unexpected(error)
-            problem = statements.failure(error, "").message
+                problem = _replay_general(writer, request, check)
         finally:
             writer.authorizer.mode = mode
-        if writer.interrupter.finish() or is_incomplete:
-            raise Diverged("the replay of an open transaction was stopped")
         if problem is not None and not (request.failed and writer.connection.in_transaction):
             raise _diverged(request, "fails on this node, unlike on the leader", problem)
         if problem is None and request.failed:
             raise _diverged(request, "succeeds on this node, but failed on the leader")
         if compare_rows and statements.rows.digest != request.digest:
             raise _diverged(request, "changes different rows on this node than on the leader")
+
+
+def _is_plain(statements: Statements, request: LoggedRequest) -> bool:
+    return (
+        request.effects == _PLAIN
+        and request.work is Work.EXECUTE
+        and len(request.body) <= MAX_CHEAP_BYTES
+        and not (request.failed or statements.state.needs_flush)
+        and not statements.like.is_case_sensitive
+    )
+
+
+def _replay_plain(writer: Writer, request: LoggedRequest) -> str | None:
+    """Run a plain request, and return its error message if it fails."""
+    statement = decode_statement(request.body)
+    interrupter, problem = writer.interrupter, None
+    run, can_cache = writer.statements.cursor.execute, interrupter.kept_memory.has_room()
+    interrupter.check = no_limit  # Only a shutdown interrupts the statement.
+    try:
+        deque(run(statement.sql, statement.parameters, can_cache=can_cache), maxlen=0)
+    except COMMAND_ERRORS as error:
+        stop_if_local(error)
+        problem = writer.statements.failure(error, "").message
+    interrupter.check = None
+    if interrupter.is_shutting_down:
+        raise Interrupted
+    return problem
+
+
+def _replay_general(writer: Writer, request: LoggedRequest, check: Check) -> str | None:
+    """Run any request, and return its error message if it fails."""
+    statements = writer.statements
+    if request.counters is not None:
+        statements.counters.load(request.counters)
+    writer.authorizer.run(is_query=False)
+    writer.interrupter.start(check)
+    problem, is_incomplete = None, False
+    try:
+        _run_request(writer, request)
+    except COMMAND_ERRORS as error:
+        if check is no_limit:
+            stop_if_local(error)
+        else:
+            is_incomplete = is_unexpected(error)
+        problem = statements.failure(error, "").message
+    if writer.interrupter.finish() or is_incomplete:
+        raise Diverged("the replay of an open transaction was stopped")
+    return problem
 
 
 def _run_request(writer: Writer, request: LoggedRequest) -> None:

@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple, cast
 
 import apsw
+from msgspec import Struct
 
 from raftsql.engine.sqlite.schema import HAS_ROWID_SQL
 from raftsql.engine.statements.changed_rows import MAX_ROWID
@@ -41,7 +42,7 @@ from raftsql.sql.commands import (
 )
 from raftsql.sql.inserts import (
     ROWID_NAMES,
-    InsertTemplate,
+    Insert,
     RowidSource,
     RowidTable,
     insert_template,
@@ -56,9 +57,6 @@ MAX_REWRITTEN_ROWS: Final = 100_000
 
 MAX_REWRITTEN_REQUEST_BYTES: Final = 8 << 20
 """Maximum size of an autocommit write that gets explicit rowids, before and after the rewrite."""
-
-MAX_CACHED_CHARACTERS: Final = 4 << 20
-"""Maximum total length of the cached INSERTs and their templates."""
 
 MAX_COUNTERS: Final = 2_000
 """Maximum number of rows in sqlite_sequence for which rowids are reserved."""
@@ -77,19 +75,7 @@ _COUNTER_SQL: Final = f"""
 """
 
 
-@dataclass(frozen=True)
-class Insert:
-    """An INSERT into a table with rowids."""
-
-    table: str
-    rowid: str
-    """A name of the table's rowid, in quotes, or empty if there is no template."""
-    template: InsertTemplate | None
-    """The rewritten statement, or None if the statement cannot be rewritten."""
-
-
-@dataclass(eq=False)
-class Reservation:
+class Reservation(Struct, eq=False):
     """The consecutive rowids that one request inserts."""
 
     insert: Insert
@@ -132,17 +118,8 @@ class RowidReservations:
 
     def __init__(self, writer: Writer) -> None:
         self._writer = writer
-        self._tables: dict[str, _ReservedTable] = {}
-        self._inserts: dict[str, Insert | None] = {}
-        """A cache of analyzed INSERT statements, keyed by their original SQL."""
-        self._cached_characters = 0
-        self._schema = writer.statements.schema
-        """The schema against which the cached INSERT statements were analyzed."""
-
-    @property
-    def is_empty(self) -> bool:
-        """Whether no rowid is reserved, so that other writes need no rewriting."""
-        return not self._tables
+        self.tables: dict[str, _ReservedTable] = {}
+        """The tables with reserved rowids. While there are none, other writes need no rewriting."""
 
     def reserve(self, statement: Statement | Batch) -> Rewritten | None:
         """Reserve rowids for a statement of a concurrent transaction.
@@ -157,21 +134,22 @@ class RowidReservations:
             return None
         rewritten = self._rewrite(statement, insert, self._highest_used(insert))
         if rewritten is not None and rewritten.reservation is not None:
-            table = self._tables.setdefault(insert.table, _ReservedTable())
+            table = self.tables.get(insert.table) or _ReservedTable()
+            self.tables[insert.table] = table
             table.highest_rowid = rewritten.reservation.last
             table.reservations.add(rewritten.reservation)
         return rewritten
 
     def release(self, reservation: Reservation) -> None:
         """End a reservation, because its transaction has committed or rolled back."""
-        table = self._tables[reservation.insert.table]
+        table = self.tables[reservation.insert.table]
         table.reservations.remove(reservation)
         if not table.reservations:
-            del self._tables[reservation.insert.table]
+            del self.tables[reservation.insert.table]
 
     def cancel(self, reservation: Reservation) -> None:
         """End the latest reservation, and make its rowids available again."""
-        self._tables[reservation.insert.table].highest_rowid = reservation.first - 1
+        self.tables[reservation.insert.table].highest_rowid = reservation.first - 1
         self.release(reservation)
 
     def is_free(self, reservation: Reservation) -> bool:
@@ -179,25 +157,25 @@ class RowidReservations:
         insert = reservation.insert
         if reservation.is_contested and (self._counter(insert) or 0) >= reservation.first:
             return False
-        # With outdated statistics, SQLite would scan the whole table for a range of rowids.
-        sql = f"SELECT 1 FROM {quoted(insert.table)} WHERE {insert.rowid} = ?"
-        rowids = range(reservation.first, reservation.last + 1)
-        return not any(self._writer.statements.execute_internal(sql, [rowid]) for rowid in rowids)
+        for rowid in range(reservation.first, reservation.last + 1):
+            if self._writer.statements.execute_internal(insert.exists_sql, [rowid]):
+                return False
+        return True
 
     def avoid(self, statement: Statement | Batch) -> Statement | Batch:
         """Rewrite a statement of an ordinary write, so that its rows skip the reserved rowids.
 
         Return `statement` itself if a rewrite is unnecessary or impossible.
         """
-        insert = self._analyze(statement.sql) if self._tables else None
-        if insert is None or insert.table not in self._tables:
+        insert = self._analyze(statement.sql) if self.tables else None
+        if insert is None or insert.table not in self.tables:
             return statement
         highest_used = 0 if insert.template is None else self._highest_used(insert)
         rewritten = self._rewrite(statement, insert, highest_used)
         if rewritten is None or rewritten.reservation is None:
             self.contest([insert.table])
             return statement
-        is_needed = highest_used < self._tables[insert.table].highest_rowid
+        is_needed = highest_used < self.tables[insert.table].highest_rowid
         return rewritten.statement if is_needed else statement
 
     def contest(self, tables: Iterable[str], own: Collection[Reservation] = ()) -> None:
@@ -205,8 +183,8 @@ class RowidReservations:
 
         `own` holds the reservations of the transaction that runs the INSERT.
         """
-        for name in self._tables.keys() & tables:
-            for reservation in self._tables[name].reservations.difference(own):
+        for name in self.tables.keys() & tables:
+            for reservation in self.tables[name].reservations.difference(own):
                 reservation.is_contested = True
 
     def _contest_target(self, sql: str) -> None:
@@ -223,7 +201,7 @@ class RowidReservations:
         statements, body = self._writer.statements, write.body
         if len(body) > MAX_REWRITTEN_REQUEST_BYTES:
             # Decoding the request twice would be slow, so assume that it inserts into every table.
-            self.contest(self._tables)
+            self.contest(self.tables)
         else:
             # The rewrite must not make a request too large for one log entry. The request may be
             # in a batch with other writes, and a write that needs chunks must be alone.
@@ -257,26 +235,6 @@ class RowidReservations:
                     self._contest_target(original.sql)
             yield script[index]
 
-    def can_reserve(self, statement: Statement | Batch) -> bool:
-        """Return whether `reserve` is known to succeed for an INSERT. This runs no SQL."""
-        inserts = self._inserts  # The writer thread may replace the attribute.
-        if self._writer.statements.schema is not self._schema or statement.sql not in inserts:
-            return False
-        insert = inserts[statement.sql]
-        if insert is None:
-            return True
-        return (
-            insert.template is not None
-            and isinstance(statement, Statement)
-            and insert.template.source(statement.parameters) is not RowidSource.UNKNOWN
-        )
-
-    def rewritten_sql(self, sql: str) -> str | None:
-        """Return the cached rewrite of the INSERT `sql`, or None if there is none."""
-        is_current = self._writer.statements.schema is self._schema
-        insert = self._inserts.get(sql) if is_current else None
-        return None if insert is None or insert.template is None else insert.template.sql
-
     def _rewrite(
         self, statement: Statement | Batch, insert: Insert, highest_used: int
     ) -> Rewritten | None:
@@ -287,14 +245,14 @@ class RowidReservations:
         count = len(rows) * template.row_count
         if count > MAX_REWRITTEN_ROWS:
             return None
-        sources = {template.source(row) for row in rows}
+        sources = set(map(template.source, rows))
         if sources <= {RowidSource.EXPLICIT}:
             return Rewritten(statement, explicit_table=insert.table)
-        reserved = self._tables.get(insert.table, _ReservedTable())
-        first = max(highest_used, reserved.highest_rowid) + 1
+        reserved = self.tables.get(insert.table)
+        first = max(highest_used, 0 if reserved is None else reserved.highest_rowid) + 1
         if sources != {RowidSource.GENERATED} or first + count > MAX_ROWID:
             return None
-        bound = [template.bind(row, first + n * template.row_count) for n, row in enumerate(rows)]
+        bound = list(map(template.bind, rows, range(first, first + count, count // len(rows))))
         reservation = Reservation(insert, first, first + count - 1)
         if isinstance(statement, Batch):
             many = Many(template.sql, bound)
@@ -306,13 +264,11 @@ class RowidReservations:
 
         If the result is unknown, return MAX_ROWID, above which nothing can be reserved.
         """
-        # Edited statistics could otherwise make SQLite scan an index.
-        sql = f"SELECT max({insert.rowid}) FROM {quoted(insert.table)} NOT INDEXED"
         try:
-            ((highest,),) = self._writer.statements.execute_internal(sql)
+            ((highest,),) = self._writer.statements.execute_internal(insert.highest_sql)
         except apsw.CorruptError:  # No checksum has failed, so only the INSERT should fail.
             return MAX_ROWID
-        return max((n for n in (highest, self._counter(insert)) if n is not None), default=0)
+        return max(highest or 0, self._counter(insert) or 0)
 
     def _counter(self, insert: Insert) -> int | None:
         """Return the target table's AUTOINCREMENT counter, if it has one."""
@@ -325,20 +281,20 @@ class RowidReservations:
     def _analyze(self, sql: str) -> Insert | None:
         """Describe an INSERT into a table with rowids. Return None for any other statement."""
         statements = self._writer.statements
-        if statements.schema is not self._schema or self._cached_characters > MAX_CACHED_CHARACTERS:
-            self._inserts, self._cached_characters, self._schema = {}, 0, statements.schema
-        if sql not in self._inserts:
+        compiler = statements.compiler
+        plan = compiler.cache.get(sql)
+        if plan is None:
             if leading_word(sql) not in ("INSERT", "REPLACE", "WITH"):
                 return None
             try:
-                compiled = statements.describe(sql)
+                plan = compiler.describe(sql)
             except COMMAND_ERRORS:
                 return None  # Executing the original statement reports the error.
-            insert = self._inserts[sql] = _analyze_insert(statements, sql, compiled)
-            self._cached_characters += len(sql)
-            if insert is not None and insert.template is not None:
-                self._cached_characters += insert.template.size + len(insert.rowid)
-        return self._inserts[sql]
+            if plan.effects.changes_rows and not plan.effects.changes_schema:
+                compiler.remember(sql, plan)  # Perhaps only the rewritten statement ever runs.
+        if not plan.is_analyzed:
+            compiler.set_insert(plan, _analyze_insert(statements, sql, plan))
+        return plan.insert
 
 
 def packed_form(statement: Statement | Batch) -> bytes:
@@ -358,7 +314,13 @@ def _analyze_insert(statements: Statements, sql: str, compiled: CompiledStatemen
         and not any(name in trigger.inserts for trigger in statements.schema.triggers.values())
     )
     template = insert_template(sql, table) if is_supported else None
-    return Insert(name, "" if template is None else quoted(table.rowid_names[0]), template)
+    if template is None:
+        return Insert(name)
+    target, rowid = quoted(name), quoted(table.rowid_names[0])
+    # With outdated or edited statistics, SQLite would scan an index for the maximum, or the whole
+    # table for a range of rowids.
+    highest = f"SELECT max({rowid}) FROM {target} NOT INDEXED"
+    return Insert(name, template, highest, f"SELECT 1 FROM {target} WHERE {rowid} = ?")
 
 
 def _rowid_table(statements: Statements, name: str) -> RowidTable:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from enum import Enum, auto
 from pathlib import Path
 from typing import Final
 
@@ -17,8 +18,8 @@ from msgspec.structs import replace
 from raftsql.engine.changes import JOIN, Recorder, begin_history, watched
 from raftsql.engine.errors import (
     DatabaseLocked,
+    Detour,
     Interrupted,
-    OverBudget,
     StateMachineStopped,
     fatal_error_for,
 )
@@ -44,7 +45,10 @@ from raftsql.sql.commands import (
 UNSET: Final = -1
 """A placeholder for `Writer.settings` that means no command has set the settings yet."""
 
-DEFER: Final = int(Settings.DEFER_FOREIGN_KEYS)
+# These are plain integers, because operations on flags are slow.
+_DEFER: Final = int(Settings.DEFER_FOREIGN_KEYS)
+_EXPLICIT_FOREIGN_KEYS: Final = int(Settings.EXPLICIT_FOREIGN_KEYS)
+_PRAGMAS: Final = int(PRAGMA_SETTINGS)
 
 WAL_HEADER_BYTES: Final = 24
 """The size of the header before each page in the WAL."""
@@ -57,6 +61,17 @@ def setting_pragmas(changed: int, settings: int) -> list[str]:
         for setting in STATEMENT_SETTINGS
         if changed & setting
     ]
+
+
+class Recovery(Enum):
+    """What must happen to the SQLite transaction after a client's request."""
+
+    NONE = auto()
+    """The transaction can continue as it is."""
+    UNDO_REQUEST = auto()
+    """The request's changes must be undone, and rolling back to a savepoint is enough."""
+    ROLL_BACK = auto()
+    """The transaction is unusable. It must be rolled back, and its earlier work replayed."""
 
 
 class Guard:
@@ -74,7 +89,7 @@ class Guard:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, _: object
     ) -> None:
-        if error is None or isinstance(error, DatabaseLocked | OverBudget):
+        if error is None or isinstance(error, DatabaseLocked | Detour):
             return
         self._writer.close()
         cause = error.__cause__ if isinstance(error, StateMachineStopped) else error
@@ -187,7 +202,7 @@ class Writer:
         self._control.execute("BEGIN IMMEDIATE")
         if self.recorder is not None:
             self._control.execute(JOIN)
-        if self.settings != UNSET and self.settings & DEFER:
+        if self.settings != UNSET and self.settings & _DEFER:
             self._control.execute("PRAGMA defer_foreign_keys = ON")  # Every COMMIT resets it.
 
     def start_write(
@@ -210,8 +225,9 @@ class Writer:
         foreign keys can't be switched within a client's transaction.
         """
         statements, config = self.statements, self.connection.config
-        changed = PRAGMA_SETTINGS if self.settings == UNSET else settings ^ self.settings
-        if changed & PRAGMA_SETTINGS:
+        settings = int(settings)
+        changed = _PRAGMAS if self.settings == UNSET else settings ^ self.settings
+        if changed & _PRAGMAS:
             enabled = Settings(settings & PRAGMA_SETTINGS)
             config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, int(Settings.FOREIGN_KEYS in enabled))
             # Skip unchanged settings: turning deferral off forgets the pending violations.
@@ -220,7 +236,7 @@ class Writer:
             statements.foreign_keys.defers_all = Settings.DEFER_FOREIGN_KEYS in enabled
             statements.like.is_case_sensitive = Settings.CASE_SENSITIVE_LIKE in enabled
             statements.compiler.clear_cache()  # These settings change the bytecode.
-        statements.foreign_keys.drops_may_cascade = bool(settings & Settings.EXPLICIT_FOREIGN_KEYS)
+        statements.foreign_keys.drops_may_cascade = bool(settings & _EXPLICIT_FOREIGN_KEYS)
         statements.compiler.user = settings >> USER_SHIFT
         self.settings = settings
 
@@ -237,10 +253,11 @@ class Writer:
         )
 
     @property
-    def rollback_loads_schema(self) -> bool:
-        """Whether a rollback would load the schema again, which is too slow for the event loop."""
+    def is_plain(self) -> bool:
+        """Whether the SQLite transaction can end without loading the schema again, which is too
+        slow for the event loop."""
         state = self.statements.state
-        return state.needs_reload or state.wrote_virtual or self.must_reconnect
+        return not (state.needs_reload or state.wrote_virtual or self.must_reconnect)
 
     @property
     def must_reconnect(self) -> bool:
@@ -250,20 +267,20 @@ class Writer:
         """
         return self.statements.like.is_replaced or self.interrupter.kept_memory.is_bloated
 
-    @property
-    def must_roll_back(self) -> bool:
-        """Whether the last statement has left the SQLite transaction unusable.
-
-        SQLite rolls back after some errors, and rejects all writes after SQLITE_CORRUPT. An
-        interrupt may also affect later statements (see `roll_back`).
-        """
-        connection = self.connection
-        return (
-            not connection.in_transaction
-            or connection.is_interrupted
-            or self.statements.had_unexpected_error
-            or self.statements.state.has_local_changes
-        )
+    def recovery(self, *, keep: bool = True) -> Recovery:
+        """Decide how to continue after a request. `keep` is whether its changes are to be kept."""
+        connection, statements = self.connection, self.statements
+        # SQLite rolls back after some errors, and rejects all writes after SQLITE_CORRUPT. An
+        # interrupt may also affect later statements (see `roll_back`).
+        if not connection.in_transaction or connection.is_interrupted:
+            return Recovery.ROLL_BACK
+        if statements.had_unexpected_error or statements.state.has_local_changes:
+            return Recovery.ROLL_BACK
+        if keep:
+            return Recovery.NONE
+        statements.state.after_undo()
+        # Only the end of a transaction resets the schema and the state of virtual tables.
+        return Recovery.ROLL_BACK if statements.state.needs_reload else Recovery.UNDO_REQUEST
 
     def advance_clock(self, clock_ms: int) -> None:
         """Advance the log's clock to `clock_ms`. An earlier time is ignored."""

@@ -5,7 +5,10 @@ transaction's COMMIT (`commits.py`). Only one batch is being replicated at a tim
 arrive in the meantime form the next batch, so batching needs no timer and a single write never
 waits.
 
-Cheap writes may execute on top of transactions that are being replicated. Any other batch starts
+A batch begins on the plain path, on the event loop. At the first write that is not plain, the
+writer thread takes over the rest of the batch.
+
+Plain writes may execute on top of transactions that are being replicated. Any other write starts
 when the whole log is applied. A new leader therefore applies its whole log before it executes
 anything, and readers never wait for a long write.
 
@@ -19,15 +22,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from itertools import takewhile
 from typing import Final
 
 from msgspec import Struct
 
 from raftsql.engine.apply import MAX_BATCH_ENTRIES
-from raftsql.engine.errors import OverBudget
+from raftsql.engine.errors import Detour
 from raftsql.engine.writes import chunks
 from raftsql.engine.writes.pipeline import Executed
+from raftsql.engine.writes.plain import PlainPath, obstacle
 from raftsql.raft.ready import DropReason, ProposalDropped
 from raftsql.replica.requests import (
     PendingWrites,
@@ -43,13 +46,17 @@ from raftsql.replica.write_queue.io import WriterIO
 from raftsql.replica.write_queue.lock import Turn, WriteLock
 from raftsql.replica.write_queue.proposer import Proposer
 from raftsql.sql.commands import REQUIRED_CLUSTER_VERSION, CommandKind, ErrorCode, encode_command
-from raftsql.sql.cost import MAX_CHEAP_BYTES, MAX_CHEAP_STATEMENTS
 
 MAX_BATCH_MS: Final = 50
-"""Time budget for executing one batch, in milliseconds.
+"""Time for which the general path executes one batch, in milliseconds.
 
-Writes that have not started when the budget runs out are requeued.
+Writes that have not started by then are requeued.
 """
+
+_WRITES_PER_CHECK: Final = 16
+"""Number of plain writes between two checks of a batch's memory. Each result is small."""
+
+_SHARES_BATCH: Final = "shares a batch with a statement that is not plain"
 
 _CAN_SHARE: Final = frozenset(
     {
@@ -92,28 +99,25 @@ class WriteBatcher:
         self._commits = commits
         self._writes = writes
         self._batch: _Batch | None = None
-        self.take_place()
+        self._has_place = False
+        """Whether the batcher holds the lock or waits for it."""
 
     def take_place(self) -> None:
-        """Queue for the next batch, unless the previous batch is not committed yet."""
-        if not (self._lock.has_batch or self._commits.is_replicating_batch):
+        """Queue for the lock if there are writes, unless the previous batch is not committed."""
+        if self._writes.queued and not (self._has_place or self._commits.is_replicating_batch):
+            self._has_place = True
             self._lock.request(self)
 
     @property
-    def has_work(self) -> bool:
-        return bool(self._writes.queued)
-
-    @property
     def can_execute(self) -> bool:
+        if not self._writes.queued:  # The writes have expired, so the turn ends at once.
+            return True
         if not self._commits.is_replicating:  # Applying the log takes only a moment.
             return self._proposer.is_drained
         first = self._writes.queued[0]
-        return self._may_join(first) and self._commits.admits(first.settings)
-
-    def _may_join(self, write: Write) -> bool:
-        """Return whether `write` may execute on top of other commits."""
-        is_small_write = write.kind is CommandKind.WRITE and not chunks.needs_chunks(write.body)
-        return is_small_write and self._is_cheap([write])
+        if first.detour or obstacle(self._io.machine.pipeline, first.statement):
+            return False
+        return self._commits.admits(first.settings)
 
     def between_batches(self, call: Callable[[], None]) -> None:
         """Run `call` now, or else after the executing batch has been proposed or rejected.
@@ -125,31 +129,38 @@ class WriteBatcher:
         else:
             call()
 
-    def lock_granted(self, _inline_until_ms: int) -> None:
+    def lock_granted(self) -> None:
         """Execute the next batch of queued writes, and then propose it."""
-        taken = self._take()
-        batch = self._batch = _Batch(taken)
-        writes = [write for write in taken if write.kind is CommandKind.WRITE]
-        if not writes:
-            self._executed(batch, [])
-            return
-        is_cheap = self._is_cheap(writes)
-        execute = partial(self._execute, writes, self._proposer.next_clock(), is_cheap=is_cheap)
-        done = partial(self._executed, batch)
-        commands = self._io.on_database(execute, done, short=is_cheap)
-        if commands is not None:
-            done(commands)
+        is_on_top = bool(self._commits)
+        batch = self._batch = _Batch(self._take(is_on_top=is_on_top))
+        writes = [write for write in batch.writes if write.kind is CommandKind.WRITE]
+        commands: list[Executed | None] = []
+        if writes:
+            clock_ms = self._proposer.next_clock()
+            try:
+                self._io.run_plain(partial(self._execute_plain, writes, commands, clock_ms))
+            except Detour as detour:
+                writes[len(commands)].detour = detour.reason
+                if is_on_top and not commands:  # The general path waits for the other commits.
+                    self._batch = None
+                    self._writes.put_back(batch.writes)
+                    self._lock.give_back(self)
+                    return
+                if not is_on_top:  # Otherwise the remaining writes return to the queue.
+                    job = partial(self._execute, writes, commands, clock_ms)
+                    self._io.on_database(job, partial(self._executed, batch), short=False)
+                    return
+        self._executed(batch, commands)
 
-    def _take(self) -> list[Write]:
-        """Remove the next batch from the queue. `can_execute` has checked its first write."""
-        if self._commits:
-            taken = self._writes.take(max_entries=MAX_CHEAP_STATEMENTS, max_bytes=MAX_CHEAP_BYTES)
-            count = len(list(takewhile(self._may_join, taken[1:]))) + 1
-        else:
-            taken = self._writes.take(max_entries=MAX_BATCH_ENTRIES, max_bytes=chunks.CHUNK_BYTES)
-            count = len(list(takewhile(lambda write: write.kind in _CAN_SHARE, taken))) + 1
-        self._writes.put_back(taken[count:])
-        return taken[:count]
+    def _take(self, *, is_on_top: bool) -> list[Write]:
+        """Remove the next batch from the queue. On top of other commits, it has only writes."""
+        taken = self._writes.take(max_entries=MAX_BATCH_ENTRIES, max_bytes=chunks.CHUNK_BYTES)
+        for count, write in enumerate(taken):
+            if write.kind is not CommandKind.WRITE and (is_on_top or write.kind not in _CAN_SHARE):
+                end = count if is_on_top else count + 1
+                self._writes.put_back(taken[end:])
+                return taken[:end]
+        return taken
 
     def propose_directly(self, write: Write) -> None:
         """Propose a command without waiting for the log to be applied, on a stuck leader."""
@@ -157,66 +168,64 @@ class WriteBatcher:
         if isinstance(proposal, ProposalDropped):
             write.reply.rejected(*_rejection(proposal))
 
-    def _is_cheap(self, writes: list[Write]) -> bool:
-        if len(writes) > MAX_CHEAP_STATEMENTS or any(write.exceeded_budget for write in writes):
-            return False
-        if sum(len(write.body) for write in writes) > MAX_CHEAP_BYTES:
-            return False
-        return all(map(self._io.machine.pipeline.is_cheap_request, writes))
+    def _execute_plain(
+        self, writes: list[Write], commands: list[Executed | None], clock_ms: int
+    ) -> None:
+        """Add the commands of `writes` to `commands`, until the batch is full. Raises Detour."""
+        io, machine = self._io, self._io.machine
+        pipeline = machine.pipeline
+        plain = PlainPath(pipeline, writes[0].settings, io.now_ms, io.watch_disk())
+        with machine.guard:
+            plain.open()
+            for write in writes:
+                if write.detour or is_abandoned(write, plain.started_ms):
+                    raise Detour(write.detour or "was canceled")
+                write.started_ms = plain.started_ms
+                commands.append(plain.execute(write, clock_ms, io.seed()))
+                if len(commands) % _WRITES_PER_CHECK == 0 and pipeline.is_full:
+                    return
 
     def _execute(
-        self, writes: list[Write], clock_ms: int, *, is_cheap: bool
+        self, writes: list[Write], commands: list[Executed | None], clock_ms: int
     ) -> list[Executed | None]:
-        """Execute `writes` in order until the batch is full, and return the resulting commands.
+        """Continue a batch on the general path until it is full, and return all of its commands.
 
-        The list contains None for a write that was cancelled or timed out before it started. A
-        cheap batch ends before a write that exceeds its budget. This method may run in the writer
-        thread.
-        """
-        if not is_cheap:
-            return self._execute_without_replay(writes, clock_ms)
-        commands: list[Executed | None] = []
-        fill = partial(self._fill, commands, writes, clock_ms)
-        if isinstance(self._io.machine.pipeline.within_budget(fill, self._io.now_ms), OverBudget):
-            writes[len(commands)].exceeded_budget = True
-        return commands
-
-    def _execute_without_replay(self, writes: list[Write], clock_ms: int) -> list[Executed | None]:
-        """Execute a batch that this node can apply with a plain COMMIT.
+        The list contains None for a write that was cancelled or timed out before it started.
 
         A failed write can roll back the earlier ones and empty the caches that made them fast. A
         replay would have no time limit, so they execute again instead. The failed write may have
         depended on them, so it returns to the queue. If it has timed out, it gets no more time.
         """
         io, pipeline = self._io, self._io.machine.pipeline
+        if pipeline.executed and not pipeline.is_open:  # The plain path has failed.
+            pipeline.discard()
+            commands = []
         while True:
-            commands: list[Executed | None] = []
-            started_ms = self._fill(commands, writes, clock_ms)
+            self._fill(commands, writes, clock_ms)
             earlier = [command for command in commands[:-1] if command is not None]
             if pipeline.is_open or not earlier:
                 return commands
             pipeline.withdraw(earlier[0])
             *writes, failed = writes[: len(commands)]
-            if (spent_ms := io.now_ms() - started_ms) > failed.limits.timeout_ms:
+            if (spent_ms := io.now_ms() - failed.started_ms) > failed.limits.timeout_ms:
                 failed.spent_ms = spent_ms
+            commands = []
 
-    def _fill(self, commands: list[Executed | None], writes: list[Write], clock_ms: int) -> int:
-        """Add to `commands` until the batch is full. Return the start time of the last write."""
+    def _fill(self, commands: list[Executed | None], writes: list[Write], clock_ms: int) -> None:
         io, pipeline = self._io, self._io.machine.pipeline
-        started_ms = io.now_ms()
-        end_ms = started_ms + MAX_BATCH_MS
-        for write in writes:
+        end_ms = io.now_ms() + MAX_BATCH_MS
+        for write in writes[len(commands) :]:
             now_ms = io.now_ms()
             if commands and (now_ms > end_ms or not pipeline.has_room):
                 break
             if is_abandoned(write, now_ms):
                 commands.append(None)
                 continue
+            write.started_ms = now_ms
+            write.detour = write.detour or obstacle(pipeline, write.statement) or _SHARES_BATCH
             check = StatementCheck(write, io.now_ms, io.watch_disk())
             check.extend(-write.spent_ms)
-            started_ms = now_ms
             commands.append(pipeline.execute(write, clock_ms=clock_ms, seed=io.seed(), check=check))
-        return started_ms
 
     def _executed(self, batch: _Batch, commands: list[Executed | None]) -> None:
         if batch is not self._batch:
@@ -271,7 +280,7 @@ class WriteBatcher:
         )  # fmt: skip
 
     def _propose(self, writes: list[Write], others: list[Write], executed: list[Executed]) -> None:
-        more = [self._command(other) for other in others]
+        more = list(map(self._command, others))
         if dropped := self._commits.propose(self.turn, writes + others, executed, more):
             if executed:
                 withdraw = partial(self._io.machine.pipeline.withdraw, executed[0])
@@ -296,8 +305,10 @@ class WriteBatcher:
             call()
 
     def _release(self) -> None:
+        self._has_place = False
         self._lock.release(self)
-        self.take_place()
+        if self._writes.queued:
+            self.take_place()
 
 
 def _rejection(dropped: ProposalDropped) -> tuple[ErrorCode, str]:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
+from operator import attrgetter
 
 from msgspec import Struct
 
@@ -50,6 +51,8 @@ keep the writer connection busy during replication.
 
 COMMIT_BATCH_MS = 50
 """Maximum time that an entry waits for further entries."""
+
+_PAYLOAD = attrgetter("payload")
 
 
 class _Commit(Struct, eq=False):
@@ -128,7 +131,7 @@ class PendingCommits:
             and newest.last == self._node.log.last.index
             and newest.commands[-1].chunks is None
             and not (self._proposer.has_chunks or pipeline.is_full)
-            and pipeline.is_cheap  # A read may force a replay.
+            and pipeline.is_plain  # A read may force a replay.
         )
 
     def propose(
@@ -142,7 +145,7 @@ class PendingCommits:
         log, waiting = self._node.log, self._lock.waiting_transactions
         should_batch = log.last.index + len(writes) - log.stored < self.batch_size <= waiting
         self._node.batch_for(COMMIT_BATCH_MS if should_batch and not more else 0)
-        proposal = self._proposer.propose(writes, [*(each.payload for each in commands), *more])
+        proposal = self._proposer.propose(writes, [*map(_PAYLOAD, commands), *more])
         if isinstance(proposal, ProposalDropped):
             return proposal
         if commands:
@@ -175,8 +178,9 @@ class PendingCommits:
             return False
         if not (has_later_work or self.is_replicating):
             return False  # The whole pipeline is committed, so one SQLite COMMIT applies it.
-        if any(commit.proposal.first <= committed < commit.last for commit in self._commits):
-            return True  # A batch is applied as a whole, because its replay could be slow.
+        for commit in self._commits:
+            if commit.proposal.first <= committed < commit.last:
+                return True  # A batch is applied as a whole, because its replay could be slow.
         if self._deferred_at is None:
             self._deferred_at = node.now
         if is_awaited or node.now - self._deferred_at >= MAX_DEFER_MS:

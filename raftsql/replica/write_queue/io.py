@@ -27,6 +27,13 @@ class WriterIO(Protocol):
         `ReplicaIO.apply` run in the order in which they were submitted.
         """
 
+    def run_plain(self, job: Callable[[], T]) -> T:
+        """Run a job of the plain path now, on the event loop, and return its result.
+
+        Raises:
+            Detour: The job has raised it, or the event loop may not use the writer connection now.
+        """
+
     def watch_disk(self) -> DiskCheck:
         """Return a disk space check for a write or transaction that starts executing now."""
 

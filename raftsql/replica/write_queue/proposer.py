@@ -57,11 +57,8 @@ class Proposer:
         """The term in which this node leads, or 0. The replica keeps it up to date."""
         self._clock_ms = 0
         self._series: _Series | None = None
-
-    @property
-    def has_chunks(self) -> bool:
+        self.has_chunks = False
         """Whether a series of chunks has begun and not ended."""
-        return self._series is not None
 
     @property
     def is_drained(self) -> bool:
@@ -105,6 +102,7 @@ class Proposer:
         assert command.chunks is not None, "the write must have chunks"
         clock_ms = header_of(command.payload).clock_ms
         self._series = _Series(command.chunks, is_wanted, finish, self.term, clock_ms)
+        self.has_chunks = True
         self.advance_chunks()
 
     def advance_chunks(self) -> None:
@@ -134,7 +132,7 @@ class Proposer:
             self.propose([], [_command(CommandKind.DISCARD_CHUNKS, b"", series)])
 
     def _end_series(self) -> None:
-        series, self._series = self._series, None
+        series, self._series, self.has_chunks = self._series, None, False
         if series is not None:
             self._io.on_database(series.requests.close, short=False)
 

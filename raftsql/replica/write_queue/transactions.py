@@ -11,6 +11,11 @@ requests execute on the leader's writer connection, one at a time and in order.
 
 A concurrent transaction (`raftsql.engine.transactions.concurrent`) releases the lock whenever it
 would be IDLE. Its state is then UNLOCKED, and returns to WAITING when the next request arrives.
+If the lock is free and the request is plain, it runs at once, and the state stays UNLOCKED.
+
+Each request first tries the plain path, on the event loop. After a `Detour`, the request runs on
+the general path, in the writer thread. The states OPENING, EXECUTING and COMMITTING last until that
+thread is done.
 
 Every state except FINISHED can lead to ABORTED. In that state each request fails with the reason,
 until the client rolls back.
@@ -27,7 +32,7 @@ from typing import TypeGuard, TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
-from raftsql.engine.errors import OverBudget
+from raftsql.engine.errors import Detour
 from raftsql.engine.queries.reader import Page
 from raftsql.engine.statements.interrupt import ABANDONED, DiskCheck
 from raftsql.engine.transactions.concurrent import (
@@ -35,10 +40,11 @@ from raftsql.engine.transactions.concurrent import (
     ConcurrentTransaction,
     ViewReads,
 )
-from raftsql.engine.transactions.interface import ReplayCost, Transaction, cost_of, execute_script
+from raftsql.engine.transactions.interface import Transaction, execute_script
 from raftsql.engine.transactions.large_results import LargeResult
 from raftsql.engine.transactions.ordinary import OpenTransaction, conflict
 from raftsql.engine.writes.pipeline import Executed
+from raftsql.engine.writes.plain import NOT_SINGLE, OTHER_SETTINGS, PlainPath
 from raftsql.raft.log import Log
 from raftsql.raft.messages import Entry
 from raftsql.raft.node import Node
@@ -73,7 +79,6 @@ from raftsql.sql.commands import (
     Statement,
     encode,
 )
-from raftsql.sql.cost import MAX_CHEAP_BYTES
 from raftsql.sql.timeouts import DEFAULT_TIMEOUTS
 
 T = TypeVar("T")
@@ -151,6 +156,10 @@ class TransactionRequest(Struct, eq=False):
     """The settings for these statements, or None to use the transaction's initial settings."""
     cancelled: bool = False
     observer: RequestObserver | None = None
+    detour: str = ""
+    """The reason why the request takes the general path, or an empty string. See `Detour`."""
+    started_ms: int = 0
+    """The time on the replica's clock at which the request began to execute, or 0."""
 
 
 class Hold(Struct):
@@ -190,9 +199,6 @@ class TransactionContext(Struct, frozen=True):
 class ClientTransaction:
     """The server-side state of a client's interactive transaction."""
 
-    has_work = True
-    """A transaction is queued for the write lock only while it has a request."""
-
     def __init__(
         self,
         context: TransactionContext,
@@ -212,8 +218,6 @@ class ClientTransaction:
         self.turn = Turn.REQUEST if mode is Mode.CONCURRENT else Turn.TRANSACTION
         self.hold = Hold()
         """The statistics of the current or most recent turn with the write lock."""
-        self._inline_until_ms: int | None = None
-        """During `lock_granted`, the time after which jobs must run in the writer thread."""
         self.client = client
         self.counters = counters
         self.timeouts = DEFAULT_TIMEOUTS
@@ -240,9 +244,6 @@ class ClientTransaction:
         """The number of the client's requests that have succeeded."""
         self._required_successes = 0
         self._has_failed_commit = False
-        self._exceeded_budget = False
-        """Whether a job has exceeded its budget. The remaining statements then run in the writer
-        thread, so that the transaction's work is repeated at most once."""
         self.began_ms = self._touched_ms = self._node.now
         self._ended_by = ErrorCode.TRANSACTION_ABORTED, "the transaction has already ended"
 
@@ -290,7 +291,19 @@ class ClientTransaction:
             self._read_from_view(read)
         else:
             self._requests.append(request)
-            self._advance()
+            if not (self.mode is Mode.CONCURRENT and self._try_without_lock(request)):
+                self._advance()
+
+    def _try_without_lock(self, request: TransactionRequest) -> bool:
+        """Run a trial on the plain path if no other writer is in the way. Return whether it ran."""
+        if len(self._requests) > 1 or self._lock.holder is not None or self._lock.is_closed:
+            return False
+        if not (self._proposer.term and self._commits.admits(self.settings)):
+            return False
+        if self.state is State.READING and not self._view_reads:
+            self._begin_concurrent()
+            self.state = State.UNLOCKED
+        return self.state is State.UNLOCKED and self._start_plain(request)
 
     def commit(self, write: Write, required_successes: int = 0) -> None:
         """Commit after the queued requests. `write` provides the session and the reply.
@@ -347,7 +360,7 @@ class ClientTransaction:
             self._commit.reply.rejected(error_code, reason)
             self._commit = None
         if self._open is not None or self._lock.holder is self:
-            self._io.on_database(self._roll_back, short=self._io.machine.pipeline.is_cheap)
+            self._io.on_database(self._roll_back, short=self._io.machine.pipeline.is_plain)
         self._leave()
 
     def _leave(self) -> None:
@@ -383,46 +396,49 @@ class ClientTransaction:
         requests."""
         return self._open is not None and not self._open.keeps_lock
 
-    def _submit(
+    def _try_plain(
         self,
-        state: State,
-        job: Callable[[], T],
+        request: TransactionRequest | Write,
+        job: Callable[[PlainPath], T],
         done: Callable[[T], None],
-        cost: ReplayCost,
-        retry: Callable[[], None],
-    ) -> None:
-        """Enter `state`, run a job on the writer connection, and pass its result to `done`.
+    ) -> str:
+        """Run a job on the plain path, and pass its result to `done`.
 
-        Unless `cost` is unlimited, the job has a budget. If it exceeds that, call `retry` instead.
+        Return the reason why the general path must do the work instead, or an empty string.
         """
+        io = self._io
 
-        def run() -> T | OverBudget:
-            if cost is ReplayCost.UNLIMITED:
-                return job()
-            return self._io.machine.pipeline.within_budget(job, self._io.now_ms)
+        def run() -> T:
+            plain = PlainPath(io.machine.pipeline, self.settings, io.now_ms, self._watch_disk())
+            if is_abandoned(request, plain.started_ms):
+                raise Detour("was canceled")
+            request.started_ms = plain.started_ms
+            return job(plain)
 
-        def finish(result: T | OverBudget) -> None:
+        try:
+            result = io.run_plain(run)
+        except Detour as detour:
+            return detour.reason
+        self._touched_ms = self._node.now
+        try:
+            done(result)
+        except Exception as error:  # The caller may be a client's stream.
+            io.fail(error)
+        return ""
+
+    def _submit(self, state: State, job: Callable[[], T], done: Callable[[T], None]) -> None:
+        """Enter `state`, run a job in the writer thread, and pass its result to `done`."""
+
+        def finish(result: T) -> None:
             if self.state is state:  # Otherwise the transaction was aborted in the meantime.
                 self.state = State.IDLE
                 self.touch()
-                if isinstance(result, OverBudget):
-                    self._exceeded_budget = True
-                    retry()
-                else:
-                    done(result)
-
-        def finish_later(result: T | OverBudget) -> None:
-            finish(result)
+                done(result)
             self._advance()
 
         self.state = state
-        until_ms = self._inline_until_ms
-        is_short = cost is ReplayCost.CHEAP and (until_ms is None or self._io.now_ms() <= until_ms)
-        if (result := self._io.on_database(run, finish_later, short=is_short)) is not None:
-            try:
-                finish(result)
-            except Exception as error:  # The caller may be a client's stream.
-                self._io.fail(error)
+        self._update_earlier_reads()
+        self._io.on_database(job, finish, short=False)
 
     # Reading from the read view.
 
@@ -473,47 +489,53 @@ class ClientTransaction:
     def can_execute(self) -> bool:
         return self._commits.admits(self.settings)
 
-    def lock_granted(self, inline_until_ms: int) -> None:
+    def lock_granted(self) -> None:
         """Begin or continue the transaction on the writer connection, and run its requests."""
         now_ms = self._node.now
         self.hold = Hold(self._lock.transaction_turns, since_ms=now_ms, counted_ms=now_ms)
-        self.state, self._inline_until_ms = State.OPENING, inline_until_ms
-        self._enter()
+        self.state = State.IDLE
+        if self.mode is not Mode.CONCURRENT:
+            self._begin_ordinary()
+        elif self._open is None:
+            self._begin_concurrent()
         self._advance()
-        self._inline_until_ms = None
 
-    def _enter(self) -> None:
-        view = self._view
-        if self.mode is Mode.CONCURRENT:
-            self._resume()
-        elif view is None or view.position.index >= self._commits.last_change:
-            self._submit(State.OPENING, self._begin, self._opened, ReplayCost.CHEAP, self._enter)
-        else:
-            entries = _since(self._node.log, view.position.index)
-            request, clock_ms = self._requests[0], self._proposer.next_clock()
-            job = partial(self._begin_after_reads, view, entries, request, clock_ms)
-            texts = [read.sql for read in view.read_set]
-            cost = self._total_cost(cost_of(self._io.machine.pipeline, texts, self.settings))
-            self._submit(State.OPENING, job, self._opened, cost, self._enter)
+    def _begin_concurrent(self) -> None:
+        reads = None
+        if self._view is not None and self._view.read_set:
+            reads = ViewReads(self._view.read_set)
+            self._earlier_reads = reads, self._view.position.index
+        self._finish_reading()
+        pipeline, stats = self._io.machine.pipeline, self._context.concurrency
+        self._open = ConcurrentTransaction(pipeline, self.settings, self.counters, reads, stats)
 
-    def _resume(self) -> None:
-        """Continue a concurrent transaction, which has just acquired the write lock."""
-        if self._open is None:
-            reads = None
-            if self._view is not None and self._view.read_set:
-                reads = ViewReads(self._view.read_set)
-                self._earlier_reads = reads, self._view.position.index
-            self._finish_reading()
-            pipeline, stats = self._io.machine.pipeline, self._context.concurrency
-            self._open = ConcurrentTransaction(pipeline, self.settings, self.counters, reads, stats)
+    def _update_earlier_reads(self) -> None:
+        """Tell a concurrent transaction which entries have followed its read view."""
         if self._earlier_reads is not None:
             reads, index = self._earlier_reads
             is_current = index >= self._commits.last_change
             reads.newer_entries = [] if is_current else _since(self._node.log, index)
-        self.state = State.IDLE
+
+    def _begin_ordinary(self) -> None:
+        """Begin the transaction, and repeat its reads if other clients have written since."""
+        view, request = self._view, self._requests[0]
+        if view is None or view.position.index >= self._commits.last_change:
+            if self._try_plain(request, lambda _: self._begin(), self._opened):
+                self._submit(State.OPENING, self._begin, self._opened)
+            return
+        entries, clock_ms = _since(self._node.log, view.position.index), self._proposer.next_clock()
+
+        def begin_plain(plain: PlainPath) -> OpenTransaction | Failed:
+            open_, seed = self._begin(), self._io.seed()
+            changed = open_.find_changed_plain_read(plain, view.read_set, entries, clock_ms, seed)
+            return open_ if changed is None else conflict(changed.sql)
+
+        if self._try_plain(request, begin_plain, self._opened):
+            job = partial(self._begin_after_reads, view, entries, request, clock_ms)
+            self._submit(State.OPENING, job, self._opened)
 
     def _begin(self) -> OpenTransaction:
-        if not isinstance(self._open, OpenTransaction):  # A retry has already begun.
+        if not isinstance(self._open, OpenTransaction):  # The plain path may have begun it.
             self._open = self._io.machine.begin_transaction(self.settings, self.counters)
         return self._open
 
@@ -547,17 +569,34 @@ class ClientTransaction:
             # The request only asks for the write lock, which the transaction already keeps.
             self._executed(Done(0, 0))
             return
-        cost = self._cost(self._open, request)
-        if cost is ReplayCost.UNLIMITED and self._commits:
+        if self._start_plain(request):
+            return
+        if self._commits:
             self._drain()
             return
-        if request.statements:
-            self.statement = request.statements[-1].sql
+        job = partial(self._execute, self._open, request, self._proposer.next_clock())
+        self._submit(State.EXECUTING, job, self._executed)
+
+    def _start_plain(self, request: TransactionRequest) -> bool:
+        """Try to run the first request on the plain path, and return whether that succeeded."""
+        open_ = self._open
+        assert open_ is not None, "the transaction has begun"
+        if request.detour:
+            return False
+        statements = request.statements
+        if statements:
+            self.statement = statements[-1].sql
         if request.observer is not None:
             request.observer.reached(RequestStage.RUNS)
-        job = partial(self._execute, self._open, request, self._proposer.next_clock(), cost)
-        done = partial(self._validate_if_failed, self._open)
-        self._submit(State.EXECUTING, job, done, cost, partial(self._start, request))
+        if len(statements) != 1 or not isinstance(statement := statements[0], Statement):
+            request.detour = NOT_SINGLE
+        elif request.settings is not None:
+            request.detour = OTHER_SETTINGS
+        else:
+            clock_ms, seed = self._proposer.next_clock(), self._io.seed()
+            job = partial(open_.execute_plain, statement=statement, clock_ms=clock_ms, seed=seed)
+            request.detour = self._try_plain(request, job, self._executed)
+        return not request.detour
 
     def _drain(self) -> None:
         self.state = State.DRAINING
@@ -569,49 +608,22 @@ class ClientTransaction:
             self.state = State.IDLE
             self._advance()
 
-    def _cost(self, open_: Transaction, request: TransactionRequest) -> ReplayCost:
-        if not request.statements:
-            return self._total_cost(open_.replay_cost(None))
-        statement, pipeline = request.statements[0], self._io.machine.pipeline
-        if (
-            len(request.statements) == 1
-            and isinstance(statement, Statement)
-            and request.settings is None
-            and request.size <= MAX_CHEAP_BYTES
-            and pipeline.is_cheap_statement(statement.sql, self.settings)
-            and not pipeline.writer.rollback_loads_schema  # Any statement may cause a rollback.
-        ):
-            is_ready = open_.keeps_lock and pipeline.is_open and not self._exceeded_budget
-            if is_ready and pipeline.fits_budget(statement.sql, self.settings):
-                return ReplayCost.CHEAP  # The length of the transaction doesn't matter.
-            return self._total_cost(open_.replay_cost(statement))
-        return ReplayCost.UNLIMITED
-
-    def _total_cost(self, cost: ReplayCost) -> ReplayCost:
-        """Return the cost of a job, given the cost of its own statements."""
-        pipeline = self._io.machine.pipeline
-        is_ready = pipeline.is_open or pipeline.is_cheap  # Otherwise a long replay comes first.
-        can_try = is_ready and pipeline.can_redo and not self._exceeded_budget
-        return cost if can_try else ReplayCost.UNLIMITED
+    def _watch_disk(self) -> DiskCheck:
+        # The earlier writes of an optimistic transaction no longer take up space.
+        if self._check_disk is None or self._open is None or not self._open.keeps_lock:
+            self._check_disk = self._io.watch_disk()
+        return self._check_disk
 
     def _check_for(self, request: TransactionRequest | Write) -> StatementCheck:
-        # An optimistic transaction needs a new check for each request, because its earlier writes
-        # have usually been evicted.
-        if self._check_disk is None or self._is_optimistic:
-            self._check_disk = self._io.watch_disk()
-        return StatementCheck(request, self._io.now_ms, self._check_disk)
+        request.started_ms = self._io.now_ms()
+        check = StatementCheck(request, self._io.now_ms, self._watch_disk())
+        check.extend(self._io.machine.pipeline.redo_ms)
+        return check
 
     def _execute(
-        self,
-        open_: Transaction,
-        request: TransactionRequest,
-        clock_ms: int,
-        cost: ReplayCost,
+        self, open_: Transaction, request: TransactionRequest, clock_ms: int
     ) -> Done | Failed:
-        check, seed, started_ms = self._check_for(request), self._io.seed, self._io.now_ms()
-        if self._exceeded_budget:  # The earlier statements are replayed first.
-            check.extend(self._io.machine.pipeline.redo_ms)
-        statements = request.statements
+        check, seed, statements = self._check_for(request), self._io.seed, request.statements
         settings = self.settings if request.settings is None else request.settings
         if statements and (failed := open_.change_settings(settings, check)):
             return failed
@@ -620,30 +632,8 @@ class ClientTransaction:
             result = open_.execute(statements[0], clock_ms=clock_ms, seed=seed(), check=check)
         elif statements:
             result = execute_script(open_, statements, clock_ms, seed, check)
-        if not (open_.keeps_lock or open_.aborted):
-            # A request with a budget can be slow only because of load.
-            elapsed_ms = self._io.now_ms() - started_ms
-            is_slow = cost is ReplayCost.UNLIMITED and elapsed_ms > MAX_REPLAYABLE_MS
-            if is_slow or not statements:
-                return open_.keep_lock(self._check_for(request)) or result
-        return result
-
-    def _validate_if_failed(self, open_: Transaction, result: Done | Failed) -> None:
-        """If `result` is an error, validate a concurrent transaction before reporting the error.
-
-        A stale read can cause an error, such as a duplicate key, that would not occur in a serial
-        execution. The client must get a conflict instead, because clients retry only conflicts.
-        """
-        if isinstance(result, Done) or open_.keeps_lock or open_.aborted:
-            self._executed(result)
-            return
-        request, cost = self._requests[0], self._total_cost(open_.replay_cost(None))
-
-        def validate() -> Failed:
-            return open_.validate(self._check_for(request)) or result
-
-        retry = partial(self._validate_if_failed, open_, result)
-        self._submit(State.EXECUTING, validate, self._executed, cost, retry)
+        is_slow = self._io.now_ms() - request.started_ms > MAX_REPLAYABLE_MS
+        return open_.end_request(check, keep_lock=is_slow or not statements) or result
 
     def _executed(self, result: Done | Failed) -> None:
         if _is_conflict(result):
@@ -680,17 +670,18 @@ class ClientTransaction:
         assert self._open is not None, "the transaction must hold the write lock"
         # Even a transaction without writes needs a command: it may have read a commit that is still
         # in flight, and only a majority can confirm that this node was the leader.
-        cost = self._open.replay_cost(None)
-        if self._is_optimistic:
-            cost = self._total_cost(cost)
-        if cost is ReplayCost.UNLIMITED and self._commits:
+        open_, clock_ms = self._open, self._proposer.next_clock()
+        done = partial(self._prepared, write)
+        if not write.detour:
+            self._update_earlier_reads()
+            job = partial(open_.commit_plain, request=write, clock_ms=clock_ms)
+            if not (detour := self._try_plain(write, job, done)):
+                return
+            write.detour = detour
+        if self._commits and not open_.keeps_lock:  # Repeating the history may be slow.
             self._drain()
-            return
-        job = partial(self._prepare, self._open, write, self._proposer.next_clock())
-        if cost is ReplayCost.CHEAP and not self._io.machine.pipeline.is_cheap:
-            cost = ReplayCost.LIMITED
-        retry = partial(self._start_commit, write)
-        self._submit(State.COMMITTING, job, partial(self._prepared, write), cost, retry)
+        else:
+            self._submit(State.COMMITTING, partial(self._prepare, open_, write, clock_ms), done)
 
     def _prepare(self, open_: Transaction, write: Write, clock_ms: int) -> Executed | Failed:
         return open_.commit(write, clock_ms=clock_ms, check=self._check_for(write))

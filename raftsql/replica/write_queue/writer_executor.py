@@ -17,6 +17,7 @@ from functools import partial
 from time import monotonic
 from typing import Final, TypeVar
 
+from raftsql.engine.errors import DatabaseLocked, Detour
 from raftsql.engine.statements.interrupt import MAX_MEMORY_BYTES
 from raftsql.replica.executor import SerialExecutor
 from raftsql.sql.cost import MAX_CHEAP_SECONDS
@@ -25,6 +26,8 @@ T = TypeVar("T")
 
 TURN_SECONDS: Final = 0.05
 """Maximum total duration of the jobs that start in one iteration of the event loop."""
+
+BUSY: Final = "arrives while the writer thread is busy"
 
 COOL_DOWN_SECONDS: Final = 10.0
 """Time for which all jobs run in the writer thread after a short job was slow."""
@@ -48,28 +51,49 @@ class WriterExecutor(SerialExecutor):
         super().__init__("database", failed, after_result, stack_bytes=STACK_BYTES)
         self._record_duration = record_duration
         self._slow_until = 0.0
-        self._seconds_left = TURN_SECONDS
+        self._used_seconds = 0.0
 
     def submit(
         self, job: Callable[[], T], done: Callable[[T], None] = lambda _: None, *, short: bool
     ) -> T | None:
+        if short:
+            try:
+                return self.run_plain(job)
+            except Detour:
+                pass
+        return super().submit(partial(self._measure, job), done, short=False)
+
+    def run_plain(self, job: Callable[[], T]) -> T:
+        """Run a job in the event loop. Raises Detour if the writer thread has to do the work."""
         began = monotonic()
-        is_inline = short and began >= self._slow_until and self._seconds_left > 0
-        result = super().submit(partial(self._measure, job, short=short), done, short=is_inline)
-        if is_inline:
-            self._seconds_left -= monotonic() - began
-            if self._seconds_left <= 0:
+        if self._queued or self._cancelled:
+            raise Detour(BUSY)
+        if began < self._slow_until or self._used_seconds >= TURN_SECONDS:
+            raise Detour("follows statements that have kept the event loop busy")
+        try:
+            return job()
+        except Detour:
+            raise
+        except DatabaseLocked as error:  # Only the thread may wait for the lock.
+            raise Detour(BUSY) from error
+        except BaseException as error:
+            self._report(error)
+            raise Detour(BUSY) from error
+        finally:
+            seconds = monotonic() - began
+            self._record_duration(seconds)
+            if seconds > MAX_CHEAP_SECONDS:
+                self._slow_until = began + seconds + COOL_DOWN_SECONDS
+            # Start the next turn early, so that only a long iteration ever reaches the limit.
+            if self._used_seconds < TURN_SECONDS / 2 <= self._used_seconds + seconds:
                 self._loop.call_soon(self._start_turn)
-        return result
+            self._used_seconds += seconds
 
     def _start_turn(self) -> None:
-        self._seconds_left = TURN_SECONDS
+        self._used_seconds = 0.0
 
-    def _measure(self, job: Callable[[], T], *, short: bool) -> T:
+    def _measure(self, job: Callable[[], T]) -> T:
         began = monotonic()
         result = job()
-        seconds = monotonic() - began
-        if short and seconds > MAX_CHEAP_SECONDS:
-            self._slow_until = monotonic() + COOL_DOWN_SECONDS
-        self._record_duration(seconds)
+        self._record_duration(monotonic() - began)
         return result

@@ -7,9 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from raftsql.engine.errors import OverBudget
+from raftsql.engine.errors import Detour
 from raftsql.engine.transactions.concurrent import ConcurrencyStats, ConcurrentTransaction
-from raftsql.engine.transactions.ordinary import OpenTransaction
 from raftsql.sql.commands import (
     ZERO_COUNTERS,
     Batch,
@@ -22,7 +21,7 @@ from raftsql.sql.commands import (
     encode,
 )
 from tests.engine.statements.test_view_columns import run_each
-from tests.support.engine import Harness, dump, execute
+from tests.support.engine import Harness, dump, execute, plain_path
 
 ANALYZED = (
     "CREATE TABLE small(a)",
@@ -187,17 +186,11 @@ def test_error_in_function_does_not_depend_on_progress_handler(
     assert_follower_agrees(harness, tmp_path)
 
 
-@pytest.mark.parametrize("is_batch", [True, False], ids=["executemany", "concurrent"])
-def test_error_in_function_aborts_transaction_that_cannot_omit_it(
-    harness: Harness, is_batch: bool
-) -> None:
+def test_error_in_function_aborts_transaction_that_cannot_omit_it(harness: Harness) -> None:
     harness.sql("CREATE TABLE t(a)")
-    transaction = OpenTransaction(
-        harness.machine.pipeline, Settings.FOREIGN_KEYS, ZERO_COUNTERS, is_evictable=not is_batch
-    )
+    transaction = harness.machine.begin_transaction(Settings.FOREIGN_KEYS)
     many = Many("INSERT INTO t VALUES ('a' REGEXP ?)", [["a"], ["("]])
-    statement = Batch(many, encode(many)) if is_batch else Statement(many.sql, ["("])
-    assert execute(transaction, statement).ended
+    assert execute(transaction, Batch(many, encode(many))).ended
 
 
 def test_commits_after_savepoint_restores_negative_count_of_violations(
@@ -215,17 +208,10 @@ def test_commits_after_savepoint_restores_negative_count_of_violations(
     assert_follower_agrees(harness, tmp_path)
 
 
-def test_rewritten_insert_does_not_reconnect_under_budget(harness: Harness) -> None:
-    harness.sql('CREATE TABLE t("like")')
-    machine, connection = harness.machine, harness.machine.connection
-    transaction = ConcurrentTransaction(
-        machine.pipeline, Settings.CASE_SENSITIVE_LIKE, ZERO_COUNTERS, None, ConcurrencyStats()
-    )
-    result = machine.pipeline.within_budget(
-        lambda: execute(transaction, "INSERT INTO t VALUES (1)"), lambda: 0
-    )
-    assert isinstance(result, OverBudget)
-    assert machine.connection is connection
+def test_case_sensitive_like_never_takes_plain_path(harness: Harness) -> None:
+    harness.sql("CREATE TABLE t(a)", settings=Settings.CASE_SENSITIVE_LIKE)
+    with pytest.raises(Detour):
+        plain_path(harness.machine, Settings.CASE_SENSITIVE_LIKE)
 
 
 def test_check_of_external_content_uses_no_random_numbers(harness: Harness, tmp_path: Path) -> None:

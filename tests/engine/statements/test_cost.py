@@ -7,7 +7,7 @@ import pytest
 from raftsql.engine.sqlite.authorizer import Authorizer
 from raftsql.sql.commands import Done, Settings
 from raftsql.sql.cost import MAX_CHEAP_INSTRUCTIONS
-from tests.support.engine import Harness
+from tests.support.engine import Harness, is_plain
 
 SCHEMA = (
     "CREATE TABLE t(id INTEGER PRIMARY KEY AUTOINCREMENT, name TEXT UNIQUE, n INTEGER,"
@@ -78,11 +78,11 @@ SLOW_STEPS = [
 @pytest.mark.parametrize("sql", [*CHEAP, *SLOW_STEPS])
 def test_statement_is_cheap_only_if_its_steps_are_cheap(harness: Harness, sql: str) -> None:
     harness.script(*SCHEMA)
-    is_cheap = harness.machine.pipeline.is_cheap_statement
-    assert not is_cheap(sql, Settings.FOREIGN_KEYS), "compiling it may be slow"
+    assert not is_plain(harness.machine, sql), "compiling it may be slow"
     assert all(isinstance(harness.sql(sql), Done) for _ in range(2))
-    assert is_cheap(sql, Settings.FOREIGN_KEYS) is (sql in CHEAP)
-    assert not is_cheap(sql, Settings(0)), "other settings may give other bytecode"
+    assert is_plain(harness.machine, sql) is (sql in CHEAP)
+    harness.sql("SELECT 0", settings=Settings(0))
+    assert not is_plain(harness.machine, sql), "other settings may give other bytecode"
 
 
 @pytest.mark.parametrize("only_once", [False, True])
@@ -98,8 +98,7 @@ def test_statement_that_compiles_slowly_is_not_cheap(
     if only_once:
         harness.machine.cpu_clock = lambda: 0
     assert isinstance(harness.sql(CHEAP[0]), Done)
-    is_cheap = harness.machine.pipeline.is_cheap_statement(CHEAP[0], Settings.FOREIGN_KEYS)
-    assert is_cheap is only_once
+    assert is_plain(harness.machine, CHEAP[0]) is only_once
 
 
 def test_check_of_deferred_keys_keeps_statements_prepared(
@@ -121,7 +120,7 @@ def test_insert_of_large_default_is_not_cheap(harness: Harness, size: int, is_ch
     sql = "INSERT INTO blobs DEFAULT VALUES"
     for _ in range(2):
         harness.sql(sql)
-    assert harness.machine.pipeline.is_cheap_statement(sql, Settings.FOREIGN_KEYS) is is_cheap
+    assert is_plain(harness.machine, sql) is is_cheap
 
 
 def test_join_with_large_bloom_filter_is_not_cheap(harness: Harness) -> None:
@@ -134,4 +133,4 @@ def test_join_with_large_bloom_filter_is_not_cheap(harness: Harness) -> None:
     sql = "INSERT INTO big SELECT 1 FROM big CROSS JOIN small ON small.i = +big.i AND small.i"
     for _ in range(2):
         assert harness.sql(sql).changes == 0
-    assert not harness.machine.pipeline.is_cheap_statement(sql, Settings.FOREIGN_KEYS)
+    assert not is_plain(harness.machine, sql)

@@ -20,7 +20,7 @@ from raftsql.engine.statements import interrupt, kept_memory, schema_rules, sche
 from raftsql.sql.admission import statement_info
 from raftsql.sql.commands import CommandKind, Done, Failed, Settings
 from raftsql_common.tokens import Token, tokenize
-from tests.support.engine import TIMED_OUT, Harness, execute
+from tests.support.engine import TIMED_OUT, Harness, execute, is_plain
 
 pytestmark = pytest.mark.slow
 
@@ -192,8 +192,7 @@ def test_short_program_that_is_expensive_to_compile_is_not_cheap(harness: Harnes
     sql = f"INSERT INTO u SELECT true OR a FROM ({one_row})"
     for _ in range(3):
         assert isinstance(harness.sql(sql), Done)
-    pipeline = harness.machine.pipeline
-    assert not pipeline.is_cheap_statement(sql, pipeline.writer.settings)
+    assert not is_plain(harness.machine, sql)
 
 
 def test_backup_check_skips_table_whose_generated_columns_expand_too_much(harness: Harness) -> None:

@@ -10,7 +10,7 @@ from tests.engine.statements.test_view_columns import (
     assert_nodes_agree,
     assert_restarting_follower_agrees,
 )
-from tests.support.engine import Harness, rows
+from tests.support.engine import Harness, is_plain, rows
 
 LOWERS_ESTIMATE = "SELECT DISTINCT * FROM u LEFT JOIN v ON v.id = 1"
 
@@ -74,7 +74,7 @@ def test_insert_into_view_is_never_cheap(harness: Harness) -> None:
     sql = "INSERT INTO v(id) VALUES (1) RETURNING 1"
     for _ in range(2):
         assert isinstance(harness.sql(sql), Done)
-    assert not harness.machine.pipeline.is_cheap_statement(sql, harness.machine.settings)
+    assert not is_plain(harness.machine, sql)
 
 
 @pytest.mark.parametrize("write", ["DELETE FROM v", "UPDATE v SET a = 2"])

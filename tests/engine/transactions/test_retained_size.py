@@ -5,7 +5,7 @@ from __future__ import annotations
 import apsw
 import pytest
 
-from raftsql.engine.errors import OverBudget
+from raftsql.engine.errors import Detour
 from raftsql.engine.transactions import concurrent, read_set
 from raftsql.engine.transactions.concurrent import ConcurrencyStats, ConcurrentTransaction
 from raftsql.sql.commands import (
@@ -16,9 +16,10 @@ from raftsql.sql.commands import (
     Many,
     Parameters,
     Settings,
+    Statement,
     encode,
 )
-from tests.support.engine import Harness, execute
+from tests.support.engine import Harness, execute, plain_path
 
 
 @pytest.mark.parametrize("parameters", [[0.5] * 100, {"a" * 1_000: None}], ids=["numbers", "name"])
@@ -45,7 +46,7 @@ def test_added_rowids_count_toward_limit_of_concurrent_transaction(
     assert transaction.keeps_lock is keeps_lock
 
 
-def test_falls_back_to_write_lock_only_without_budget(
+def test_falls_back_to_write_lock_only_on_general_path(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The fallback repeats all earlier statements, which must not happen in the event loop."""
@@ -56,10 +57,11 @@ def test_falls_back_to_write_lock_only_without_budget(
     )
     # The limit fits two rewritten statements and the original text of a third.
     monkeypatch.setattr(concurrent, "MAX_HISTORY_BYTES", 4_500)
-    execute(transaction, insert)
-    execute(transaction, insert)
-    result = pipeline.within_budget(lambda: execute(transaction, insert), lambda: 0)
-    assert isinstance(result, OverBudget)
+    for _ in range(2):
+        execute(transaction, insert)
+        transaction.end_request(lambda: None, keep_lock=False)
+    with pytest.raises(Detour, match="large transaction"):
+        transaction.execute_plain(plain_path(harness.machine), Statement(insert), 0, 0)
     assert not transaction.keeps_lock
     assert execute(transaction, insert).last_insert_rowid == 120
     assert transaction.keeps_lock

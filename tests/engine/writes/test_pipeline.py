@@ -191,17 +191,16 @@ def test_failed_write_is_logged_without_statement_and_spares_its_batch(
     [
         ("INSERT INTO keyed(b) VALUES (?)", 1, False),
         ("INSERT OR ROLLBACK INTO keyed(b) VALUES (?)", 1, True),
-        ("INSERT INTO keyed(a) VALUES (?)", 2**63 - 1, True),
-        ("INSERT INTO child VALUES (iif(?1 > 3, ?1, NULL))", 99, True),
+        ("INSERT INTO keyed(a) VALUES (?)", 2**63 - 1, False),
+        ("INSERT INTO child VALUES (iif(?1 > 3, ?1, NULL))", 99, False),
     ],
     ids=["constraint", "or rollback", "last rowid", "deferred key"],
 )
-def test_cheap_write_fails_without_a_savepoint(
+def test_failed_write_ends_its_batch_only_if_sqlite_has_rolled_back(
     cluster: Cluster, sql: str, wrong: int, ends_batch: bool
 ) -> None:
     for value in (1, 2, 3):
         assert isinstance(cluster.write(Statement(sql, [value])), Done)
-    assert cluster.pipeline.is_cheap_statement(sql, ON)
     assert isinstance(cluster.write(Statement(sql, [wrong])), Failed)
     assert cluster.pipeline.has_room is not ends_batch
     assert len(cluster.rows("SELECT a FROM keyed UNION ALL SELECT a FROM child")) == 3

@@ -476,14 +476,14 @@ def test_chosen_node_discards_write_that_fails_at_commit(
 
 @pytest.mark.parametrize("code", [apsw.SQLITE_FULL, apsw.SQLITE_NOMEM])
 def test_follower_without_space_or_memory_stops_but_has_not_diverged(
-    harness: Harness, follower: Harness, monkeypatch: pytest.MonkeyPatch, code: int
+    harness: Harness, follower: Harness, code: int
 ) -> None:
     entry = write(harness, GAIN_ROW)
 
     def command(*_: Any) -> Any:
         raise apsw.exception_for(code)
 
-    monkeypatch.setattr(Statements, "start_statement", command)
+    follower.machine.statements.cursor.exec_trace = command
     with pytest.raises(StateMachineStopped) as stopped:
         follower.apply(entry)
     assert not is_repairable(stopped.value)

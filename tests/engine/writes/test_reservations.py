@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftsql.engine.writes import reservations
+from raftsql.engine.statements import compiler
 from raftsql.engine.writes.reservations import MAX_COUNTERS, MAX_REWRITTEN_CHARACTERS
 from raftsql.sql.commands import Done, Settings, Statement
 from tests.support.engine import Harness
@@ -42,15 +42,15 @@ def test_reserves_nothing_in_table_with_huge_column_name(tmp_path: Path) -> None
 
 
 def test_cache_limit_includes_templates(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reservations, "MAX_CACHED_CHARACTERS", 1_000)
+    monkeypatch.setattr(compiler, "MAX_CACHED_CHARACTERS", 1_000)
     harness = Harness(tmp_path / "database")
     harness.sql(f"CREATE TABLE t({'c' * 1_000})")
     harness.machine.start_write(Settings.FOREIGN_KEYS)
     reserved = harness.machine.pipeline.reservations
     reserved.reserve(INSERT)
-    assert reserved.rewritten_sql(INSERT.sql) is not None
+    assert INSERT.sql in harness.machine.statements.compiler.cache
     reserved.reserve(Statement("INSERT INTO t VALUES (1)"))
-    assert reserved.rewritten_sql(INSERT.sql) is None
+    assert INSERT.sql not in harness.machine.statements.compiler.cache
 
 
 @pytest.mark.parametrize(
@@ -89,11 +89,11 @@ def test_rewrite_copies_no_value_to_unused_parameters(harness: Harness) -> None:
 
 
 def test_cache_limit_includes_parameters(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reservations, "MAX_CACHED_CHARACTERS", 1_000)
+    monkeypatch.setattr(compiler, "MAX_CACHED_CHARACTERS", 1_000)
     harness.sql("CREATE TABLE t(a)")
     harness.machine.start_write(Settings.FOREIGN_KEYS)
     reserved, sql = harness.machine.pipeline.reservations, "INSERT INTO t VALUES (?1000)"
     reserved.reserve(Statement(sql))
-    assert reserved.rewritten_sql(sql) is not None
+    assert sql in harness.machine.statements.compiler.cache
     reserved.reserve(INSERT)
-    assert reserved.rewritten_sql(sql) is None
+    assert sql not in harness.machine.statements.compiler.cache

@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import apsw
 import pytest
 
-from raftsql.engine.statements.budget import PENALTY_RUNS
+from raftsql.engine.writes import plain
+from raftsql.engine.writes.plain import PENALTY_RUNS
 from raftsql.sql.commands import ErrorCode
 from raftsql.sql.cost import MAX_CHEAP_SECONDS, MAX_CHEAP_STEPS, MAX_CHEAP_VALUE_BYTES
+from tests.support.engine import is_plain
 from tests.support.replica_harness import ReplicaHarness
 
 UPDATE = "UPDATE t SET y = abs(y) + 1 WHERE x < 100"
@@ -55,7 +58,8 @@ class Calls:
 
 
 @pytest.fixture
-def calls(single_node: ReplicaHarness) -> Calls:
+def calls(single_node: ReplicaHarness, monkeypatch: pytest.MonkeyPatch) -> Calls:
+    monkeypatch.setattr(plain, "CHECK_STEPS", 4)  # Notice even a single slow row.
     return Calls(single_node)
 
 
@@ -80,9 +84,7 @@ def test_batch_keeps_its_order(node: ReplicaHarness, growth: str, length: int) -
     node.settle()
     assert [reply.done.last_insert_rowid for reply in replies] == [1, 2, 3]
     assert node.rows("SELECT n FROM log") == [[0], [length], [0]]
-    assert not node.io.machine.pipeline.is_cheap_statement(
-        INSERT, node.io.machine.pipeline.writer.settings
-    )
+    assert not is_plain(node.io.machine, INSERT)
 
 
 def test_slow_statement_leaves_event_loop_for_a_while(node: ReplicaHarness, calls: Calls) -> None:
@@ -258,29 +260,6 @@ def test_batch_exceeds_budget_on_top_of_unreplicated_commit(leader: ReplicaHarne
     assert leader.rows("SELECT n FROM log") == [[0], [65_536], [0]]
 
 
-@pytest.mark.parametrize(("count", "expected"), [(3, (3, 0)), (12, (0, 12))])
-def test_commit_does_not_compile_many_slow_statements_in_event_loop(
-    node: ReplicaHarness, calls: Calls, count: int, expected: tuple[int, int]
-) -> None:
-    node.io.machine.statements.compiler.cache[UPDATE].compile_seconds = MAX_CHEAP_SECONDS / 10
-    client = node.begin(concurrent=True)
-    for _ in range(count):
-        assert client.execute(UPDATE).done
-    node.wrote(LOG)
-    assert calls.during(lambda: client.commit().done) == expected
-
-
-def test_transaction_with_many_slow_statements_is_not_replayed_in_event_loop(
-    node: ReplicaHarness,
-) -> None:
-    node.io.machine.statements.compiler.cache[LOG].compile_seconds = MAX_CHEAP_SECONDS / 10
-    client, is_cheap = node.begin(), []
-    for _ in range(12):
-        assert client.execute(LOG).done
-        is_cheap.append(node.io.machine.pipeline.is_cheap)
-    assert (is_cheap[0], is_cheap[-1]) == (True, False)
-
-
 def test_insert_does_not_roll_back_schema_change_in_event_loop(
     node: ReplicaHarness, calls: Calls
 ) -> None:
@@ -293,7 +272,7 @@ def test_insert_does_not_roll_back_schema_change_in_event_loop(
     assert calls.during(lambda: client.execute(insert)) == (0, 1)
 
 
-def test_time_limit_covers_statements_that_need_no_budget(node: ReplicaHarness) -> None:
+def test_time_limit_covers_statements_with_few_steps(node: ReplicaHarness) -> None:
     client, machine = node.begin(concurrent=True), node.io.machine
     for _ in range(3):
         assert client.execute(LOG).done
@@ -302,7 +281,7 @@ def test_time_limit_covers_statements_that_need_no_budget(node: ReplicaHarness) 
 
     def run_slowly(_: object, sql: str, __: object) -> bool:
         if sql.startswith("INSERT INTO log"):
-            runs.append(machine.interrupter.is_overdue is not None)
+            runs.append(machine.connection.limit(apsw.SQLITE_LIMIT_LENGTH) == MAX_CHEAP_VALUE_BYTES)
             node.io.now += TOO_SLOW_MS
         return True
 

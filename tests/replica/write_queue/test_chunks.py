@@ -226,7 +226,7 @@ def test_membership_between_chunks_is_stored(
     assert follower.membership == leader.node.membership.encode()
 
 
-@pytest.mark.usefixtures("cheap_statements")
+@pytest.mark.usefixtures("known_statements")
 def test_next_transaction_sees_large_commit_that_leader_has_to_replay(
     leader: ReplicaHarness, follower: StateMachine
 ) -> None:

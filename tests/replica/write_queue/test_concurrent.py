@@ -10,6 +10,7 @@ import pytest
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.statements.runner import Statements
 from raftsql.engine.transactions.concurrent import MAX_HISTORY_BYTES, MAX_HISTORY_STATEMENTS
+from raftsql.engine.writes.plain import PlainPath
 from raftsql.engine.writes.reservations import MAX_REWRITTEN_REQUEST_BYTES
 from raftsql.replica.requests import Write
 from raftsql.replica.write_queue.scheduler import (
@@ -49,7 +50,7 @@ def started(node: ReplicaHarness, *statements: str) -> Client:
     return client
 
 
-def evict(node: ReplicaHarness) -> None:
+def write_elsewhere(node: ReplicaHarness) -> None:
     node.wrote("INSERT INTO other VALUES (0)")
 
 
@@ -108,22 +109,33 @@ def test_conflict_quotes_insert_as_client_wrote_it(node: ReplicaHarness) -> None
     assert INSERT in client.commit().messages[0]
 
 
-def test_lone_transaction_never_replays(node: ReplicaHarness) -> None:
-    for _ in range(3):  # Statements are treated differently once they are cached.
+def test_trial_leaves_nothing_behind(node: ReplicaHarness) -> None:
+    for _ in range(3):  # The statements are plain from their third run.
         client = started(node)
         client.select("SELECT count(*) FROM t")
         for sql in INSERT, "SELECT 1", "INSERT INTO other VALUES (1)", "SAVEPOINT s", INSERT:
             assert client.execute(sql).done
+            assert not node.io.machine.in_transaction
         assert client.commit().done
-    assert node.replica.scheduler.concurrency.replayed_statements == 0
+    assert node.rows("SELECT count(*) FROM t") == [[7]]
 
 
-def test_statement_replays_only_writes_it_could_observe(node: ReplicaHarness) -> None:
-    started(node, "UPDATE other SET z = 1", "SELECT 1").rollback()
-    client = started(node, INSERT, "SELECT 1")
-    evict(node)
+def test_plain_trial_repeats_savepoint_statements(node: ReplicaHarness) -> None:
+    query = "SELECT max(x) FROM t"
+    started(node, *[INSERT, query] * 2).rollback()
+    client = started(node, INSERT, 'SAVEPOINT "s1"', INSERT, 'ROLLBACK TO SAVEPOINT "s1"')
+    node.io.on_database = None  # type: ignore[method-assign] # Nothing needs the writer thread.
+    assert client.execute(query).done.rows == [[2]]
+
+
+def test_plain_trial_repeats_only_writes_it_could_observe(node: ReplicaHarness) -> None:
+    started(node, *["UPDATE other SET z = 1", "SELECT 1"] * 2).rollback()
+    client, stats = started(node, INSERT, "SELECT 1"), node.replica.scheduler.concurrency
+    before = stats.replayed_statements
     assert client.execute("UPDATE other SET z = 1").done
-    assert node.replica.scheduler.concurrency.replayed_statements == 0
+    assert stats.replayed_statements == before
+    assert client.execute("UPDATE other SET z = 1").done
+    assert stats.replayed_statements == before + 1
 
 
 def test_pragma_sees_own_writes_to_tables_it_does_not_report(node: ReplicaHarness) -> None:
@@ -131,7 +143,7 @@ def test_pragma_sees_own_writes_to_tables_it_does_not_report(node: ReplicaHarnes
     node.wrote("INSERT INTO c VALUES (1)")
     started(node, "PRAGMA foreign_key_check(c)").rollback()
     client = started(node, "INSERT INTO c VALUES (2)", "INSERT INTO t VALUES (2, 0)")
-    evict(node)
+    write_elsewhere(node)
     assert client.execute("PRAGMA foreign_key_check(c)").done.rows == []
 
 
@@ -154,7 +166,7 @@ def test_failed_commit_keeps_write_lock(node: ReplicaHarness) -> None:
 @pytest.mark.parametrize("commits", [True, False])
 def test_timeout_during_replay_is_not_conflict(node: ReplicaHarness, commits: bool) -> None:
     client, reply = started(node, INSERT), RecordingReply()
-    evict(node)
+    write_elsewhere(node)
     node.io.now = node.now + 10
     if commits:
         client.transaction.commit(Write(CommandKind.WRITE, b"", reply, deadline_ms=node.now + 1))
@@ -295,7 +307,7 @@ def test_falls_back_to_write_lock(node: ReplicaHarness, kind: str) -> None:
     node.wrote("CREATE TABLE audit (n)")
     node.wrote("CREATE TRIGGER log AFTER DELETE ON t BEGIN INSERT INTO audit VALUES (0); END")
     client = started(node, "INSERT INTO t (y) VALUES ('own')")
-    evict(node)
+    write_elsewhere(node)
     assert all(client.execute(sql).done for sql in FALLBACKS[kind])
     blocked = node.write("DELETE FROM other")
     node.settle()
@@ -307,7 +319,7 @@ def test_falls_back_to_write_lock(node: ReplicaHarness, kind: str) -> None:
 
 
 def test_case_sensitive_like_keeps_write_lock(node: ReplicaHarness) -> None:
-    """Evicting the transaction would reopen the connection in the event loop."""
+    """Every trial would reopen the connection."""
     settings = Settings.FOREIGN_KEYS | Settings.CASE_SENSITIVE_LIKE
     client = Client(node, node.replica.scheduler.begin(settings, mode=Mode.CONCURRENT))
     assert client.execute("DELETE FROM t WHERE y LIKE 'x'").done
@@ -341,6 +353,7 @@ def test_repeating_reads_at_commit_is_not_a_fallback(node: ReplicaHarness) -> No
     client.select("SELECT 'a' LIKE 'b' FROM other")
     for each in (other, client):
         assert each.execute("UPDATE t SET y = 1 WHERE x = 1").done
+    for each in (other, client):
         assert each.commit().done
     assert node.replica.scheduler.concurrency.fallbacks == 0
 
@@ -377,35 +390,23 @@ def test_slow_statement_keeps_write_lock(
     assert started(node, "UPDATE t SET y = 1").state == "idle"
 
 
-@pytest.mark.parametrize("is_stalled", [False, True])
 def test_expensive_statement_is_never_replayed_in_event_loop(
-    node: ReplicaHarness, monkeypatch: pytest.MonkeyPatch, is_stalled: bool
+    node: ReplicaHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     scan, unrelated = "UPDATE t SET y = instr(y, y)", "UPDATE other SET z = 1 WHERE rowid = 1"
     related = "SELECT y FROM t WHERE x = 1"
     started(node, *[scan, unrelated, related] * 2).rollback()
     client = started(node, scan)
-    if is_stalled:
-        make_statements_slow(node, monkeypatch)
     inline: list[str] = []
-    execute, finish_jobs = Statements.run_in_transaction, node.io.finish_jobs
+    run = PlainPath.run
 
-    def record(self: Statements, statement: Any, *arguments: Any) -> Any:
+    def record(self: PlainPath, plan: Any, statement: Statement, *arguments: Any) -> Any:
         inline.append(statement.sql)
-        return execute(self, statement, *arguments)
+        return run(self, plan, statement, *arguments)
 
-    def in_thread() -> None:
-        before = len(inline)
-        finish_jobs()
-        del inline[before:]
-
-    monkeypatch.setattr(Statements, "run_in_transaction", record)
-    monkeypatch.setattr(node.io, "finish_jobs", in_thread)
+    monkeypatch.setattr(PlainPath, "run", record)
     for sql in unrelated, related:
-        node.write("UPDATE other SET z = 0")
-        node.settle()
         assert client.execute(sql).done
-    node.write("UPDATE other SET z = 0")
     assert client.commit().done
     assert inline == [unrelated]
 
@@ -452,7 +453,7 @@ def test_schema_change_is_conflict(node: ReplicaHarness, step: str) -> None:
 @pytest.mark.parametrize("step", ["statement", "commit"])
 def test_restore_is_conflict(node: ReplicaHarness, step: str) -> None:
     client = started(node, INSERT)
-    evict(node)
+    write_elsewhere(node)
     node.io.machine.close()  # A restore replaces the state machine, and the node stays leader.
     node.io.machine = StateMachine.open(node.io.machine.path)
     reply = client.commit() if step == "commit" else client.execute(INSERT)
@@ -462,10 +463,10 @@ def test_restore_is_conflict(node: ReplicaHarness, step: str) -> None:
 
 
 def test_leader_change_before_commit_aborts_transaction(leader: ReplicaHarness) -> None:
-    evicted, cached = started(leader, INSERT), started(leader, INSERT)
+    first, second = started(leader, INSERT), started(leader, INSERT)
     leader.lose_leadership()
-    assert evicted.commit().error_code is ErrorCode.TRANSACTION_ABORTED
-    assert cached.commit().error_code is ErrorCode.TRANSACTION_ABORTED
+    assert first.commit().error_code is ErrorCode.TRANSACTION_ABORTED
+    assert second.commit().error_code is ErrorCode.TRANSACTION_ABORTED
     index = leader.node.log.last.index + 1
     leader.replicate(command(index, leader.node.term, "INSERT INTO t (y) VALUES ('new')"))
     assert leader.rows("SELECT * FROM t") == [[1, "new"]]

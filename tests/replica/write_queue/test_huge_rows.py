@@ -12,7 +12,7 @@ import apsw
 import pytest
 
 from raftsql.engine.statements import runner
-from raftsql.engine.writes.pipeline import MAX_REDONE_SECONDS, Pipeline
+from raftsql.engine.writes.pipeline import MAX_REDONE_SECONDS
 from raftsql.replica.interface.proposals import FutureReply
 from raftsql.replica.requests import Write
 from raftsql.replica.write_queue.transactions import ClientTransaction, Mode, TransactionRequest
@@ -56,10 +56,8 @@ class Node(SingleNode):
 async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
     node = Node(tmp_path)
     monkeypatch.setattr("raftsql.replica.write_queue.writer_executor.monotonic", lambda: node.clock)
-    within_budget = Pipeline.within_budget  # A pause of this process must not end the budget.
-    monkeypatch.setattr(
-        Pipeline, "within_budget", lambda self, job, _: within_budget(self, job, lambda: 0)
-    )
+    # A pause of this process must not end the budget.
+    monkeypatch.setattr("raftsql.engine.writes.plain.MAX_CHEAP_SECONDS", 1_000)
     async with node:
         create_function = node.replica_loop.machine.connection.create_scalar_function
         await node.replica_loop.database.run(lambda: create_function("abs", node.abs, 1))
@@ -102,13 +100,8 @@ async def test_slow_transaction_is_not_restored_in_event_loop(node: Node) -> Non
 async def test_long_transaction_is_not_risked_in_event_loop(node: Node) -> None:
     """A statement that exceeded its budget would make the transaction repeat all of its work."""
     node.update_seconds = MAX_REDONE_SECONDS / 32
-    for _ in range(2):
-        await node.sql(INSERT)
     transaction = await node.update_in(Mode.IMMEDIATE, 50)
     assert node.inline_updates == 33
-    reply = FutureReply()
-    transaction.execute(TransactionRequest([Statement(INSERT)], 100, reply))
-    assert reply.future.done(), "a plain INSERT can't exceed its budget"
     await node.commit(transaction)
 
 

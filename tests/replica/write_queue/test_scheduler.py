@@ -6,7 +6,6 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from raftsql.engine.writes.pipeline import Pipeline
 from raftsql.raft.membership import AddMember
 from raftsql.raft.messages import Append, Envelope, HeartbeatResponse
 from raftsql.replica.health import Health
@@ -26,7 +25,7 @@ from raftsql.sql.timeouts import DEFAULT_TIMEOUTS
 from tests.replica.conftest import HarnessFactory
 from tests.support.replica_harness import Client, RecordingReply, ReplicaHarness, command, noop
 
-pytestmark = pytest.mark.usefixtures("cheap_statements")
+pytestmark = pytest.mark.usefixtures("known_statements")
 
 INSERT = "INSERT INTO t (y) VALUES (1)"
 
@@ -141,16 +140,16 @@ def test_transactions_overtake_writes_that_wait_for_previous_batch(leader: Repli
 def test_result_that_depends_on_uncommitted_transaction_is_withheld(
     leader: ReplicaHarness, is_retry: bool
 ) -> None:
-    """The write's result is a constraint error, or the stored result of the COMMIT."""
+    """The write's result would be a constraint error, or the stored result of the COMMIT."""
     session = leader.session()
     commit_in_flight(leader, session)
     index = leader.node.log.last.index
     reply = leader.write("INSERT INTO t VALUES (1, 's')", session=session, sequence=2 - is_retry)
     leader.pump()
-    assert (leader.node.log.last.index, reply.response_count) == (index + 1, 0)
+    assert reply.response_count == 0
     leader.lose_leadership()
     leader.replicate(noop(index, leader.node.term))
-    assert reply.error_code is ErrorCode.OUTCOME_UNKNOWN
+    assert reply.error_code is ErrorCode.NOT_LEADER
     assert leader.rows("SELECT y FROM t") == []
 
 
@@ -164,13 +163,14 @@ def test_dropped_batch_keeps_earlier_commit(make_harness: HarnessFactory) -> Non
     assert leader.begin(immediate=True).execute("SELECT y FROM t").done.rows == [["t"]]
 
 
-def test_batch_takes_write_that_has_just_stopped_being_cheap(
+def test_batch_takes_write_that_has_just_lost_its_plan(
     leader: ReplicaHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The writer thread can evict a statement from the cache at any time."""
+    """The writer thread can remove a plan from the cache at any time."""
     commit_in_flight(leader)
-    lock, reply = leader.replica.lock, leader.write(INSERT)
-    monkeypatch.setattr(Pipeline, "weight", lambda *_: 1 if lock.holder is None else None)
+    reply = leader.write(INSERT)
+    leader.io.machine.statements.compiler.clear_cache()
+    monkeypatch.setattr("raftsql.replica.write_queue.batches.obstacle", lambda *_: "")
     leader.settle()
     assert reply.done.last_insert_rowid == 2
 

@@ -14,7 +14,7 @@ from raftsql.sql.commands import Batch, ErrorCode, Failed, Many, Statement, enco
 from raftsql_common.frames import decode_rows
 from tests.support.replica_harness import RecordingReply, ReplicaHarness, command
 
-pytestmark = pytest.mark.usefixtures("cheap_statements")
+pytestmark = pytest.mark.usefixtures("known_statements")
 
 
 def test_writes_are_visible_only_to_own_transaction(single_node: ReplicaHarness) -> None:

@@ -34,6 +34,7 @@ from raftsql.sql.commands import (
     Work,
     WriteSessionOpened,
     decode_result,
+    decode_statement,
     encode,
 )
 from raftsql_common.frames import decode_rows
@@ -66,7 +67,7 @@ DEPOSE_PROBABILITY = 0.02
 
 BURST_EVERY_US = 1_000 * MS
 BURST_US = 70 * MS
-"""Duration of a burst, in which clients send cheap writes and transactions with hardly a pause.
+"""Duration of a burst, in which clients send plain writes and transactions with hardly a pause.
 
 Bursts fill the leader's pipeline with both kinds of commits.
 """
@@ -246,6 +247,7 @@ class Client:
                         request,
                         settings,
                         work=work,
+                        statement=decode_statement(body) if work is Work.EXECUTE else None,
                         session=self.session,
                         sequence=sequence,
                         acknowledged=self.acknowledged,

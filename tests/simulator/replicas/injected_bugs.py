@@ -30,7 +30,7 @@ from raftsql.replica.repair.rules import Repair
 from raftsql.replica.requests import CommandReply, PendingReads, PendingWrites, Write
 from raftsql.replica.write_queue.batches import WriteBatcher, _Batch
 from raftsql.replica.write_queue.commits import PendingCommits
-from raftsql.replica.write_queue.lock import Contender, Turn, WriteLock
+from raftsql.replica.write_queue.lock import Turn, WriteLock
 from raftsql.sql.commands import (
     CommandKind,
     ErrorCode,
@@ -61,13 +61,20 @@ def _forgets_reads(self: ReadSet, sql: str, parameters: Any, part: Any) -> Any:
 _add = ReadSet.add
 
 
-def _commits_without_comparing(self: ConcurrentTransaction, *arguments: Any, **options: Any) -> Any:
+def _commits_without_comparing(self: ConcurrentTransaction, *arguments: Any) -> Any:
     self._reads = None
     with patch.object(concurrent, "_digest", lambda _: ANY):
-        return _commit(self, *arguments, **options)
+        return _repeat_all(self, *arguments)
 
 
-_commit = ConcurrentTransaction.commit
+def _commits_plainly_without_comparing(self: ConcurrentTransaction, *arguments: Any) -> Any:
+    self._reads = None
+    with patch.object(concurrent, "_digest", lambda _: ANY):
+        return _repeat_all_plain(self, *arguments)
+
+
+_repeat_all = ConcurrentTransaction._repeat_all
+_repeat_all_plain = ConcurrentTransaction._repeat_all_plain
 
 
 def _ignores_reservations(self: RowidReservations, statement: Any) -> Any:
@@ -80,14 +87,16 @@ def _finds_no_session_result(
     return None
 
 
-def _ignores_holder(self: WriteLock) -> Contender | None:
+def _ignores_holder(self: WriteLock) -> None:
     batch = self._next_batch
-    if batch is not None and batch.has_work and batch.can_execute:
-        return batch
-    return _next_holder(self)
+    if self.holder is not None and batch is not None and batch.can_execute:
+        self._queue.remove(batch)
+        self._queue.appendleft(batch)
+        self.holder = None
+    _grant(self)
 
 
-_next_holder = WriteLock._next_holder
+_grant = WriteLock.grant
 
 
 def _reports_unknown_as_failed(self: PendingWrites, leader: int) -> None:
@@ -126,9 +135,11 @@ def _does_nothing(*_: object, **__: object) -> None:
     return None
 
 
-def _forgets_failures(self: Pipeline, write: Write, body: WriteBody, *rest: Any) -> Executed:
+def _forgets_failures(
+    self: Pipeline, write: Write, body: WriteBody, *rest: Any, **options: Any
+) -> Executed:
     is_failure = not body.requests and isinstance(decode_result(body.result), Failed)
-    return _append(self, replace(write, session=0) if is_failure else write, body, *rest)
+    return _append(self, replace(write, session=0) if is_failure else write, body, *rest, **options)
 
 
 _append = Pipeline.append
@@ -224,12 +235,18 @@ BUGS: dict[str, Patch] = {
         ReadSet, "add", _forgets_reads,
     ),
     "a concurrent transaction commits without comparing its results": (
-        ConcurrentTransaction, "commit", _commits_without_comparing,
+        ConcurrentTransaction, "_repeat_all", _commits_without_comparing,
+    ),
+    "a concurrent transaction commits on the plain path without comparing its results": (
+        ConcurrentTransaction, "_repeat_all_plain", _commits_plainly_without_comparing,
+    ),
+    "a transaction writes on the plain path without validating its reads": (
+        OpenTransaction, "find_changed_plain_read", _compares_nothing,
     ),
     "a write takes a reserved rowid": (RowidReservations, "avoid", _ignores_reservations),
     "a retried write is applied again": (WriteSessions, "lookup", _finds_no_session_result),
     "autocommit writes bypass an open transaction": (
-        WriteLock, "_next_holder", _ignores_holder,
+        WriteLock, "grant", _ignores_holder,
     ),
     "a write with an unknown outcome is reported as failed": (
         PendingWrites, "leadership_lost", _reports_unknown_as_failed,

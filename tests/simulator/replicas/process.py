@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from copy import copy
 from functools import partial
 from itertools import count, pairwise, repeat
@@ -18,7 +18,7 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from raftsql.engine.apply import StateMachine
-from raftsql.engine.errors import Diverged
+from raftsql.engine.errors import Detour, Diverged
 from raftsql.engine.files.checksum import Checksum, checksum_file
 from raftsql.engine.files.restore import finish_install, install
 from raftsql.engine.files.snapshot import Disk
@@ -302,14 +302,25 @@ class Process:
         """
         if self.is_repairing:
             return None
-        if short and not self._jobs and not self._working and self.rng.random() < 0.5:
-            try:
-                return self._run_job(job)
-            except Diverged as error:
-                job = partial(_raise, error)
+        if short and self.rng.random() < 0.5:
+            with suppress(Detour):
+                return self.run_plain(job)
+        self._queue(job, done)
+        return None
+
+    def run_plain(self, job: Callable[[], Any]) -> Any:
+        """Run a job inline, unless the writer thread is busy or the event loop needs a break."""
+        if self.is_repairing or self._jobs or self._working or self.rng.random() < 0.05:
+            raise Detour("arrives while the writer thread is busy")
+        try:
+            return self._run_job(job)
+        except Diverged as error:
+            self._queue(partial(_raise, error), lambda _: None)
+            raise Detour("fails") from error
+
+    def _queue(self, job: Callable[[], Any], done: Callable[[Any], None]) -> None:
         self._jobs.append((job, done))
         self._start_work()
-        return None
 
     def _run_job(self, job: Callable[[], Any]) -> Any:
         """Run a job with a clock that advances each time it is read, which lets statements time

@@ -1,0 +1,292 @@
+"""The plain path: runs ordinary statements on the leader's event loop.
+
+A statement is plain if its cached plan says so (`Compiler.examine`). Such a statement fires no
+trigger, and uses no virtual table, counter or slow function. It therefore needs only a clock, a
+seed and the digest of its rows. Its only limit is a budget of steps, time and value size.
+
+The plain path is an optimization, so it reports no errors. If anything is unusual, it undoes the
+statement and raises `Detour`. The caller then runs the statement on the general path
+(`engine/statements/runner.py`) in the writer thread. Both paths give the client the same result,
+and put the same command in the log.
+
+A `PlainPath` serves one job: a batch of autocommit writes, or one request of a transaction. Its
+constructor checks everything that doesn't depend on the statement. The caller must hold
+`Writer.guard`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import Any, Final
+
+import apsw
+from msgspec import Raw
+
+from raftsql.engine.errors import SQL_ERRORS, Detour
+from raftsql.engine.sqlite.authorizer import AuthorizerMode
+from raftsql.engine.statements.compiler import NEW_STATEMENT, CompiledStatement, Tables
+from raftsql.engine.statements.interrupt import PROGRESS_STEPS, DiskCheck
+from raftsql.engine.statements.runner import NO_COUNT
+from raftsql.engine.writes.pipeline import Executed, Pipeline, WriteRequest
+from raftsql.engine.writes.sessions import storable
+from raftsql.sql.admission import MAX_LENGTH
+from raftsql.sql.commands import (
+    PRAGMA_SETTINGS,
+    Batch,
+    Done,
+    Effects,
+    LoggedRequest,
+    Settings,
+    Statement,
+    Work,
+    WriteBody,
+    encode,
+)
+from raftsql.sql.cost import (
+    MAX_CHEAP_BYTES,
+    MAX_CHEAP_SECONDS,
+    MAX_CHEAP_STEPS,
+    MAX_CHEAP_VALUE_BYTES,
+)
+
+CHECK_STEPS: Final = 50
+"""Number of steps between two checks of the budget, in which a statement visits at most about a
+dozen rows."""
+
+PENALTY_RUNS: Final = 16
+"""Number of runs for which a statement takes the general path after it has exceeded the budget."""
+
+OVER_BUDGET: Final = "visits too many rows, or uses large values"
+
+FAILS: Final = "fails"
+
+OTHER_SETTINGS: Final = "has other PRAGMA settings than the previous write"
+
+NOT_SINGLE: Final = "is a script, an executemany or a very large request"
+
+_SAVEPOINT: Final = re.compile(
+    r'(SAVEPOINT|RELEASE( SAVEPOINT)?|ROLLBACK TO( SAVEPOINT)?) ("?)(?!raftsql)\w{1,99}\4',
+    re.ASCII | re.IGNORECASE,
+)
+"""The savepoint statements of ORMs. Each has a new name, so its plan would never be cached."""
+
+_SAVEPOINT_PLAN: Final = CompiledStatement(
+    effects=Effects(moves_savepoints=True),
+    tables=Tables(frozenset(), frozenset(), moves_savepoints=True),
+    is_cacheable=False,
+    obstacle="",
+)
+
+_PRAGMAS: Final = int(PRAGMA_SETTINGS)
+
+_CASE_SENSITIVE_LIKE: Final = int(Settings.CASE_SENSITIVE_LIKE)
+
+
+def savepoint_plan(sql: str) -> CompiledStatement | None:
+    """Return the plan of an ordinary SAVEPOINT, RELEASE or ROLLBACK TO, or None for other SQL."""
+    return _SAVEPOINT_PLAN if _SAVEPOINT.fullmatch(sql) else None
+
+
+def obstacle(pipeline: Pipeline, statement: Statement | Batch | None) -> str:
+    """Return why an autocommit write is known not to be plain, or an empty string."""
+    if not isinstance(statement, Statement):
+        return NOT_SINGLE
+    plan = pipeline.writer.statements.compiler.cache.get(statement.sql)
+    if plan is None:
+        return NEW_STATEMENT
+    return OVER_BUDGET if plan.penalty_runs else plan.obstacle
+
+
+class PlainPath:
+    """Runs the plain statements of one job."""
+
+    is_enabled = True
+    """Tests turn the plain path off, in order to compare it with the general path."""
+
+    def __init__(
+        self, pipeline: Pipeline, settings: int, now_ms: Callable[[], int], check_disk: DiskCheck
+    ) -> None:
+        """Start a job for a client with `settings`. Raises Detour."""
+        if not self.is_enabled:
+            raise Detour("runs while the plain path is turned off")
+        if not pipeline.admits_plain_work:
+            raise Detour("follows slow or complex work in its transaction")
+        self.pipeline = pipeline
+        self._writer = writer = pipeline.writer
+        self._statements = writer.statements
+        self._settings = settings
+        self._require_settings(settings)
+        self._now_ms = now_ms
+        self._check_disk = check_disk
+        self.started_ms = now_ms()
+        self._deadline_ms = self.started_ms + MAX_CHEAP_SECONDS * 1000
+        self._steps_left = 0
+        self._has_savepoint = False
+        apsw.status(apsw.SQLITE_STATUS_MALLOC_SIZE, True)  # For `ChangedRows.huge_row`.
+
+    def _require_settings(self, settings: int) -> None:
+        """Raise Detour unless the plans were made for `settings`, apart from the user."""
+        bits = int(settings)
+        if (bits ^ self._writer.settings) & _PRAGMAS or bits & _CASE_SENSITIVE_LIKE:
+            raise Detour(OTHER_SETTINGS)
+
+    def open(self) -> None:
+        """Prepare the connection for statements that are not part of an `OpenTransaction`."""
+        self.pipeline.open()
+        self._writer.start_write(self._settings)
+
+    # Statements.
+
+    def plan(self, sql: str) -> CompiledStatement:
+        """Return the plan of a plain statement that the user may run. Raises Detour."""
+        compiler = self._statements.compiler
+        plan = compiler.cache.get(sql)
+        if plan is None:
+            if plan := savepoint_plan(sql):
+                return plan
+            raise Detour(NEW_STATEMENT)
+        if plan.obstacle or plan.penalty_runs:
+            raise Detour(plan.obstacle or OVER_BUDGET)
+        if compiler.user not in plan.allowed_users and compiler.lookup(sql) is None:
+            raise Detour(FAILS)
+        return plan
+
+    def run(
+        self, plan: CompiledStatement, statement: Statement, clock_ms: int, seed: int, rowid: int
+    ) -> Done:
+        """Run a statement within the budget. `rowid` is the client's last_insert_rowid().
+
+        Raises:
+            Detour: The statement has had no effect. Undoing it may have unwound the pipeline.
+        """
+        if self._now_ms() > self._deadline_ms:
+            raise Detour("follows too many statements in its batch")
+        writer, changed, effects = self._writer, self._statements.rows, plan.effects
+        connection = writer.connection
+        writer.pinned.set(clock_ms, seed)
+        changed.reset()
+        connection.set_last_insert_rowid(rowid)
+        try:
+            rows = self._fetch(plan, statement)
+        except (*SQL_ERRORS, MemoryError) as error:
+            # Even an ordinary error may be due to the budget. For example, SQLite reports a name
+            # that exceeds the limit on values as an unknown table.
+            is_own_fault = isinstance(error, apsw.ConstraintError) or not plan.is_cacheable
+            if not is_own_fault:
+                plan.penalty_runs = PENALTY_RUNS
+            if not (effects.is_query and connection.in_transaction):
+                self.pipeline.unwind()
+            raise Detour(FAILS if is_own_fault else OVER_BUDGET) from error
+        if changed.rejection is not None or self._check_disk(False) is not None:
+            self.pipeline.unwind()
+            raise Detour(FAILS)
+        if effects.moves_savepoints:
+            self._statements.state.has_savepoints = True
+        changes = connection.changes() if effects.changes_rows else NO_COUNT
+        return Done(changes, connection.last_insert_rowid(), plan.columns, rows)
+
+    def _fetch(self, plan: CompiledStatement, statement: Statement) -> list[Any] | None:
+        writer, cursor = self._writer, self._statements.cursor
+        connection, authorizer = writer.connection, writer.authorizer
+        # SQLite may compile the statement again, but the plan has already been authorized.
+        mode, authorizer.mode = authorizer.mode, AuthorizerMode.REPLAY
+        self._steps_left = MAX_CHEAP_STEPS
+        connection.limit(apsw.SQLITE_LIMIT_LENGTH, MAX_CHEAP_VALUE_BYTES)
+        connection.set_progress_handler(self._exceeds_budget, CHECK_STEPS)
+        try:
+            rows, size = [], 0
+            for row in cursor.execute(
+                statement.sql, statement.parameters, can_cache=plan.is_cacheable
+            ):
+                rows.append(list(row))
+                if (size := size + len(encode(row))) > MAX_CHEAP_BYTES:
+                    raise apsw.TooBigError
+            return rows if plan.columns else None
+        except BaseException:
+            cursor.execute("")  # Reset an unfinished statement, which would block others.
+            raise
+        finally:
+            connection.limit(apsw.SQLITE_LIMIT_LENGTH, MAX_LENGTH)
+            connection.set_progress_handler(writer.interrupter, PROGRESS_STEPS)
+            authorizer.mode = mode
+
+    def _exceeds_budget(self) -> bool:
+        self._steps_left -= CHECK_STEPS
+        return self._steps_left < 0 or self._now_ms() > self._deadline_ms
+
+    def logged(
+        self, plan: CompiledStatement, body: bytes, clock_ms: int, seed: int
+    ) -> LoggedRequest:
+        """Describe the statement that has just run, for a replay."""
+        changed = self._statements.rows
+        return LoggedRequest(
+            Work.EXECUTE, Raw(body), clock_ms, seed, changed.digest, [plan.effects],
+            huge_row=changed.huge_row,
+        )  # fmt: skip
+
+    def avoid_reserved_rowids(self, statement: Statement) -> Statement:
+        """Apply `RowidReservations.avoid`, unless it would have to compile. Raises Detour."""
+        if statement.sql not in self._statements.compiler.cache:
+            self.plan(statement.sql)  # Only a savepoint statement passes.
+            return statement
+        avoided = self.pipeline.reservations.avoid(statement)
+        assert isinstance(avoided, Statement), "a rewrite keeps the kind of request"
+        return avoided
+
+    # Autocommit writes.
+
+    def execute(self, write: WriteRequest, clock_ms: int, seed: int) -> Executed:
+        """Execute an autocommit write like `Pipeline.execute`. Call `open` first. Raises Detour."""
+        pipeline, writer = self.pipeline, self._writer
+        statement, body = write.statement, write.body
+        if not isinstance(statement, Statement):
+            raise Detour(NOT_SINGLE)
+        if len(body) > MAX_CHEAP_BYTES:
+            raise Detour("has large parameters")
+        if write.settings != writer.settings:
+            self._require_settings(write.settings)
+            writer.use_settings(write.settings)
+        if write.session and writer.sessions.lookup(
+            write.session, write.sequence, write.acknowledged
+        ):
+            raise Detour("is a retry")
+        if pipeline.reservations.tables:
+            original, statement = statement, self.avoid_reserved_rowids(statement)
+            body = body if statement is original else encode(statement)
+        plan = self.plan(statement.sql)
+        if not plan.effects.changes_rows:
+            raise Detour("changes no rows")
+        clock_ms = max(clock_ms, writer.clock_ms)
+        result = encode(self.run(plan, statement, clock_ms, seed, write.counters.last_insert_rowid))
+        logged = self.logged(plan, body, clock_ms, seed)
+        self.check_deferred_keys()
+        command = WriteBody([logged], storable(result), False, writer.build)
+        return pipeline.append(write, command, result, clock_ms, is_plain=True)
+
+    def check_deferred_keys(self) -> None:
+        """If a write would fail at COMMIT, unwind the pipeline and raise Detour."""
+        if self._statements.deferred_key_error() is not None:
+            self.pipeline.unwind()
+            raise Detour(FAILS)
+
+    # Trials, for concurrent transactions.
+
+    def begin_trial(self) -> None:
+        """Like `open`, but the following statements last only until `end_trial`."""
+        self.open()
+        self._has_savepoint = bool(self.pipeline.executed)
+        if self._has_savepoint:
+            self._statements.execute_internal("SAVEPOINT raftsql")
+
+    def end_trial(self, *, keep: bool = False) -> None:
+        """Undo the statements since `begin_trial`, or keep them for a command."""
+        statements = self._statements
+        if not (self._has_savepoint and self.pipeline.is_open):
+            if not keep:
+                self.pipeline.unwind()
+        elif keep:
+            statements.execute_internal("RELEASE raftsql")
+        else:
+            statements.execute_internal("ROLLBACK TO raftsql; RELEASE raftsql")
+            statements.state.has_savepoints = False  # No work may follow a command that left any.
