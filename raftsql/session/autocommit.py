@@ -10,6 +10,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from msgspec import Struct
+
 from raftsql.engine.queries.reader import ConnectionCounters
 from raftsql.engine.statements.changed_rows import MAX_ROWID
 from raftsql.engine.writes.chunks import needs_chunks
@@ -57,6 +59,19 @@ _FORWARDABLE = Consistency.LINEARIZABLE, Consistency.QUORUM
 _CASE_SENSITIVE_LIKE = Settings.CASE_SENSITIVE_LIKE.value
 
 
+class _Terms(Struct, frozen=True):
+    """What applies to all writes of one session that arrive in one message."""
+
+    owns_session: bool
+    denial: str = ""
+    """The reason why the user may not write, if any."""
+    is_fenced: bool = False
+    """Whether the client only wants the outcome of an attempt that an earlier leader received."""
+    disk_full: Failed | None = None
+    settings: Settings = Settings.FOREIGN_KEYS
+    timeout_ms: int = 0
+
+
 class Autocommit:
     """Handles the requests of one stream that are outside a transaction."""
 
@@ -76,6 +91,8 @@ class Autocommit:
         self._identity = identity
         self._requests = requests
         self._forward = forward
+        self.terms: dict[object, _Terms] = {}
+        """The terms for the current message. The stream clears them when a message arrives."""
 
     def run(self, run: frames.Run, admitted: AdmittedRequest) -> None:
         requests = self._requests
@@ -99,36 +116,44 @@ class Autocommit:
         self._database.read(read)
 
     def _write(self, run: frames.Run, admitted: AdmittedRequest) -> None:
-        identity, requests, state = self._identity, self._requests, self._database.state
-        reply, settings = Responder(requests, run.id), settings_of(run)
-        if not identity.may_use_session(run):
+        requests = self._requests
+        key = run.session, run.user, run.settings, run.timeouts, run.max_term
+        if (terms := self.terms.get(key)) is None:
+            terms = self.terms[key] = self._terms_of(run)
+        reply = Responder(requests, run.id)
+        if not terms.owns_session:
             reply.result(UNKNOWN, 0)
             return
-        is_fenced = 0 < run.max_term < self._database.group.term
-        # Without a session there is no result to repeat, and a non-writer must not use the log.
-        is_fenced = is_fenced and bool(run.session or not identity.write_denial(run))
-        if is_fenced or state.has_result(run.session, run.sequence):
+        if terms.is_fenced or self._database.state.has_result(run.session, run.sequence):
             self._repeat_result(run)
             return
-        if not admitted.frees_space and (disk_full := self._database.disk_rejection()):
-            requests.respond(run.id, disk_full)
+        if terms.disk_full is not None and not admitted.frees_space:
+            requests.respond(run.id, terms.disk_full)
             return
-        if not identity.is_anonymous:
-            if denial := identity.write_denial(run):
-                reply.rejected(ErrorCode.PERMISSION_DENIED, denial)
-                return
-            settings = identity.with_user(settings, run)
+        if terms.denial:
+            reply.rejected(ErrorCode.PERMISSION_DENIED, terms.denial)
+            return
         kind = _command_kind(admitted)
         body = b"" if kind is CommandKind.VACUUM else admitted.body
         write = Write(
-            kind, body, reply, settings, run.session, run.sequence,
-            run.acknowledged, requests.deadline_ms(run.timeout_ms), admitted.work,
-            counters_of(run),
-            StatementLimits(identity.timeouts(run).statement_ms, admitted.frees_space),
+            kind, body, reply, terms.settings, run.session, run.sequence, run.acknowledged,
+            requests.deadline_ms(run.timeout_ms), admitted.work, counters_of(run),
+            StatementLimits(terms.timeout_ms, admitted.frees_space),
             statement=_decoded_body(admitted),
         )  # fmt: skip
         requests.track(run.id, write, WRITE)
         self._database.write(write)
+
+    def _terms_of(self, run: frames.Run) -> _Terms:
+        identity, database = self._identity, self._database
+        if not identity.may_use_session(run):
+            return _Terms(owns_session=False)
+        denial = "" if identity.is_anonymous else identity.write_denial(run)
+        # Without a session there is no result to repeat, and a non-writer must not use the log.
+        is_fenced = 0 < run.max_term < database.group.term and bool(run.session or not denial)
+        settings = identity.with_user(settings_of(run), run)
+        timeout_ms = identity.timeouts(run).statement_ms
+        return _Terms(True, denial, is_fenced, database.disk_rejection(), settings, timeout_ms)
 
     def _repeat_result(self, run: frames.Run) -> None:
         """Respond to a retried write with the result of its first attempt.

@@ -54,6 +54,10 @@ _LOCKING = Begin.IMMEDIATE, Begin.LOCK
 
 _ENDS = Control.COMMIT, Control.ROLLBACK
 
+# These are plain integers, because operations on flags are slow.
+_CASE_SENSITIVE_LIKE = int(Settings.CASE_SENSITIVE_LIKE)
+_STATEMENT_SETTINGS = int(STATEMENT_SETTINGS)
+
 _NO_SUCH_TRANSACTION = "the transaction does not exist or has already ended"
 
 _LEADER_LOST = "the leader that was running the transaction is no longer available"
@@ -294,8 +298,8 @@ def _changed_settings(first: Settings, run: frames.Run) -> Settings | None:
 
     `first` holds the settings with which the transaction began.
     """
-    changed = first ^ settings_of(run)
-    if changed & Settings.CASE_SENSITIVE_LIKE:
+    changed = int(first) ^ run.settings
+    if changed & _CASE_SENSITIVE_LIKE:
         raise InvalidValue("case_sensitive_like cannot change inside a transaction")
-    changed &= STATEMENT_SETTINGS
+    changed &= _STATEMENT_SETTINGS
     return first ^ changed if changed else None

@@ -297,7 +297,7 @@ decode_result = msgspec.msgpack.Decoder(CommandResult).decode
 
 def of_user(settings: Settings, user: int) -> Settings:
     """Combine a connection's settings with a user ID, for the header of a command."""
-    return Settings(settings | user << USER_SHIFT) if user else settings
+    return Settings(int(settings) | user << USER_SHIFT) if user else settings
 
 
 def encode_command(

@@ -89,7 +89,7 @@ def test_detects_injected_bug(name: str) -> None:
 def test_rejects_injected_bug_that_uses_missing_attribute(monkeypatch: pytest.MonkeyPatch) -> None:
     """If a rename breaks a bug's patch, the resulting error must not count as detecting the bug."""
 
-    def stale(self: ClientTransaction, _inline_until_ms: int) -> None:
+    def stale(self: ClientTransaction) -> None:
         self.old_name  # type: ignore[attr-defined]  # noqa: B018
 
     monkeypatch.setitem(BUGS, "stale", (ClientTransaction, "lock_granted", stale))

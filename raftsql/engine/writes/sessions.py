@@ -497,14 +497,12 @@ def _memory_of(records: Iterable[Record]) -> int:
 def _acknowledged_bytes(client: WriteSession, acknowledged: int) -> int:
     """Return the memory that is freed when a session acknowledges results up to `acknowledged`."""
     results, first = client.results, client.acknowledged + 1
-    if acknowledged == first:  # Most clients send one write at a time.
-        record = results.get(first)
-        return 0 if record is None else RECORD_BYTES + len(record[5])
-    if acknowledged - first < len(results):
-        records = (results[n] for n in range(first, acknowledged + 1) if n in results)
-    else:
-        records = (record for n, record in results.items() if first <= n <= acknowledged)
-    return _memory_of(records)
+    numbers = range(first, acknowledged + 1) if acknowledged - first < len(results) else results
+    size = 0
+    for number in numbers:
+        if first <= number <= acknowledged and number in results:
+            size += RECORD_BYTES + len(results[number][5])
+    return size
 
 
 def storable(result: bytes) -> bytes:
