@@ -526,7 +526,7 @@ class Recorder:
         if self._exceeds_retention(self._retained_bytes, self._newest_ms):
             self._drop_oldest(self._newest_ms)
 
-    def saves_cheaply(self, clock_ms: int) -> bool:
+    def saves_quickly(self, clock_ms: int) -> bool:
         """Return whether `save` won't have to drop old changes, of which there may be millions."""
         return not self._exceeds_retention(self._retained_bytes + self.waiting_bytes, clock_ms)
 

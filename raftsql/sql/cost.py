@@ -1,14 +1,14 @@
-"""Defines which statements are cheap, so that they may run in the event loop.
+"""Defines which statements are plain, so that they may run in the event loop.
 
 The event loop sends Raft's heartbeats, and SQLite can be interrupted only between the steps of its
-virtual machine. A read or a write is therefore cheap only if it meets three conditions:
+virtual machine. A read or a write is therefore plain only if it meets three conditions:
 
-1. Compiling it is cheap. Views, common table expressions, subqueries and generated columns are
+1. Compiling it is quick. Views, common table expressions, subqueries and generated columns are
    substituted into each other, so a few hundred characters can expand to billions of terms. The
    query planner compares each term with each index.
-2. Each step is cheap. The statement uses no virtual table, calls only `CHEAP_FUNCTIONS`, and
-   handles no value above `MAX_CHEAP_VALUE_BYTES`.
-3. It finishes within a budget of `MAX_CHEAP_STEPS`, and within a time limit.
+2. Each step is short. The statement uses no virtual table, calls only `PLAIN_FUNCTIONS`, and
+   handles no value above `MAX_PLAIN_VALUE_BYTES`.
+3. It finishes within a budget of `MAX_PLAIN_STEPS`, and within a time limit.
 
 Only running a statement can show that it meets all three. The event loop therefore tries the
 statement, and abandons it at the first violation. The statement then runs again elsewhere.
@@ -26,51 +26,51 @@ from typing import Any, Final
 
 from raftsql_common.tokens import OPERATOR, WORD, Token, ascii_upper, tokenize, words
 
-MAX_CHEAP_STEPS: Final = 20_000
+MAX_PLAIN_STEPS: Final = 20_000
 """Maximum number of SQLite virtual machine steps per statement. They usually take about 1 ms."""
 
-MAX_CHEAP_VALUE_BYTES: Final = 32 << 10
+MAX_PLAIN_VALUE_BYTES: Final = 32 << 10
 """Maximum size of a parameter, a column, an intermediate value or a written row."""
 
-MAX_CHEAP_BYTES: Final = 64 << 10
+MAX_PLAIN_BYTES: Final = 64 << 10
 """Maximum size of a request on the writer connection, and of its result."""
 
-MAX_CHEAP_SECONDS: Final = 0.1
+MAX_PLAIN_SECONDS: Final = 0.1
 """Maximum duration of a batch or a request on the writer connection. Abandoning a write is
 expensive, so this limit is too high to be reached when the operating system pauses the process."""
 
-MAX_CHEAP_INSTRUCTIONS: Final = 1_000
+MAX_PLAIN_INSTRUCTIONS: Final = 1_000
 """Maximum length of a statement's bytecode."""
 
-MAX_CHEAP_COMPILE_SECONDS: Final = 0.01
-"""Maximum CPU time for compiling a cheap write. SQLite may compile it again at any run."""
+MAX_PLAIN_COMPILE_SECONDS: Final = 0.01
+"""Maximum CPU time for compiling a plain write. SQLite may compile it again at any run."""
 
-MAX_CHEAP_CHARACTERS: Final = 8_192
-"""Maximum length of a cheap query. The same limit applies to the definition of each of its tables,
+MAX_PLAIN_CHARACTERS: Final = 8_192
+"""Maximum length of a plain query. The same limit applies to the definition of each of its tables,
 together with the table's indexes. Everything that the compiler reads is therefore small."""
 
-MAX_CHEAP_TOKENS: Final = 1_000
-"""Like `MAX_CHEAP_CHARACTERS`, but for the number of tokens."""
+MAX_PLAIN_TOKENS: Final = 1_000
+"""Like `MAX_PLAIN_CHARACTERS`, but for the number of tokens."""
 
-MAX_CHEAP_COPIES: Final = 8
-"""Maximum number of BETWEEN and CASE expressions in a cheap query. SQLite copies the operand of
+MAX_PLAIN_COPIES: Final = 8
+"""Maximum number of BETWEEN and CASE expressions in a plain query. SQLite copies the operand of
 each such expression. The same limit applies to GROUP BY and ORDER BY terms, because a term that
 refers to a result column by number copies the column's expression."""
 
-MAX_CHEAP_OR_TOKENS: Final = 200
-"""Maximum number of tokens after the result columns in a cheap query that uses OR there. SQLite's
+MAX_PLAIN_OR_TOKENS: Final = 200
+"""Maximum number of tokens after the result columns in a plain query that uses OR there. SQLite's
 planner combines every term on the left of an OR with every term on the right, which takes quadratic
 time."""
 
-MAX_CHEAP_TABLES: Final = 8
-"""Maximum number of joined tables in a cheap query. SQLite searches all joined tables for each
+MAX_PLAIN_TABLES: Final = 8
+"""Maximum number of joined tables in a plain query. SQLite searches all joined tables for each
 column name."""
 
-MAX_CHEAP_STARS: Final = 4
-"""Maximum number of `*` tokens in a cheap query. Each `*` may expand to all columns of all
+MAX_PLAIN_STARS: Final = 4
+"""Maximum number of `*` tokens in a plain query. Each `*` may expand to all columns of all
 tables."""
 
-CHEAP_FUNCTIONS: Final = words(
+PLAIN_FUNCTIONS: Final = words(
     """
     -> ->> abs avg ceil ceiling changes char coalesce concat concat_ws count current_date
     current_time current_timestamp date datetime floor group_concat hex if ifnull iif json_valid
@@ -113,18 +113,18 @@ def obstacle_in(program: Sequence[Any]) -> str:
     of a loop, so the work in between is at most one pass through the program. The limit on values
     doesn't stop SQLite from skipping or freeing a huge one, so a pass may touch only a few rows.
     """
-    if len(program) > MAX_CHEAP_INSTRUCTIONS:
+    if len(program) > MAX_PLAIN_INSTRUCTIONS:
         return TOO_COMPLEX
     stored, read, deletes = set(), set(), 0
     for _, opcode, p1, _, _, operand, *_ in program:
         if opcode in _SLOW_OPCODES:
             return _SLOW_OPCODES[opcode]
-        if opcode in _CALLS and ascii_upper(name := operand.split("(")[0]) not in CHEAP_FUNCTIONS:
+        if opcode in _CALLS and ascii_upper(name := operand.split("(")[0]) not in PLAIN_FUNCTIONS:
             return f"calls {name}()"
-        if opcode == "Blob" and operand is None and p1 <= MAX_CHEAP_VALUE_BYTES:
+        if opcode == "Blob" and operand is None and p1 <= MAX_PLAIN_VALUE_BYTES:
             continue  # A small Bloom filter.
         length = p1 if opcode == "Blob" else len(operand or "")  # EXPLAIN cuts a blob at a NUL.
-        if length > MAX_CHEAP_CHARACTERS // 2:  # The limit could cut an error message.
+        if length > MAX_PLAIN_CHARACTERS // 2:  # The limit could cut an error message.
             return "contains a large constant"
         if opcode in ("OpenRead", "OpenWrite", "ReopenIdx"):
             stored.add(p1)
@@ -132,20 +132,20 @@ def obstacle_in(program: Sequence[Any]) -> str:
             read.add(p1)
         elif opcode == "Delete":  # SQLite also uses Delete for an update or a replacement.
             deletes += 1
-    is_simple = len(stored & read) <= MAX_CHEAP_TABLES and deletes <= _DELETES_PER_ROW
+    is_simple = len(stored & read) <= MAX_PLAIN_TABLES and deletes <= _DELETES_PER_ROW
     return "" if is_simple else TOO_COMPLEX
 
 
-def has_cheap_text(sql: str, expensive_tables: Set[str]) -> bool:
-    """Return whether a query is provably cheap to prepare.
+def has_plain_text(sql: str, expensive_tables: Set[str]) -> bool:
+    """Return whether a query is provably quick to prepare.
 
     `expensive_tables` has the uppercase names of the views, virtual tables, tables with generated
     columns, and tables with large definitions.
     """
-    if len(sql) > MAX_CHEAP_CHARACTERS:
+    if len(sql) > MAX_PLAIN_CHARACTERS:
         return False
     tokens = tokenize(sql)
-    if not 0 < len(tokens) <= MAX_CHEAP_TOKENS or tokens[0][:2] != (WORD, "SELECT"):
+    if not 0 < len(tokens) <= MAX_PLAIN_TOKENS or tokens[0][:2] != (WORD, "SELECT"):
         return False
     columns, clauses = _split(tokens)
     syntax, clause_syntax = _syntax(tokens[1:]), _syntax(clauses)
@@ -155,11 +155,11 @@ def has_cheap_text(sql: str, expensive_tables: Set[str]) -> bool:
         and not _has_table_operand(tokens)
         and not _has_nested_join(clause_syntax)
         and names.isdisjoint(expensive_tables)
-        and syntax.count("*") <= MAX_CHEAP_STARS
-        and syntax.count("BETWEEN") + syntax.count("CASE") <= MAX_CHEAP_COPIES
-        and _max_sort_terms(clause_syntax) <= MAX_CHEAP_COPIES
-        and _max_tables(clause_syntax) <= MAX_CHEAP_TABLES
-        and (len(clauses) <= MAX_CHEAP_OR_TOKENS or "OR" not in clause_syntax)
+        and syntax.count("*") <= MAX_PLAIN_STARS
+        and syntax.count("BETWEEN") + syntax.count("CASE") <= MAX_PLAIN_COPIES
+        and _max_sort_terms(clause_syntax) <= MAX_PLAIN_COPIES
+        and _max_tables(clause_syntax) <= MAX_PLAIN_TABLES
+        and (len(clauses) <= MAX_PLAIN_OR_TOKENS or "OR" not in clause_syntax)
         and _possible_aliases(columns).isdisjoint(_unqualified_names(clauses))
     )
 

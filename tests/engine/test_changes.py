@@ -185,7 +185,7 @@ def test_concurrent_transaction_does_not_make_expiry_depend_on_batches(
 
 
 @pytest.mark.parametrize("limit", [None, "age", "size"])
-def test_commit_that_drops_changes_is_not_cheap(
+def test_commit_that_drops_changes_is_not_plain(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, limit: str | None
 ) -> None:
     sql, harness.log.tries_plain_path = "INSERT INTO t(b) VALUES (1)", True

@@ -123,7 +123,7 @@ class Simulation:
 
     def _run_plain(self, job: Callable[[], Any]) -> Any:
         """Run a job on the plain path. Some jobs get so few steps that they exceed their budget."""
-        budget = {"MAX_CHEAP_STEPS": self._rng.randrange(40), "CHECK_STEPS": 1}
+        budget = {"MAX_PLAIN_STEPS": self._rng.randrange(40), "CHECK_STEPS": 1}
         stats, pipeline = self.leader.replica.scheduler.concurrency, self.leader.io.machine.pipeline
         before, is_stacked = stats.replayed_statements, bool(pipeline.executed)
         with (

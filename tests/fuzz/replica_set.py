@@ -197,7 +197,7 @@ class ReplicaSet:
     def _try_plain(self, job: Callable[[], T | None], seed: int) -> T | None:
         """Run a job on the plain path, often with a tiny budget. Return None after a detour."""
         steps, result = (seed + len(self.log.entries)) % 120, None
-        budget = {"MAX_CHEAP_STEPS": steps, "CHECK_STEPS": 1} if steps < 45 else {}
+        budget = {"MAX_PLAIN_STEPS": steps, "CHECK_STEPS": 1} if steps < 45 else {}
         with patch.multiple(plain, PENALTY_RUNS=0, **budget), suppress(Detour):
             result = job()
         self.counts["general" if result is None else "plain"] += 1

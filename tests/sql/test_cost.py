@@ -1,8 +1,8 @@
-"""Tests for deciding from a query's text whether the query is cheap to prepare."""
+"""Tests for deciding from a query's text whether the query is quick to prepare."""
 
 import pytest
 
-from raftsql.sql.cost import MAX_CHEAP_CHARACTERS, MAX_CHEAP_TOKENS, has_cheap_text
+from raftsql.sql.cost import MAX_PLAIN_CHARACTERS, MAX_PLAIN_TOKENS, has_plain_text
 
 CASES = {
     "SELECT * FROM t WHERE id = ?": True,
@@ -34,15 +34,15 @@ CASES = {
 
 @pytest.mark.parametrize("sql", CASES)
 def test_classifies_text(sql: str) -> None:
-    assert has_cheap_text(sql, {"COMPUTED"}) is CASES[sql]
+    assert has_plain_text(sql, {"COMPUTED"}) is CASES[sql]
 
 
-def test_long_text_is_not_cheap() -> None:
-    assert has_cheap_text("SELECT 1" + " " * MAX_CHEAP_CHARACTERS, set()) is False
-    assert has_cheap_text("SELECT 1" + ",1" * (MAX_CHEAP_TOKENS // 2), set()) is False
+def test_long_text_is_not_plain() -> None:
+    assert has_plain_text("SELECT 1" + " " * MAX_PLAIN_CHARACTERS, set()) is False
+    assert has_plain_text("SELECT 1" + ",1" * (MAX_PLAIN_TOKENS // 2), set()) is False
 
 
-def test_long_condition_with_or_is_not_cheap() -> None:
+def test_long_condition_with_or_is_not_plain() -> None:
     terms = " AND ".join(["a = 1"] * 100)
-    assert has_cheap_text(f"SELECT 1 FROM t WHERE {terms} AND {terms}", set()) is True
-    assert has_cheap_text(f"SELECT 1 FROM t WHERE {terms} OR {terms}", set()) is False
+    assert has_plain_text(f"SELECT 1 FROM t WHERE {terms} AND {terms}", set()) is True
+    assert has_plain_text(f"SELECT 1 FROM t WHERE {terms} OR {terms}", set()) is False

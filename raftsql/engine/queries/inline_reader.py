@@ -1,6 +1,6 @@
-"""The connection on which the event loop runs cheap queries.
+"""The connection on which the event loop runs plain queries.
 
-`raftsql.sql.cost` explains what makes a query cheap, and checks its text. This connection enforces
+`raftsql.sql.cost` explains what makes a query plain, and checks its text. This connection enforces
 the remaining rules, which are an allowlist of functions and tables, a small limit on the size of
 values, and a budget of steps, pages and time. A query that breaks one of these rules is abandoned.
 Queries have no side effects, so the caller can run an abandoned query again in a worker process.
@@ -30,11 +30,11 @@ from raftsql.sql.access import CATALOG_TABLES, Permissions, fold_name
 from raftsql.sql.admission import MAX_LENGTH
 from raftsql.sql.commands import Failed, Parameters
 from raftsql.sql.cost import (
-    CHEAP_FUNCTIONS,
-    MAX_CHEAP_CHARACTERS,
-    MAX_CHEAP_STEPS,
-    MAX_CHEAP_VALUE_BYTES,
-    has_cheap_text,
+    PLAIN_FUNCTIONS,
+    MAX_PLAIN_CHARACTERS,
+    MAX_PLAIN_STEPS,
+    MAX_PLAIN_VALUE_BYTES,
+    has_plain_text,
 )
 from raftsql_common.tokens import ascii_upper
 
@@ -65,7 +65,7 @@ class _QueryBudget:
         self._steps = self._pages = self._deadline = inf
 
     def start(self) -> None:
-        self._steps, self._pages = MAX_CHEAP_STEPS, MAX_PAGES
+        self._steps, self._pages = MAX_PLAIN_STEPS, MAX_PAGES
         self._deadline = self._clock() + MAX_SECONDS
 
     def lift(self) -> None:
@@ -108,7 +108,7 @@ class _BudgetFile(apsw.VFSFile):
 
 
 class InlineReader(Reader):
-    """A reader that abandons a query as soon as it turns out not to be cheap."""
+    """A reader that abandons a query as soon as it turns out not to be plain."""
 
     def __init__(self, path: Path, clock: Callable[[], float], *, vfs: str = "") -> None:
         """Open the connection. `clock` returns monotonic time in seconds."""
@@ -116,12 +116,12 @@ class InlineReader(Reader):
         self._vfs = _BudgetVFS(vfs, self._budget)
         super().__init__(path, vfs=self._vfs.name)
         self._checked_texts: dict[str, bool] = {}
-        """A cache of whether each recent query is cheap, keyed by SQL. The results are valid only
+        """A cache of whether each recent query is plain, keyed by SQL. The results are valid only
         for the current schema."""
         self._expensive_tables: set[str] = set()
         self._has_large_schema = False
         self._is_expensive = False
-        """Whether the authorizer has found that the running query is not cheap."""
+        """Whether the authorizer has found that the running query is not plain."""
         self.connection.set_progress_handler(self._budget.spend_steps, CHECK_STEPS)
 
     def try_read(
@@ -132,8 +132,8 @@ class InlineReader(Reader):
         permissions: Permissions | None,
         max_rows: int,
     ) -> Page | Failed | None:
-        """Return the complete result of a query, or None if it is not cheap or exceeds one page."""
-        if self._has_large_schema or not self._has_cheap_text(sql):
+        """Return the complete result of a query, or None if it is not plain or exceeds one page."""
+        if self._has_large_schema or not self._has_plain_text(sql):
             return None
         self._is_expensive = False
         self._budget.start()
@@ -150,15 +150,15 @@ class InlineReader(Reader):
             return None
         return result
 
-    def _has_cheap_text(self, sql: str) -> bool:
-        is_cheap = self._checked_texts.get(sql)
-        if is_cheap is None:
-            is_cheap = has_cheap_text(sql, self._expensive_tables)
+    def _has_plain_text(self, sql: str) -> bool:
+        is_plain = self._checked_texts.get(sql)
+        if is_plain is None:
+            is_plain = has_plain_text(sql, self._expensive_tables)
             if len(self._checked_texts) >= STATEMENT_CACHE_SIZE:
                 self._checked_texts.clear()
-            if len(sql) <= MAX_CHEAP_CHARACTERS:
-                self._checked_texts[sql] = is_cheap
-        return is_cheap
+            if len(sql) <= MAX_PLAIN_CHARACTERS:
+                self._checked_texts[sql] = is_plain
+        return is_plain
 
     @contextmanager
     def _large_values(self) -> Iterator[None]:
@@ -167,7 +167,7 @@ class InlineReader(Reader):
         try:
             yield
         finally:
-            self.connection.limit(apsw.SQLITE_LIMIT_LENGTH, MAX_CHEAP_VALUE_BYTES)
+            self.connection.limit(apsw.SQLITE_LIMIT_LENGTH, MAX_PLAIN_VALUE_BYTES)
 
     def _reload_sqlite_schema(self) -> None:
         with self._large_values():
@@ -185,14 +185,14 @@ class InlineReader(Reader):
     def _authorize(
         self, action: int, first: str | None, second: str | None, schema: str | None, by: str | None
     ) -> int:
-        if self._internal or self._is_cheap_action(action, first or "", second or ""):
+        if self._internal or self._is_plain_action(action, first or "", second or ""):
             return super()._authorize(action, first, second, schema, by)
         self._is_expensive = True
         return apsw.SQLITE_DENY
 
-    def _is_cheap_action(self, action: int, table: str, function: str) -> bool:
+    def _is_plain_action(self, action: int, table: str, function: str) -> bool:
         if action == apsw.SQLITE_FUNCTION:
-            return ascii_upper(function) in CHEAP_FUNCTIONS
+            return ascii_upper(function) in PLAIN_FUNCTIONS
         if action == apsw.SQLITE_READ:  # Built-in virtual tables are not in the schema.
             return (
                 fold_name(table) in self._schema.grant_tables or fold_name(table) in CATALOG_TABLES

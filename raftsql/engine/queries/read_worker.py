@@ -1,4 +1,4 @@
-"""A worker process, which runs the queries that are not cheap, and its protocol.
+"""A worker process, which runs the queries that are not plain, and its protocol.
 
 A worker uses one read-only connection, and serves one query, cursor or transaction at a time.
 Killing a worker therefore affects only one client. A worker exchanges length-prefixed msgpack

@@ -42,8 +42,8 @@ from raftsql.sql.commands import (
     size_of_columns,
 )
 from raftsql.sql.cost import (
-    MAX_CHEAP_COMPILE_SECONDS,
-    MAX_CHEAP_VALUE_BYTES,
+    MAX_PLAIN_COMPILE_SECONDS,
+    MAX_PLAIN_VALUE_BYTES,
     TOO_COMPLEX,
     obstacle_in,
 )
@@ -403,7 +403,7 @@ class Compiler:
         if effects != PLAIN_WRITE and not (effects.is_query and leading_word(sql) == "SELECT"):
             return "uses a view, or is not an ordinary SELECT, INSERT, UPDATE or DELETE"
         # Under a budget, SQLite would silently replace a longer blob constant with NULL.
-        if max(len(sql), self._authorizer.schema.max_definition_length) > MAX_CHEAP_VALUE_BYTES:
+        if max(len(sql), self._authorizer.schema.max_definition_length) > MAX_PLAIN_VALUE_BYTES:
             return "or a definition in the schema is very long"
         if statement.is_large or not self._compiles_quickly(sql, statement):
             return TOO_COMPLEX
@@ -411,10 +411,10 @@ class Compiler:
         return obstacle_in(self._query(explain, parameters, can_cache=False))
 
     def _compiles_quickly(self, sql: str, statement: CompiledStatement) -> bool:
-        if statement.compile_seconds <= MAX_CHEAP_COMPILE_SECONDS:
+        if statement.compile_seconds <= MAX_PLAIN_COMPILE_SECONDS:
             return True
         # The time may include other work, such as garbage collection.
-        return self._compile_only(sql).compile_seconds <= MAX_CHEAP_COMPILE_SECONDS
+        return self._compile_only(sql).compile_seconds <= MAX_PLAIN_COMPILE_SECONDS
 
 
 def _characters(sql: str, statement: CompiledStatement) -> int:

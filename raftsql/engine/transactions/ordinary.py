@@ -50,7 +50,7 @@ from raftsql.sql.commands import (
     WriteBody,
     encode,
 )
-from raftsql.sql.cost import MAX_CHEAP_BYTES
+from raftsql.sql.cost import MAX_PLAIN_BYTES
 
 ABORTED: Final = Failed(
     ErrorCode.SQL,
@@ -153,7 +153,7 @@ class OpenTransaction:
                 statement = plain.avoid_reserved_rowids(statement)
             plan, body = plain.plan(statement.sql), encode(statement)
             # Only the general path can deal with the file for a large transaction's statements.
-            if len(body) > MAX_CHEAP_BYTES or self.logged.size > CHUNK_BYTES - 2 * MAX_CHEAP_BYTES:
+            if len(body) > MAX_PLAIN_BYTES or self.logged.size > CHUNK_BYTES - 2 * MAX_PLAIN_BYTES:
                 raise Detour("is large, or part of a large transaction")
             clock_ms = self._clock_ms = max(self._clock_ms, writer.clock_ms, clock_ms)
             done = plain.run(plan, statement, clock_ms, seed, self.counters.last_insert_rowid)

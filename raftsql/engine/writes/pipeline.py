@@ -51,7 +51,7 @@ from raftsql.sql.commands import (
     encode_command,
     texts_in,
 )
-from raftsql.sql.cost import MAX_CHEAP_SECONDS
+from raftsql.sql.cost import MAX_PLAIN_SECONDS
 
 MAX_REDONE_SECONDS: Final = 1.0
 """Maximum duration of the uncommitted work on top of which the plain path may run. If a plain write
@@ -370,7 +370,7 @@ class Pipeline:
             return False
         if self.transaction is not None and not self.transaction.is_plain:
             return False
-        return self._spent_seconds <= MAX_CHEAP_SECONDS and self.writer.is_plain
+        return self._spent_seconds <= MAX_PLAIN_SECONDS and self.writer.is_plain
 
     @property
     def admits_plain_work(self) -> bool:
@@ -387,6 +387,6 @@ class Pipeline:
     def applies_plainly(self, entries: Sequence[Entry]) -> bool:
         """Return whether `entries` may be applied in the event loop."""
         recorder = self.writer.recorder
-        if recorder is not None and not recorder.saves_cheaply(self.writer.clock_ms):
+        if recorder is not None and not recorder.saves_quickly(self.writer.clock_ms):
             return False
         return self._begins_with(entries) and self.is_plain

@@ -44,10 +44,10 @@ from raftsql.sql.commands import (
     encode,
 )
 from raftsql.sql.cost import (
-    MAX_CHEAP_BYTES,
-    MAX_CHEAP_SECONDS,
-    MAX_CHEAP_STEPS,
-    MAX_CHEAP_VALUE_BYTES,
+    MAX_PLAIN_BYTES,
+    MAX_PLAIN_SECONDS,
+    MAX_PLAIN_STEPS,
+    MAX_PLAIN_VALUE_BYTES,
 )
 
 CHECK_STEPS: Final = 50
@@ -120,7 +120,7 @@ class PlainPath:
         self._now_ms = now_ms
         self._check_disk = check_disk
         self.started_ms = now_ms()
-        self._deadline_ms = self.started_ms + MAX_CHEAP_SECONDS * 1000
+        self._deadline_ms = self.started_ms + MAX_PLAIN_SECONDS * 1000
         self._steps_left = 0
         self._has_savepoint = False
         apsw.status(apsw.SQLITE_STATUS_MALLOC_SIZE, True)  # For `ChangedRows.huge_row`.
@@ -191,8 +191,8 @@ class PlainPath:
         connection, authorizer = writer.connection, writer.authorizer
         # SQLite may compile the statement again, but the plan has already been authorized.
         mode, authorizer.mode = authorizer.mode, AuthorizerMode.REPLAY
-        self._steps_left = MAX_CHEAP_STEPS
-        connection.limit(apsw.SQLITE_LIMIT_LENGTH, MAX_CHEAP_VALUE_BYTES)
+        self._steps_left = MAX_PLAIN_STEPS
+        connection.limit(apsw.SQLITE_LIMIT_LENGTH, MAX_PLAIN_VALUE_BYTES)
         connection.set_progress_handler(self._exceeds_budget, CHECK_STEPS)
         try:
             rows, size = [], 0
@@ -200,7 +200,7 @@ class PlainPath:
                 statement.sql, statement.parameters, can_cache=plan.is_cacheable
             ):
                 rows.append(list(row))
-                if (size := size + len(encode(row))) > MAX_CHEAP_BYTES:
+                if (size := size + len(encode(row))) > MAX_PLAIN_BYTES:
                     raise apsw.TooBigError
             return rows if plan.columns else None
         except BaseException:
@@ -242,7 +242,7 @@ class PlainPath:
         statement, body = write.statement, write.body
         if not isinstance(statement, Statement):
             raise Detour(NOT_SINGLE)
-        if len(body) > MAX_CHEAP_BYTES:
+        if len(body) > MAX_PLAIN_BYTES:
             raise Detour("has large parameters")
         if write.settings != writer.settings:
             self._require_settings(write.settings)

@@ -40,7 +40,7 @@ from raftsql.sql.commands import (
     decode_statement,
     texts_in,
 )
-from raftsql.sql.cost import MAX_CHEAP_BYTES
+from raftsql.sql.cost import MAX_PLAIN_BYTES
 
 log = logging.getLogger("raftsql.engine")
 
@@ -132,7 +132,7 @@ def _is_plain(statements: Statements, request: LoggedRequest) -> bool:
     return (
         request.effects == _PLAIN
         and request.work is Work.EXECUTE
-        and len(request.body) <= MAX_CHEAP_BYTES
+        and len(request.body) <= MAX_PLAIN_BYTES
         and not (request.failed or statements.state.needs_flush)
         and not statements.like.is_case_sensitive
     )

@@ -1,6 +1,6 @@
 """Runs the jobs of the writer connection, and measures them to protect the event loop.
 
-The budget of a cheap statement (`sql/cost.py`) is checked only between steps, and one step that
+The budget of a plain statement (`sql/cost.py`) is checked only between steps, and one step that
 deletes or skips a huge value can take a long time. The durations of jobs therefore have three
 effects:
 
@@ -20,7 +20,7 @@ from typing import Final, TypeVar
 from raftsql.engine.errors import DatabaseLocked, Detour
 from raftsql.engine.statements.interrupt import MAX_MEMORY_BYTES
 from raftsql.replica.executor import SerialExecutor
-from raftsql.sql.cost import MAX_CHEAP_SECONDS
+from raftsql.sql.cost import MAX_PLAIN_SECONDS
 
 T = TypeVar("T")
 
@@ -82,7 +82,7 @@ class WriterExecutor(SerialExecutor):
         finally:
             seconds = monotonic() - began
             self._record_duration(seconds)
-            if seconds > MAX_CHEAP_SECONDS:
+            if seconds > MAX_PLAIN_SECONDS:
                 self._slow_until = began + seconds + COOL_DOWN_SECONDS
             # Start the next turn early, so that only a long iteration ever reaches the limit.
             if self._used_seconds < TURN_SECONDS / 2 <= self._used_seconds + seconds:

@@ -186,7 +186,7 @@ def test_full_text_content_that_needs_too_much_memory_is_not_logged(
     assert result.code == apsw.SQLITE_NOMEM
 
 
-def test_short_program_that_is_expensive_to_compile_is_not_cheap(harness: Harness) -> None:
+def test_short_program_that_is_expensive_to_compile_is_not_plain(harness: Harness) -> None:
     harness.script("CREATE TABLE t(a)", "CREATE TABLE u(a)")
     one_row = doubling_query(15).replace("FROM t", "FROM t WHERE rowid = 1")
     sql = f"INSERT INTO u SELECT true OR a FROM ({one_row})"

@@ -69,7 +69,7 @@ def test_drops_view_that_cannot_be_compiled(harness: Harness) -> None:
     assert_restarting_follower_agrees(harness)
 
 
-def test_insert_into_view_is_never_cheap(harness: Harness) -> None:
+def test_insert_into_view_is_never_plain(harness: Harness) -> None:
     """With RETURNING, SQLite accepts a write to a view even if no trigger fires."""
     sql = "INSERT INTO v(id) VALUES (1) RETURNING 1"
     for _ in range(2):

@@ -77,7 +77,7 @@ def test_failure_is_reported_only_after_it_is_committed(leader: ReplicaHarness) 
     assert reply.failed
 
 
-def test_only_cheap_writes_execute_in_the_event_loop(leader: ReplicaHarness) -> None:
+def test_only_plain_writes_execute_in_the_event_loop(leader: ReplicaHarness) -> None:
     update = "UPDATE t SET y = zeroblob(?)"
     for sql in (INSERT, update) * 2:
         leader.wrote(sql, 1)

@@ -1,4 +1,4 @@
-"""Cheap statements are slow if their rows are huge. They must not add up in the event loop."""
+"""Plain statements are slow if their rows are huge. They must not add up in the event loop."""
 
 from __future__ import annotations
 
@@ -57,13 +57,13 @@ async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
     node = Node(tmp_path)
     monkeypatch.setattr("raftsql.replica.write_queue.writer_executor.monotonic", lambda: node.clock)
     # A pause of this process must not end the budget.
-    monkeypatch.setattr("raftsql.engine.writes.plain.MAX_CHEAP_SECONDS", 1_000)
+    monkeypatch.setattr("raftsql.engine.writes.plain.MAX_PLAIN_SECONDS", 1_000)
     async with node:
         create_function = node.replica_loop.machine.connection.create_scalar_function
         await node.replica_loop.database.run(lambda: create_function("abs", node.abs, 1))
         for sql in "CREATE TABLE t(a)", INSERT, UPDATE, UPDATE, UPDATE:
             await node.sql(sql)
-        assert node.inline_updates == 1, "the statement is known to be cheap after two runs"
+        assert node.inline_updates == 1, "the statement is known to be plain after two runs"
         node.inline_updates = 0
         yield node
 

@@ -113,7 +113,7 @@ def commit_in_flight(leader: ReplicaHarness, session: int = 0) -> RecordingReply
     return client.commit(session, 1)
 
 
-def test_only_cheap_writes_of_one_batch_join_pipeline(leader: ReplicaHarness) -> None:
+def test_only_plain_writes_of_one_batch_join_pipeline(leader: ReplicaHarness) -> None:
     commit_in_flight(leader)
     last = leader.node.log.last.index
     writes = [leader.write(sql) for sql in (INSERT, INSERT, LONG, INSERT)]
@@ -302,7 +302,7 @@ def test_pipeline_depth_is_limited(leader: ReplicaHarness, monkeypatch: pytest.M
 def test_no_pipelining_on_large_transaction(
     leader: ReplicaHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftsql.engine.transactions.ordinary.MAX_CHEAP_BYTES", 20)
+    monkeypatch.setattr("raftsql.engine.transactions.ordinary.MAX_PLAIN_BYTES", 20)
     first, second = leader.begin(), leader.begin()
     first.execute("INSERT INTO t (y) VALUES ('a')")
     waiting = second.execute("INSERT INTO t (y) VALUES ('b')")
