@@ -30,10 +30,10 @@ from raftsql.sql.access import CATALOG_TABLES, Permissions, fold_name
 from raftsql.sql.admission import MAX_LENGTH
 from raftsql.sql.commands import Failed, Parameters
 from raftsql.sql.cost import (
-    PLAIN_FUNCTIONS,
     MAX_PLAIN_CHARACTERS,
     MAX_PLAIN_STEPS,
     MAX_PLAIN_VALUE_BYTES,
+    PLAIN_FUNCTIONS,
     has_plain_text,
 )
 from raftsql_common.tokens import ascii_upper

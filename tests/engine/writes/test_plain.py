@@ -1,0 +1,124 @@
+"""The plain path covers what ORMs send, and never changes a result."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from raftsql.engine.errors import Detour, disk_full
+from raftsql.engine.writes.plain import PlainPath
+from raftsql.sql.access import AddUser, Grant, Revoke, Role
+from raftsql.sql.commands import CommandKind, Done, ErrorCode, Settings, Statement, of_user
+from raftsql.sql.cost import MAX_PLAIN_VALUE_BYTES
+from tests.support.engine import CLOCK_MS, Harness, dump, execute, plain_path, request
+
+SCHEMA = (
+    'CREATE TABLE "author" ("id" integer NOT NULL PRIMARY KEY AUTOINCREMENT, "name" text UNIQUE,'
+    ' "books" integer unsigned NOT NULL CHECK ("books" >= 0), "at" DEFAULT CURRENT_TIMESTAMP)',
+    'CREATE TABLE "book" ("id" integer NOT NULL PRIMARY KEY AUTOINCREMENT, "code" DEFAULT'
+    ' (random()), "author_id" bigint REFERENCES "author" ("id") DEFERRABLE INITIALLY DEFERRED)',
+    'CREATE INDEX "book_author" ON "book" ("author_id")',
+)
+ADD_AUTHOR = 'INSERT INTO "author" ("name", "books") VALUES (?, ?) RETURNING "author"."id"'
+ADD_BOOK = 'INSERT INTO "book" ("author_id") VALUES (?)'
+UPSERT = (
+    'INSERT INTO "author" ("name", "books") VALUES (?, 0), (?, 0) ON CONFLICT("name")'
+    ' DO UPDATE SET "books" = "books" + 1 RETURNING "id", "at"'
+)
+
+PLAIN = [
+    Statement(ADD_AUTHOR, ["new", 0]),
+    Statement(ADD_BOOK, [1]),
+    Statement(UPSERT, ["first", "new"]),
+    Statement('UPDATE "author" SET "books" = "books" + ? WHERE "id" IN (?, ?)', [1, 1, 2]),
+    Statement('DELETE FROM "book" WHERE "book"."author_id" IN (?)', [1]),
+    Statement('DELETE FROM "author" WHERE "id" = ?', [2]),
+]
+DETOURS = [
+    Statement(ADD_AUTHOR, ["first", 0]),
+    Statement(ADD_AUTHOR, ["new", -1]),
+    Statement(ADD_AUTHOR, ["x" * (MAX_PLAIN_VALUE_BYTES + 1), 0]),
+    Statement(ADD_AUTHOR, []),
+    Statement(ADD_BOOK, [99]),
+]
+
+
+def prepare(harness: Harness, sql: str) -> Harness:
+    """Create two authors and a book. Then run `sql` until it has a plan, without any effect."""
+    harness.script(*SCHEMA)
+    harness.many(ADD_AUTHOR, [["first", 0], ["second", 0]])
+    harness.sql(ADD_BOOK, [1])
+    transaction = harness.machine.begin_transaction(Settings.FOREIGN_KEYS)
+    for value in 7, 8:
+        assert isinstance(execute(transaction, Statement(sql, [value] * sql.count("?"))), Done)
+    transaction.roll_back()
+    return harness
+
+
+@pytest.mark.parametrize("is_watched", [False, True])
+@pytest.mark.parametrize("statement", [*PLAIN, *DETOURS], ids=lambda each: f"{each!r:.70}")
+def test_both_paths_log_the_same_command(
+    tmp_path: Path, statement: Statement, is_watched: bool
+) -> None:
+    plain, general = Harness(tmp_path / "plain.db"), Harness(tmp_path / "general.db")
+    for harness in plain, general:
+        if is_watched:
+            harness.apply(harness.log.append(CommandKind.WATCH, None))
+        prepare(harness, statement.sql)
+    plain.log.tries_plain_path = True
+    assert plain.write(statement) == general.write(statement)
+    assert plain.log.plain_writes == (statement in PLAIN)
+    assert plain.log.entries == general.log.entries
+    assert dump(plain.path) == dump(general.path)
+
+
+def test_transaction_with_savepoints_stays_on_plain_path(harness: Harness, tmp_path: Path) -> None:
+    machine = prepare(harness, ADD_BOOK).machine
+    transaction = machine.begin_transaction(Settings.FOREIGN_KEYS)
+    for statement in (
+        Statement('SAVEPOINT "s140_x1"'),
+        Statement(ADD_BOOK, [1]),
+        Statement('ROLLBACK TO SAVEPOINT "s140_x1"'),
+        Statement(ADD_BOOK, [2]),
+        Statement('RELEASE SAVEPOINT "s140_x1"'),
+    ):
+        transaction.execute_plain(plain_path(machine), statement, CLOCK_MS, 1)
+    assert execute(transaction, "SELECT last_insert_rowid(), total_changes()").rows == [[2, 2]]
+    harness.commit(transaction)
+    assert harness.rows("SELECT author_id FROM book ORDER BY id") == [(1,), (2,)]
+    follower = Harness(tmp_path / "follower.db")
+    follower.batch(*harness.log.entries)
+    assert dump(follower.path) == dump(harness.path)
+
+
+def test_plan_is_checked_for_each_user_and_after_each_change_of_grants(harness: Harness) -> None:
+    root, ann, bob = (of_user(Settings.FOREIGN_KEYS, number) for number in (1, 2, 3))
+    log, sql = harness.log, "INSERT INTO t VALUES (1)"
+    harness.sql("CREATE TABLE t(a)")
+    harness.apply(log.append(CommandKind.ACCESS, AddUser("root", b"", Role.ADMIN)))
+    for change in AddUser("ann", b""), AddUser("bob", b""), Grant("ann", Role.WRITE, "t"):
+        harness.apply(log.append(CommandKind.ACCESS, change, settings=root))
+    log.tries_plain_path = True
+    assert all(harness.sql(sql, settings=ann).changes == 1 for _ in range(3))
+    assert harness.sql(sql, settings=bob).error_code is ErrorCode.PERMISSION_DENIED
+    harness.apply(log.append(CommandKind.ACCESS, Revoke("ann", "t"), settings=root))
+    assert harness.sql(sql, settings=ann).error_code is ErrorCode.PERMISSION_DENIED
+    assert log.plain_writes == 1
+
+
+def test_new_trigger_takes_statement_off_plain_path(harness: Harness) -> None:
+    prepare(harness, ADD_BOOK).log.tries_plain_path = True
+    harness.sql(ADD_BOOK, [1])
+    harness.sql("CREATE TRIGGER r AFTER INSERT ON book BEGIN UPDATE author SET books = 5; END")
+    assert all(harness.sql(ADD_BOOK, [1]).counted == (1, 3) for _ in range(3))
+    assert harness.log.plain_writes == 1
+
+
+def test_lack_of_disk_space_undoes_statement(harness: Harness) -> None:
+    machine, full = prepare(harness, ADD_BOOK).machine, disk_full("no space", "Free some")
+    plain = PlainPath(machine.pipeline, Settings.FOREIGN_KEYS, lambda: 0, lambda _: full)
+    plain.open()
+    with pytest.raises(Detour):
+        plain.execute(request(Statement(ADD_BOOK, [1])), CLOCK_MS, 1)
+    assert harness.sql(ADD_BOOK, [1]).last_insert_rowid == 2
