@@ -157,7 +157,6 @@ class ClientFeatures:
         """Find the tables and views whose definitions use an override or the time zone."""
         in_queries: dict[str, Need] = {}
         in_writes: dict[str, Need] = {}
-        self._in_queries = self._in_writes = {}
         remaining, count = list(definitions), -1
         while count != len(in_queries) + len(in_writes):  # Views and triggers can use each other.
             count = len(in_queries) + len(in_writes)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftsql_common.frames import Begin, ErrorCode, Run
+from raftsql_common.frames import Begin, Run
 from raftsql_driver import conninfo
 from raftsql_driver.conninfo import IsolationLevel
 from raftsql_driver.constants import LEGACY_TRANSACTION_CONTROL, SQLITE_BUSY
@@ -92,16 +92,17 @@ class RedirectedTransactions(TransactionControl):
         """Begin a transaction.
 
         A program that lowers the busy timeout wants to learn that the database is locked, instead
-        of waiting until the cluster rolls back the lock's holder. It still waits for a failover.
+        of waiting until the cluster rolls back the lock's holder. It still waits for a leader.
         """
         seconds = self._state.busy_timeout or 0.0
         if begin is Begin.IMMEDIATE and seconds < DEFAULT_BUSY_SECONDS:
             soon = min(deadline, self._state.deadline(max(seconds, MIN_BUSY_SECONDS)))
             try:
                 return (yield from super().begin(begin, soon, is_block=is_block))
-            except (TimedOut, Unavailable) as error:
-                if error._error_code == ErrorCode.TIMEOUT:
-                    raise from_sqlite(SQLITE_BUSY, "database is locked") from None
+            except TimedOut as error:
+                raise from_sqlite(SQLITE_BUSY, "database is locked") from error
+            except Unavailable:
+                pass
         return (yield from super().begin(begin, deadline, is_block=is_block))
 
     def _keep_open(self) -> None:

@@ -266,4 +266,5 @@ def test_short_busy_timeout_reports_locked_database(nodes: Nodes) -> None:
         assert caught.value.sqlite_errorcode == sqlite3.SQLITE_BUSY
         holder.execute("CREATE TABLE t(a)")
         holder.commit()
+        waiter.execute("PRAGMA busy_timeout = 5000")
         waiter.execute("BEGIN IMMEDIATE")
