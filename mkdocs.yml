@@ -92,6 +92,7 @@ nav:
       - Encryption at rest: operations/encryption.md
       - Capacity planning: operations/capacity.md
       - Monitoring: operations/monitoring.md
+      - Find a slow query: operations/slow-queries.md
       - Tracing: operations/tracing.md
       - Restarts and upgrades: operations/upgrade.md
       - Certificates: operations/certificates.md

@@ -39,6 +39,10 @@ groups:
         expr: raftsql_raft_peer_last_contact_seconds > 10
         labels: {severity: warning}
         annotations: {summary: "[{{ $labels.database }}] Node {{ $labels.peer }} has not responded to the leader for 10 seconds"}
+      - alert: RaftsqlWritesBlocked
+        expr: increase(raftsql_write_lock_blocked_seconds_total[5m]) > 15
+        labels: {severity: warning}
+        annotations: {summary: "[{{ $labels.database }}] Writes were blocked for more than 15 seconds in 5 minutes. Run raftsql status to see who holds the write lock"}
       - alert: RaftsqlSlowDisk
         expr: histogram_quantile(0.99, rate(raftsql_journal_sync_duration_seconds_bucket[5m])) > 0.1
         for: 5m

@@ -34,6 +34,21 @@ class DatabaseState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     DATABASE_STATE_STUCK: _ClassVar[DatabaseState]
     DATABASE_STATE_DAMAGED: _ClassVar[DatabaseState]
     DATABASE_STATE_UNREACHABLE: _ClassVar[DatabaseState]
+
+class ActivityKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    ACTIVITY_KIND_UNSPECIFIED: _ClassVar[ActivityKind]
+    ACTIVITY_KIND_STATEMENT: _ClassVar[ActivityKind]
+    ACTIVITY_KIND_TRANSACTION: _ClassVar[ActivityKind]
+
+class ActivityState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    ACTIVITY_STATE_UNSPECIFIED: _ClassVar[ActivityState]
+    ACTIVITY_STATE_RUNNING: _ClassVar[ActivityState]
+    ACTIVITY_STATE_WAITING: _ClassVar[ActivityState]
+    ACTIVITY_STATE_COMMITTING: _ClassVar[ActivityState]
+    ACTIVITY_STATE_OPEN: _ClassVar[ActivityState]
+    ACTIVITY_STATE_LOCKING: _ClassVar[ActivityState]
 NODE_ROLE_UNSPECIFIED: NodeRole
 NODE_ROLE_LEADER: NodeRole
 NODE_ROLE_FOLLOWER: NodeRole
@@ -50,13 +65,22 @@ DATABASE_STATE_REOPENING: DatabaseState
 DATABASE_STATE_STUCK: DatabaseState
 DATABASE_STATE_DAMAGED: DatabaseState
 DATABASE_STATE_UNREACHABLE: DatabaseState
+ACTIVITY_KIND_UNSPECIFIED: ActivityKind
+ACTIVITY_KIND_STATEMENT: ActivityKind
+ACTIVITY_KIND_TRANSACTION: ActivityKind
+ACTIVITY_STATE_UNSPECIFIED: ActivityState
+ACTIVITY_STATE_RUNNING: ActivityState
+ACTIVITY_STATE_WAITING: ActivityState
+ACTIVITY_STATE_COMMITTING: ActivityState
+ACTIVITY_STATE_OPEN: ActivityState
+ACTIVITY_STATE_LOCKING: ActivityState
 
 class StatusRequest(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
 class StatusResponse(_message.Message):
-    __slots__ = ("node_id", "address", "cluster", "version", "fingerprint", "pid", "role", "term", "leader", "leader_address", "first_index", "last_index", "stored_index", "commit_index", "applied_index", "applying_seconds", "lease_valid", "transferring_to", "age_ms", "pending_writes", "pending_reads", "transactions_open", "transactions_waiting", "write_lock_holder", "database_bytes", "wal_bytes", "journal_bytes", "sessions", "compactions", "waiting_for", "repair_reason", "failure", "members", "removed", "alive", "ready", "unready_reason", "uptime_seconds", "http", "console", "memory_bytes", "statements", "certificates_valid_until", "archive", "last_verify", "cluster_version", "passwords_to_reencrypt", "database", "databases")
+    __slots__ = ("node_id", "address", "cluster", "version", "fingerprint", "pid", "role", "term", "leader", "leader_address", "first_index", "last_index", "stored_index", "commit_index", "applied_index", "applying_seconds", "lease_valid", "transferring_to", "age_ms", "pending_writes", "pending_reads", "transactions_open", "transactions_waiting", "write_lock_holder", "blocked_writes", "database_bytes", "wal_bytes", "journal_bytes", "sessions", "compactions", "waiting_for", "repair_reason", "failure", "members", "removed", "alive", "ready", "unready_reason", "uptime_seconds", "http", "console", "memory_bytes", "statements", "certificates_valid_until", "archive", "last_verify", "cluster_version", "passwords_to_reencrypt", "database", "databases")
     class CertificatesValidUntilEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -88,6 +112,7 @@ class StatusResponse(_message.Message):
     TRANSACTIONS_OPEN_FIELD_NUMBER: _ClassVar[int]
     TRANSACTIONS_WAITING_FIELD_NUMBER: _ClassVar[int]
     WRITE_LOCK_HOLDER_FIELD_NUMBER: _ClassVar[int]
+    BLOCKED_WRITES_FIELD_NUMBER: _ClassVar[int]
     DATABASE_BYTES_FIELD_NUMBER: _ClassVar[int]
     WAL_BYTES_FIELD_NUMBER: _ClassVar[int]
     JOURNAL_BYTES_FIELD_NUMBER: _ClassVar[int]
@@ -137,6 +162,7 @@ class StatusResponse(_message.Message):
     transactions_open: int
     transactions_waiting: int
     write_lock_holder: WriteLockHolder
+    blocked_writes: BlockedWrites
     database_bytes: int
     wal_bytes: int
     journal_bytes: int
@@ -162,10 +188,10 @@ class StatusResponse(_message.Message):
     passwords_to_reencrypt: int
     database: str
     databases: _containers.RepeatedCompositeFieldContainer[DatabaseSummary]
-    def __init__(self, node_id: _Optional[int] = ..., address: _Optional[str] = ..., cluster: _Optional[str] = ..., version: _Optional[str] = ..., fingerprint: _Optional[str] = ..., pid: _Optional[int] = ..., role: _Optional[_Union[NodeRole, str]] = ..., term: _Optional[int] = ..., leader: _Optional[int] = ..., leader_address: _Optional[str] = ..., first_index: _Optional[int] = ..., last_index: _Optional[int] = ..., stored_index: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., applying_seconds: _Optional[float] = ..., lease_valid: bool = ..., transferring_to: _Optional[int] = ..., age_ms: _Optional[int] = ..., pending_writes: _Optional[int] = ..., pending_reads: _Optional[int] = ..., transactions_open: _Optional[int] = ..., transactions_waiting: _Optional[int] = ..., write_lock_holder: _Optional[_Union[WriteLockHolder, _Mapping]] = ..., database_bytes: _Optional[int] = ..., wal_bytes: _Optional[int] = ..., journal_bytes: _Optional[int] = ..., sessions: _Optional[int] = ..., compactions: _Optional[int] = ..., waiting_for: _Optional[str] = ..., repair_reason: _Optional[str] = ..., failure: _Optional[str] = ..., members: _Optional[_Iterable[_Union[MemberStatus, _Mapping]]] = ..., removed: _Optional[_Iterable[int]] = ..., alive: bool = ..., ready: bool = ..., unready_reason: _Optional[str] = ..., uptime_seconds: _Optional[int] = ..., http: _Optional[str] = ..., console: _Optional[str] = ..., memory_bytes: _Optional[int] = ..., statements: _Optional[_Union[StatementCounts, _Mapping]] = ..., certificates_valid_until: _Optional[_Mapping[str, _timestamp_pb2.Timestamp]] = ..., archive: _Optional[_Union[ArchiveStatus, _Mapping]] = ..., last_verify: _Optional[_Union[VerifySummary, _Mapping]] = ..., cluster_version: _Optional[int] = ..., passwords_to_reencrypt: _Optional[int] = ..., database: _Optional[str] = ..., databases: _Optional[_Iterable[_Union[DatabaseSummary, _Mapping]]] = ...) -> None: ...
+    def __init__(self, node_id: _Optional[int] = ..., address: _Optional[str] = ..., cluster: _Optional[str] = ..., version: _Optional[str] = ..., fingerprint: _Optional[str] = ..., pid: _Optional[int] = ..., role: _Optional[_Union[NodeRole, str]] = ..., term: _Optional[int] = ..., leader: _Optional[int] = ..., leader_address: _Optional[str] = ..., first_index: _Optional[int] = ..., last_index: _Optional[int] = ..., stored_index: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., applying_seconds: _Optional[float] = ..., lease_valid: bool = ..., transferring_to: _Optional[int] = ..., age_ms: _Optional[int] = ..., pending_writes: _Optional[int] = ..., pending_reads: _Optional[int] = ..., transactions_open: _Optional[int] = ..., transactions_waiting: _Optional[int] = ..., write_lock_holder: _Optional[_Union[WriteLockHolder, _Mapping]] = ..., blocked_writes: _Optional[_Union[BlockedWrites, _Mapping]] = ..., database_bytes: _Optional[int] = ..., wal_bytes: _Optional[int] = ..., journal_bytes: _Optional[int] = ..., sessions: _Optional[int] = ..., compactions: _Optional[int] = ..., waiting_for: _Optional[str] = ..., repair_reason: _Optional[str] = ..., failure: _Optional[str] = ..., members: _Optional[_Iterable[_Union[MemberStatus, _Mapping]]] = ..., removed: _Optional[_Iterable[int]] = ..., alive: bool = ..., ready: bool = ..., unready_reason: _Optional[str] = ..., uptime_seconds: _Optional[int] = ..., http: _Optional[str] = ..., console: _Optional[str] = ..., memory_bytes: _Optional[int] = ..., statements: _Optional[_Union[StatementCounts, _Mapping]] = ..., certificates_valid_until: _Optional[_Mapping[str, _timestamp_pb2.Timestamp]] = ..., archive: _Optional[_Union[ArchiveStatus, _Mapping]] = ..., last_verify: _Optional[_Union[VerifySummary, _Mapping]] = ..., cluster_version: _Optional[int] = ..., passwords_to_reencrypt: _Optional[int] = ..., database: _Optional[str] = ..., databases: _Optional[_Iterable[_Union[DatabaseSummary, _Mapping]]] = ...) -> None: ...
 
 class DatabaseSummary(_message.Message):
-    __slots__ = ("name", "id", "problem", "leader", "voters", "term", "size_bytes", "pid", "memory_bytes", "ready")
+    __slots__ = ("name", "id", "problem", "leader", "voters", "term", "size_bytes", "pid", "memory_bytes", "ready", "blocked_writes", "write_lock_holder")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
@@ -176,6 +202,8 @@ class DatabaseSummary(_message.Message):
     PID_FIELD_NUMBER: _ClassVar[int]
     MEMORY_BYTES_FIELD_NUMBER: _ClassVar[int]
     READY_FIELD_NUMBER: _ClassVar[int]
+    BLOCKED_WRITES_FIELD_NUMBER: _ClassVar[int]
+    WRITE_LOCK_HOLDER_FIELD_NUMBER: _ClassVar[int]
     name: str
     id: str
     problem: str
@@ -186,7 +214,9 @@ class DatabaseSummary(_message.Message):
     pid: int
     memory_bytes: int
     ready: bool
-    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., problem: _Optional[str] = ..., leader: _Optional[int] = ..., voters: _Optional[_Iterable[int]] = ..., term: _Optional[int] = ..., size_bytes: _Optional[int] = ..., pid: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., ready: bool = ...) -> None: ...
+    blocked_writes: BlockedWrites
+    write_lock_holder: WriteLockHolder
+    def __init__(self, name: _Optional[str] = ..., id: _Optional[str] = ..., problem: _Optional[str] = ..., leader: _Optional[int] = ..., voters: _Optional[_Iterable[int]] = ..., term: _Optional[int] = ..., size_bytes: _Optional[int] = ..., pid: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., ready: bool = ..., blocked_writes: _Optional[_Union[BlockedWrites, _Mapping]] = ..., write_lock_holder: _Optional[_Union[WriteLockHolder, _Mapping]] = ...) -> None: ...
 
 class MemberStatus(_message.Message):
     __slots__ = ("node_id", "address", "voter", "priority", "leader", "match_index", "replication_state", "last_contact_ms", "version", "fingerprint", "max_cluster_version", "stuck")
@@ -217,7 +247,7 @@ class MemberStatus(_message.Message):
     def __init__(self, node_id: _Optional[int] = ..., address: _Optional[str] = ..., voter: bool = ..., priority: _Optional[int] = ..., leader: bool = ..., match_index: _Optional[int] = ..., replication_state: _Optional[_Union[ReplicationState, str]] = ..., last_contact_ms: _Optional[int] = ..., version: _Optional[str] = ..., fingerprint: _Optional[str] = ..., max_cluster_version: _Optional[int] = ..., stuck: bool = ...) -> None: ...
 
 class WriteLockHolder(_message.Message):
-    __slots__ = ("transaction", "user", "client", "held_seconds", "blocked_writers", "blocked_seconds", "statement")
+    __slots__ = ("transaction", "user", "client", "held_seconds", "blocked_writers", "blocked_seconds", "statement", "idle_seconds")
     TRANSACTION_FIELD_NUMBER: _ClassVar[int]
     USER_FIELD_NUMBER: _ClassVar[int]
     CLIENT_FIELD_NUMBER: _ClassVar[int]
@@ -225,6 +255,7 @@ class WriteLockHolder(_message.Message):
     BLOCKED_WRITERS_FIELD_NUMBER: _ClassVar[int]
     BLOCKED_SECONDS_FIELD_NUMBER: _ClassVar[int]
     STATEMENT_FIELD_NUMBER: _ClassVar[int]
+    IDLE_SECONDS_FIELD_NUMBER: _ClassVar[int]
     transaction: int
     user: str
     client: str
@@ -232,7 +263,16 @@ class WriteLockHolder(_message.Message):
     blocked_writers: int
     blocked_seconds: float
     statement: str
-    def __init__(self, transaction: _Optional[int] = ..., user: _Optional[str] = ..., client: _Optional[str] = ..., held_seconds: _Optional[float] = ..., blocked_writers: _Optional[int] = ..., blocked_seconds: _Optional[float] = ..., statement: _Optional[str] = ...) -> None: ...
+    idle_seconds: float
+    def __init__(self, transaction: _Optional[int] = ..., user: _Optional[str] = ..., client: _Optional[str] = ..., held_seconds: _Optional[float] = ..., blocked_writers: _Optional[int] = ..., blocked_seconds: _Optional[float] = ..., statement: _Optional[str] = ..., idle_seconds: _Optional[float] = ...) -> None: ...
+
+class BlockedWrites(_message.Message):
+    __slots__ = ("writers", "seconds")
+    WRITERS_FIELD_NUMBER: _ClassVar[int]
+    SECONDS_FIELD_NUMBER: _ClassVar[int]
+    writers: int
+    seconds: float
+    def __init__(self, writers: _Optional[int] = ..., seconds: _Optional[float] = ...) -> None: ...
 
 class StatementCounts(_message.Message):
     __slots__ = ("writes", "reads", "write_buckets")
@@ -487,17 +527,117 @@ class RestoreProgress(_message.Message):
     unreachable: _containers.RepeatedScalarFieldContainer[int]
     def __init__(self, stage: _Optional[str] = ..., received_bytes: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., index: _Optional[int] = ..., unreachable: _Optional[_Iterable[int]] = ...) -> None: ...
 
+class MissingNode(_message.Message):
+    __slots__ = ("node_id", "address", "problem")
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    node_id: int
+    address: str
+    problem: str
+    def __init__(self, node_id: _Optional[int] = ..., address: _Optional[str] = ..., problem: _Optional[str] = ...) -> None: ...
+
+class StatementsRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class StatementsResponse(_message.Message):
+    __slots__ = ("statements", "since", "missing")
+    STATEMENTS_FIELD_NUMBER: _ClassVar[int]
+    SINCE_FIELD_NUMBER: _ClassVar[int]
+    MISSING_FIELD_NUMBER: _ClassVar[int]
+    statements: _containers.RepeatedCompositeFieldContainer[StatementStatistics]
+    since: _timestamp_pb2.Timestamp
+    missing: _containers.RepeatedCompositeFieldContainer[MissingNode]
+    def __init__(self, statements: _Optional[_Iterable[_Union[StatementStatistics, _Mapping]]] = ..., since: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., missing: _Optional[_Iterable[_Union[MissingNode, _Mapping]]] = ...) -> None: ...
+
+class StatementStatistics(_message.Message):
+    __slots__ = ("sql", "calls", "total_ms", "mean_ms", "max_ms", "rows", "errors", "conflicts", "lock_wait_ms", "lock_idle_ms", "scans", "slow_path_calls", "slow_path_reason")
+    SQL_FIELD_NUMBER: _ClassVar[int]
+    CALLS_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_MS_FIELD_NUMBER: _ClassVar[int]
+    MEAN_MS_FIELD_NUMBER: _ClassVar[int]
+    MAX_MS_FIELD_NUMBER: _ClassVar[int]
+    ROWS_FIELD_NUMBER: _ClassVar[int]
+    ERRORS_FIELD_NUMBER: _ClassVar[int]
+    CONFLICTS_FIELD_NUMBER: _ClassVar[int]
+    LOCK_WAIT_MS_FIELD_NUMBER: _ClassVar[int]
+    LOCK_IDLE_MS_FIELD_NUMBER: _ClassVar[int]
+    SCANS_FIELD_NUMBER: _ClassVar[int]
+    SLOW_PATH_CALLS_FIELD_NUMBER: _ClassVar[int]
+    SLOW_PATH_REASON_FIELD_NUMBER: _ClassVar[int]
+    sql: str
+    calls: int
+    total_ms: float
+    mean_ms: float
+    max_ms: float
+    rows: int
+    errors: int
+    conflicts: int
+    lock_wait_ms: float
+    lock_idle_ms: float
+    scans: _containers.RepeatedScalarFieldContainer[str]
+    slow_path_calls: int
+    slow_path_reason: str
+    def __init__(self, sql: _Optional[str] = ..., calls: _Optional[int] = ..., total_ms: _Optional[float] = ..., mean_ms: _Optional[float] = ..., max_ms: _Optional[float] = ..., rows: _Optional[int] = ..., errors: _Optional[int] = ..., conflicts: _Optional[int] = ..., lock_wait_ms: _Optional[float] = ..., lock_idle_ms: _Optional[float] = ..., scans: _Optional[_Iterable[str]] = ..., slow_path_calls: _Optional[int] = ..., slow_path_reason: _Optional[str] = ...) -> None: ...
+
+class ResetStatementsRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class ResetStatementsResponse(_message.Message):
+    __slots__ = ("missing",)
+    MISSING_FIELD_NUMBER: _ClassVar[int]
+    missing: _containers.RepeatedCompositeFieldContainer[MissingNode]
+    def __init__(self, missing: _Optional[_Iterable[_Union[MissingNode, _Mapping]]] = ...) -> None: ...
+
+class ActivityRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class ActivityResponse(_message.Message):
+    __slots__ = ("activities", "missing")
+    ACTIVITIES_FIELD_NUMBER: _ClassVar[int]
+    MISSING_FIELD_NUMBER: _ClassVar[int]
+    activities: _containers.RepeatedCompositeFieldContainer[ClientActivity]
+    missing: _containers.RepeatedCompositeFieldContainer[MissingNode]
+    def __init__(self, activities: _Optional[_Iterable[_Union[ClientActivity, _Mapping]]] = ..., missing: _Optional[_Iterable[_Union[MissingNode, _Mapping]]] = ...) -> None: ...
+
+class ClientActivity(_message.Message):
+    __slots__ = ("id", "kind", "state", "seconds", "node_id", "user", "client", "sql")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    SECONDS_FIELD_NUMBER: _ClassVar[int]
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    USER_FIELD_NUMBER: _ClassVar[int]
+    CLIENT_FIELD_NUMBER: _ClassVar[int]
+    SQL_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    kind: ActivityKind
+    state: ActivityState
+    seconds: float
+    node_id: int
+    user: str
+    client: str
+    sql: str
+    def __init__(self, id: _Optional[int] = ..., kind: _Optional[_Union[ActivityKind, str]] = ..., state: _Optional[_Union[ActivityState, str]] = ..., seconds: _Optional[float] = ..., node_id: _Optional[int] = ..., user: _Optional[str] = ..., client: _Optional[str] = ..., sql: _Optional[str] = ...) -> None: ...
+
 class UnlockRequest(_message.Message):
-    __slots__ = ("transaction",)
-    TRANSACTION_FIELD_NUMBER: _ClassVar[int]
-    transaction: int
-    def __init__(self, transaction: _Optional[int] = ...) -> None: ...
+    __slots__ = ("id",)
+    ID_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    def __init__(self, id: _Optional[int] = ...) -> None: ...
 
 class UnlockResponse(_message.Message):
-    __slots__ = ("rolled_back",)
+    __slots__ = ("rolled_back", "canceled", "missing")
     ROLLED_BACK_FIELD_NUMBER: _ClassVar[int]
+    CANCELED_FIELD_NUMBER: _ClassVar[int]
+    MISSING_FIELD_NUMBER: _ClassVar[int]
     rolled_back: WriteLockHolder
-    def __init__(self, rolled_back: _Optional[_Union[WriteLockHolder, _Mapping]] = ...) -> None: ...
+    canceled: ClientActivity
+    missing: _containers.RepeatedCompositeFieldContainer[MissingNode]
+    def __init__(self, rolled_back: _Optional[_Union[WriteLockHolder, _Mapping]] = ..., canceled: _Optional[_Union[ClientActivity, _Mapping]] = ..., missing: _Optional[_Iterable[_Union[MissingNode, _Mapping]]] = ...) -> None: ...
 
 class ClockRequest(_message.Message):
     __slots__ = ("set",)

@@ -60,6 +60,26 @@ class AdminStub(object):
                 request_serializer=raftsql__proto_dot_admin__pb2.InspectRequest.SerializeToString,
                 response_deserializer=raftsql__proto_dot_admin__pb2.InspectResponse.FromString,
                 _registered_method=True)
+        self.Statements = channel.unary_unary(
+                '/raftsql.v1.Admin/Statements',
+                request_serializer=raftsql__proto_dot_admin__pb2.StatementsRequest.SerializeToString,
+                response_deserializer=raftsql__proto_dot_admin__pb2.StatementsResponse.FromString,
+                _registered_method=True)
+        self.ResetStatements = channel.unary_unary(
+                '/raftsql.v1.Admin/ResetStatements',
+                request_serializer=raftsql__proto_dot_admin__pb2.ResetStatementsRequest.SerializeToString,
+                response_deserializer=raftsql__proto_dot_admin__pb2.ResetStatementsResponse.FromString,
+                _registered_method=True)
+        self.Activity = channel.unary_unary(
+                '/raftsql.v1.Admin/Activity',
+                request_serializer=raftsql__proto_dot_admin__pb2.ActivityRequest.SerializeToString,
+                response_deserializer=raftsql__proto_dot_admin__pb2.ActivityResponse.FromString,
+                _registered_method=True)
+        self.Unlock = channel.unary_unary(
+                '/raftsql.v1.Admin/Unlock',
+                request_serializer=raftsql__proto_dot_admin__pb2.UnlockRequest.SerializeToString,
+                response_deserializer=raftsql__proto_dot_admin__pb2.UnlockResponse.FromString,
+                _registered_method=True)
         self.SetMemberRole = channel.unary_unary(
                 '/raftsql.v1.Admin/SetMemberRole',
                 request_serializer=raftsql__proto_dot_admin__pb2.SetMemberRoleRequest.SerializeToString,
@@ -89,11 +109,6 @@ class AdminStub(object):
                 '/raftsql.v1.Admin/Restore',
                 request_serializer=raftsql__proto_dot_admin__pb2.RestorePart.SerializeToString,
                 response_deserializer=raftsql__proto_dot_admin__pb2.RestoreProgress.FromString,
-                _registered_method=True)
-        self.Unlock = channel.unary_unary(
-                '/raftsql.v1.Admin/Unlock',
-                request_serializer=raftsql__proto_dot_admin__pb2.UnlockRequest.SerializeToString,
-                response_deserializer=raftsql__proto_dot_admin__pb2.UnlockResponse.FromString,
                 _registered_method=True)
         self.Clock = channel.unary_unary(
                 '/raftsql.v1.Admin/Clock',
@@ -136,6 +151,38 @@ class AdminServicer(object):
 
     def Inspect(self, request, context):
         """Returns the state of every member's database. Works without a leader or a quorum.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Statements(self, request, context):
+        """Any node accepts the following calls, and passes them on to all other members. They work
+        without a leader or a quorum. The response names the members that did not respond.
+
+        Returns the statistics of the statements that clients have run, summed over the members.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ResetStatements(self, request, context):
+        """Discards the statistics of statements.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Activity(self, request, context):
+        """Lists the running statements and the open transactions.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Unlock(self, request, context):
+        """Cancels a statement or rolls back a transaction. Without an ID, the call goes only to the
+        leader, and rolls back the transaction that holds the write lock.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -188,13 +235,6 @@ class AdminServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Unlock(self, request, context):
-        """Rolls back the transaction that holds the write lock.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
     def Clock(self, request, context):
         """Compares the log's clock with the nodes' clocks, and optionally resets it.
         """
@@ -230,6 +270,26 @@ def add_AdminServicer_to_server(servicer, server):
                     request_deserializer=raftsql__proto_dot_admin__pb2.InspectRequest.FromString,
                     response_serializer=raftsql__proto_dot_admin__pb2.InspectResponse.SerializeToString,
             ),
+            'Statements': grpc.unary_unary_rpc_method_handler(
+                    servicer.Statements,
+                    request_deserializer=raftsql__proto_dot_admin__pb2.StatementsRequest.FromString,
+                    response_serializer=raftsql__proto_dot_admin__pb2.StatementsResponse.SerializeToString,
+            ),
+            'ResetStatements': grpc.unary_unary_rpc_method_handler(
+                    servicer.ResetStatements,
+                    request_deserializer=raftsql__proto_dot_admin__pb2.ResetStatementsRequest.FromString,
+                    response_serializer=raftsql__proto_dot_admin__pb2.ResetStatementsResponse.SerializeToString,
+            ),
+            'Activity': grpc.unary_unary_rpc_method_handler(
+                    servicer.Activity,
+                    request_deserializer=raftsql__proto_dot_admin__pb2.ActivityRequest.FromString,
+                    response_serializer=raftsql__proto_dot_admin__pb2.ActivityResponse.SerializeToString,
+            ),
+            'Unlock': grpc.unary_unary_rpc_method_handler(
+                    servicer.Unlock,
+                    request_deserializer=raftsql__proto_dot_admin__pb2.UnlockRequest.FromString,
+                    response_serializer=raftsql__proto_dot_admin__pb2.UnlockResponse.SerializeToString,
+            ),
             'SetMemberRole': grpc.unary_unary_rpc_method_handler(
                     servicer.SetMemberRole,
                     request_deserializer=raftsql__proto_dot_admin__pb2.SetMemberRoleRequest.FromString,
@@ -259,11 +319,6 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.Restore,
                     request_deserializer=raftsql__proto_dot_admin__pb2.RestorePart.FromString,
                     response_serializer=raftsql__proto_dot_admin__pb2.RestoreProgress.SerializeToString,
-            ),
-            'Unlock': grpc.unary_unary_rpc_method_handler(
-                    servicer.Unlock,
-                    request_deserializer=raftsql__proto_dot_admin__pb2.UnlockRequest.FromString,
-                    response_serializer=raftsql__proto_dot_admin__pb2.UnlockResponse.SerializeToString,
             ),
             'Clock': grpc.unary_unary_rpc_method_handler(
                     servicer.Clock,

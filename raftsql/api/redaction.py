@@ -12,7 +12,12 @@ def redact_status(state: dict[str, Any]) -> dict[str, Any]:
     problems. Both can quote SQL."""
     if databases := state.get("databases"):
         hidden = {"problem": "there is a problem; an admin can see the details"}
-        state = state | {"databases": [d | hidden if d.get("problem") else d for d in databases]}
+        databases = [d | hidden if d.get("problem") else d for d in databases]
+        state = state | {"databases": list(map(_redact_holder, databases))}
+    return _redact_holder(state)
+
+
+def _redact_holder(state: dict[str, Any]) -> dict[str, Any]:
     holder = state.get("write_lock_holder")
     if not holder:
         return state

@@ -13,7 +13,8 @@ import msgspec
 
 import raftsql
 from raftsql.engine.sqlite.fingerprint import fingerprint
-from raftsql.replica.database import DatabaseStatus
+from raftsql.replica.database import DatabaseStatus, WriteLockHolder
+from raftsql.session.activity import BlockedWrites
 from raftsql.session.metrics import Kind, Outcome, RequestMetrics, shortened
 from raftsql_common.routing import MAIN
 
@@ -34,6 +35,8 @@ class DatabaseSummary(msgspec.Struct):
     pid: int | None = None
     memory_bytes: int | None = None
     ready: bool = False
+    blocked_writes: BlockedWrites | None = None
+    write_lock_holder: WriteLockHolder | None = None
 
 
 class NodeStatus(DatabaseStatus, kw_only=True):
@@ -54,6 +57,7 @@ class NodeStatus(DatabaseStatus, kw_only=True):
     console: str | None = None
     memory_bytes: int | None = None
     statements: dict[str, Any] = msgspec.field(default_factory=dict)
+    blocked_writes: BlockedWrites | None = None
     certificates_valid_until: dict[str, datetime] = msgspec.field(default_factory=dict)
     archive: dict[str, Any] | None = None
     last_verify: dict[str, Any] | None = None

@@ -1,8 +1,8 @@
 """The commands that inspect and administer a running cluster.
 
-These are `status`, `members`, `promote`, `demote`, `remove`, `transfer`, `unlock`, `clock`,
-`snapshot`, `watch` and `user`. New passwords are read from the terminal or from standard input,
-because other processes on the machine can see the command line.
+These are `status`, `statements`, `members`, `promote`, `demote`, `remove`, `transfer`, `unlock`,
+`clock`, `snapshot`, `watch` and `user`. New passwords are read from the terminal or from standard
+input, because other processes on the machine can see the command line.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from raftsql.cli.health import check_databases, summarize
 from raftsql.server.settings import integer
 from raftsql_common.routing import MAIN
 from raftsql_driver.errors import Error, InterfaceError, ProgrammingError, Unavailable
+from raftsql_shell import statistics
 from raftsql_shell.admin import AdminClient, Unreachable
 from raftsql_shell.credentials import expand_url, parse_and_prompt
 from raftsql_shell.formats import DisplayOptions, Row, formatted
@@ -31,11 +32,13 @@ from raftsql_shell.members import (
     tolerance_warning,
 )
 from raftsql_shell.output import CommandError
-from raftsql_shell.reports import describe_holder, only_main
+from raftsql_shell.reports import only_main
 from raftsql_shell.shell import FAILED, UNREACHABLE, USAGE
 
 STATUS_SECONDS: Final = 4.0
 MEMBER_SECONDS: Final = 30.0
+
+_OTHER_DATABASE: Final = "put another database's name in --url"
 
 
 def run(name: str, parser: argparse.ArgumentParser, arguments: list[str]) -> int:
@@ -114,6 +117,8 @@ Command: TypeAlias = Callable[[AdminClient, argparse.Namespace], Output]
 
 
 def _status(admin: AdminClient, options: argparse.Namespace) -> Output:
+    if options.activity:
+        return _activity(admin)
     status = admin.call("Status", seconds=STATUS_SECONDS)
     if options.json:
         return status, ""  # The fields describe one node, so the others are not contacted.
@@ -152,7 +157,7 @@ def _on_one_database(command: Command) -> Command:
     def run(admin: AdminClient, options: argparse.Namespace) -> Output:
         value, text = command(admin, options)
         others = admin.other_databases()
-        notes = only_main(others, "put another database's name in --url")
+        notes = only_main(others, _OTHER_DATABASE)
         return value | ({"left_out": others} if others else {}), "\n".join([text, *notes])
 
     return run
@@ -186,13 +191,41 @@ def _transfer(admin: AdminClient, options: argparse.Namespace) -> Output:
     return {"leader": leader}, f"node {leader} is the leader" if leader else "no leader is known"
 
 
+def _activity(admin: AdminClient) -> Output:
+    report = _ask_all(admin, "Activity")
+    rows = statistics.activity_rows(report)
+    text = format_table(statistics.ACTIVITY_COLUMNS, rows) if rows else statistics.NO_ACTIVITY
+    return report["activities"], "\n".join([text, *_left_out(admin)])
+
+
+def _statements(admin: AdminClient, options: argparse.Namespace) -> Output:
+    if options.reset:
+        text = statistics.describe_reset(admin.call("ResetStatements"), admin.database)
+        return [], "\n".join([text, *_left_out(admin)])
+    report = _ask_all(admin, "Statements")
+    statements = statistics.ranked(report, options.sort)
+    lines = [statistics.statement_summary(statements, report["since"], admin.database)]
+    if rows := statistics.statement_rows(statements):
+        lines[:0] = format_table(statistics.STATEMENT_COLUMNS[:-1], statistics.folded(rows)), ""
+    return statements, "\n".join(lines + _left_out(admin))
+
+
+def _ask_all(admin: AdminClient, method: str) -> statistics.Report:
+    """Return a report of all nodes. Name any missing node on standard error."""
+    report = admin.call(method)
+    if warning := statistics.partial_warning(report):
+        print(warning, file=sys.stderr)
+    return report
+
+
+def _left_out(admin: AdminClient) -> list[str]:
+    return only_main(admin.other_databases(), _OTHER_DATABASE)
+
+
 def _unlock(admin: AdminClient, options: argparse.Namespace) -> Output:
-    holder = admin.call("Unlock", transaction=options.transaction)["rolled_back"]
-    if options.transaction and not holder:
-        raise CommandError(f"transaction {options.transaction} does not hold the write lock")
-    if not holder:
-        return {"rolled_back": None}, "no transaction holds the write lock"
-    return {"rolled_back": holder}, f"rolled back: {describe_holder(holder)}"
+    report = admin.call("Unlock", id=options.id)
+    value = {name: report[name] for name in ("rolled_back", "canceled")}
+    return value, statistics.describe_unlock(report, options.id)
 
 
 def _clock(admin: AdminClient, options: argparse.Namespace) -> Output:
@@ -252,7 +285,21 @@ def _number_argument(name: str, description: str, *, optional: bool = False) -> 
 _FORCE: Final = switch("--force", "Proceed even if some database has fewer voters than main")
 
 COMMANDS: Final[dict[str, tuple[Flags, Command]]] = {
-    "status": ({}, _status),
+    "status": (
+        switch("--activity", "List the running statements and open transactions instead"),
+        _status,
+    ),
+    "statements": (
+        {
+            "--sort": {
+                "choices": statistics.SORT_KEYS,
+                "default": "total",
+                "help": "Column to sort by, in descending order (default: total)",
+            }
+        }
+        | switch("--reset", "Discard the statistics on all nodes"),
+        _statements,
+    ),
     "members": ({}, _list_members),
     "promote": (_number_argument("node", "ID of the learner to promote"), _promote),
     "demote": (_number_argument("node", "ID of the voter to demote") | _FORCE, _demote),
@@ -266,8 +313,8 @@ COMMANDS: Final[dict[str, tuple[Flags, Command]]] = {
     ),
     "unlock": (
         _number_argument(
-            "transaction",
-            "Number of the transaction, from the leader's status (default: the current holder)",
+            "id",
+            "ID from `raftsql status --activity` (default: the holder of the write lock)",
             optional=True,
         ),
         _on_one_database(_unlock),

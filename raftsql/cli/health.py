@@ -60,6 +60,8 @@ def summarize(own: Status, view: Status, statuses: Mapping[int, Status]) -> list
         verdict = f"unavailable: {NO_LEADER}"
     elif view["role"] != "leader":
         verdict = f"unknown: the leader at {view['leader_address']} did not respond"
+    elif view["blocked_writes"]:
+        verdict = "degraded: writes are blocked"
     elif unhealthy := [database for database in databases if database.problems]:
         verdict = "degraded: " + ", ".join(f"database {d.name} is {d.health}" for d in unhealthy)
     else:
@@ -79,9 +81,12 @@ class DatabaseHealth(NamedTuple):
     leader: int | None
     size_bytes: int
     problems: list[str]
+    is_blocked: bool
 
     @property
     def health(self) -> str:
+        if self.is_blocked:
+            return "blocked"
         return "unavailable" if not self.leader else "degraded" if self.problems else "healthy"
 
 
@@ -105,9 +110,10 @@ def check_databases(view: Status, statuses: Mapping[int, Status]) -> list[Databa
             problems += [f"has no voter on node {node}" for node in missing]
         else:
             problems.insert(0, "has no leader")
-        databases.append(
-            DatabaseHealth(listed["name"], newest["leader"], newest["size_bytes"], problems)
-        )
+        blocked = [_blocked(report) for report in reports.values() if report["blocked_writes"]]
+        problems += [f"has {text}" for text in blocked]
+        name, leader, size_bytes = listed["name"], newest["leader"], newest["size_bytes"]
+        databases.append(DatabaseHealth(name, leader, size_bytes, problems, bool(blocked)))
     return databases
 
 
@@ -125,10 +131,23 @@ def _fault(member: Member, status: Status | None) -> str:
 
 
 def _cluster_problems(leader: Status, statuses: Iterable[Status]) -> Iterator[str]:
+    if leader["blocked_writes"]:
+        yield f"database {leader['database'] or MAIN} has {_blocked(leader)}"
     if leader["archive"] and leader["archive"]["failure"]:
         yield f"archiving is failing: {leader['archive']['failure']}"
     if any(status["last_verify"] and not status["last_verify"]["equal"] for status in statuses):
         yield "the last verification found different data; run `raftsql verify`"
+
+
+def _blocked(report: Status) -> str:
+    """Describe the blocked writes in a node's status, or in its summary of a database."""
+    blocked, holder = report["blocked_writes"], report["write_lock_holder"]
+    text = f"{pluralize(blocked['writers'], 'blocked writer')} for {_duration(blocked['seconds'])}"
+    if holder:
+        return (
+            f"{text}: the write lock is held by {describe_holder(holder | {'blocked_writers': 0})}"
+        )
+    return f"{text}: `raftsql status --activity` for that database shows what is running"
 
 
 def _tolerance(voters: int, working: int) -> str:

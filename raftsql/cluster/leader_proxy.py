@@ -18,6 +18,7 @@ from raftsql.auth.authenticator import CallRejected
 from raftsql.net.calls import CALL, Context
 from raftsql.net.dialer import CONNECT_SECONDS, Dialer, Probe
 from raftsql.replica.database import Database, RaftGroup, RequestError
+from raftsql_proto.admin_pb2 import MissingNode
 
 Response = TypeVar("Response")
 Part = TypeVar("Part")
@@ -46,6 +47,11 @@ sending an error."""
 
 PROBE_SECONDS: Final = 0.05
 """Interval between probes of the other nodes during shutdown."""
+
+ASK_SECONDS: Final = 8.0
+"""Maximum time that a call to all members waits for each of them."""
+
+_NO_RESPONSE: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 
 
 class LeaderService:
@@ -115,6 +121,32 @@ class LeaderService:
             database.group, self._dialer, authorized_local, remote, seconds, repeatable=repeatable
         )
 
+    async def ask_all(
+        self, method: str, request: Any, local: Callable[[], Awaitable[Response]]
+    ) -> tuple[list[Response], list[MissingNode]]:
+        """Run `local`, and call `method` on all other members unless a member made this call.
+
+        Return the responses, and the members that did not provide one.
+        """
+        group, call = self.running.group, CALL.get()
+        responses, missing = [], []
+
+        async def ask(node: int, address: str) -> None:
+            async with self._dialer.channel(address) as channel:
+                invoke = getattr(self._stub(channel), method)
+                try:
+                    metadata = call.forwarding_metadata()
+                    responses.append(await invoke(request, metadata=metadata, timeout=ASK_SECONDS))
+                except grpc.aio.AioRpcError as error:
+                    is_silent = error.code() in _NO_RESPONSE
+                    problem = "did not respond" if is_silent else f"failed: {error.details()}"
+                    missing.append(MissingNode(node_id=node, address=address, problem=problem))
+
+        members = {} if call.is_forwarded else group.membership.members
+        others = [ask(n, member.address) for n, member in members.items() if n != group.node_id]
+        own, _ = await asyncio.gather(local(), asyncio.gather(*others))
+        return [own, *responses], sorted(missing, key=lambda node: node.node_id)
+
 
 async def call_leader(
     group: RaftGroup,
@@ -183,7 +215,7 @@ _CONNECTING: Final = (grpc.ChannelConnectivity.IDLE, grpc.ChannelConnectivity.CO
 def _check_retryable(error: grpc.aio.AioRpcError, *, repeatable: bool) -> None:
     if error.code() is MOVED:
         return
-    if error.code() not in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED):
+    if error.code() not in _NO_RESPONSE:
         raise CallRejected(error.details() or "", error.code()) from error
     if not repeatable:
         raise CallRejected(

@@ -118,6 +118,8 @@ def summarize(name: str, status: NodeStatus) -> DatabaseSummary:
         size_bytes=status.database_bytes + status.wal_bytes,
         pid=status.pid,
         memory_bytes=status.memory_bytes,
+        blocked_writes=status.blocked_writes,
+        write_lock_holder=status.write_lock_holder if status.blocked_writes else None,
     )
 
 

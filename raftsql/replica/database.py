@@ -51,7 +51,12 @@ from raftsql.replica.interface.offline import StoppedDatabase
 from raftsql.replica.interface.proposals import Preemption, Proposals
 from raftsql.replica.interface.repair import Repairs
 from raftsql.replica.interface.state import AppliedState
-from raftsql.replica.interface.status import DatabaseStatus, MemberStatus, WriteLockHolder
+from raftsql.replica.interface.status import (
+    DatabaseStatus,
+    MemberStatus,
+    WriteLockHolder,
+    activity_id,
+)
 from raftsql.replica.local_reads import LocalReads
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.replica.reads.watches import MAX_POLL_MS, Poll
@@ -80,8 +85,8 @@ __all__ = [
     "JobCancelled", "Limits", "LocalReadAccess", "LogLimits", "MemberStatus", "Mode", "NoChecksum",
     "PartialFile", "Poll", "Preemption", "RaftGroup", "Read", "Release", "RepairStatus", "Report",
     "RequestError", "RequestStage", "RaftSnapshot", "StatementLimits", "StoppedDatabase",
-    "TransactionRequest", "Transport", "Write", "WriteLockHolder", "bootstrap_branch", "free",
-    "shrink",
+    "TransactionRequest", "Transport", "Write", "WriteLockHolder", "activity_id",
+    "bootstrap_branch", "free", "shrink",
 ]  # fmt: skip
 
 
@@ -264,6 +269,13 @@ class Database:
         """
         return await self._proposals.quorum_read(sql, parameters, seconds)
 
+    async def read_locally(self, sql: str, user: int, seconds: float) -> bytes:
+        """Run a query as `user` on this node's data, which may be stale.
+
+        Return the encoded first page of rows, or an encoded `Failed`. Raises RequestError.
+        """
+        return await self._proposals.stale_read(sql, user, seconds)
+
     async def refresh_access(self, seconds: float) -> None:
         """Wait up to `seconds` until `state.access` includes every acknowledged change.
 
@@ -286,17 +298,18 @@ class Database:
 
         await until(has_read_log, seconds)
 
-    def unlock(self, reason: str, transaction: int = 0) -> bool:
-        """Roll back the transaction that holds the write lock, and return whether there was one.
-
-        If `transaction` is not 0, it must match `WriteLockHolder.transaction`.
-        """
-        return self._proposals.unlock(reason, transaction)
-
     # Monitoring. None of these methods runs SQL or needs a leader.
 
     def status(self) -> DatabaseStatus:
         return status.describe(self._loop)
+
+    def write_lock_holder(self) -> WriteLockHolder | None:
+        """Return the transaction that holds the write lock. This is much cheaper than `status`."""
+        return status.write_lock_holder(self._loop)
+
+    def blocked_writers(self) -> int:
+        """Return the number of transactions and autocommit writes that wait for the write lock."""
+        return self._replica.scheduler.blocked_writers
 
     def metrics(self) -> dict[str, Any]:
         """Return the measurements that the status lacks, by the names of their metrics."""

@@ -192,6 +192,10 @@ class Read(Struct, eq=False):
     is_forwardable: bool = False
     """Whether the read may be sent to the leader instead of waiting for a long replay on this
     node."""
+    detour: str = ""
+    """The reason why the read ran in a worker, for operators."""
+    started_ms: int = 0
+    """The time at which a worker began to run the read, or 0."""
 
 
 class _Cancellable(Protocol):

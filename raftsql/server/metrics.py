@@ -157,6 +157,11 @@ METRICS: Final = (
         "Time since the write lock was acquired by the transaction that holds it, or 0 if no"
         " transaction holds it",
     ),
+    Spec(
+        "write_lock_blocked_seconds_total",
+        COUNTER,
+        "Time during which a write had been waiting for the write lock for more than a second",
+    ),
     Spec("clients_connected", GAUGE, "Number of client processes connected to this node"),
     Spec("sessions", GAUGE, "Number of client sessions kept in the cluster to deduplicate retries"),
     Spec("archive_age_seconds", GAUGE, "Time since the archive was last up to date (leader only)"),

@@ -132,6 +132,7 @@ class NodeServer:
         self.admin = AdminService(self.status, self.authenticator)
         self.admin.metrics = self.metrics
         self.clients = ClientService(self.authenticator, settings.mode)
+        self.admin.clients = self.clients
         self.frame_server = FrameServer(self.clients)
         self.sql_sessions = SqlSessions(self.clients)
         self.database_service = DatabaseService(self.sql_sessions, self.clients.admission)
@@ -363,6 +364,8 @@ class NodeServer:
         status.console = self.console_url() or None
         status.memory_bytes = platform.resident_bytes()
         status.statements = statement_counts(self.clients.request_metrics)
+        if self.clients.activity is not None:
+            status.blocked_writes = self.clients.activity.blocked_writes()
         status.certificates_valid_until = self.tls.valid_until()
         status.archive = self.archiver.status() if self.archiver is not None else None
         status.last_verify = self.admin.verified
@@ -409,10 +412,11 @@ class NodeServer:
         """
         from raftsql.server.metrics import render
 
-        transfer = self.file_transfer
+        transfer, activity = self.file_transfer, self.clients.activity
         measurements = {
             "start_time_seconds": self.started_at,
             "clients_connected": len(self.clients.streams),
+            "write_lock_blocked_seconds": activity and activity.blocked_seconds,
             "snapshots_in_flight": transfer and transfer.snapshots_sending,
         }
         if self.database is not None:

@@ -377,7 +377,7 @@ class ServeSettings:
     slow_statement_ms: int = _reloadable(
         1_000,
         quantity(units.MILLISECONDS, minimum=0),
-        "Log statements that take longer than this, or 0 to log none",
+        "Log statements and holders of the write lock that take longer than this, or 0 to log none",
     )
 
     @property

@@ -17,6 +17,7 @@ from raftsql.auth.authenticator import TOKEN_SECONDS, Authenticator, Caller, Cal
 from raftsql.limits.quota import Quotas
 from raftsql.net.dialer import Dialer
 from raftsql.replica.database import Database
+from raftsql.session.activity import ActivityMonitor
 from raftsql.session.admission import Admission
 from raftsql.session.client_stream import ClientStream, StreamContext
 from raftsql.session.forwarding import (
@@ -55,6 +56,8 @@ class ClientService:
         self.streams: set[ClientStream] = set()
         self.is_leaving = False
         """Whether the node is shutting down and rejects new work."""
+        self.activity: ActivityMonitor | None = None
+        """The monitor of the clients' work, or None until `attach` is called."""
         self._forwarder: Forwarder | None = None
         self._expiry_timer: asyncio.TimerHandle | None = None
         self._liveness_timer: asyncio.TimerHandle | None = None
@@ -63,6 +66,8 @@ class ClientService:
         """Start serving clients. Call this once the node has joined a cluster."""
         self._database = database
         self._forwarder = Forwarder(database.group, dialer or Dialer(self.authenticator.secret))
+        self.request_metrics.now_ms = database.now_ms
+        self.activity = ActivityMonitor(database, self.streams, self.request_metrics)
         self._expire_idle()
         self._check_liveness()
 
@@ -95,6 +100,8 @@ class ClientService:
     def _check_liveness(self) -> None:
         self.disconnect_unresponsive_nodes()
         self._send_heartbeats()
+        if self.activity is not None:
+            self.activity.sample()
         self._liveness_timer = asyncio.get_running_loop().call_later(
             LIVENESS_CHECK_SECONDS, self._check_liveness
         )

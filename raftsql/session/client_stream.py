@@ -115,7 +115,7 @@ class ClientStream:
         self._autocommit = Autocommit(database, self.identity, self.requests, self._forward)
         self.transactions = StreamTransactions(
             database, self.identity, self.requests, self._forward, self._cancel_forwarded,
-            self._describe_client,
+            self.describe_client,
         )  # fmt: skip
 
     @property
@@ -138,7 +138,7 @@ class ClientStream:
         self.transactions.close()
         self.cursors.close()
 
-    def _describe_client(self) -> str:
+    def describe_client(self) -> str:
         """Describe the client for the status and for log messages."""
         if self.forwarding_node is not None:
             return f"a client of node {self.forwarding_node.id}"
@@ -331,7 +331,7 @@ class ClientStream:
             self.reject(fetch.id, ErrorCode.CURSOR_CLOSED, "the cursor was closed or has expired")
         else:
             read = Read(
-                "", None, Responder(requests, fetch.id), page_rows=fetch.page_rows,
+                cursor.sql, None, Responder(requests, fetch.id), page_rows=fetch.page_rows,
                 deadline_ms=requests.deadline_ms(fetch.timeout_ms),
             )  # fmt: skip
             requests.track(fetch.id, read, Kind.PAGE)

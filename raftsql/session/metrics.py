@@ -1,17 +1,22 @@
-"""Request latency metrics by kind and outcome, and the slow statement log."""
+"""Records completed requests in the latency metrics, the statement statistics and the slow log."""
 
 from __future__ import annotations
 
 import logging
 import math
+from collections.abc import Callable
 from enum import IntEnum
 from itertools import groupby
 from operator import itemgetter
 from time import perf_counter
 from typing import Any, Final, NamedTuple
 
+import msgspec
+
 from raftsql.replica.database import Read, TransactionRequest, Write
-from raftsql.sql.commands import CommandKind, texts_in
+from raftsql.session.statistics import StatementTable
+from raftsql.sql.commands import CommandKind, ErrorCode, texts_in
+from raftsql.sql.normalize import normalize
 from raftsql.util.histogram import Histogram
 
 log = logging.getLogger("raftsql.slow")
@@ -22,6 +27,12 @@ MAX_SQL_CHARACTERS: Final = 2_000
 MAX_LINES_PER_SECOND: Final = 10
 """Maximum rate of slow statement records. Logging every slow statement would slow an overloaded
 node further."""
+
+MAX_SCRIPT_STATEMENTS: Final = 10
+"""The number of statements at the start of a script that are shown."""
+
+BEGIN: Final = "BEGIN IMMEDIATE"
+"""The text for a request that only acquires the write lock."""
 
 
 class Kind(IntEnum):
@@ -72,16 +83,43 @@ def named_client(name: str, peer: str) -> Client:
     )
 
 
-CompletedRequest = tuple[Kind, float, Outcome, Request, int, Client, str]
+Response = bytes | int
+"""An encoded `CommandResult`, the number of rows in a page, or the `ErrorCode` of a rejection."""
+
+CompletedRequest = tuple[Kind, float, Outcome, Request, Response, int, int, Client, str]
 """A tuple that describes a completed request. The fields are the kind, arrival time, outcome,
-request, request number, client and trace ID."""
+request, response, the time on the replica's clock at which the request was queued, request number,
+client and trace ID."""
 
 _GROUP_KEY: Final = itemgetter(0, 1, 2)
 """The key by which completed requests are grouped: kind, arrival time and outcome."""
 
 
+class _RowCounts(msgspec.Struct, array_like=True):
+    """The start of an encoded `Done`. Its rows are counted but not decoded."""
+
+    tag: int
+    changes: int
+    last_insert_rowid: int
+    columns: msgspec.Raw = msgspec.Raw()
+    rows: list[msgspec.Raw] | None = None
+
+
+_decode_counts: Final = msgspec.msgpack.Decoder(_RowCounts).decode
+
+_PAGE, _RETRY = Kind.PAGE, CommandKind.QUERY_OUTCOME
+
+_STATEMENT_KINDS: Final = frozenset(Kind) - {Kind.SESSION, Kind.FORWARDED}
+"""The requests that the statistics include. The leader counts a forwarded request."""
+
+
 class RequestMetrics:
     def __init__(self) -> None:
+        self.statements = StatementTable()
+        self.now_ms: Callable[[], int] = int
+        """The replica's clock, to which the `started_ms` of requests refers."""
+        self.blocker = "", -math.inf
+        """The last client that was seen to block writers, and when, from `perf_counter`."""
         self.cells = [[Histogram() for _ in Outcome] for _ in Kind]
         self.rejected = 0
         """The number of statements that failed validation."""
@@ -91,14 +129,14 @@ class RequestMetrics:
 
         Modify this list only in place, because streams hold a reference to its `append` method.
         """
-        self._slow_us: float = math.inf
+        self.slow_seconds = math.inf
         self._window = 0.0
         self._lines = 0
 
     def set_slow_ms(self, milliseconds: int) -> None:
         """Log statements that take longer than `milliseconds`. 0 disables the slow statement
         log."""
-        self._slow_us = milliseconds * 1000 or math.inf
+        self.slow_seconds = milliseconds / 1000 or math.inf
 
     def record_completed(self) -> None:
         """Record the latency of the completed requests. Call this just before sending responses."""
@@ -107,17 +145,62 @@ class RequestMetrics:
         batch = self.completed[:]
         self.completed.clear()
         now = perf_counter()
+        self.statements.work = 0
         for (kind, arrived, outcome), group in groupby(batch, _GROUP_KEY):
             requests = list(group)
-            self.cells[kind][outcome].add(now - arrived, len(requests))
-            microseconds = (now - arrived) * 1e6
-            if microseconds > self._slow_us:
+            seconds = now - arrived
+            self.cells[kind][outcome].add(seconds, len(requests))
+            if kind in _STATEMENT_KINDS:
+                self._add_statistics(requests, seconds, now)
+            if seconds > self.slow_seconds:
                 self.slow += len(requests)
                 for completed in requests:
-                    self._log_slow(completed, microseconds, now)
+                    self._log_slow(completed, now)
 
-    def _log_slow(self, completed: CompletedRequest, microseconds: float, now: float) -> None:
-        kind, _, outcome, request, number, client, trace = completed
+    def _add_statistics(self, group: list[CompletedRequest], seconds: float, now: float) -> None:
+        """Add requests that each took `seconds`. An ordinary request needs no Python call here."""
+        table = self.statements
+        for kind, _, outcome, request, response, queued_ms, _, _, _ in group:
+            if type(request) is Read:
+                row = table[request.sql]
+            elif type(request) is Write and request.statement is not None:
+                row = table[request.statement.sql]
+            elif type(request) is TransactionRequest and len(request.statements) == 1:
+                row = table[request.statements[0].sql]
+            elif request is None or (type(request) is Write and request.kind is _RETRY):
+                continue
+            else:
+                row = table[sql_of(request)]
+            row.used = now
+            row.seconds += seconds
+            if seconds > row.max_seconds:
+                row.max_seconds = seconds
+            if kind is not _PAGE:
+                row.calls += 1
+                if request.detour:
+                    row.detours += 1
+                    row.detour = request.detour
+            if outcome is not DONE:
+                if response is ErrorCode.SERIALIZATION:
+                    row.conflicts += 1
+                else:
+                    row.errors += 1
+            elif isinstance(response, int):
+                row.rows += response
+            elif (counts := _decode_counts(response)).rows:
+                row.rows += len(counts.rows)
+            elif counts.changes > 0:
+                row.rows += counts.changes
+            if type(request) is Read:
+                continue
+            if request.started_ms > queued_ms:
+                row.lock_wait_ms += request.started_ms - queued_ms
+            elif not request.started_ms and (outcome is REJECTED or kind is STEP):
+                # The request gave up waiting, or it only asked for the lock.
+                row.lock_wait_ms += self.now_ms() - queued_ms
+
+    def _log_slow(self, completed: CompletedRequest, now: float) -> None:
+        kind, arrived, outcome, request, _, _, number, client, trace = completed
         if now - self._window > 1.0:
             if self._lines > MAX_LINES_PER_SECOND:
                 log.warning(
@@ -127,8 +210,19 @@ class RequestMetrics:
         self._lines += 1
         if self._lines > MAX_LINES_PER_SECOND:
             return
-        about: dict[str, Any] = {
-            "milliseconds": round(microseconds / 1000, 1),
+        total_ms = round((now - arrived) * 1000, 1)
+        about: dict[str, Any] = {"milliseconds": total_ms}
+        problem = "slow statement"
+        if request is not None:
+            execution_ms = request.started_ms and min(self.now_ms() - request.started_ms, total_ms)
+            about |= {
+                "wait_ms": round(total_ms - execution_ms),
+                "execution_ms": round(execution_ms),
+            }
+            blocker, seen = self.blocker
+            if execution_ms < total_ms / 2 and seen > arrived and not isinstance(request, Read):
+                problem = f"statement blocked by {blocker}"
+        about |= {
             "kind": kind.name.lower(),
             "outcome": outcome.name.lower(),
             "client": client.name,
@@ -139,25 +233,27 @@ class RequestMetrics:
             about["trace_id"] = trace
         if isinstance(request, Write) and request.session:
             about |= {"session": request.session, "sequence": request.sequence}
-        log.warning(
-            "slow statement: %s", sql_of(request) or kind.name.lower(), extra={"about": about}
-        )
+        sql = kind.name.lower() if request is None else sql_of(request)
+        log.warning("%s: %s", problem, shortened(sql, MAX_SQL_CHARACTERS), extra={"about": about})
 
 
-def sql_of(request: Request) -> str:
-    """Return the SQL of a request without its parameter values."""
+def sql_of(request: Read | Write | TransactionRequest) -> str:
+    """Return the SQL of a request. It has no parameter values, but may have literals."""
     match request:
         case Read():
-            text = request.sql
-        case Write(kind=kind) if kind is not CommandKind.WRITE or not request.body:
-            text = "commit" if kind is CommandKind.WRITE else kind.name.lower().replace("_", " ")
+            return request.sql
+        case Write(kind=CommandKind.WRITE, body=b""):
+            return "COMMIT"
+        case Write(kind=CommandKind.WRITE):
+            texts = [text for text, _ in texts_in(request.work, request.body)]
         case Write():
-            text = "; ".join(text for text, _ in texts_in(request.work, request.body))
+            return request.kind.name.replace("_", " ")
         case TransactionRequest():
-            text = "; ".join(statement.sql for statement in request.statements)
-        case _:
-            text = ""
-    return shortened(text, MAX_SQL_CHARACTERS)
+            texts = [statement.sql for statement in request.statements] or [BEGIN]
+    if len(texts) == 1:
+        return texts[0]
+    # Without normalizing, an unterminated comment would extend into the next statement's literals.
+    return "; ".join(normalize(text[:MAX_SQL_CHARACTERS]) for text in texts[:MAX_SCRIPT_STATEMENTS])
 
 
 def shortened(text: str, characters: int) -> str:

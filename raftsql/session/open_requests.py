@@ -7,7 +7,7 @@ and trace span, and charges the request to its user's quota while it is open.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
 import apsw
@@ -15,7 +15,7 @@ import msgspec
 
 from raftsql.engine.queries.reader import Page
 from raftsql.limits.quota import QUOTA_EXCEEDED, Quota
-from raftsql.replica.database import Poll, RequestError
+from raftsql.replica.database import Poll, Read, RequestError, TransactionRequest, Write
 from raftsql.session import responses
 from raftsql.session.cursors import OpenCursors, RemoteCursor
 from raftsql.session.forwarding import Upstream
@@ -28,6 +28,8 @@ from raftsql.session.metrics import (
     Outcome,
     Request,
     RequestMetrics,
+    Response,
+    sql_of,
 )
 from raftsql.session.responses import FAILED_TAG, ResponseQueue, outcome_of, size_of
 from raftsql.sql.admission import InvalidValue
@@ -38,8 +40,8 @@ if TYPE_CHECKING:
     from raftsql.session.tracing import RequestSpan, Tracing
 
 
-_OpenRequest = tuple[Request, Kind, float, Quota, int]
-"""An open request, its kind, its arrival time, and the quota and size of its charge."""
+_OpenRequest = tuple[Request, Kind, float, int, Quota, int]
+"""An open request, its kind, `arrived` and `arrived_ms`, and the quota and size of its charge."""
 
 
 class OpenRequests:
@@ -81,6 +83,17 @@ class OpenRequests:
     def __len__(self) -> int:
         return len(self._open) + len(self._polls)
 
+    def running(self) -> Iterator[tuple[Read | Write | TransactionRequest, float]]:
+        """Yield the requests that this node serves itself and their arrival times, oldest first."""
+        for request, _, arrived, _, _, _ in self._open.values():
+            if request is not None:
+                yield request, arrived
+
+    def sql_of(self, number: int) -> str:
+        """Return the SQL of an open request, or an empty string."""
+        request = self._open[number][0] if number in self._open else None
+        return "" if request is None else sql_of(request)
+
     def deadline_ms(self, timeout_ms: int) -> int:
         """Return the deadline for a request in the current message, or 0 if it has no timeout."""
         return self.arrived_ms + timeout_ms if timeout_ms else 0
@@ -102,7 +115,7 @@ class OpenRequests:
         Return the request's trace span, or None if the request is not traced. `request` is None for
         a request that is forwarded to the leader.
         """
-        self._open[number] = (request, kind, self.arrived, self.quota, self.size)
+        self._open[number] = (request, kind, self.arrived, self.arrived_ms, self.quota, self.size)
         self.quota.charge(self.size)
         if not self.trace or self._tracing is None:
             return None
@@ -124,15 +137,17 @@ class OpenRequests:
             quota.release(size)
         self._end_span(number, None)
 
-    def done(self, number: int, outcome: Outcome) -> None:
+    def done(self, number: int, outcome: Outcome, response: Response = 0) -> None:
         """Remove a request from the open requests and record its outcome, because the response is
         being sent."""
         opened = self._open.pop(number, None)
         if opened is not None:
             trace = self._end_span(number, outcome) if self._spans else ""
-            request, kind, arrived, quota, size = opened
+            request, kind, arrived, queued_ms, quota, size = opened
             quota.release(size)
-            self._record((kind, arrived, outcome, request, number, self.client, trace))
+            self._record(
+                (kind, arrived, outcome, request, response, queued_ms, number, self.client, trace)
+            )
         elif number in self._polls:
             _, quota, size = self._polls.pop(number)
             quota.release(size)
@@ -174,8 +189,8 @@ class OpenRequests:
             self.cancel(number, cancel_forwarded)
             self._end_span(number, None)
         # The requests stay open until they end, so that the metrics record their outcomes.
-        for number, (request, kind, arrived, quota, size) in self._open.items():
-            self._open[number] = (request, kind, arrived, quota, 0)
+        for number, (request, kind, arrived, queued_ms, quota, size) in self._open.items():
+            self._open[number] = (request, kind, arrived, queued_ms, quota, 0)
             quota.release(size)
         for poll, quota, size in self._polls.values():
             poll.cancelled = True
@@ -193,7 +208,7 @@ class Responder(msgspec.Struct):
     def result(self, result: bytes, index: int) -> None:
         """Send a result that is already encoded."""
         requests = self.requests
-        requests.done(self.request, FAILED if result[1] == FAILED_TAG else DONE)
+        requests.done(self.request, FAILED if result[1] == FAILED_TAG else DONE, result)
         requests.responses.put(frames.Result(self.request, msgspec.Raw(result), index), len(result))
 
     def executing(self) -> None:
@@ -207,7 +222,9 @@ class Responder(msgspec.Struct):
                 page.more.close()
             self.overflow(size, index)
             return
-        requests.done(self.request, DONE)
+        if page.more is not None:
+            page.more.sql = requests.sql_of(self.request)
+        requests.done(self.request, DONE, page.length)
         cursor = 0 if page.more is None else requests.cursors.add(page.more)
         requests.responses.put(
             frames.Page(self.request, page.columns, msgspec.Raw(page.rows), cursor, index, age_ms),
@@ -254,6 +271,6 @@ class Responder(msgspec.Struct):
         The response includes the leader's address, so that the client can retry on the leader.
         """
         requests = self.requests
-        requests.done(self.request, REJECTED)
+        requests.done(self.request, REJECTED, error_code)
         leader = requests.leader_address()
         requests.responses.put(frames.ErrorResponse(self.request, error_code, message, leader))

@@ -109,6 +109,11 @@ class StreamTransactions:
         return number in self._local or number in self.forwarded
 
     @property
+    def open(self) -> list[ClientTransaction]:
+        """The local transactions that have not ended."""
+        return [transaction for transaction in self._local.values() if not transaction.has_ended]
+
+    @property
     def is_idle(self) -> bool:
         """Whether the client could reconnect to another node without losing a transaction."""
         return not self.forwarded and all(

@@ -115,7 +115,7 @@ async def test_lock_holder_statement_is_sanitized_and_shortened(
         loop = node.replica_loop
         transaction = loop.replica.scheduler.begin(Settings(0), mode=Mode.DEFERRED, client="app")
         transaction.statement = text
-        hold = Hold(3, since_ms=loop.node.now - 1_234, waited_ms=999)
+        hold = Hold(since_ms=loop.node.now - 1_234, waited_ms=999)
         monkeypatch.setattr(type(loop.replica.scheduler), "holder", (transaction, hold))
         holder = node_status(node.database.status(), "n1:1").write_lock_holder
         monkeypatch.undo()

@@ -312,7 +312,7 @@ def deleted_customers(session: Session) -> None:
 def blocking_transaction(session: Session) -> None:
     """Open a transaction that holds the write lock, and map 10.0.0.1 to the leader.
 
-    In the page's commands, the number 1207 stands for this transaction.
+    In the page's commands, the number 6514432721 stands for this transaction.
     """
     connection = raftsql.connect(session.environment["RAFTSQL_URL"])
     connection.execute("CREATE TABLE account(cents)")
@@ -324,9 +324,30 @@ def blocking_transaction(session: Session) -> None:
 
     def unlock(_: Session, line: str) -> None:
         with closing(connection):
-            session.finish(line.replace("1207", str(number)))
+            session.finish(line.replace("6514432721", str(number)))
 
     session.hooks["raftsql unlock"] = unlock
+
+
+def slow_page(session: Session) -> None:
+    """Create two tables, and run a slow page's queries before the page lists the statements."""
+    url = session.environment["RAFTSQL_URL"]
+    with closing(raftsql.connect(url, autocommit=True)) as connection:
+        connection.executescript(
+            "CREATE TABLE customer(id INTEGER PRIMARY KEY, name);"
+            "CREATE TABLE invoice(id INTEGER PRIMARY KEY, reference);"
+            "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 100000)"
+            " INSERT INTO invoice SELECT i, 'R' || i FROM n"
+        )
+
+    def use_page(_: Session, line: str) -> None:
+        session.finish(line)
+        with closing(raftsql.connect(url, autocommit=True)) as connection:
+            for number in range(10):
+                connection.execute("SELECT * FROM invoice WHERE reference = ?", (f"R{number}",))
+                connection.execute("SELECT name FROM customer WHERE id = ?", (number,))
+
+    session.hooks["raftsql statements --reset"] = use_page
 
 
 def shared_machines(session: Session) -> None:
@@ -448,6 +469,7 @@ SETUP: dict[str, Callable[[Session], object]] = {
     "docs/guides/shell.md": create_library,
     "docs/operations/certificates.md": create_certificates,
     "docs/operations/monitoring.md": healthy_machines,
+    "docs/operations/slow-queries.md": slow_page,
     "docs/operations/runbooks/disk-full.md": shared_machines,
     "docs/operations/runbooks/blocked-writes.md": blocking_transaction,
     "docs/operations/upgrade.md": running_machines,

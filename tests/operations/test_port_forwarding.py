@@ -148,7 +148,7 @@ def test_other_commands(follower: int, run: Run, tmp_path: Path) -> None:
     assert run("status")["node_id"] == follower
     assert len(run("members")) == 3
     assert run("verify")["equal"]
-    assert run("unlock") == {"rolled_back": None}
+    assert run("unlock") == {"rolled_back": None, "canceled": None}
     assert run("clock")["now_ms"]
     assert "compacted_index" in run("snapshot")
     assert len(run("promote", str(follower))) == 3

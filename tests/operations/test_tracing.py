@@ -176,7 +176,7 @@ async def test_slow_statement_log_includes_application_and_trace_id(
     async with cluster(tmp_path, spans, count=1) as servers:
         options = {"autocommit": True, "application_name": "orders"}
         connection = await AsyncConnection.connect(url(servers[0]), **options)
-        servers[0].clients.request_metrics._slow_us = 0
+        servers[0].clients.request_metrics.slow_seconds = 0
         await connection.execute("CREATE TABLE slow (x)")
         await connection.close()
     (record,) = [r for r in caplog.records if r.getMessage().startswith("slow statement: CREATE")]

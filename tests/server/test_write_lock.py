@@ -94,7 +94,7 @@ def test_status_shows_lock_holder_and_unlock_rolls_it_back(nodes: AdminCluster) 
         finished = str(lock_holder["transaction"])
         again = raftsql("unlock", finished, "--url", url)
         assert again.returncode == 1
-        assert f"transaction {finished} does not hold" in again.stderr
+        assert f"{finished} has already finished" in again.stderr
 
 
 @pytest.mark.slow

@@ -77,7 +77,7 @@ def test_counts_forwarded_requests(tmp_path: Path) -> None:
 def slow(request: Any, kind: Kind = Kind.WRITE) -> RequestMetrics:
     request_metrics = RequestMetrics()
     request_metrics.set_slow_ms(1)
-    request_metrics.completed.append((kind, -1000.0, Outcome.DONE, request, 5, CLIENT, ""))
+    request_metrics.completed.append((kind, -1000.0, Outcome.DONE, request, 0, 0, 5, CLIENT, ""))
     request_metrics.record_completed()
     return request_metrics
 
@@ -101,7 +101,9 @@ def test_does_not_log_fast_statements(caplog: pytest.LogCaptureFixture) -> None:
     request_metrics = RequestMetrics()
     for threshold, arrived in ((0, -1000.0), (10_000_000, metrics.perf_counter())):
         request_metrics.set_slow_ms(threshold)
-        request_metrics.completed.append((Kind.READ, arrived, Outcome.DONE, QUERY, 5, CLIENT, ""))
+        request_metrics.completed.append(
+            (Kind.READ, arrived, Outcome.DONE, QUERY, 0, 0, 5, CLIENT, "")
+        )
         request_metrics.record_completed()
     assert (request_metrics.slow, caplog.records) == (0, [])
 
@@ -114,12 +116,12 @@ def test_limits_rate_of_slow_statement_log(
     request_metrics = RequestMetrics()
     request_metrics.set_slow_ms(1)
     for _ in range(25):
-        request_metrics.completed.append((Kind.READ, 0.0, Outcome.DONE, QUERY, 5, CLIENT, ""))
+        request_metrics.completed.append((Kind.READ, 0.0, Outcome.DONE, QUERY, 0, 0, 5, CLIENT, ""))
     request_metrics.record_completed()
     assert len(caplog.records) == metrics.MAX_LINES_PER_SECOND
     now = 102.0
     with caplog.at_level(logging.WARNING):
-        request_metrics.completed.append((Kind.READ, 0.0, Outcome.DONE, QUERY, 5, CLIENT, ""))
+        request_metrics.completed.append((Kind.READ, 0.0, Outcome.DONE, QUERY, 0, 0, 5, CLIENT, ""))
         request_metrics.record_completed()
     assert "15 more" in caplog.text
     assert request_metrics.slow == 26
@@ -136,7 +138,7 @@ def test_counts_each_request_of_a_batch_once(monkeypatch: pytest.MonkeyPatch) ->
         (Kind.WRITE, 9.9, Outcome.DONE),
         (Kind.READ, 9.0, Outcome.DONE),
     ):
-        request_metrics.completed.append((kind, arrived, outcome, None, 5, CLIENT, ""))
+        request_metrics.completed.append((kind, arrived, outcome, None, 0, 0, 5, CLIENT, ""))
     request_metrics.record_completed()
     request_metrics.record_completed()
     assert counts(request_metrics) == {
@@ -153,14 +155,40 @@ def test_counts_each_request_of_a_batch_once(monkeypatch: pytest.MonkeyPatch) ->
         (CommandKind.WRITE, Work.EXECUTE, Statement("A", [1]), "A"),
         (CommandKind.WRITE, Work.MANY, Many("B", [[1], [2]]), "B"),
         (CommandKind.WRITE, Work.SCRIPT, [Statement("C", None), Statement("D", None)], "C; D"),
-        (CommandKind.OPEN_SESSION, Work.EXECUTE, [], "open session"),
+        (CommandKind.OPEN_SESSION, Work.EXECUTE, [], "OPEN SESSION"),
     ],
 )
 def test_extracts_sql_from_write(kind: CommandKind, work: Work, body: Any, text: str) -> None:
     assert sql_of(Write(kind, encode(body), None, work=work)) == text  # type: ignore[arg-type]
 
 
-def test_truncates_long_sql() -> None:
-    step = TransactionRequest([Statement("x" * 3000, None)], 0, None)  # type: ignore[arg-type]
-    assert sql_of(step) == "x" * metrics.MAX_SQL_CHARACTERS + "…"
-    assert sql_of(None) == ""
+def test_truncates_long_sql(caplog: pytest.LogCaptureFixture) -> None:
+    slow(TransactionRequest([Statement("x" * 3000, None)], 0, None))  # type: ignore[arg-type]
+    assert caplog.messages == [f"slow statement: {'x' * metrics.MAX_SQL_CHARACTERS}…"]
+
+
+def test_comment_in_script_does_not_expose_a_later_literal() -> None:
+    body = encode([Statement("A -- B", None), Statement("C 'one\ntwo'", None)])
+    write = Write(CommandKind.WRITE, body, None, work=Work.SCRIPT)  # type: ignore[arg-type]
+    assert sql_of(write) == "A; C ?"
+
+
+@pytest.mark.parametrize(("execution_ms", "is_blocked"), [(20, True), (2_900, False)])
+def test_slow_log_separates_waiting_from_execution(
+    execution_ms: int,
+    is_blocked: bool,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(metrics, "perf_counter", lambda: 10.0)
+    request_metrics = RequestMetrics()
+    request_metrics.set_slow_ms(1)
+    request_metrics.now_ms, request_metrics.blocker = lambda: 5_000, ("sleeper", 7.05)
+    step = TransactionRequest([Statement("A", None)], 0, None)  # type: ignore[arg-type]
+    step.started_ms = 5_000 - execution_ms
+    request_metrics.completed.append((Kind.STEP, 7.0, Outcome.DONE, step, 0, 2_000, 5, CLIENT, ""))
+    request_metrics.record_completed()
+    (record,) = caplog.records
+    about = record.about  # type: ignore[attr-defined]
+    assert (about["wait_ms"], about["execution_ms"]) == (3_000 - execution_ms, execution_ms)
+    assert ("sleeper" in record.getMessage()) == is_blocked

@@ -114,7 +114,7 @@ class FakeOpenRequests:
         self.responses = queue()
         self.closed: list[int] = []
 
-    def done(self, request: int, outcome: Outcome) -> None:
+    def done(self, request: int, outcome: Outcome, response: object = 0) -> None:
         self.closed.append(request)
 
     def leader_address(self) -> str:

@@ -107,6 +107,22 @@ class Admin(AdminServicer):
         self._server.term += 1
         return admin_pb2.TransferResponse(leader=self._server.leader)
 
+    async def Statements(self, _: Any, context: Any) -> Any:
+        scan = {"sql": "SELECT * FROM t WHERE b = ?", "calls": 2, "total_ms": 90, "scans": ["t"]}
+        lookup = {"sql": "SELECT * FROM t WHERE a = ?", "calls": 500, "total_ms": 50}
+        missing = {"node_id": 3, "address": "n3:4001", "problem": "did not respond"}
+        report = {"since": "2026-05-01T09:30:00Z", "missing": [missing]}
+        return to_message(admin_pb2.StatementsResponse, report | {"statements": [scan, lookup]})
+
+    async def Activity(self, _: Any, context: Any) -> Any:
+        waiting = {
+            "id": 4307868943,
+            "kind": "statement",
+            "state": "waiting",
+            "sql": "DELETE FROM t",
+        }
+        return to_message(admin_pb2.ActivityResponse, {"activities": [waiting]})
+
     async def Unlock(self, _: Any, context: Any) -> Any:
         holder, self._server.lock_holder = self._server.lock_holder, None
         return admin_pb2.UnlockResponse(rolled_back=holder)

@@ -6,8 +6,9 @@ the same audit records are written.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from datetime import UTC, datetime
+from functools import partial
 from time import monotonic
 from typing import Annotated, Any, Final
 
@@ -30,6 +31,9 @@ from raftsql.backup.archiver import Archiver, run_in_daemon
 from raftsql.backup.encryption import IdentityRequired
 from raftsql.session.metrics import shortened
 from raftsql_proto import admin_pb2
+from raftsql_shell import statistics
+from raftsql_shell.messages import to_dict
+from raftsql_shell.output import CommandError
 
 MAX_WRITES: Final = 50
 """Maximum number of writes to list from the archive."""
@@ -45,7 +49,7 @@ class MemberBody(msgspec.Struct):
 
 
 class UnlockBody(msgspec.Struct):
-    transaction: Annotated[int, msgspec.Meta(ge=1, lt=1 << 53)]
+    id: Annotated[int, msgspec.Meta(ge=1, lt=1 << 53)]
 
 
 async def _call(request: ConsoleRequest, name: str, message: Any) -> Any:
@@ -74,11 +78,41 @@ async def remove(request: ConsoleRequest) -> Response:
 
 
 async def unlock(request: ConsoleRequest) -> Response:
-    """Roll back the given transaction if it still holds the write lock."""
-    message = admin_pb2.UnlockRequest(transaction=request.body.transaction)
-    response = await _call(request, "Unlock", message)
-    outcome = "was rolled back" if response.HasField("rolled_back") else "has already ended"
-    return JsonResponse({"text": f"the transaction {outcome}"})
+    """Cancel the given statement or transaction if it is still running."""
+    response = await _call(request, "Unlock", admin_pb2.UnlockRequest(id=request.body.id))
+    return _outcome(partial(statistics.describe_unlock, to_dict(response), request.body.id))
+
+
+async def reset_statements(request: ConsoleRequest) -> Response:
+    response = await _call(request, "ResetStatements", admin_pb2.ResetStatementsRequest())
+    database = request.console.host.authenticator.database
+    return _outcome(partial(statistics.describe_reset, to_dict(response), database))
+
+
+def _outcome(describe: Callable[[], str]) -> Response:
+    try:
+        return JsonResponse({"text": describe()})
+    except CommandError as error:
+        return JsonResponse({"text": str(error)})
+
+
+async def statements(request: ConsoleRequest) -> Response:
+    """Return the statement statistics, with the same notes as `raftsql statements` prints."""
+    report = to_dict(await _call(request, "Statements", admin_pb2.StatementsRequest()))
+    for statement in report["statements"]:
+        statement["notes"] = list(statistics.notes(statement))
+    return _report(report, "statements")
+
+
+async def activity(request: ConsoleRequest) -> Response:
+    report = to_dict(await _call(request, "Activity", admin_pb2.ActivityRequest()))
+    return _report(report, "activities")
+
+
+def _report(report: statistics.Report, items: str) -> Response:
+    for item in report[items]:
+        item["short_sql"] = statistics.abbreviated(item["sql"])
+    return JsonResponse(report | {"warning": statistics.partial_warning(report) or None})
 
 
 async def snapshot(request: ConsoleRequest) -> Response:

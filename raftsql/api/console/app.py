@@ -109,6 +109,9 @@ ROUTES: Final = (
     Route("POST", "/api/actions/unlock", ADMIN, admin.unlock, admin.UnlockBody),
     Route("POST", "/api/actions/snapshot", ADMIN, admin.snapshot),
     Route("POST", "/api/actions/verify", ADMIN, admin.verify),
+    Route("POST", "/api/actions/reset-statements", ADMIN, admin.reset_statements),
+    Route("GET", "/api/statements", ADMIN, admin.statements),
+    Route("GET", "/api/activity", ADMIN, admin.activity),
     Route("GET", "/api/backup", ADMIN, admin.backup),
     Route("GET", "/api/archive", ADMIN, admin.archive),
 )

@@ -206,12 +206,13 @@ def _databases(local: NodeStatus, fresh: Mapping[int, NodeStatus]) -> list[dict[
         by_node = {node: report[own.id] for node, report in reports.items() if own.id in report}
         latest = max(by_node.values(), key=lambda d: (d.term, not d.problem))
         problems = [f"node {node}: {d.problem}" for node, d in by_node.items() if d.problem]
+        blocked = ["writes are blocked"] if any(d.blocked_writes for d in by_node.values()) else []
         return {
             "name": own.name,
             "leader": latest.leader,
             "ready_nodes": len(by_node) - len(problems),
             "size_bytes": latest.size_bytes,
-            "problem": "; ".join(problems) or None,
+            "problem": "; ".join(problems + blocked) or None,
         }
 
     return list(map(describe, local.databases))
@@ -262,6 +263,8 @@ def alerts(
             messages.append(f"node {node} has stopped: {status.failure}")
         elif not status.ready and leader:
             messages.append(f"node {node} is not ready: {status.unready_reason}")
+        if status.blocked_writes:
+            messages.append("writes are blocked; the Statements view shows what is running")
         if (status.last_verify or {}).get("equal") is False:
             messages.append("the replicas have diverged; run `raftsql verify` for details")
         if failure := (status.archive or {}).get("failure"):

@@ -1,4 +1,4 @@
-"""The `raftsql.v1.Admin` gRPC service: status, metrics, membership, backup and restore.
+"""The `raftsql.v1.Admin` gRPC service: status, statistics, membership, backup and restore.
 
 Any node accepts every call. A follower forwards the calls that only the leader can serve.
 """
@@ -8,10 +8,12 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, aclosing, nullcontext
 from functools import partial, wraps
+from operator import attrgetter
 from typing import Any, TypeVar
 
 import msgspec
 
+from raftsql.api.grpc.statements import Reporter, summed
 from raftsql.api.redaction import redact_status
 from raftsql.api.status import NodeStatus
 from raftsql.auth.authenticator import NODE, Authenticator, CallRejected
@@ -30,6 +32,8 @@ from raftsql.raft.membership import Change, DemoteMember, PromoteMember, RemoveM
 from raftsql.raft.messages import NO_NODE
 from raftsql.raft.ready import ProposalDropped
 from raftsql.replica.database import Database, RequestError
+from raftsql.session.activity import ActivityMonitor, State
+from raftsql.session.client_service import ClientService
 from raftsql.sql.access import Role
 from raftsql.sql.classify import Mode
 from raftsql.sql.commands import ErrorCode
@@ -95,6 +99,7 @@ class AdminService(LeaderService):
         self._restores: Restores | None = None
         self._verified: dict[str, Any] | None = None
         self.metrics: Callable[[], str] | None = None
+        self.clients: ClientService | None = None
         self.changing_member: MemberGuard = lambda change, force: nullcontext()
         """Given a change and the request's `force`, returns the context in which to make it."""
 
@@ -194,15 +199,66 @@ class AdminService(LeaderService):
             raise CallRejected(f"leadership transfer to node {target} timed out")
         return admin_pb2.TransferResponse(leader=group.leader)
 
-    @on_leader(repeatable=False)  # A repeated call could roll back another transaction.
-    async def Unlock(self, request: admin_pb2.UnlockRequest) -> admin_pb2.UnlockResponse:
-        database, holder = self.running, self._describe().write_lock_holder
-        was_aborted = database.unlock(
-            "an administrator rolled it back to release the write lock", request.transaction
+    async def Statements(self, request: object, context: Context) -> admin_pb2.StatementsResponse:
+        metrics = self.attached(self.clients).request_metrics
+        metrics.record_completed()
+        local = partial(self._reporter().statements, metrics.statements)
+        parts, missing = await self.ask_all("Statements", request, local)
+        return admin_pb2.StatementsResponse(
+            statements=summed(statement for part in parts for statement in part.statements),
+            since=min((part.since for part in parts), key=attrgetter("seconds")),
+            missing=missing,
         )
-        return to_message(
-            admin_pb2.UnlockResponse, {"rolled_back": holder if was_aborted else None}
-        )
+
+    async def ResetStatements(
+        self, request: object, context: Context
+    ) -> admin_pb2.ResetStatementsResponse:
+        async def local() -> None:
+            self.attached(self.clients).request_metrics.statements.reset()
+
+        _, missing = await self.ask_all("ResetStatements", request, local)
+        return admin_pb2.ResetStatementsResponse(missing=missing)
+
+    async def Activity(self, request: object, context: Context) -> admin_pb2.ActivityResponse:
+        async def local() -> admin_pb2.ActivityResponse:
+            activities = await self._reporter().activities(self._monitor.activities())
+            return admin_pb2.ActivityResponse(activities=activities)
+
+        parts, missing = await self.ask_all("Activity", request, local)
+        activities = [activity for part in parts for activity in part.activities]
+        activities.sort(key=attrgetter("seconds"), reverse=True)
+        return admin_pb2.ActivityResponse(activities=activities, missing=missing)
+
+    async def Unlock(
+        self, request: admin_pb2.UnlockRequest, context: Context
+    ) -> admin_pb2.UnlockResponse:
+        local = partial(self._cancel, request.id)
+        if not request.id:  # The call is not repeatable, because the next holder would match too.
+            return await self.lead(context, "Unlock", request, local, MAX_CHANGE_SECONDS)
+        parts, missing = await self.ask_all("Unlock", request, local)
+        matches = (part for part in parts if part.ListFields())
+        return next(matches, admin_pb2.UnlockResponse(missing=missing))
+
+    async def _cancel(self, number: int) -> admin_pb2.UnlockResponse:
+        """Cancel this node's activity with the ID `number`, or the lock's holder if it is 0."""
+        holder = self._describe().write_lock_holder
+        wanted = number or (holder and holder.transaction)
+        activity = next((each for each in self._monitor.activities() if each.id == wanted), None)
+        if activity is None or activity.state is State.COMMITTING:
+            return admin_pb2.UnlockResponse()
+        self._monitor.cancel(activity)
+        if activity.state is State.LOCKING:
+            return to_message(admin_pb2.UnlockResponse, {"rolled_back": holder})
+        (canceled,) = await self._reporter().activities([activity])
+        return admin_pb2.UnlockResponse(canceled=canceled)
+
+    @property
+    def _monitor(self) -> ActivityMonitor:
+        return self.attached(self.attached(self.clients).activity)
+
+    def _reporter(self) -> Reporter:
+        user = self._authenticator.user_of(CALL.get().caller)
+        return Reporter(self.running, 0 if user is None else user.number)
 
     @on_leader()
     async def Clock(self, request: admin_pb2.ClockRequest) -> admin_pb2.ClockResponse:

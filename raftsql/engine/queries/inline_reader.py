@@ -56,6 +56,8 @@ CHECK_STEPS: Final = 100
 _TOO_LARGE: Final = apsw.SQLITE_TOOBIG, apsw.SQLITE_NOMEM
 """The errors for a value that is too large. SQLite reports NOMEM for a column's default."""
 
+_COMPLEX: Final = "has a subquery, a view or other complex SQL"
+
 
 class _QueryBudget:
     """The work that the running query may still do."""
@@ -120,8 +122,8 @@ class InlineReader(Reader):
         for the current schema."""
         self._expensive_tables: set[str] = set()
         self._has_large_schema = False
-        self._is_expensive = False
-        """Whether the authorizer has found that the running query is not plain."""
+        self.detour = ""
+        """The reason why the latest query is not plain, for operators, or an empty string."""
         self.connection.set_progress_handler(self._budget.spend_steps, CHECK_STEPS)
 
     def try_read(
@@ -134,21 +136,24 @@ class InlineReader(Reader):
     ) -> Page | Failed | None:
         """Return the complete result of a query, or None if it is not plain or exceeds one page."""
         if self._has_large_schema or not self._has_plain_text(sql):
+            self.detour = "the schema is very large" if self._has_large_schema else _COMPLEX
             return None
-        self._is_expensive = False
+        self.detour = ""
         self._budget.start()
         try:
             result = self.first(sql, parameters, counters, PageLimits(max_rows), permissions)
         except ReadCancelled:
+            self.detour = "reads many rows or takes long"
             return None
         finally:
             self._budget.lift()
         if isinstance(result, Failed):
-            return None if self._is_expensive or result.code in _TOO_LARGE else result
-        if result.more is not None:
+            if result.code in _TOO_LARGE:
+                self.detour = "reads a large value"
+        elif result.more is not None:
             result.more.close()
-            return None
-        return result
+            self.detour = "returns many rows"
+        return None if self.detour else result
 
     def _has_plain_text(self, sql: str) -> bool:
         is_plain = self._checked_texts.get(sql)
@@ -187,7 +192,7 @@ class InlineReader(Reader):
     ) -> int:
         if self._internal or self._is_plain_action(action, first or "", second or ""):
             return super()._authorize(action, first, second, schema, by)
-        self._is_expensive = True
+        self.detour = f"calls {second}()" if action == apsw.SQLITE_FUNCTION else _COMPLEX
         return apsw.SQLITE_DENY
 
     def _is_plain_action(self, action: int, table: str, function: str) -> bool:

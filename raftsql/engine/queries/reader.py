@@ -141,6 +141,8 @@ class Page(msgspec.Struct, frozen=True):
 class ServerCursor(ABC):
     """The unfetched rows of a result. An open cursor keeps its read view open."""
 
+    sql: str = ""
+    """The query. The cursor's owner sets this field, to attribute the later pages to the query."""
     began_ms: int | None = None
     """The time in milliseconds at which the client received the first page. The cursor's owner sets
     this field."""

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from raftsql.engine.queries.reader import Page
+from raftsql.engine.queries.reader import ConnectionCounters, Page
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.replica.requests import CommandReply, Read, RequestError, RequestStage, Write
 from raftsql.sql.commands import CommandKind, Consistency, ErrorCode, Settings
@@ -31,6 +31,8 @@ class FutureReply:
             self.future.set_result((index, payload))
 
     def page(self, page: Page, index: int, age_ms: int) -> None:
+        if page.more is not None:
+            page.more.close()
         self.result(page.rows, index)
 
     def executing(self) -> None:
@@ -96,7 +98,9 @@ class Proposals:
         self._loop.wake()
         if preemption is None:
             return await reply.future
-        timer = self._loop.loop.call_later(preemption.after_seconds, self.unlock, preemption.reason)
+        timer = self._loop.loop.call_later(
+            preemption.after_seconds, self._unlock, preemption.reason
+        )
         try:
             return await reply.future
         finally:
@@ -106,15 +110,24 @@ class Proposals:
         """Return the encoded rows of a query whose consistency doesn't depend on clocks."""
         reply, deadline_ms = FutureReply(), self._deadline_ms(seconds)
         read = Read(sql, list(parameters), reply, Consistency.QUORUM, deadline_ms=deadline_ms)
+        return await self._read(read, reply)
+
+    async def stale_read(self, sql: str, user: int, seconds: float) -> bytes:
+        """Return the encoded rows of a query on this node's current data."""
+        reply, counters = FutureReply(), ConnectionCounters(user=user)
+        deadline_ms = self._deadline_ms(seconds)
+        read = Read(sql, None, reply, Consistency.STALE, counters, deadline_ms=deadline_ms)
+        return await self._read(read, reply)
+
+    async def _read(self, read: Read, reply: FutureReply) -> bytes:
         self._loop.replica.read(read)
         self._loop.wake()
         _, rows = await reply.future
         return rows
 
-    def unlock(self, reason: str, transaction: int = 0) -> bool:
-        holder = self._loop.replica.scheduler.abort_open_transaction(reason, transaction)
+    def _unlock(self, reason: str) -> None:
+        self._loop.replica.scheduler.abort_open_transaction(reason)
         self._loop.wake()
-        return holder is not None
 
     def _deadline_ms(self, seconds: float) -> int:
         return self._loop.now_ms() + int(seconds * 1000) if seconds else 0

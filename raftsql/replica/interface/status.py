@@ -10,7 +10,6 @@ from msgspec import Struct
 from raftsql.raft.messages import NO_NODE
 from raftsql.raft.ready import RoleName, Status
 from raftsql.replica.loop import ReplicaLoop
-from raftsql.replica.write_queue.scheduler import Holder
 from raftsql.sql.commands import USER_SHIFT
 
 
@@ -41,6 +40,7 @@ class WriteLockHolder(Struct):
     blocked_writers: int
     blocked_seconds: float
     statement: str
+    idle_seconds: float = 0.0
 
 
 class DatabaseStatus(Struct, kw_only=True):
@@ -85,7 +85,6 @@ class DatabaseStatus(Struct, kw_only=True):
 def describe(loop: ReplicaLoop) -> DatabaseStatus:
     status, replica, stores = loop.node.status(), loop.replica, loop.stores
     leader = status.membership.members.get(status.leader)
-    holder = replica.scheduler.holder
     return DatabaseStatus(
         node_id=status.node,
         cluster=f"{loop.config.cluster:016x}",
@@ -106,7 +105,7 @@ def describe(loop: ReplicaLoop) -> DatabaseStatus:
         pending_reads=len(replica.reads),
         transactions_open=len(replica.scheduler.transactions),
         transactions_waiting=len(replica.scheduler.waiting),
-        write_lock_holder=_holder(loop, holder) if holder else None,
+        write_lock_holder=write_lock_holder(loop),
         database_bytes=_size(stores.database),
         wal_bytes=stores.machine.wal_bytes,
         journal_bytes=sum(_size(path) for path in stores.datadir.journal.iterdir()),
@@ -146,18 +145,30 @@ def _members(loop: ReplicaLoop, status: Status) -> list[MemberStatus]:
     return members
 
 
-def _holder(loop: ReplicaLoop, holder: Holder) -> WriteLockHolder:
+def activity_id(work: object, began: float) -> int:
+    """Return the ten-digit number by which operators refer to a request or a transaction.
+
+    The number is a hash instead of a counter, so requests pay nothing for it, and the numbers of
+    other nodes and of earlier processes are unrelated.
+    """
+    return 10**9 + hash((id(work), began)) % (9 * 10**9)
+
+
+def write_lock_holder(loop: ReplicaLoop) -> WriteLockHolder | None:
+    if (holder := loop.replica.scheduler.holder) is None:
+        return None
     transaction, hold = holder
     held_ms = loop.node.now - hold.since_ms
     user = loop.machine.access.user_by_number(transaction.settings >> USER_SHIFT)
     return WriteLockHolder(
-        transaction=hold.number,
+        transaction=activity_id(transaction, transaction.began_ms),
         user=user.name if user else None,
         client=transaction.client,
         held_seconds=round(held_ms / 1000, 1),
         blocked_writers=loop.replica.scheduler.blocked_writers,
         blocked_seconds=round(hold.waited_ms / 1000, 1),
         statement=transaction.statement,
+        idle_seconds=round(transaction.idle_ms(loop.node.now) / 1000, 2),
     )
 
 

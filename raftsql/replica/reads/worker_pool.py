@@ -211,6 +211,7 @@ class WorkerPool:
     def submit(self, read: Read) -> None:
         """Run a query. If `read.hold` is set, first open a read view for its transaction."""
         user = read.counters.user
+        read.detour = read.detour or "reads in a transaction"
         if read.hold is not None:
             opened = ReadView(self, user, is_transaction=True)
             if not self._hold(opened):
@@ -294,6 +295,7 @@ class WorkerPool:
         if view.worker is None:
             view.worker = self._idle.popitem()[0] if self._idle else self._start_worker()
         self._running[view.worker], job.started_ms = job, self._now_ms()
+        read.started_ms = job.started_ms
         view.worker.send(request)
 
     def _remove(self, job: _Job) -> None:

@@ -56,8 +56,6 @@ class WriteLock:
         self._queue: deque[Contender] = deque()
         self._next_batch: Contender | None = None
         """The place of the autocommit writes in the queue, or None if they have no place."""
-        self.transaction_turns = 0
-        """The number of times that a transaction has received the lock."""
         self.is_due = False
         """Whether `grant` may have something to do."""
         self.is_closed = False
@@ -109,7 +107,5 @@ class WriteLock:
             contender = self.holder = self._queue.popleft()
             if contender is self._next_batch:
                 self._next_batch = None
-            else:
-                self.transaction_turns += 1
             contender.lock_granted()
         self.is_due = False

@@ -163,16 +163,11 @@ class TransactionScheduler:
         self.reopen()
         self.reset("the node lost leadership")
 
-    def abort_open_transaction(self, reason: str, number: int = 0) -> Holder | None:
-        """Roll back and return the transaction that holds the write lock.
-
-        If `number` is not 0, do nothing unless it matches the holder's serial number.
-        """
-        holder = self.holder
-        if holder is None or number not in (0, holder[1].number):
-            return None
-        holder[0].end(ErrorCode.TRANSACTION_ABORTED, f"the transaction was rolled back: {reason}")
-        return holder
+    def abort_open_transaction(self, reason: str) -> None:
+        """Roll back the transaction that holds the write lock, if there is one."""
+        if (holder := self.holder) is not None:
+            message = f"the transaction was rolled back: {reason}"
+            holder[0].end(ErrorCode.TRANSACTION_ABORTED, message)
 
     def expire(self, now_ms: int) -> None:
         """Roll back the transactions that have timed out or whose clients have stopped waiting."""

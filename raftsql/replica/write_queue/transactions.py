@@ -165,8 +165,6 @@ class TransactionRequest(Struct, eq=False):
 class Hold(Struct):
     """Statistics about one transaction's hold on the write lock."""
 
-    number: int = 0
-    """A serial number that increases each time this node grants the write lock to a transaction."""
     since_ms: int = 0
     counted_ms: int = 0
     waited_ms: int = 0
@@ -492,7 +490,7 @@ class ClientTransaction:
     def lock_granted(self) -> None:
         """Begin or continue the transaction on the writer connection, and run its requests."""
         now_ms = self._node.now
-        self.hold = Hold(self._lock.transaction_turns, since_ms=now_ms, counted_ms=now_ms)
+        self.hold = Hold(since_ms=now_ms, counted_ms=now_ms)
         self.state = State.IDLE
         if self.mode is not Mode.CONCURRENT:
             self._begin_ordinary()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final
 
+from raftsql_shell import statistics
 from raftsql_shell.commands.dispatch import command
 from raftsql_shell.commands.sql import parse_seconds, repeat
 from raftsql_shell.formats import Row
@@ -107,18 +108,54 @@ def transfer(shell: Shell, node: str = "0") -> None:
     _note_left_out(shell, "each database has its own leader")
 
 
-@command(".unlock")
-def unlock(shell: Shell) -> None:
-    """Roll back the transaction that holds the write lock.
+@command(".statements [ORDER|--reset]")
+def statements(shell: Shell, order: str = "total") -> None:
+    """Show which statements take the most time.
 
-    This unblocks other writes. Use `.status` to see which transaction holds the lock.
+    The numbers are summed over all nodes. ORDER is total, calls, mean, max, rows, errors, conflicts
+    or wait. --reset discards the statistics. This command requires the admin role.
     """
-    holder = shell.client.admin.call("Unlock")["rolled_back"]
-    shell.note(
-        f"rolled back: {describe_holder(holder)}"
-        if holder
-        else "no transaction holds the write lock"
-    )
+    admin = shell.client.admin
+    if order == "--reset":
+        shell.note(statistics.describe_reset(admin.call("ResetStatements"), admin.database))
+        return
+    report = admin.call("Statements")
+    ranked = statistics.ranked(report, order)
+    if ranked:
+        shell.table(statistics.STATEMENT_COLUMNS, statistics.statement_rows(ranked))
+    shell.note(statistics.statement_summary(ranked, report["since"], admin.database))
+    if warning := statistics.partial_warning(report):
+        shell.note(warning)
+    _note_left_out(shell, "switch to one with .use")
+
+
+@command(".activity")
+def activity(shell: Shell) -> None:
+    """List the running statements and open transactions.
+
+    Use `.unlock ID` to cancel one. This command requires the admin role.
+    """
+    report = shell.client.admin.call("Activity")
+    if rows := statistics.activity_rows(report):
+        shell.table(statistics.ACTIVITY_COLUMNS, rows, blank=True)
+    else:
+        shell.note(statistics.NO_ACTIVITY)
+    if warning := statistics.partial_warning(report):
+        shell.note(warning)
+    _note_left_out(shell, "switch to one with .use")
+
+
+@command(".unlock [ID]")
+def unlock(shell: Shell, number: str = "0") -> None:
+    """Release the write lock, or cancel a statement or transaction.
+
+    Without ID, this rolls back the transaction that holds the write lock, which unblocks other
+    writes. Use `.activity` to find an ID.
+    """
+    if not number.isdecimal() or len(number) > 16:
+        raise CommandError(f"invalid ID: {number!r}; .activity lists the IDs")
+    report = shell.client.admin.call("Unlock", id=int(number))
+    shell.note(statistics.describe_unlock(report, int(number)))
     _note_left_out(shell, "each database has its own write lock")
 
 

@@ -60,8 +60,8 @@ async def test_actions_report_results_and_errors(tmp_path: Path) -> None:
             response = await browser.post(f"/api/actions/{name}", body)
             assert (response.status, response.kind) == (409, "conflict"), (name, body)
         assert (await browser.post("/api/actions/remove", {"node_id": -1})).kind == "bad_request"
-        large_id = await browser.post("/api/actions/unlock", {"transaction": 1 << 32})
-        assert "already ended" in large_id.json["text"]
+        large_id = await browser.post("/api/actions/unlock", {"id": 1 << 32})
+        assert "already finished" in large_id.json["text"]
         events = (await browser.get("/api/timeline")).json["events"]
         assert any(event["kind"] == "snapshot" for event in events)
         assert any(
@@ -82,13 +82,16 @@ async def test_only_admins_see_details_of_write_lock_holder(tmp_path: Path) -> N
         assert (holder["user"], holder["statement"]) == ("ann", "INSERT INTO t VALUES (1)")
         assert holder["client"].startswith("raftsql-console at ")
         assert (await _lock_holder(ann)).keys() == holder.keys() - {"user", "client", "statement"}
-        body = {"transaction": holder["transaction"]}
+        body = {"id": holder["transaction"]}
         rejected = await ann.post("/api/actions/unlock", body)
         assert rejected.status == 403
+        for path in ("/api/statements", "/api/activity"):
+            assert (await ann.get(path)).status == 403
+            assert "INSERT INTO t VALUES (...)" in str((await root.get(path)).json)
         assert "rolled back" in (await root.post("/api/actions/unlock", body)).json["text"]
-        assert "already ended" in (await root.post("/api/actions/unlock", body)).json["text"]
+        assert "already finished" in (await root.post("/api/actions/unlock", body)).json["text"]
         (end,) = await ann.query("INSERT INTO t VALUES (2)", transaction=name)
-        assert "an administrator rolled it back" in end["error"]["message"]
+        assert "administrator" in end["error"]["message"]
 
 
 async def _lock_holder(browser: Browser) -> Any:

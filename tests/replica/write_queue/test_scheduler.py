@@ -879,14 +879,10 @@ def test_reports_lock_holder(single_node: ReplicaHarness) -> None:
     held = lock_scheduler.holder
     assert held is not None
     transaction, hold = held
-    assert (hold.number, single_node.now - hold.since_ms, hold.waited_ms) == (1, 3_000, 2_000)
+    assert (single_node.now - hold.since_ms, hold.waited_ms) == (3_000, 2_000)
     assert (transaction.settings, transaction.client) == (user, "my-app")
     assert transaction.statement == "DELETE FROM t WHERE y = 'b'"
     assert lock_scheduler.blocked_writers == 2
-    assert lock_scheduler.abort_open_transaction("wrong holder", number=2) is None
-    assert client.state == "idle"
-    assert lock_scheduler.abort_open_transaction("right holder", number=1) == held
-    assert lock_scheduler.holder is None or lock_scheduler.holder[1].number == 2
 
 
 def test_lock_holder_can_be_aborted(leader: ReplicaHarness) -> None:

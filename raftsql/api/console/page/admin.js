@@ -75,7 +75,7 @@ export class Actions {
         + 'owns the transaction receives an error and can retry it.'],
       confirm: 'Roll back transaction',
       danger: true,
-      act: () => act('unlock', { transaction }),
+      act: () => act('unlock', { id: transaction }),
     });
   }
 

@@ -7,6 +7,7 @@ import { clock, closeButtons, fill, h, icon, saveSetting, loadSetting, setText, 
 import { setKeywords } from './editor.js';
 import { SchemaView } from './schema.js';
 import { SqlView } from './sql.js';
+import { StatementsView } from './statements.js';
 
 /**
  * @typedef {object} View
@@ -38,7 +39,7 @@ async function start() {
     sql.open(text);
   });
   sql = new SqlView(me, schema.catalog);
-  views = [new ClusterView(live, me), sql, schema];
+  views = [new ClusterView(live, me), sql, schema, new StatementsView()];
   fill(document.getElementById('views') ?? main, views.map(({ name, title }) =>
     h('a', { href: `#${name}`, 'data-view': name }, title)));
   for (const { element } of views) element.hidden = true;
@@ -348,7 +349,7 @@ function score(text, query) {
 /** @type {[string, [string[], string][]][]} */
 const KEYS = [
   ['Everywhere', [
-    [['1', '2', '3'], 'Show the Cluster, SQL or Schema view'],
+    [['1', '2', '3', '4'], 'Show the Cluster, SQL, Schema or Statements view'],
     [['/', 'Ctrl K'], 'Search tables, views, actions and history'],
     [['?'], 'Show these shortcuts'],
     [['Esc'], 'Close the dialog'],

@@ -17,8 +17,10 @@ import pytest
 from selenium.webdriver.common.keys import Keys
 
 import raftsql
+from raftsql_proto import admin_pb2
 from tests.api.console.browser.chromium import NARROW, PHONE, Browser
 from tests.api.console.browser.nodes import Consoles
+from tests.support.nodes import call_admin
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.nightly]
@@ -148,6 +150,18 @@ def _schema(page: Browser, nodes: Consoles) -> None:
     page.see("4 rows", ".detail .count")
 
 
+def _statements(page: Browser, nodes: Consoles) -> None:
+    call_admin(nodes.url, "ResetStatements", admin_pb2.ResetStatementsRequest())
+    with raftsql.connect(nodes.url) as connection:
+        connection.execute("SELECT title, author FROM book WHERE price < 20").fetchall()
+        for author in range(200):
+            connection.execute("SELECT name FROM author WHERE id = ?", (author % 3,)).fetchall()
+        connection.execute("UPDATE book SET price = 12 WHERE id = 1")
+        page.open(nodes.pages[0], "#statements").see("holding lock", "#activity")
+        page.see("scans all of book", "#statistics")
+        connection.rollback()
+
+
 def _keys(page: Browser, nodes: Consoles) -> None:
     page.open(nodes.pages[0]).see("is the leader in term", "#headline")
     page.press("?")
@@ -181,6 +195,7 @@ VIEWS: dict[str, Callable[[Browser, Consoles], None]] = {
     "completion": _completion,
     "transaction": _transaction,
     "schema": _schema,
+    "statements": _statements,
     "keys": _dark(_keys),
     "phone-cluster": _phone(
         lambda page, nodes: page.open(nodes.pages[0]).see("reachable") and None
@@ -214,7 +229,7 @@ def test_no_unused_screenshots() -> None:
 
 
 @pytest.mark.parametrize("size", [PHONE, NARROW])
-@pytest.mark.parametrize("view", ["#cluster", "#sql", "#schema/book"])
+@pytest.mark.parametrize("view", ["#cluster", "#sql", "#schema/book", "#statements"])
 def test_no_horizontal_overflow_on_phone(
     view: str, size: tuple[int, int], browser: Browser, nodes: Consoles
 ) -> None:
@@ -228,7 +243,7 @@ def test_no_horizontal_overflow_on_phone(
         assert browser.horizontal_overflow() <= 0
 
 
-@pytest.mark.parametrize("view", ["#cluster", "#sql", "#schema/book"])
+@pytest.mark.parametrize("view", ["#cluster", "#sql", "#schema/book", "#statements"])
 def test_every_control_has_accessible_name(view: str, browser: Browser, nodes: Consoles) -> None:
     browser.open(nodes.pages[0], view).find("main .view")
     browser.until(lambda: browser.run("return document.querySelector('.tables li')"), "the tables")

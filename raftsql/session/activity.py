@@ -1,0 +1,162 @@
+"""What a node's clients are doing now: their running statements and open transactions.
+
+Requests record nothing for this purpose. `ActivityMonitor` reads the streams' open requests when an
+operator asks, and samples the write lock a few times per second.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Iterator
+from enum import StrEnum
+from time import perf_counter
+from typing import Final
+
+from msgspec import Struct
+
+from raftsql.replica.database import (
+    ClientTransaction,
+    Database,
+    Read,
+    TransactionRequest,
+    Write,
+    WriteLockHolder,
+    activity_id,
+)
+from raftsql.session.client_stream import ClientStream
+from raftsql.session.metrics import BEGIN, MAX_SQL_CHARACTERS, RequestMetrics, shortened, sql_of
+from raftsql.sql.commands import ErrorCode
+
+log = logging.getLogger("raftsql.slow")
+
+BLOCKED_SECONDS: Final = 1.0
+"""The time after which a write that waits for the write lock counts as blocked."""
+
+MIN_IDLE_SECONDS: Final = 0.1
+"""The shortest pause of a lock holder that the statistics count. Shorter pauses are the ordinary
+round trips of a transaction."""
+
+
+class State(StrEnum):
+    """What a statement or a transaction is doing. See `ActivityState` in admin.proto."""
+
+    RUNNING = "running"
+    WAITING = "waiting"
+    COMMITTING = "committing"
+    OPEN = "open"
+    LOCKING = "locking"
+
+
+class Activity(Struct):
+    """A running statement or an open transaction."""
+
+    id: int
+    state: State
+    seconds: float
+    stream: ClientStream
+    work: Read | Write | TransactionRequest | ClientTransaction
+
+    @property
+    def sql(self) -> str:
+        """The statement, or a transaction's latest one. The text includes literals."""
+        work = self.work
+        return work.statement if isinstance(work, ClientTransaction) else sql_of(work)
+
+
+class BlockedWrites(Struct):
+    """The writers that wait for the write lock, and the longest of their waits."""
+
+    writers: int
+    seconds: float
+
+
+class ActivityMonitor:
+    """Lists and cancels the work of a node's clients, and reports who blocks whom."""
+
+    def __init__(
+        self, database: Database, streams: Collection[ClientStream], metrics: RequestMetrics
+    ) -> None:
+        self._database = database
+        self._streams = streams
+        self._metrics = metrics
+        self.blocked_seconds = 0.0
+        """The total time for which writes have been blocked."""
+        self._holder: WriteLockHolder | None = None
+        """The holder of the write lock at the previous sample."""
+        self._sampled_at = perf_counter()
+
+    def activities(self) -> Iterator[Activity]:
+        """Yield the work of all clients. A forwarded request appears only on the leader."""
+        now, now_ms = perf_counter(), self._database.now_ms()
+        holder = self._database.write_lock_holder()
+        for stream in self._streams:
+            for transaction in stream.transactions.open:
+                number = activity_id(transaction, transaction.began_ms)
+                state = State.LOCKING if holder and holder.transaction == number else State.OPEN
+                seconds = (now_ms - transaction.began_ms) / 1000
+                yield Activity(number, state, seconds, stream, transaction)
+            for request, arrived in stream.requests.running():
+                number = activity_id(request, arrived)
+                yield Activity(number, _state_of(request), now - arrived, stream, request)
+
+    def cancel(self, activity: Activity) -> None:
+        """Roll back a transaction, or interrupt a statement as its own client would."""
+        if isinstance(activity.work, ClientTransaction):
+            reason = "the transaction was rolled back by an administrator"
+            activity.work.end(ErrorCode.TRANSACTION_ABORTED, reason)
+        else:
+            activity.work.cancelled = True
+        self._database.flush()
+
+    def blocked_writes(self) -> BlockedWrites | None:
+        """Return the waiting writers if one of them has waited for BLOCKED_SECONDS."""
+        now, longest = perf_counter(), 0.0
+        for stream in self._streams:
+            for request, arrived in stream.requests.running():
+                if now - arrived < BLOCKED_SECONDS:
+                    break
+                if _state_of(request) is State.WAITING:
+                    longest = max(longest, now - arrived)
+                    break
+        # A request can also wait for an earlier request of its own transaction.
+        writers = self._database.blocked_writers() if longest else 0
+        return BlockedWrites(writers, round(longest, 1)) if writers else None
+
+    def sample(self) -> None:
+        """Account for the time since the previous call. Call this several times per second."""
+        now = perf_counter()
+        elapsed, self._sampled_at = now - self._sampled_at, now
+        if self._database.group.leads and self.blocked_writes():
+            self.blocked_seconds += elapsed
+        previous, holder = self._holder, self._database.write_lock_holder()
+        self._holder = holder
+        if previous is not None and (holder is None or holder.transaction != previous.transaction):
+            self._log_if_long(previous)
+        if holder is None:
+            return
+        if holder.blocked_writers:
+            self._metrics.blocker = holder.client, now
+        if holder.idle_seconds >= MIN_IDLE_SECONDS:
+            row = self._metrics.statements[holder.statement or BEGIN]
+            row.lock_idle_seconds += min(elapsed, holder.idle_seconds)
+
+    def _log_if_long(self, holder: WriteLockHolder) -> None:
+        if holder.held_seconds <= self._metrics.slow_seconds:
+            return
+        about = {
+            "transaction": holder.transaction,
+            "blocked_writers": holder.blocked_writers,
+            "blocked_seconds": holder.blocked_seconds,
+        }
+        user = f" (user {holder.user})" if holder.user else ""
+        log.warning(
+            "%s%s held the write lock for %.1f s; its last statement was: %s",
+            holder.client, user, holder.held_seconds,
+            shortened(holder.statement or BEGIN, MAX_SQL_CHARACTERS), extra={"about": about},
+        )  # fmt: skip
+
+
+def _state_of(request: Read | Write | TransactionRequest) -> State:
+    if isinstance(request, Write) and request.term:
+        return State.COMMITTING
+    return State.RUNNING if isinstance(request, Read) or request.started_ms else State.WAITING

@@ -1,0 +1,135 @@
+"""The table of statement statistics of one node, which has a bounded size.
+
+Statements with the same normalized text share a row. A cache maps the exact text to its row, so a
+repeated statement costs one lookup and is not normalized again. `RequestMetrics` updates the rows.
+"""
+
+from __future__ import annotations
+
+from itertools import chain
+from operator import attrgetter
+from sys import getsizeof
+from typing import Final
+
+from msgspec import Struct
+
+from raftsql.sql.normalize import MAX_EXAMINED_CHARACTERS, normalize
+from raftsql.util.clock import wall_ms
+
+MAX_ROWS: Final = 1_000
+"""Maximum number of rows in the table."""
+
+MAX_ROW_BYTES: Final = 6 << 20
+"""Maximum total size of the rows' texts."""
+
+MAX_CACHE_BYTES: Final = 2 << 20
+"""Maximum size of the cache of exact texts."""
+
+MAX_TEXT_CHARACTERS: Final = 16 << 10
+"""Maximum length of a text that is cached, or kept as a row's example."""
+
+MAX_WORK: Final = 200_000
+"""The number of characters that may be normalized in one step of the event loop, which takes up to
+0.1 s. Thousands of long statements can end together, for example at a common deadline."""
+
+OTHERS: Final = "(other statements)"
+"""The row for the statements beyond MAX_WORK."""
+
+_CACHE_ENTRY_BYTES: Final = 64
+
+_KEPT_FRACTION: Final = 0.75
+"""The part of a full table that an eviction keeps."""
+
+
+class StatementRow(Struct, eq=False, gc=False):
+    """The totals of the statements that have the same normalized text."""
+
+    sql: str
+    example: str
+    """The exact text of one statement, from which to find the query plan, or "" if that text is
+    too long. It contains literals, so it must never leave the node."""
+    calls: int = 0
+    rows: int = 0
+    errors: int = 0
+    conflicts: int = 0
+    seconds: float = 0.0
+    max_seconds: float = 0.0
+    lock_wait_ms: int = 0
+    lock_idle_seconds: float = 0.0
+    """The time after the statement for which a client held the write lock and sent nothing."""
+    detours: int = 0
+    """The number of calls that missed the fast path."""
+    detour: str = ""
+    """The reason for the latest of these calls."""
+    used: float = 0.0
+    """The time of the latest call, from `perf_counter`."""
+
+    @property
+    def size_bytes(self) -> int:
+        return getsizeof(self.sql) + getsizeof(self.example)
+
+
+class StatementTable(dict[str, StatementRow]):
+    """`table[sql]` returns the row for the exact text of a statement, and adds it if necessary.
+
+    The dictionary itself is the cache. `rows` has the whole table.
+    """
+
+    def __init__(self) -> None:
+        self.rows: dict[str, StatementRow] = {}
+        """The rows by their normalized text."""
+        self.since_ms = wall_ms()
+        """The time of the last reset, in milliseconds since the Unix epoch."""
+        self.work = 0
+        """The work of normalizing since the owner last set this to 0."""
+        self._row_bytes = self._cache_bytes = 0
+
+    def reset(self) -> None:
+        self._keep({})
+        self.since_ms = wall_ms()
+
+    def __missing__(self, sql: str) -> StatementRow:
+        if self.work >= MAX_WORK:
+            return self.rows.setdefault(OTHERS, StatementRow(OTHERS, ""))
+        normalized, is_short = normalize(sql), len(sql) <= MAX_TEXT_CHARACTERS
+        # Skipping a value or a list takes about a tenth of the time per character.
+        self.work += len(normalized) + min(len(sql), MAX_EXAMINED_CHARACTERS) // 10
+        row = self.rows.get(normalized)
+        if row is None:
+            if len(self.rows) >= MAX_ROWS or self._row_bytes >= MAX_ROW_BYTES:
+                self._evict()
+            row = self.rows[normalized] = StatementRow(normalized, sql if is_short else "")
+            self._row_bytes += row.size_bytes
+        if is_short:
+            if self._cache_bytes >= MAX_CACHE_BYTES:
+                self._clear_cache()
+            self[sql] = row
+            self._cache_bytes += getsizeof(sql) + _CACHE_ENTRY_BYTES
+        return row
+
+    def _evict(self) -> None:
+        """Keep equal shares of the most frequent, the most expensive and the most recent rows.
+
+        The share for recent rows gives a new statement time to become one of the others.
+        """
+        rankings = [
+            sorted(self.rows.values(), key=attrgetter(name), reverse=True)
+            for name in ("calls", "seconds", "used")
+        ]
+        kept: dict[str, StatementRow] = {}
+        free_bytes = _KEPT_FRACTION * MAX_ROW_BYTES
+        for row in dict.fromkeys(chain.from_iterable(zip(*rankings, strict=True))):
+            free_bytes -= row.size_bytes
+            if len(kept) >= _KEPT_FRACTION * MAX_ROWS or free_bytes < 0:
+                break
+            kept[row.sql] = row
+        self._keep(kept)
+
+    def _keep(self, rows: dict[str, StatementRow]) -> None:
+        self.rows = rows
+        self._row_bytes = sum(row.size_bytes for row in rows.values())
+        self._clear_cache()
+
+    def _clear_cache(self) -> None:
+        self.clear()
+        self._cache_bytes = 0

@@ -1,0 +1,159 @@
+"""The tables of statement statistics and of activity, for the shell and the admin commands."""
+
+from __future__ import annotations
+
+import textwrap
+from collections.abc import Iterator
+from operator import itemgetter
+from typing import Any, Final, TypeAlias
+
+from raftsql_shell.formats import Row
+from raftsql_shell.output import CommandError, pluralize
+from raftsql_shell.reports import describe_holder
+
+Report: TypeAlias = dict[str, Any]
+"""A response or one of its items. The fields are documented in admin.proto."""
+
+SORT_KEYS: Final = {
+    "total": "total_ms",
+    "calls": "calls",
+    "mean": "mean_ms",
+    "max": "max_ms",
+    "rows": "rows",
+    "errors": "errors",
+    "conflicts": "conflicts",
+    "wait": "lock_wait_ms",
+}
+"""The orders of the statistics, each with the field that it compares."""
+
+STATEMENT_COLUMNS: Final = (
+    "calls", "total ms", "mean ms", "max ms", "rows", "errors", "conflicts", "wait ms", "statement",
+    "notes",
+)  # fmt: skip
+
+ACTIVITY_COLUMNS: Final = ("id", "kind", "state", "seconds", "node", "user", "client", "statement")
+
+MAX_SHOWN: Final = 20
+"""The number of statements in the table. JSON output has all of them."""
+
+SQL_WIDTH: Final = 60
+"""The width at which a table wraps a statement."""
+
+MAX_SQL_CHARACTERS: Final = 160
+"""The length beyond which a statement is shortened."""
+
+NO_ACTIVITY: Final = "no statement is running, and no transaction is open"
+
+_STATES: Final = {"waiting": "waiting for lock", "locking": "holding lock"}
+
+
+def ranked(report: Report, order: str) -> list[Report]:
+    """Return the statements in descending order. Raises CommandError if `order` is unknown."""
+    if order not in SORT_KEYS:
+        raise CommandError(f"unknown order: {order!r}; use one of {', '.join(SORT_KEYS)}")
+    return sorted(report["statements"], key=itemgetter(SORT_KEYS[order]), reverse=True)
+
+
+def _shown(statements: list[Report]) -> list[Report]:
+    """Return the first statements, and those that cost little but delay others with the lock."""
+    idle = [each for each in statements[MAX_SHOWN:] if each["lock_idle_ms"] >= 1_000]
+    return statements[:MAX_SHOWN] + idle[:MAX_SHOWN]
+
+
+def statement_rows(statements: list[Report]) -> list[Row]:
+    """Return STATEMENT_COLUMNS for the first statements."""
+    return [
+        (
+            s["calls"], round(s["total_ms"], 1), round(s["mean_ms"], 2), round(s["max_ms"], 1),
+            s["rows"], s["errors"], s["conflicts"], round(s["lock_wait_ms"]),
+            abbreviated(s["sql"]), "; ".join(notes(s)),
+        )
+        for s in _shown(statements)
+    ]  # fmt: skip
+
+
+def notes(statement: Report) -> Iterator[str]:
+    """Yield what may be wrong with a statement."""
+    if statement["scans"]:
+        yield f"scans all of {', '.join(statement['scans'])}"
+    calls = statement["slow_path_calls"]
+    if calls > statement["calls"] / 10:  # Any statement takes the slow path occasionally.
+        yield f"slow path in {pluralize(calls, 'call')}: {statement['slow_path_reason']}"
+    if seconds := round(statement["lock_idle_ms"] / 1000, 1):
+        yield f"clients were then idle for {seconds} s, holding the write lock"
+
+
+def abbreviated(sql: str) -> str:
+    """Shorten a long statement, first by leaving out its columns, which ORMs list in full."""
+    if len(sql) > MAX_SQL_CHARACTERS and sql[:7].upper() == "SELECT " and " FROM " in sql:
+        sql = f"{sql[:7]}…{sql[sql.index(' FROM ') :]}"
+    half = MAX_SQL_CHARACTERS // 2
+    return sql if len(sql) <= MAX_SQL_CHARACTERS else f"{sql[: half - 1]}…{sql[-half:]}"
+
+
+def folded(rows: list[Row]) -> Iterator[Row]:
+    """Make statement rows narrow: wrap the SQL, and put the notes below it instead of beside it."""
+    for *numbers, sql, remarks in rows:
+        first, *others = textwrap.wrap(str(sql), SQL_WIDTH) or [""]
+        yield *numbers, first
+        for line in others + [f"! {note}" for note in str(remarks).split("; ") if note]:
+            yield *[None] * len(numbers), line
+
+
+def statement_summary(statements: list[Report], since: str, database: str) -> str:
+    """Return the line below the table, which says what the table includes."""
+    shown = len(_shown(statements))
+    count = pluralize(len(statements), "statement")
+    if shown < len(statements):
+        count = f"{shown} of {count}"
+    time = since[:19].replace("T", " ")
+    return f"{count} in database {database} since {time} UTC; local reads are not included"
+
+
+def activity_rows(report: Report) -> list[Row]:
+    return [
+        (
+            a["id"], a["kind"], _STATES.get(a["state"], a["state"]), a["seconds"], a["node_id"],
+            a["user"], a["client"], abbreviated(a["sql"]),
+        )
+        for a in report["activities"]
+    ]  # fmt: skip
+
+
+def missing_nodes(report: Report) -> str:
+    """Name the nodes that a response lacks, or return an empty string."""
+    return "; ".join(
+        f"node {node['node_id']} at {node['address']} {node['problem']}"
+        for node in report["missing"]
+    )
+
+
+def partial_warning(report: Report) -> str:
+    """Return a warning if a node is missing from the response, or else an empty string."""
+    missing = missing_nodes(report)
+    return missing and f"warning: the results are partial: {missing}"
+
+
+def describe_reset(report: Report, database: str) -> str:
+    """Describe the outcome of a reset. Raises CommandError if a node kept its statistics."""
+    if missing := missing_nodes(report):
+        raise CommandError(f"the statistics were reset on only some nodes: {missing}")
+    return f"the statistics of database {database} were reset"
+
+
+def describe_unlock(report: Report, number: int) -> str:
+    """Describe what Unlock did for the ID `number`. Raises CommandError if the ID had no match."""
+    if holder := report["rolled_back"]:
+        return f"rolled back: {describe_holder(holder)}"
+    if activity := report["canceled"]:
+        action = "rolled back" if activity["kind"] == "transaction" else "canceled"
+        text = f"{action}: {activity['kind']} {activity['id']} after {activity['seconds']} s"
+        return f"{text} ({activity['client']}) {abbreviated(activity['sql'])}".rstrip()
+    if not number:
+        return "no transaction holds the write lock"
+    if missing := missing_nodes(report):
+        raise CommandError(f"{number} is not running on the nodes that responded, but {missing}")
+    raise CommandError(
+        f"statement or transaction {number} has already finished, is being committed, or belongs"
+        " to another database; nothing was canceled"
+    )
