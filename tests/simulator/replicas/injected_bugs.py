@@ -131,6 +131,13 @@ def _responds_after_executing(
 _executed = WriteBatcher._executed
 
 
+def _ignores_unapplied_log(self: WriteBatcher) -> bool:
+    return not self._commits or _can_execute.__get__(self)
+
+
+_can_execute = WriteBatcher.__dict__["can_execute"]
+
+
 def _does_nothing(*_: object, **__: object) -> None:
     return None
 
@@ -262,7 +269,7 @@ BUGS: dict[str, Patch] = {
     ),
     "a deposed leader does not roll back": (PendingCommits, "discard", _does_nothing),
     "a new leader executes before it has applied its log": (
-        WriteBatcher, "can_execute", property(lambda _: True),
+        WriteBatcher, "can_execute", property(_ignores_unapplied_log),
     ),
     "a failure is not logged for its session": (Pipeline, "append", _forgets_failures),
     "a stale read reports the wrong age": (PendingReads, "age_ms", _is_always_fresh),
@@ -282,18 +289,20 @@ def injected(name: str) -> Iterator[None]:
 
 
 KNOWN_SEEDS: dict[str, int] = {
-    "only a transaction's last read is validated": 5,
+    "only a transaction's last read is validated": 2,
+    "a concurrent transaction commits on the plain path without comparing its results": 1,
     "a retried write is applied again": 5,
-    "a write with an unknown outcome is reported as failed": 10,
-    "a COMMIT is acknowledged before a majority has it": 42,
+    "a write with an unknown outcome is reported as failed": 15,
+    "a COMMIT is acknowledged before a majority has it": 2,
     "a new leader executes before it has applied its log": 7,
     "a write is acknowledged before it is committed": 5,
-    "a transaction's reads are not validated against a batch in flight": 7,
-    "the chunks of a deposed leader are applied": 6,
-    "a node that copied an entry counts toward the majority": 12,
-    "a snapshot from the leader overwrites a stuck node": 3,
-    "a stuck node with a longer log never campaigns": 10,
-    "a stuck leader keeps its leadership": 10,
+    "a deposed leader does not roll back": 7,
+    "a transaction's reads are not validated against a batch in flight": 9,
+    "the chunks of a deposed leader are applied": 3,
+    "a node that copied an entry counts toward the majority": 9,
+    "a snapshot from the leader overwrites a stuck node": 2,
+    "a stuck node with a longer log never campaigns": 131,
+    "a stuck leader keeps its leadership": 39,
 }
 """A seed that is known to detect each of these bugs. `find_bug` tries the known seed first."""
 
