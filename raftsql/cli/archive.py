@@ -29,7 +29,7 @@ from raftsql.backup.archive import (
 )
 from raftsql.backup.signing import ArchiveKey
 from raftsql.cli.backup_files import identity_flag
-from raftsql.databases.catalog import Entry, decode_catalog
+from raftsql.databases.catalog import Catalog, Entry, decode_catalog
 from raftsql.engine.files.backup import remove_internals
 from raftsql.engine.files.snapshot import open_immutable
 from raftsql.engine.sqlite import system_tables
@@ -71,8 +71,13 @@ class Rebuilt(NamedTuple):
 
     path: Path
     access: Access
-    databases: list[Entry]
+    catalog: Catalog
     """The other databases. Only `main` lists them."""
+
+    @property
+    def databases(self) -> list[Entry]:
+        ready = [entry for entry in self.catalog.entries.values() if entry.is_ready]
+        return sorted(ready, key=lambda entry: entry.name)
 
 
 def point_in_time_flags(parser: argparse.ArgumentParser, *, required: bool) -> None:
@@ -155,6 +160,13 @@ def location_of(root: str, database: Entry) -> str:
     return f"{root.rstrip('/')}/{DIRECTORY}/{database.name}-{database.id}"
 
 
+def archived_databases(root: str) -> list[Entry]:
+    """Return the databases that have a directory under `root`, from any cluster and any time."""
+    names = files.destination(f"{root.rstrip('/')}/{DIRECTORY}").list_directories()
+    matches = [_DATABASE_ARCHIVE.fullmatch(f"{DIRECTORY}/{name}") for name in names]
+    return [Entry(match[1], match[2], slot=0) for match in matches if match]
+
+
 def check_owner(location: str, database: str) -> None:
     """Raise CommandError unless a location holds the archive of `database`."""
     owner, _ = _owner_of(location)
@@ -163,9 +175,8 @@ def check_owner(location: str, database: str) -> None:
     problem = f"{location} is the archive of the database {owner}, not of {database}"
     if owner != MAIN:
         raise CommandError(f"{problem}; put {owner} in the URL, and omit --all")
-    parent = f"{location.rstrip('/')}/{DIRECTORY}"
-    locations = [f"{parent}/{name}" for name in files.destination(parent).list_directories()]
-    listing = "".join(f"\n  {each}" for each in locations if _owner_of(each)[0] == database)
+    candidates = [each for each in archived_databases(location) if each.name == database]
+    listing = "".join(f"\n  {location_of(location, each)}" for each in candidates)
     hint = f", or pass one of these to --from:{listing}" if listing else ""
     raise CommandError(f"{problem}; restore every database with --all{hint}")
 
@@ -279,4 +290,4 @@ def rebuilt_backup(archive: Archive, point: PointInTime, directory: Path) -> Ite
             access = system_tables.access(connection)
             catalog = decode_catalog(system_tables.metadata(connection))
         remove_internals(path)
-        yield Rebuilt(path, access, [entry for entry in catalog.entries.values() if entry.is_ready])
+        yield Rebuilt(path, access, catalog)

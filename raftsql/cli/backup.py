@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import signal
 import sys
 import time
@@ -22,7 +23,7 @@ from typing import Any, Final
 import apsw
 
 from raftsql.api.status import printable_line
-from raftsql.backup import encryption, files
+from raftsql.backup import encryption, files, manifest
 from raftsql.backup.archive import (
     END_OF_TIME_MS,
     ArchiveError,
@@ -47,6 +48,7 @@ from raftsql.cli.backup_files import (
     download,
     identity_flag,
     local_path,
+    note,
     size_and_time,
     write_backup,
 )
@@ -237,6 +239,10 @@ def _restore(admin: AdminClient, options: argparse.Namespace) -> int:
         raise CommandError("--exclude requires --all")
     if has_point:
         return _restore_point(admin, options)
+    if os.path.isdir(options.file):
+        raise CommandError(f"{options.file} is a directory; to restore all databases, add --all")
+    if any((Path(options.file).parent / name).exists() for name in manifest.NAMES):
+        note("this file has no users; `restore --all` restores its whole directory, with the users")
     with local_path(options.file) as stored, decrypted(stored, options.file, options) as path:
         check_closed(path)
         _check_header(path, options.file)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import shutil
+import sys
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, nullcontext
 from pathlib import Path
@@ -34,6 +35,11 @@ def _syncing(parts: Iterator[Any], path: Path) -> Iterator[Any]:
         for part in parts:
             yield part
             syncer.sync_if_due()
+
+
+def note(text: str) -> None:
+    """Print something that the operator should know, apart from the command's result."""
+    print(f"note: {text}", file=sys.stderr)
 
 
 def size_and_time(size_bytes: int, seconds: float) -> str:

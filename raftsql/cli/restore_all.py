@@ -25,7 +25,7 @@ from typing import Any, Final
 import msgspec
 from blake3 import blake3
 
-from raftsql.cli.backup_files import size_and_time
+from raftsql.cli.backup_files import note, size_and_time
 from raftsql.cli.database import CHANGE_SECONDS
 from raftsql.cli.restore_sources import Source, from_archive, from_directory
 from raftsql.databases.catalog import MAX_DATABASES
@@ -59,11 +59,11 @@ def restore_all(main: AdminClient, options: argparse.Namespace) -> int:
         _check_capacity(main, sources, existing)
         if not options.yes:
             _confirm([source.name for source in sources if source.name in existing])
-        if needs_admin:
-            add = {"password": password, "role": "ROLE_ADMIN"}
-            main.call("Change", user=TEMPORARY_ADMIN, add=add)
-            main = main.as_user(TEMPORARY_ADMIN, password)
         try:
+            if needs_admin:
+                add = {"password": password, "role": "ROLE_ADMIN"}
+                main.call("Change", user=TEMPORARY_ADMIN, add=add)
+                main = main.as_user(TEMPORARY_ADMIN, password)
             restored = _restore(main, sources, existing, options)
         except CommandError as error:
             raise type(error)(f"{error}\n{_INCOMPLETE}") from error
@@ -91,12 +91,14 @@ def _log_in(main: AdminClient, password: str) -> tuple[AdminClient, dict[str, in
 
     try:
         return main, sizes(main)
-    except Unauthenticated:
+    except Unauthenticated as error:
         if password:
             with suppress(Unauthenticated):  # An interrupted restore may have left its admin.
                 temporary = main.as_user(TEMPORARY_ADMIN, password)
                 return temporary, sizes(temporary)
-        raise
+        raise CommandError(
+            f"{error}. If this backup was restored before, log in as one of its admins"
+        ) from error
 
 
 def _needs_admin(main: AdminClient, sources: list[Source]) -> bool:
@@ -179,11 +181,11 @@ def _replace_users(admin: AdminClient, source: Source) -> int:
     admin.call("ImportUsers", accounts=accounts)
     after = _export_users(admin)
     if removed := sorted(before.keys() - after.keys() - {TEMPORARY_ADMIN}):
-        _note(f"removed users of {source.name} that the backup lacks: {', '.join(removed)}")
+        note(f"removed users of {source.name} that the backup lacks: {', '.join(removed)}")
     kept = [name for name, user in saved.items() if after.get(name) != msgspec.structs.asdict(user)]
     for name in kept:
         reason = "it runs this restore" if source.name == MAIN else "it is an admin of main"
-        _note(f"user {name} of {source.name} keeps its current password and role, because {reason}")
+        note(f"user {name} of {source.name} keeps its current password and role, because {reason}")
     return len(saved) - len(kept)
 
 
@@ -195,15 +197,11 @@ def _user_names(admin: AdminClient) -> list[str]:
     return [user["user"] for user in admin.call("List")["users"]]
 
 
-def _note(text: str) -> None:
-    print(f"note: {text}", file=sys.stderr)
-
-
 def _report(
     restored: list[dict[str, Any]], left_out: list[str], seconds: float, options: argparse.Namespace
 ) -> None:
     if left_out:
-        _note(f"these databases were not restored: {', '.join(left_out)}")
+        note(f"these databases were not restored: {', '.join(left_out)}")
     if options.json:
         result = {"databases": restored, "left_out": left_out, "seconds": round(seconds, 3)}
         print(json.dumps(result))

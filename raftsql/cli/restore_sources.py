@@ -25,6 +25,8 @@ from raftsql.backup.manifest import SavedDatabase, SavedUser
 from raftsql.cli.archive import (
     Now,
     OpenArchive,
+    Rebuilt,
+    archived_databases,
     check_owner,
     list_clusters,
     location_of,
@@ -32,8 +34,7 @@ from raftsql.cli.archive import (
     rebuilt_backup,
     wait_until_archived,
 )
-from raftsql.cli.backup_files import decrypted, local_path
-from raftsql.databases.catalog import Entry
+from raftsql.cli.backup_files import decrypted, local_path, note
 from raftsql.engine.files import restore
 from raftsql.sql.access import Access
 from raftsql_common.routing import MAIN
@@ -113,10 +114,20 @@ def from_archive(stack: ExitStack, main: AdminClient, options: argparse.Namespac
     """Rebuild the databases that existed at `options.at`. `stack` deletes the temporary files."""
     root = _open_root(main, options)
     with _reading(MAIN):
-        first, entries = _rebuild(stack, MAIN, root, options.at)
-    _check_excluded([entry.name for entry in entries], options)
+        first, rebuilt = _rebuild(stack, MAIN, root, options.at)
+    names = [entry.name for entry in rebuilt.databases]
+    _check_excluded(names, options)
+    # The archive of `main` may have ended early, and would then lack the newest databases.
+    others = [
+        e.name for e in archived_databases(root.location) if e.id not in rebuilt.catalog.dropped
+    ]
+    if unknown := sorted(set(others) - set(names)):
+        note(
+            f"the archive also contains {', '.join(unknown)}, which main did not list at that time"
+            " and which is therefore left out"
+        )
     sources = [first]
-    for entry in sorted(entries, key=lambda entry: entry.name):
+    for entry in rebuilt.databases:
         if entry.name not in options.exclude:
             with _reading(entry.name):
                 opened = open_archive(location_of(root.location, entry), entry.id, options)
@@ -139,10 +150,16 @@ def _open_root(main: AdminClient, options: argparse.Namespace) -> OpenArchive:
         cluster = cluster or (None if is_now and set(list_clusters(location)) - {own} else own)
     elif cluster is None:
         starts = {c: min(f.clock_ms for f in found) for c, found in list_clusters(location).items()}
-        usable = [c for c, at in starts.items() if at <= options.at and not (is_now and c == own)]
+        usable = [each for each, start in starts.items() if start <= options.at]
+        if is_now and len(usable) > 1 and own in usable:
+            usable.remove(own)
         cluster = usable[0] if len(usable) == 1 else None
     check_owner(location, MAIN)
     if cluster == own:
+        if is_now:
+            note(
+                "this is the cluster's own archive; for a lost cluster, check --from and --cluster"
+            )
         for database in main.call("ListDatabases")["databases"]:
             if database["name"] not in options.exclude:
                 wait_until_archived(main.for_database(database["name"]), options.at)
@@ -151,7 +168,7 @@ def _open_root(main: AdminClient, options: argparse.Namespace) -> OpenArchive:
 
 def _rebuild(
     stack: ExitStack, name: str, opened: OpenArchive, at_ms: int
-) -> tuple[Source, list[Entry]]:
+) -> tuple[Source, Rebuilt]:
     archive = opened.archive
     point = archive.point_at_time(at_ms)
     rebuilt = stack.enter_context(rebuilt_backup(archive, point, Path(gettempdir())))
@@ -159,7 +176,7 @@ def _rebuild(
     users = _decrypt_users(rebuilt.access, opened)
     required_login = rebuilt.access.is_enabled or _had_users_later(opened, point)
     source = Source(name, rebuilt.path, users, f"the archived state at {point}", required_login)
-    return source, rebuilt.databases
+    return source, rebuilt
 
 
 def _had_users_later(opened: OpenArchive, point: PointInTime) -> bool:

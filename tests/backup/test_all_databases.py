@@ -17,6 +17,7 @@ from pyrage.x25519 import Identity
 
 import raftsql
 from raftsql.backup import files
+from raftsql.backup.manifest import decode_manifest
 from raftsql.cli import backup_all, restore_all
 from raftsql.cli.main import INTERRUPTED, main
 from raftsql_shell.admin import AdminClient
@@ -100,6 +101,9 @@ def test_backup_has_private_sqlite_file_for_each_database(old: Old) -> None:
         assert query_file(plain / f"{name}.db", "SELECT * FROM t") == [(name,)]
     for path in (plain, encrypted, *plain.iterdir(), *encrypted.iterdir()):
         assert path.stat().st_mode & 0o077 == 0
+    for database in decode_manifest((plain / "manifest.json").read_bytes(), "the manifest"):
+        content = (plain / database.file).read_bytes()
+        assert not any(user.name.encode() in content for user in database.users)
     assert all(path.read_bytes().startswith(b"age-") for path in encrypted.iterdir())
 
 
@@ -157,6 +161,16 @@ def test_restore_keeps_the_operator_and_names_what_it_left_out(old: Old, tmp_pat
         assert "removed users of main that the backup lacks: orders-app" in result.err
         assert sorted(names(url)) == ["extra", "main", "orders"]
         assert query(url_of(nodes, "orders-app", "orders"), "SELECT * FROM t") == [("orders",)]
+
+
+def test_restore_names_archived_databases_that_main_did_not_list(old: Old, tmp_path: Path) -> None:
+    with new_cluster(tmp_path) as nodes:
+        add_user(nodes.url, "root", "admin")
+        source = from_archive(old.directory / "saved", old.directory, old.before_users)
+        result = nodes.run("restore", "--all", *source, url=url_of(nodes))
+        assert result.code == 0
+        assert "also contains billing, orders" in result.err
+        assert_closed(nodes, "main")
 
 
 def test_restore_keeps_connections_of_unchanged_users(old: Old) -> None:
