@@ -380,8 +380,8 @@ def _verify(admin: AdminClient, options: argparse.Namespace) -> int:
         print(json.dumps(report | ({"left_out": others} if others else {}), indent=2))
     else:
         _print_verify(report)
-        for note in only_main(others, "omit --file to verify all"):
-            print(note)
+        for line in only_main(others, "omit --file to verify all"):
+            print(line)
     if not report["equal"] or not report.get("file", {}).get("equal", True):
         return DIFFERENT
     return 0 if report["complete"] else INCOMPLETE
