@@ -222,3 +222,12 @@ def test_script_is_atomic(url: str) -> None:
         connection.executescript("BEGIN; INSERT INTO once VALUES(3); COMMIT; PRAGMA foreign_keys=0")
         assert connection.execute("SELECT a FROM once").fetchall() == [(1,), (3,)]
         assert connection.execute("PRAGMA foreign_keys").fetchone() == (0,)
+
+
+@pytest.mark.parametrize("is_managed", [False, True])
+def test_write_that_starts_with_with_begins_transaction_only_for_framework(
+    table: raftsql.Connection, is_managed: bool
+) -> None:
+    table._set_managed(is_managed)
+    table.execute("WITH new(a) AS (VALUES (1)) INSERT INTO t(a) SELECT a FROM new")
+    assert table.in_transaction == is_managed
