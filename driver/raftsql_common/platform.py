@@ -32,14 +32,15 @@ DEFAULT_EDITOR: Final = "notepad" if IS_WINDOWS else "vi"
 
 # Clocks.
 
-_MONOTONIC_CLOCK: Final = getattr(time, "CLOCK_UPTIME_RAW", getattr(time, "CLOCK_MONOTONIC", None))
-"""The clock that `time.monotonic` reads on macOS or Linux. Windows has neither."""
 
-monotonic: Final[Callable[[], float]] = (
-    partial(time.monotonic)
-    if sys.platform == "win32" or _MONOTONIC_CLOCK is None
-    else partial(time.clock_gettime, _MONOTONIC_CLOCK)
-)
+def _real_clock() -> Callable[[], float]:
+    clock = getattr(time, "CLOCK_UPTIME_RAW", getattr(time, "CLOCK_MONOTONIC", None))
+    if sys.platform != "win32" and clock is not None:  # `time.monotonic` reads the same clock.
+        return partial(time.clock_gettime, clock)
+    return partial(time.monotonic)  # freezegun replaces only module attributes.
+
+
+monotonic: Final = _real_clock()
 """`time.monotonic` for clients. An application's tests may stop that clock with freezegun or
 time-machine, which would disable every timeout. Neither library replaces this one."""
 
