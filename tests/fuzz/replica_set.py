@@ -21,6 +21,7 @@ from raftsql.engine.apply import StateMachine
 from raftsql.engine.errors import Detour
 from raftsql.engine.queries.reader import Page
 from raftsql.engine.statements.interrupt import Check
+from raftsql.engine.transactions.large_results import LargeResult
 from raftsql.engine.transactions.ordinary import OpenTransaction
 from raftsql.engine.writes import plain
 from raftsql.engine.writes.pipeline import Executed
@@ -166,6 +167,11 @@ class ReplicaSet:
             self.replicate()
             result = transaction.change_settings(settings) or transaction.execute(
                 statement, clock_ms=clock_ms, seed=seed, check=self._timeout(checks)
+            )
+        if isinstance(result, LargeResult):
+            rows = [list(row) for _, page in result.pages() for row in decode_rows(page)]
+            return Done(
+                result.changes, transaction.counters.last_insert_rowid, result.columns, rows
             )
         if isinstance(result, Failed) and result.ended:
             self.roll_back()
