@@ -48,13 +48,14 @@ from raftsql.replica.write_queue.proposer import Proposer
 from raftsql.sql.commands import REQUIRED_CLUSTER_VERSION, CommandKind, ErrorCode, encode_command
 
 MAX_BATCH_MS: Final = 50
-"""Time for which the general path executes one batch, in milliseconds.
+"""Time for which each path executes one batch, in milliseconds.
 
-Writes that have not started by then are requeued.
+Writes that have not started by then are requeued. This is well below `MAX_PLAIN_SECONDS`, so that a
+long queue of quick writes doesn't count as a slow job.
 """
 
 _WRITES_PER_CHECK: Final = 16
-"""Number of plain writes between two checks of a batch's memory. Each result is small."""
+"""Number of plain writes between two checks of a batch's time and memory. Each result is small."""
 
 _SHARES_BATCH: Final = "shares a batch with a statement that is not plain"
 
@@ -182,7 +183,9 @@ class WriteBatcher:
                     raise Detour(write.detour or "was canceled")
                 write.started_ms = plain.started_ms
                 commands.append(plain.execute(write, clock_ms, io.seed()))
-                if len(commands) % _WRITES_PER_CHECK == 0 and pipeline.is_full:
+                if len(commands) % _WRITES_PER_CHECK == 0 and (
+                    pipeline.is_full or io.now_ms() > plain.started_ms + MAX_BATCH_MS
+                ):
                     return
 
     def _execute(
@@ -226,6 +229,8 @@ class WriteBatcher:
             check = StatementCheck(write, io.now_ms, io.watch_disk())
             check.extend(-write.spent_ms)
             commands.append(pipeline.execute(write, clock_ms=clock_ms, seed=io.seed(), check=check))
+        if not pipeline.executed:  # The plain path may have begun a SQLite transaction.
+            pipeline.unwind()
 
     def _executed(self, batch: _Batch, commands: list[Executed | None]) -> None:
         if batch is not self._batch:

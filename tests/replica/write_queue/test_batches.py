@@ -103,6 +103,13 @@ def test_read_does_not_wait_for_long_write_or_membership_change_behind_it(
     assert (writing.done.changes, changed) == (1, [None])
 
 
+def test_batch_of_abandoned_writes_leaves_no_transaction_open(leader: ReplicaHarness) -> None:
+    reply = leader.write(INSERT, 1, cancelled=True)
+    leader.settle()
+    assert reply.error_code is ErrorCode.CANCELLED
+    assert not leader.io.machine.in_transaction
+
+
 def test_write_that_times_out_while_executing_is_not_logged(leader: ReplicaHarness) -> None:
     last = leader.node.log.last
     leader.io.database_paused = True

@@ -99,6 +99,13 @@ def test_slow_statement_leaves_event_loop_for_a_while(node: ReplicaHarness, call
     assert node.rows("SELECT DISTINCT y FROM t") == [[PENALTY_RUNS + 2]]
 
 
+def test_long_batch_ends_before_it_exceeds_the_budget(node: ReplicaHarness, calls: Calls) -> None:
+    calls.duration_ms = 2
+    replies = [node.write(UPDATE) for _ in range(TOO_SLOW_MS)]
+    assert calls.during(node.settle) == (len(replies), 0)
+    assert node.rows("SELECT y FROM t") == [[len(replies)]]
+
+
 @pytest.mark.parametrize("concurrent", [False, True])
 def test_transaction_keeps_its_earlier_writes(
     node: ReplicaHarness, calls: Calls, concurrent: bool
