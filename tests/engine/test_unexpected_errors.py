@@ -9,28 +9,38 @@ from pathlib import Path
 import apsw
 import pytest
 
+from raftsql.engine.errors import Detour
 from raftsql.engine.queries.reader import Page
 from raftsql.sql.commands import Done, Failed, Statement
 from raftsql_common.frames import MAX_ERROR_CHARACTERS
 from tests.engine.transactions.test_transaction import ON, Pair, pair
-from tests.support.engine import CLOCK_MS, TIMED_OUT, Harness, execute, request
+from tests.support.engine import (
+    CLOCK_MS,
+    TIMED_OUT,
+    Harness,
+    execute,
+    is_plain,
+    make_plan,
+    plain_path,
+    request,
+)
 from tests.support.readers import Readers
 
 __all__ = ["pair"]
 
 BROKEN = (
     "CREATE TABLE broken(a, b)",
-    "CREATE INDEX i ON broken(a) WHERE sin(a) > 0",
+    "CREATE INDEX i ON broken(a) WHERE abs(a) > 0",
     "INSERT INTO broken VALUES (1, 2)",
 )
-QUERY = "SELECT b FROM broken WHERE a = 1 AND sin(a) > 0"
+QUERY = "SELECT b FROM broken WHERE a = 1 AND abs(a) > 0"
 WRITE = f"INSERT INTO u {QUERY}"
 
 
 def break_index(path: Path) -> None:
     """Leave an index entry for a deleted row. All pages keep valid checksums."""
     with closing(apsw.Connection(str(path))) as connection:
-        connection.create_scalar_function("sin", lambda _: -1, 1, deterministic=True)
+        connection.create_scalar_function("abs", lambda _: -1, 1, deterministic=True)
         connection.execute("DELETE FROM broken WHERE rowid = 1")
 
 
@@ -46,7 +56,7 @@ def is_corrupt(result: object) -> bool:
     return isinstance(result, Failed) and result.code & 0xFF == apsw.SQLITE_CORRUPT
 
 
-@pytest.mark.parametrize("query", [QUERY.replace("sin(a) > 0", "1"), QUERY], ids=["scan", "index"])
+@pytest.mark.parametrize("query", [QUERY.replace("abs(a) > 0", "1"), QUERY], ids=["scan", "index"])
 def test_query_fails_only_if_it_uses_inconsistent_index(broken: Pair, query: str) -> None:
     with closing(Readers(broken.leader.path)) as readers:
         assert is_corrupt(readers.read(query)) == (query == QUERY)
@@ -73,6 +83,17 @@ def test_error_aborts_transaction(broken: Pair, sql: str) -> None:
     assert is_corrupt(failed)
     assert failed.ended
     assert broken.leader.sql("INSERT INTO u VALUES (2)") == Done(1, 1)
+
+
+def test_plain_query_does_not_affect_uncommitted_write(broken: Pair) -> None:
+    leader, machine = broken.leader, broken.leader.machine
+    entry = leader.log.sql("INSERT INTO u VALUES (1)", on=machine)
+    make_plan(machine, Statement(QUERY))
+    assert is_plain(machine, QUERY)
+    transaction = machine.begin_transaction(ON)
+    with pytest.raises(Detour):
+        transaction.execute_plain(plain_path(machine), Statement(QUERY), CLOCK_MS, 1)
+    assert leader.apply(entry) == Done(1, 1)
 
 
 def test_reindex_repairs_index(broken: Pair) -> None:

@@ -175,7 +175,9 @@ class PlainPath:
             is_own_fault = isinstance(error, apsw.ConstraintError) or not plan.is_cacheable
             if not is_own_fault:
                 plan.penalty_runs = PENALTY_RUNS
-            if not (effects.is_query and connection.in_transaction):
+            # After SQLITE_CORRUPT, SQLite rejects all writes until the transaction ends.
+            is_usable = connection.in_transaction and not isinstance(error, apsw.CorruptError)
+            if not (effects.is_query and is_usable):
                 self.pipeline.unwind()
             raise Detour(FAILS if is_own_fault else OVER_BUDGET) from error
         if changed.rejection is not None or self._check_disk(False) is not None:
