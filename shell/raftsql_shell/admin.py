@@ -222,7 +222,8 @@ class AdminClient:
     def verify(self, seconds: float = VERIFY_SECONDS) -> dict[str, Any]:
         """Compare the data on all nodes, waiting at most `seconds` for the slowest node."""
         timeout_ms = int(seconds * 1000)
-        return self.call("Verify", seconds=seconds + 5, timeout_ms=timeout_ms)
+        # A node that forwards a call keeps a tenth of the call's time for itself.
+        return self.call("Verify", seconds=1.2 * seconds + 5, timeout_ms=timeout_ms)
 
     def snapshot(self, node: str = "") -> dict[str, Any]:
         """Take a snapshot on a node, or on the first node that responds."""

@@ -44,6 +44,9 @@ MAX_CHANGE_SECONDS = 10.0
 MAX_MEMBER_SECONDS = 25.0
 """Maximum time to check the databases, change a member, and wait until they have followed."""
 
+RESPONSE_SECONDS = 3.0
+"""The time for the leader's response to arrive after a request's own timeout has expired."""
+
 MAX_TRANSFER_SECONDS = 5.0
 
 MAX_REPAIR_SECONDS = 25.0
@@ -69,7 +72,8 @@ def on_leader(
         @wraps(serve)
         async def wrapper(service: AdminService, request: Request, context: Context) -> Response:
 
-            limit = getattr(request, "timeout_ms", 0) / 1000 or seconds
+            timeout_ms = getattr(request, "timeout_ms", 0)
+            limit = timeout_ms / 1000 + RESPONSE_SECONDS if timeout_ms else seconds
             local = partial(serve, service, request)
             return await service.lead(
                 context, serve.__name__, request, local, limit, repeatable=repeatable
