@@ -39,6 +39,7 @@ from raftsql.raft.membership import PromoteMember
 from raftsql.raft.messages import NodeId
 from raftsql.replica.database import Database, RequestError
 from raftsql.server.node import NodeServer
+from raftsql.storage.journal import SEGMENT_BYTES
 from raftsql.util.clock import until
 from raftsql_common.routing import MAIN
 from raftsql_proto import admin_pb2
@@ -56,8 +57,8 @@ JOIN_SECONDS: Final = 30.0
 MIN_BYTES_PER_SECOND: Final = 5 << 20
 """The slowest transfer of a clone to the other nodes that is waited for."""
 
-EMPTY_BYTES: Final = 16 << 20
-"""The disk space that an empty database takes, because its journal is preallocated."""
+EMPTY_BYTES: Final = 2 * SEGMENT_BYTES
+"""The disk space for an empty database: one journal segment, and another in the reserve."""
 
 SETTLE_SECONDS: Final = 8.0
 """Maximum time to wait for the effects of a change that will complete by itself."""

@@ -173,7 +173,6 @@ class ReplicaLoop:
 
     def start(self) -> None:
         sys.setswitchinterval(SWITCH_SECONDS)
-        self.disk_space.refresh()
         self._sweep()
         self.sweep.start()
         self.maintenance.start()
@@ -304,6 +303,7 @@ class ReplicaLoop:
     # Periodic work.
 
     def _sweep(self) -> None:
+        self.disk_space.refresh()
         self.replica.expire()
         self.repair.read_ahead()
         self.read_executor.expire()
@@ -317,7 +317,6 @@ class ReplicaLoop:
         self.wake()
 
     def _maintain(self) -> None:
-        self.disk_space.refresh()
         # The leader refreshes too, so that it knows the age of its data after losing leadership.
         self.replica.reads.refresh_commit_index()
         self._session_expiry.check(now_ms())

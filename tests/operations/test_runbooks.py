@@ -13,6 +13,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -253,7 +254,8 @@ def test_disk_full(tmp_path: Path, disks: list[Path]) -> None:
     with Tenants(tmp_path, "--min-free-bytes", str(RESERVE)) as tenants:
         tenants.set_up()
         call(tenants.url_of(""), "CreateDatabase", name="unused")
-        assert not error_of(tenants, "orders", "CREATE TABLE spare(x)")
+        for name in USERS:
+            assert not error_of(tenants, name, "CREATE TABLE spare(x)")
         pids = pids_of(tenants)
 
         # Each of these writes would fit alone, but together they exceed the disks.
@@ -261,6 +263,15 @@ def test_disk_full(tmp_path: Path, disks: list[Path]) -> None:
         with ThreadPoolExecutor() as threads:
             errors = threads.map(lambda name: error_of(tenants, name, large, rows), USERS)
             assert all("disk_shares" in error for error in errors)
+
+        # Small writes are too short to be checked while they run.
+        def fill(name: str) -> None:
+            sql, rows = "INSERT INTO spare VALUES (?)", [(bytes(400_000),)] * 2_000
+            with tenants.connect(name) as connection, pytest.raises(raftsql.Error, match="is full"):
+                list(map(partial(connection.execute, sql), rows))
+
+        with ThreadPoolExecutor() as threads:
+            list(threads.map(fill, USERS))
 
         def is_rejected() -> bool:
             for disk in disks:  # The rejected writes release their space gradually.
@@ -274,10 +285,10 @@ def test_disk_full(tmp_path: Path, disks: list[Path]) -> None:
         operator = tenants.operator()
         (snapshot,) = operator.run_all(steps("disk-full", "raftsql snapshot"))
         assert snapshot.stdout.count("compacted") == 4
-        assert not error_of(tenants, "orders", "DELETE FROM spare")
+        assert not error_of(tenants, "orders", "DELETE FROM spare WHERE rowid = 1")
         operator.run_all(["raftsql database drop unused --yes"])
         for disk in disks:
-            (disk / "other-data").unlink()
+            subprocess.run(["mount", "-o", "remount,size=900M", disk], check=True)
         for name in USERS:
             sql = "UPDATE account SET cents = 1"
             wait_until(lambda: not error_of(tenants, name, sql), "writes to resume")  # noqa: B023

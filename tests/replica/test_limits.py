@@ -16,6 +16,7 @@ from raftsql.replica.files import disk_space
 from raftsql.replica.files.disk_space import DiskSpace
 from raftsql.replica.requests import StatementLimits
 from raftsql.sql.commands import ErrorCode, Failed
+from raftsql.storage import journal
 from tests.support.running_replica import running
 
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)"
@@ -98,7 +99,8 @@ def test_running_write_must_stay_within_its_databases_share(
     may_use_reserve: bool,
     fails: bool,
 ) -> None:
-    disk = SimpleNamespace(total=10_000 * MIB, free=free_before * MIB)
+    for_journals = 3 * journal.SEGMENT_BYTES
+    disk = SimpleNamespace(total=10_000 * MIB, free=free_before * MIB + for_journals)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
     monkeypatch.setattr(disk_space, "SAMPLE_SECONDS", 0)
     node: Any = SimpleNamespace(low_on_disk=False, disks_are_full=False)

@@ -29,6 +29,7 @@ from raftsql.engine.errors import disk_full
 from raftsql.engine.statements.interrupt import DiskCheck
 from raftsql.raft.node import Node
 from raftsql.sql.commands import Failed
+from raftsql.storage import journal
 
 log = logging.getLogger("raftsql.replica")
 
@@ -57,6 +58,7 @@ class DiskSpace:
         self.shares = 1
         """The number of databases that may each be executing a large write at the same time."""
         self.reserve_bytes = 0
+        self._last_reserve_bytes = 0
         self.free_bytes = 0
         self._wal_bytes = 0
         self._available_bytes = 0
@@ -66,7 +68,11 @@ class DiskSpace:
 
     def _measure(self) -> None:
         disk = shutil.disk_usage(self._database.parent)
-        self.reserve_bytes = min(self.min_free_bytes, disk.total // 5)
+        configured = min(self.min_free_bytes, disk.total // 5)
+        # The journal of every other database may allocate a whole segment at any moment.
+        for_others = (self.shares - 1) * journal.SEGMENT_BYTES
+        self.reserve_bytes = configured + for_others
+        self._last_reserve_bytes = configured // LAST_RESERVE_DIVISOR + for_others
         self.free_bytes = disk.free
         self._wal_bytes = wal_file_bytes(self._database)
         self._available_bytes = disk.free - self._wal_bytes
@@ -107,7 +113,7 @@ class DiskSpace:
             available = self._available_bytes
             most_available = max(most_available, available)
             smallest_wal = min(smallest_wal, self._wal_bytes)
-            floor = self.reserve_bytes // (LAST_RESERVE_DIVISOR if may_use_reserve else 1)
+            floor = self._last_reserve_bytes if may_use_reserve else self.reserve_bytes
             if available < floor and most_available - available >= SMALL_WRITE_BYTES:
                 return disk_full(
                     f"the statement would leave less than {floor >> 20} MiB free on the leader",
