@@ -198,8 +198,9 @@ def test_clock_skew(tmp_path: Path) -> None:
                 node.directory.with_suffix(".skew").write_text(str(seconds))
             wait_until(lambda: all(is_ahead(tenants, name) for name in USERS), "a frozen clock")
         operator = tenants.operator()
-        shown, reset = operator.run_all(steps("clock-skew", "raftsql clock", "raftsql clock --set"))
-        assert (shown.stdout.count(" s ahead"), reset.stdout.count("not ahead")) == (3, 3)
+        show, reset = steps("clock-skew", "raftsql clock", "raftsql clock --set")
+        wait_until(lambda: operator.run(show).stdout.count(" s ahead") == 3, "a new comparison")
+        assert operator.run_all([reset])[0].stdout.count("not ahead") == 3
         assert not any(is_ahead(tenants, name) for name in USERS)
         tenants.check()
 
