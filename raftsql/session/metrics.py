@@ -187,10 +187,11 @@ class RequestMetrics:
                     row.errors += 1
             elif isinstance(response, int):
                 row.rows += response
-            elif (counts := _decode_counts(response)).rows:
-                row.rows += len(counts.rows)
-            elif counts.changes > 0:
-                row.rows += counts.changes
+            elif 0 < response[2] < 0x80:  # The third byte is `Done.changes`, if that is small.
+                row.rows += response[2]
+            else:
+                counts = _decode_counts(response)
+                row.rows += len(counts.rows) if counts.rows else max(counts.changes, 0)
             if type(request) is Read:
                 continue
             if request.started_ms > queued_ms:

@@ -6,12 +6,11 @@ repeated statement costs one lookup and is not normalized again. `RequestMetrics
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from itertools import chain
 from operator import attrgetter
 from sys import getsizeof
 from typing import Final
-
-from msgspec import Struct
 
 from raftsql.sql.normalize import MAX_EXAMINED_CHARACTERS, normalize
 from raftsql.util.clock import wall_ms
@@ -41,7 +40,8 @@ _KEPT_FRACTION: Final = 0.75
 """The part of a full table that an eviction keeps."""
 
 
-class StatementRow(Struct, eq=False, gc=False):
+@dataclass(eq=False, slots=True)  # Python updates slots much faster than the fields of a Struct.
+class StatementRow:
     """The totals of the statements that have the same normalized text."""
 
     sql: str

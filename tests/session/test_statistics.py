@@ -43,6 +43,12 @@ def test_counts_calls_rows_and_errors(harness: StreamHarness) -> None:
     assert 0 < select.max_seconds < select.seconds
 
 
+@pytest.mark.parametrize("rows", [0, 127, 128, 300])
+def test_counts_changed_rows(harness: StreamHarness, rows: int) -> None:
+    harness.execute("INSERT INTO s SELECT value FROM json_each(?)", str(list(range(rows))))
+    assert row_of(harness, "INSERT INTO s SELECT value FROM json_each(?)").rows == rows
+
+
 def test_later_pages_add_rows_but_no_calls(harness: StreamHarness) -> None:
     harness.execute("INSERT INTO s VALUES (1), (2), (3)")
     page = harness.request(harness.run("SELECT a FROM s", page_rows=1))
