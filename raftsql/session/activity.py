@@ -60,7 +60,7 @@ class Activity(Struct):
     def sql(self) -> str:
         """The statement, or a transaction's latest one. The text includes literals."""
         work = self.work
-        return work.statement if isinstance(work, ClientTransaction) else sql_of(work)
+        return _latest_statement(work) if isinstance(work, ClientTransaction) else sql_of(work)
 
 
 class BlockedWrites(Struct):
@@ -154,6 +154,10 @@ class ActivityMonitor:
             holder.client, user, holder.held_seconds,
             shortened(holder.statement or BEGIN, MAX_SQL_CHARACTERS), extra={"about": about},
         )  # fmt: skip
+
+
+def _latest_statement(transaction: ClientTransaction) -> str:
+    return transaction.statement or "BEGIN"
 
 
 def _state_of(request: Read | Write | TransactionRequest) -> State:
