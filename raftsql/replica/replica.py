@@ -170,7 +170,7 @@ class Replica:
             write.reply.rejected(ErrorCode.NOT_LEADER, not_leader(self.known_leader))
         else:
             self.writes.enqueue(write)
-            if len(self.writes.queued) == 1:
+            if len(self.writes.queued) == 1:  # Later writes share the first one's place.
                 self.batcher.take_place()
 
     def read(self, read: Read) -> None:

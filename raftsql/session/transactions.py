@@ -222,8 +222,7 @@ class StreamTransactions:
         transaction.timeouts = identity.timeouts(run)
         statements = [] if control is Control.BEGIN else admitted.statements
         step = TransactionRequest(
-            statements, len(run.body),
-            Responder(requests, run.id), requests.deadline_ms(run.timeout_ms),
+            statements, Responder(requests, run.id), requests.deadline_ms(run.timeout_ms),
             StatementLimits(transaction.timeouts.statement_ms, may_use_reserve),
             _changed_settings(transaction.settings, run),
         )  # fmt: skip

@@ -265,7 +265,7 @@ class Simulation:
         first, reply = queries[0], RecordingReply()
         statements: list[Any] = [_statement(query) for query in queries]
         read = Read(first.sql, first.rows[0], reply) if first.is_read else None
-        transaction.execute(TransactionRequest(statements, 100, reply), read)
+        transaction.execute(TransactionRequest(statements, reply), read)
         self.leader.replica.reads.begin()
         return reply
 

@@ -137,7 +137,7 @@ async def test_long_statement_in_transaction_does_not_block_event_loop(tmp_path:
         async def execute(*texts: str) -> tuple[Any, int]:
             reply = FutureReply()
             transaction.execute(
-                TransactionRequest([Statement(text) for text in texts], 100, reply), None
+                TransactionRequest([Statement(text) for text in texts], reply), None
             )
             (_, packed), turns = await turns_of(reply.future)
             return decode_result(packed), turns
@@ -171,12 +171,12 @@ async def test_batch_in_transaction_runs_once_without_blocking(
 
         before = connection.total_changes()
         for number in range(1, 3):
-            batch = TransactionRequest([Batch(many, body)], len(body), FutureReply())
+            batch = TransactionRequest([Batch(many, body)], FutureReply())
             transaction.execute(batch, None)
             result, turns = await execute(batch)
             assert (result.changes, result.last_insert_rowid) == (ROWS, number * ROWS)
             assert turns > TURNS
-        update = TransactionRequest([Statement("UPDATE t SET a = a + 1")], 10, FutureReply())
+        update = TransactionRequest([Statement("UPDATE t SET a = a + 1")], FutureReply())
         transaction.execute(update, None)
         result, turns = await execute(update)
         assert result.changes == 2 * ROWS
@@ -195,7 +195,7 @@ async def test_cancelled_batch_aborts_transaction(tmp_path: Path) -> None:
         endless = "INSERT INTO t WITH RECURSIVE n(i) AS (SELECT ? UNION ALL SELECT i + 1 FROM n)"
         many = Many(f"{endless} SELECT max(i) FROM n", [[n] for n in range(100)])
         reply = RecordingReply()
-        request = TransactionRequest([Batch(many, encode(many))], 100, reply)
+        request = TransactionRequest([Batch(many, encode(many))], reply)
         transaction.execute(request, None)
         solo.replica_loop.wake()
         interrupter = solo.replica_loop.machine.interrupter
@@ -217,7 +217,7 @@ async def test_read_in_write_transaction_can_be_cancelled(
         endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)"
         sql = f"{endless} SELECT max(i) FROM n"
         reply = RecordingReply()
-        request = TransactionRequest([Statement(sql)], 100, reply)
+        request = TransactionRequest([Statement(sql)], reply)
         transaction.execute(request, Read(sql, None, reply))
         solo.replica_loop.wake()
         interrupter = solo.replica_loop.machine.interrupter
@@ -242,7 +242,7 @@ async def test_failed_request_rolls_back_only_its_own_statements(
         ):
             reply = FutureReply()
             transaction.execute(
-                TransactionRequest([Statement(text) for text in texts], 100, reply), None
+                TransactionRequest([Statement(text) for text in texts], reply), None
             )
             result = decode_result((await reply.future)[1])
             assert isinstance(result, Done) is not fails

@@ -163,7 +163,7 @@ async def test_transport_learns_of_membership_change_during_transaction(
         )
         inserted, committed = FutureResponder(), FutureResponder()
         transaction.execute(
-            TransactionRequest([Statement("INSERT INTO t VALUES (1)")], 30, inserted), None
+            TransactionRequest([Statement("INSERT INTO t VALUES (1)")], inserted), None
         )
         await inserted.future
         replica_loop.replica.change(UpdateMember(1, "moved:1"), lambda _: None)
@@ -232,13 +232,13 @@ async def test_error_in_inline_transaction_job_stops_node(
         await node.write("CREATE TABLE t (x)")
         transaction = node.replica_loop.replica.scheduler.begin(Settings(0), mode=Mode.DEFERRED)
         selected, inserted = FutureResponder(), FutureResponder()
-        request = TransactionRequest([Statement("SELECT x FROM t")], 30, selected)
+        request = TransactionRequest([Statement("SELECT x FROM t")], selected)
         transaction.execute(request, Read("SELECT x FROM t", None, selected))
         node.replica_loop.wake()
         await selected.future
         await node.write("INSERT INTO t VALUES (1)")
         monkeypatch.setattr(Log, "slice", broken)
-        transaction.execute(TransactionRequest([Statement("DELETE FROM t")], 30, inserted))
+        transaction.execute(TransactionRequest([Statement("DELETE FROM t")], inserted))
         node.replica_loop.wake()
         with pytest.raises(RequestError):
             await inserted.future
@@ -298,7 +298,7 @@ async def test_evicting_readers_keeps_leadership_and_open_writes(
         await node.write("CREATE TABLE t (x)")
         transaction = replica_loop.replica.scheduler.begin(Settings.FOREIGN_KEYS, mode=mode)
         insert = Statement("INSERT INTO t VALUES (1)")
-        transaction.execute(TransactionRequest([insert], 10, inserted))
+        transaction.execute(TransactionRequest([insert], inserted))
         replica_loop.wake()
         await inserted.future
         term, wal_index = replica_loop.node.term, Path(f"{replica_loop.stores.database}-shm")

@@ -163,7 +163,7 @@ def test_extracts_sql_from_write(kind: CommandKind, work: Work, body: Any, text:
 
 
 def test_truncates_long_sql(caplog: pytest.LogCaptureFixture) -> None:
-    slow(TransactionRequest([Statement("x" * 3000, None)], 0, None))  # type: ignore[arg-type]
+    slow(TransactionRequest([Statement("x" * 3000, None)], None))  # type: ignore[arg-type]
     assert caplog.messages == [f"slow statement: {'x' * metrics.MAX_SQL_CHARACTERS}…"]
 
 
@@ -184,7 +184,7 @@ def test_slow_log_separates_waiting_from_execution(
     request_metrics = RequestMetrics()
     request_metrics.set_slow_ms(1)
     request_metrics.now_ms, request_metrics.blocker = lambda: 5_000, ("sleeper", 7.05)
-    step = TransactionRequest([Statement("A", None)], 0, None)  # type: ignore[arg-type]
+    step = TransactionRequest([Statement("A", None)], None)  # type: ignore[arg-type]
     step.started_ms = 5_000 - execution_ms
     request_metrics.completed.append((Kind.STEP, 7.0, Outcome.DONE, step, 0, 2_000, 5, CLIENT, ""))
     request_metrics.record_completed()

@@ -419,14 +419,12 @@ class Client:
         """The name of the transaction's state."""
         return self.transaction.state.value
 
-    def execute(
-        self, *texts: str, deadline_ms: int = 0, timeout_ms: int = 0, size: int = 10
-    ) -> RecordingReply:
+    def execute(self, *texts: str, deadline_ms: int = 0, timeout_ms: int = 0) -> RecordingReply:
         """Run a statement, or several as one request."""
         reply = RecordingReply()
         statements = [self.harness.statement(sql) for sql in texts]
         limits = StatementLimits(timeout_ms)
-        request = TransactionRequest(statements, size, reply, deadline_ms, limits=limits)
+        request = TransactionRequest(statements, reply, deadline_ms, limits=limits)
         self.transaction.execute(request, None)
         self.harness.replica.advance()
         if self.harness.io.has_jobs:
@@ -438,7 +436,7 @@ class Client:
         reply = RecordingReply()
         read = Read(sql, parameters, reply)
         statement = self.harness.statement(sql, parameters)
-        self.transaction.execute(TransactionRequest([statement], 10, reply), read)
+        self.transaction.execute(TransactionRequest([statement], reply), read)
         self.harness.settle()
         return reply
 

@@ -20,7 +20,7 @@ from typing import Final
 
 import apsw
 
-from raftsql.engine.errors import SQL_ERRORS, StatementFailure, rejected
+from raftsql.engine.errors import BINDING_ERRORS, SQL_ERRORS, StatementFailure, rejected
 from raftsql.engine.sqlite.authorizer import Authorizer
 from raftsql.engine.sqlite.connection import InternalQuery, hide_local_details
 from raftsql.engine.sqlite.schema import added_column_query, defines_indexable_expression
@@ -391,6 +391,8 @@ class Compiler:
         if statement.obstacle is NEW_STATEMENT:
             try:
                 statement.obstacle = self._obstacle(sql, parameters, statement)
+            except BINDING_ERRORS:
+                pass  # The next run may have valid parameters.
             except (*SQL_ERRORS, StatementFailure):  # An optimization must never fail a statement.
                 statement.obstacle = TOO_COMPLEX
 

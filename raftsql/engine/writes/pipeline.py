@@ -332,7 +332,8 @@ class Pipeline:
         If an entry contains any other command, discard all uncommitted work.
         """
         for entry in entries if self.executed or self.transaction else ():
-            if entry.kind != COMMAND:
+            # An apply that has found the database locked is repeated.
+            if entry.kind != COMMAND or entry.index in self.unwound_results:
                 continue
             if not self.executed or entry.payload != self.executed[0].payload:
                 self.discard()

@@ -23,7 +23,7 @@ from typing import Any, Final
 import apsw
 from msgspec import Raw
 
-from raftsql.engine.errors import SQL_ERRORS, Detour
+from raftsql.engine.errors import BINDING_ERRORS, SQL_ERRORS, Detour
 from raftsql.engine.sqlite.authorizer import AuthorizerMode
 from raftsql.engine.statements.compiler import NEW_STATEMENT, CompiledStatement, Tables
 from raftsql.engine.statements.interrupt import PROGRESS_STEPS, DiskCheck
@@ -77,6 +77,9 @@ _SAVEPOINT_PLAN: Final = CompiledStatement(
     is_cacheable=False,
     obstacle="",
 )
+
+_OWN_FAULTS: Final = (apsw.ConstraintError, *BINDING_ERRORS)
+"""The errors that the budget can't cause."""
 
 _PRAGMAS: Final = int(PRAGMA_SETTINGS)
 
@@ -172,7 +175,7 @@ class PlainPath:
         except (*SQL_ERRORS, MemoryError) as error:
             # Even an ordinary error may be due to the budget. For example, SQLite reports a name
             # that exceeds the limit on values as an unknown table.
-            is_own_fault = isinstance(error, apsw.ConstraintError) or not plan.is_cacheable
+            is_own_fault = isinstance(error, _OWN_FAULTS) or not plan.is_cacheable
             if not is_own_fault:
                 plan.penalty_runs = PENALTY_RUNS
             # After SQLITE_CORRUPT, SQLite rejects all writes until the transaction ends.

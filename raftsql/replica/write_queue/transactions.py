@@ -147,8 +147,6 @@ class TransactionRequest(Struct, eq=False):
 
     statements: list[Statement] | list[Batch]
     """The statements to execute. An empty list acquires the write lock and keeps it."""
-    size: int
-    """The size of the request in bytes."""
     reply: Reply
     deadline_ms: int = 0
     limits: StatementLimits = NO_LIMITS
@@ -394,16 +392,13 @@ class ClientTransaction:
         requests."""
         return self._open is not None and not self._open.keeps_lock
 
-    def _try_plain(
+    def _run_plain(
         self,
         request: TransactionRequest | Write,
         job: Callable[[PlainPath], T],
         done: Callable[[T], None],
-    ) -> str:
-        """Run a job on the plain path, and pass its result to `done`.
-
-        Return the reason why the general path must do the work instead, or an empty string.
-        """
+    ) -> None:
+        """Run a job on the plain path, and pass its result to `done`. Raises Detour."""
         io = self._io
 
         def run() -> T:
@@ -413,16 +408,12 @@ class ClientTransaction:
             request.started_ms = plain.started_ms
             return job(plain)
 
-        try:
-            result = io.run_plain(run)
-        except Detour as detour:
-            return detour.reason
+        result = io.run_plain(run)
         self._touched_ms = self._node.now
         try:
             done(result)
         except Exception as error:  # The caller may be a client's stream.
             io.fail(error)
-        return ""
 
     def _submit(self, state: State, job: Callable[[], T], done: Callable[[T], None]) -> None:
         """Enter `state`, run a job in the writer thread, and pass its result to `done`."""
@@ -518,7 +509,9 @@ class ClientTransaction:
         """Begin the transaction, and repeat its reads if other clients have written since."""
         view, request = self._view, self._requests[0]
         if view is None or view.position.index >= self._commits.last_change:
-            if self._try_plain(request, lambda _: self._begin(), self._opened):
+            try:
+                self._run_plain(request, lambda _: self._begin(), self._opened)
+            except Detour:
                 self._submit(State.OPENING, self._begin, self._opened)
             return
         entries, clock_ms = _since(self._node.log, view.position.index), self._proposer.next_clock()
@@ -528,7 +521,9 @@ class ClientTransaction:
             changed = open_.find_changed_plain_read(plain, view.read_set, entries, clock_ms, seed)
             return open_ if changed is None else conflict(changed.sql)
 
-        if self._try_plain(request, begin_plain, self._opened):
+        try:
+            self._run_plain(request, begin_plain, self._opened)
+        except Detour:
             job = partial(self._begin_after_reads, view, entries, request, clock_ms)
             self._submit(State.OPENING, job, self._opened)
 
@@ -593,7 +588,10 @@ class ClientTransaction:
         else:
             clock_ms, seed = self._proposer.next_clock(), self._io.seed()
             job = partial(open_.execute_plain, statement=statement, clock_ms=clock_ms, seed=seed)
-            request.detour = self._try_plain(request, job, self._executed)
+            try:
+                self._run_plain(request, job, self._executed)
+            except Detour as detour:
+                request.detour = detour.reason
         return not request.detour
 
     def _drain(self) -> None:
@@ -673,9 +671,11 @@ class ClientTransaction:
         if not write.detour:
             self._update_earlier_reads()
             job = partial(open_.commit_plain, request=write, clock_ms=clock_ms)
-            if not (detour := self._try_plain(write, job, done)):
+            try:
+                self._run_plain(write, job, done)
                 return
-            write.detour = detour
+            except Detour as detour:
+                write.detour = detour.reason
         if self._commits and not open_.keeps_lock:  # Repeating the history may be slow.
             self._drain()
         else:

@@ -114,13 +114,13 @@ def test_check_of_deferred_keys_keeps_statements_prepared(
     assert not actions
 
 
-@pytest.mark.parametrize(("size", "is_plain"), [(10, True), (10_000, False)])
-def test_insert_of_large_default_is_not_plain(harness: Harness, size: int, is_plain: bool) -> None:
+@pytest.mark.parametrize(("size", "expected"), [(10, True), (10_000, False)])
+def test_insert_of_large_default_is_not_plain(harness: Harness, size: int, expected: bool) -> None:
     harness.sql(f"CREATE TABLE blobs(a DEFAULT x'{'00' * size}')")
     sql = "INSERT INTO blobs DEFAULT VALUES"
     for _ in range(2):
         harness.sql(sql)
-    assert is_plain(harness.machine, sql) is is_plain
+    assert is_plain(harness.machine, sql) is expected
 
 
 def test_join_with_large_bloom_filter_is_not_plain(harness: Harness) -> None:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
-from raftsql.engine.errors import Detour, disk_full
+from raftsql.engine.errors import DatabaseLocked, Detour, disk_full
 from raftsql.engine.writes.plain import PlainPath
 from raftsql.sql.access import AddUser, Grant, Revoke, Role
 from raftsql.sql.commands import CommandKind, Done, ErrorCode, Settings, Statement, of_user
@@ -122,3 +123,20 @@ def test_lack_of_disk_space_undoes_statement(harness: Harness) -> None:
     with pytest.raises(Detour):
         plain.execute(request(Statement(ADD_BOOK, [1])), CLOCK_MS, 1)
     assert harness.sql(ADD_BOOK, [1]).last_insert_rowid == 2
+
+
+def test_wrong_parameters_do_not_keep_statement_off_plain_path(harness: Harness) -> None:
+    harness.log.tries_plain_path = True
+    harness.sql("CREATE TABLE t(a)")
+    for parameters in [1], [], [1], [1], [], [1]:
+        harness.sql("INSERT INTO t VALUES (?)", parameters)
+    assert harness.log.plain_writes == 2
+
+
+def test_apply_that_found_database_locked_keeps_later_commands(harness: Harness) -> None:
+    machine = prepare(harness, ADD_BOOK).machine
+    first, second = (harness.log.sql(ADD_BOOK, [1], on=machine) for _ in range(2))
+    with patch.object(machine, "begin", side_effect=DatabaseLocked), pytest.raises(DatabaseLocked):
+        machine.apply([first])
+    harness.apply(first)
+    assert [command.payload for command in machine.pipeline.executed] == [second.payload]

@@ -200,14 +200,14 @@ async def test_wal_restarts_between_back_to_back_transactions(tmp_path: Path) ->
             loop.replica.scheduler.begin(Settings(0), mode=Mode.IMMEDIATE) for _ in "12"
         )
         inserted = FutureResponder()
-        first.execute(TransactionRequest(insert, 10, inserted))
+        first.execute(TransactionRequest(insert, inserted))
         loop.wake()
         await inserted.future
         checkpoints._held_until = 0.0
         # A restart is skipped while the checkpoint thread syncs or copies pages.
         await until(lambda: checkpoints._awaits_apply and not checkpoints._busy)
         checkpoints._held_until = inf
-        second.execute(TransactionRequest(insert, 10, FutureResponder()))
+        second.execute(TransactionRequest(insert, FutureResponder()))
         first.commit(Write(CommandKind.WRITE, b"", FutureResponder()))
         await until(lambda: loop.machine.wal_bytes < len(MB) and loop.machine.in_transaction)
 

@@ -30,7 +30,7 @@ async def test_commit_waits_for_write_lock_outside_event_loop(
         transaction = loop.replica.scheduler.begin(Settings.FOREIGN_KEYS, mode=Mode.IMMEDIATE)
         inserted, committed = FutureResponder(), FutureResponder()
         insert = Statement("INSERT INTO t VALUES (1)", None)
-        transaction.execute(TransactionRequest([insert], 10, inserted))
+        transaction.execute(TransactionRequest([insert], inserted))
         loop.wake()
         await inserted.future
         commit = Write(CommandKind.WRITE, b"", committed)

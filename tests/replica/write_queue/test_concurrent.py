@@ -361,7 +361,7 @@ def test_repeating_reads_at_commit_is_not_a_fallback(node: ReplicaHarness) -> No
 def test_history_limit_counts_memory_of_decoded_parameters(node: ReplicaHarness) -> None:
     many = Many("DELETE FROM t WHERE x = ?", [[0]] * (MAX_HISTORY_BYTES // 50))
     client, reply = started(node), RecordingReply()
-    client.transaction.execute(TransactionRequest([Batch(many, encode(many))], 10, reply))
+    client.transaction.execute(TransactionRequest([Batch(many, encode(many))], reply))
     node.pump()
     assert reply.done
     assert node.replica.scheduler.concurrency.fallbacks == 1
@@ -417,7 +417,7 @@ def test_expensive_statement_is_never_replayed_in_event_loop(
 def test_parameter_number_with_thousands_of_leading_zeros(node: ReplicaHarness) -> None:
     client, reply = started(node), RecordingReply()
     statement = Statement(f"INSERT INTO t (y) VALUES (?{'0' * 5000}1)", ["a"])
-    client.transaction.execute(TransactionRequest([statement], 10, reply))
+    client.transaction.execute(TransactionRequest([statement], reply))
     node.settle()
     assert client.commit().done
     assert node.rows("SELECT y FROM t") == [[0], ["a"]]

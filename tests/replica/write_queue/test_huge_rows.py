@@ -39,7 +39,7 @@ class Node(SingleNode):
         transaction = self.replica_loop.replica.scheduler.begin(Settings.FOREIGN_KEYS, mode=mode)
         for _ in range(count):
             reply = FutureReply()
-            transaction.execute(TransactionRequest([Statement(UPDATE)], 100, reply))
+            transaction.execute(TransactionRequest([Statement(UPDATE)], reply))
             self.replica_loop.wake()
             await reply.future
             await asyncio.sleep(0)
@@ -80,7 +80,7 @@ async def test_event_loop_runs_between_pipelined_statements(node: Node) -> None:
     node.update_seconds, node.inline_updates = 0.03, 0
     replies = [FutureReply() for _ in range(20)]
     for reply in replies:
-        transaction.execute(TransactionRequest([Statement(UPDATE)], 100, reply))
+        transaction.execute(TransactionRequest([Statement(UPDATE)], reply))
     assert node.inline_updates == 2
     await node.commit(transaction)
     assert all(reply.future.done() for reply in replies)

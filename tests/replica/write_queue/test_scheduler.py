@@ -522,7 +522,7 @@ def test_commit_queued_behind_read_is_sent_immediately(leader: ReplicaHarness) -
     """
     client, reply = leader.begin(), RecordingReply()
     read = Read("SELECT y FROM t", None, reply, Consistency.LINEARIZABLE)
-    client.transaction.execute(TransactionRequest([Statement(read.sql)], 10, reply), read)
+    client.transaction.execute(TransactionRequest([Statement(read.sql)], reply), read)
     client.execute("INSERT INTO t (y) VALUES (1)")
     result = client.commit()
     assert reply.rows == []

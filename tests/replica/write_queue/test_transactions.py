@@ -332,9 +332,9 @@ def test_write_pipelined_after_read_waits_for_it(
     client = leader.begin()
     reading, writing = RecordingReply(), RecordingReply()
     sql = Statement("SELECT count(*) FROM t")
-    client.transaction.execute(TransactionRequest([sql], 1, reading), Read(sql.sql, None, reading))
+    client.transaction.execute(TransactionRequest([sql], reading), Read(sql.sql, None, reading))
     insert = Statement("INSERT INTO t (y) VALUES ('a')")
-    client.transaction.execute(TransactionRequest([insert], 1, writing), None)
+    client.transaction.execute(TransactionRequest([insert], writing), None)
     leader.settle()
     assert reading.rows == [[0]]
     assert writing.done.changes == 1
@@ -351,10 +351,10 @@ def test_read_pipelined_after_write_sees_it(leader: ReplicaHarness) -> None:
     client = leader.begin()
     before, writing, after = RecordingReply(), RecordingReply(), RecordingReply()
     sql = Statement("SELECT count(*) FROM t")
-    client.transaction.execute(TransactionRequest([sql], 1, before), Read(sql.sql, None, before))
+    client.transaction.execute(TransactionRequest([sql], before), Read(sql.sql, None, before))
     insert = Statement("INSERT INTO t (y) VALUES ('a')")
-    client.transaction.execute(TransactionRequest([insert], 1, writing), None)
-    client.transaction.execute(TransactionRequest([sql], 1, after), Read(sql.sql, None, after))
+    client.transaction.execute(TransactionRequest([insert], writing), None)
+    client.transaction.execute(TransactionRequest([sql], after), Read(sql.sql, None, after))
     leader.settle()
     assert before.rows == [[0]]
     assert writing.done.changes == 1
@@ -366,7 +366,7 @@ def test_read_waiting_for_lock_can_be_cancelled(leader: ReplicaHarness) -> None:
     holder.execute("INSERT INTO t (y) VALUES ('a')")
     reply = RecordingReply()
     sql = Statement("SELECT count(*) FROM t")
-    request = TransactionRequest([sql], 1, reply)
+    request = TransactionRequest([sql], reply)
     waiting.transaction.execute(request, Read(sql.sql, None, reply))
     assert waiting.state == "waiting"
     request.cancelled = True
@@ -496,7 +496,7 @@ def many(sql: str, *rows: list[Any]) -> Batch:
 def test_executemany_keeps_rows_before_failure(leader: ReplicaHarness) -> None:
     client, reply = leader.begin(), RecordingReply()
     rows = many("INSERT INTO t VALUES (?, ?)", [1, "a"], [2, "b"], [1, "c"], [4, "d"])
-    client.transaction.execute(TransactionRequest([rows], len(rows.body), reply), None)
+    client.transaction.execute(TransactionRequest([rows], reply), None)
     leader.pump()
     assert (reply.failed.error_code, reply.failed.row) == (ErrorCode.SQL, 2)
     assert client.execute("SELECT y FROM t").done.rows == [["a"], ["b"]]

@@ -597,9 +597,7 @@ class Transaction:
             sql, deadline = statements[0].sql, _now(request) + timeout_ms
             parameters = getattr(statements[0], "parameters", None)
             read = Read(sql, parameters, request, deadline_ms=deadline) if reads else None
-            self.transaction.execute(
-                TransactionRequest(statements, len(sql), request, deadline), read
-            )
+            self.transaction.execute(TransactionRequest(statements, request, deadline), read)
 
         yield from self._pause()
         return (yield from self._request(send))
