@@ -116,7 +116,7 @@ def _parameter(text: str) -> tuple[str, Any]:
 def _description(subcommands: Mapping[str, str]) -> str:
     lines = ["A replicated SQL database. Without a command, raftsql opens an SQL shell."]
     if subcommands:
-        lines += ["", "commands:", *(f"  {name:10}{text}" for name, text in subcommands.items())]
+        lines += ["", "commands:", *(f"  {name:<12}{text}" for name, text in subcommands.items())]
         lines += ["", "Run `raftsql COMMAND --help` for the options of a command."]
     return "\n".join(lines)
 

@@ -48,7 +48,8 @@ and an alternative.
 
 Time and random numbers are allowed. They are *pinned*: each log entry contains the leader's clock and a random seed.
 `random()`, `randomblob()`, `CURRENT_TIMESTAMP` and `datetime('now')` therefore work everywhere, including in column
-defaults, triggers and views. Nodes run in UTC, so the `localtime` and `utc` modifiers have no effect.
+defaults, triggers and views. Nodes run in UTC, so the `localtime` and `utc` modifiers have no effect, except in a
+[redirected program](../guides/redirect.md#how-a-redirected-connection-behaves).
 
 Queries are not replicated, so they may also use what differs between nodes. This includes the queries in a script or in
 a write transaction, except that those cannot call `raftsql_position()` or `fts5_locale()`.
