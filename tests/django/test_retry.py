@@ -467,3 +467,13 @@ def test_request_fails_if_its_body_cannot_be_presented_again(
         assert handle(request, view).status_code == 500
     assert problem in caplog.text
     assert models.Account.objects.get().cents == 1100
+
+
+def test_request_fails_if_an_earlier_middleware_holds_its_session(account: models.Account) -> None:
+    def view(request: Any) -> HttpResponse:
+        add(request.session.pop("cents", 0))
+        return HttpResponse()
+
+    request: Any = RequestFactory().post("/given")
+    request.session = {"cents": 1}
+    assert handle(request, view).status_code == 500

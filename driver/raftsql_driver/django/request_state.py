@@ -37,7 +37,9 @@ class RequestState:
         self._attributes, self._meta = dict(request.__dict__), dict(request.META)
 
     def obstacle(self) -> str | None:
-        """Return the reason why the same body can't be presented again, or None if it can."""
+        """Return the reason why the same request can't be presented again, or None if it can."""
+        if "session" in self._attributes:  # An attempt may have changed it, or `request.user`.
+            return "an earlier middleware has attached the session; list RetryMiddleware first"
         if self._attributes.get("_files"):
             return "an earlier middleware has read the uploads; list RetryMiddleware first"
         return next(filter(None, (stream.problem for stream in self._streams)), None)
