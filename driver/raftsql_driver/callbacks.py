@@ -98,6 +98,9 @@ _OPERATORS: Final = words(
 _BEFORE_TABLE: Final = words("exists into references table view")
 """The keywords after which `name(...)` is a table with its columns."""
 
+_BEFORE_NAME: Final = words("from join into update table abort fail ignore replace rollback .")
+"""The tokens after which SQLite accepts a string as the name of a table."""
+
 _TIME_ZONE_MODIFIERS: Final = words("localtime utc")
 
 _TIME_ZONE_PATTERN: Final = rf"localtime|utc|(?:{'|'.join(sorted(TIME_ZONE_FUNCTIONS))})\W*\("
@@ -128,6 +131,7 @@ class ClientFeatures:
     """A quick test whose result is false if SQL can't need a feature, or None without features."""
     needs_schema = False
     """Whether `use_schema` must be called before `need`."""
+    _schema_version: int | None = None
     _in_queries: Mapping[str, Need] = MappingProxyType({})
     """The features that reading a table or view needs, by its uppercase name."""
     _in_writes: Mapping[str, Need] = MappingProxyType({})
@@ -153,6 +157,12 @@ class ClientFeatures:
         self.has_time_zone = self.needs_schema = True
         self._update_test()
 
+    def note_schema_version(self, version: int) -> None:
+        """Require another call of `use_schema` if the schema has changed."""
+        if version != self._schema_version:
+            self._schema_version, self.needs_schema = version, True
+            self._update_test()
+
     def use_schema(self, definitions: Iterable[Definition]) -> None:
         """Find the tables and views whose definitions use an override or the time zone."""
         in_queries: dict[str, Need] = {}
@@ -176,6 +186,9 @@ class ClientFeatures:
                     in_writes.setdefault(key, found)
                 if kind == "view" and (found := _named(tokens, in_queries)):
                     in_queries.setdefault(key, found)
+                if kind == "table" and key in in_writes:
+                    for parent in _parents_with_actions(tokens):
+                        in_writes.setdefault(parent, in_writes[key])
         self._in_queries, self._in_writes, self.needs_schema = in_queries, in_writes, False
         self._update_test()
 
@@ -269,5 +282,19 @@ def _converts_time_zone(tokens: list[Token], calls: list[int], parameters: Any) 
 
 def _named(tokens: list[Token], needs: Mapping[str, Need]) -> Need | None:
     """Return the need of a table or view whose name is among the tokens."""
-    names = (token.key for token in tokens if token.kind in (WORD, QUOTED))
+    names = (
+        ascii_upper(token.key)
+        for before, token in pairwise(tokens)
+        if token.kind in (WORD, QUOTED) or (token.kind is STRING and before.key in _BEFORE_NAME)
+    )
     return next((needs[name] for name in names if name in needs), None)
+
+
+def _parents_with_actions(tokens: list[Token]) -> Iterator[str]:
+    """Yield the tables whose changes make a foreign key action write to the defined table."""
+    parent = ""
+    for before, token in pairwise(tokens):
+        if before[:2] == (WORD, "REFERENCES"):
+            parent = ascii_upper(token.key)
+        elif before.key in ("DELETE", "UPDATE") and token.key in ("CASCADE", "SET"):
+            yield parent

@@ -231,6 +231,7 @@ def test_remote_client_cannot_create_the_first_user(tmp_path: Path) -> None:
 def test_query_with_python_function_needs_same_permissions(secured: Secured) -> None:
     with closing(secured.connect("ann")) as ann:
         ann.create_function("same", 1, lambda value: value)
+        ann.create_function("lower", 1, str.lower)  # This makes the driver check the schema.
         assert ann.execute("SELECT same(price) AS secrets FROM prices").fetchall() == [(7,)]
         for sql in ("SELECT same(what) FROM secrets", "SELECT same(count(*)) FROM secrets"):
             with pytest.raises(driver.ProgrammingError, match="secrets"):

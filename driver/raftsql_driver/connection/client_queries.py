@@ -24,11 +24,14 @@ from raftsql_driver.sql.statements import StatementTraits, statement_traits
 from raftsql_driver.state import ConnectionState, rejection
 from raftsql_driver.steps import Compute, Steps
 from raftsql_driver.transactions.control import TransactionControl
+from raftsql_driver.transactions.remote import RemoteTransaction
 
 _SCHEMA_SQL: Final = """SELECT type, name, tbl_name, sql FROM sqlite_schema
     WHERE type IN ('table', 'view', 'index', 'trigger') AND sql IS NOT NULL"""
 
 _SCHEMA: Final = conversion.pack(_SCHEMA_SQL, None)
+
+_SCHEMA_VERSION: Final = conversion.pack("PRAGMA schema_version", None)
 
 _QUERY: Final = statement_traits(_SCHEMA_SQL)
 
@@ -39,6 +42,20 @@ class ClientQueries:
     def __init__(self, state: ConnectionState, transactions: TransactionControl) -> None:
         self._state = state
         self._transactions = transactions
+        self._checked_in: RemoteTransaction | None = None
+        """The transaction that was open during the last `check_schema`, if any."""
+
+    def check_schema(self, deadline: float, consistency: str | None = None) -> Steps[None]:
+        """Find out whether another client has changed the schema, which may now use an override.
+
+        A pipeline's batch and an open transaction are checked only once.
+        """
+        current = self._transactions.current
+        if self._transactions.queue or (current is not None and current is self._checked_in):
+            return
+        ((version,),) = yield from self._read_aside(_SCHEMA_VERSION, deadline, consistency)
+        self._state.features.note_schema_version(version)
+        self._checked_in = current if current is not None and current.open else None
 
     def need(
         self, sql: str, traits: StatementTraits, parameters: Any, deadline: float
@@ -54,7 +71,8 @@ class ClientQueries:
         if traits.keyword in ("PRAGMA", "EXPLAIN"):
             return None
         if features.needs_schema:
-            features.use_schema((yield from self._schema_for_features(deadline)))
+            rows = yield from self._read_aside(_SCHEMA, deadline, None)
+            features.use_schema(map(Definition._make, rows))
         need = features.need(sql, parameters, is_query=traits.reads)
         if need is not None and (not traits.reads or self._transactions.queue is not None):
             raise rejection(need)
@@ -69,16 +87,18 @@ class ClientQueries:
                 raise rejection(need)
             yield row
 
-    def _schema_for_features(self, deadline: float) -> Steps[list[Definition]]:
-        """Read the schema, without beginning a transaction or fixing its snapshot."""
-        current, run = self._transactions.current, self._state.make_run(_SCHEMA, None)
-        if current is not None and current.open and not current.reads_only:
+    def _read_aside(
+        self, body: bytes, deadline: float, consistency: str | None
+    ) -> Steps[list[Any]]:
+        """Return a query's rows, without beginning a transaction or fixing its snapshot."""
+        current, run = self._transactions.current, self._state.make_run(body, consistency)
+        if current is not None and current.open:
             result = yield from current.execute(run, deadline, reads=True)
         else:
             result = yield from retries.read(self._state.cluster.state, run, deadline)
         rows: list[Any] = []
         yield from self._fetch(result, rows.extend, deadline)
-        return list(map(Definition._make, rows))
+        return rows
 
     def run(
         self,

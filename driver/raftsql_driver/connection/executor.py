@@ -95,6 +95,8 @@ class Executor:
             state.check_parameter_count(values)
             body = conversion.pack(sql[: traits.end], values)
             alone = traits.reads and consistency is not None
+            if state.features.overrides:
+                yield from self._client.check_schema(deadline, consistency)
             if state.features.may_need and (
                 need := (yield from self._client.need(sql, traits, values, deadline))
             ):
@@ -189,6 +191,8 @@ class Executor:
             raise InvalidType("executemany() requires an iterable of parameter rows")
         yield from transactions.sync()
         cursor._reset_result()
+        if state.features.overrides:
+            yield from self._client.check_schema(state.deadline(timeout))
         if state.features.may_need:
             yield from self._client.need(sql, traits, None, state.deadline(timeout))
         if state.features.has_time_zone:
@@ -280,6 +284,8 @@ class Executor:
         yield from transactions.sync()
         if transactions.commits_before_script:
             yield from transactions.commit(deadline)
+        if state.features.overrides:
+            yield from self._client.check_schema(deadline)
         batch: list[Statement] = []
         for sql in dumps.translate_script(statements.split(state.check_sql(script))):
             traits = statement_traits(sql)

@@ -45,6 +45,7 @@ def prepare(executor: Executor, cursor: AnyCursor, *arguments: *ExecuteArguments
         or state.limits
         or type(sql) is not str
         or len(sql) > statements.MAX_CACHED_LENGTH
+        or state.features.overrides
         or ((may_need := state.features.may_need) is not None and may_need(sql))
         or not 0 < seconds < retries.MAX_TIMEOUT_S
     ):

@@ -155,7 +155,8 @@ class Copy:
         if not self._created:
             return ""
         names = ", ".join(literal(each.name) for each in self._created)
-        selects = [(_SCHEMA_TAG, ["name", "sql"], f"sqlite_schema WHERE name IN ({names})")]
+        definitions = f"sqlite_schema WHERE type != 'trigger' AND name IN ({names})"
+        selects = [(_SCHEMA_TAG, ["name", "sql"], definitions)]
         for number, (table, columns, _) in enumerate(self._transfers):
             selects.append((number, [f"t.{name}" for name in columns], f"{quoted(table)} AS t"))
         width = max(len(columns) for _, columns, _ in selects)

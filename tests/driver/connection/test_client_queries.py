@@ -64,6 +64,7 @@ QUERIES = [
     "SELECT shout(last_insert_rowid()), changes()",
     "SELECT lower(name) FROM person",
     "SELECT * FROM smaller",
+    "SELECT * FROM 'small'",
     "SELECT name FROM person WHERE name REGEXP 'a'",
 ]
 
@@ -200,6 +201,7 @@ def test_query_starts_again_if_schema_changes(
         ('UPDATE town SET city = "LOWER" /**/ (city)', "lower"),
         ("INSERT INTO town SELECT name, 1, x'' FROM smaller", "lower"),
         ("INSERT INTO town VALUES ('Bern', 1, x'')", "lower"),
+        ("UPDATE OR IGNORE 'town' SET city = 'Bern'", "lower"),
     ],
 )
 def test_rejects_write_that_needs_callback(connection: Connection, sql: str, name: str) -> None:
@@ -215,11 +217,48 @@ def test_rejects_write_that_needs_callback(connection: Connection, sql: str, nam
             call(sql)
 
 
+def test_rejects_write_whose_foreign_key_action_needs_callback(connection: Connection) -> None:
+    connection.executescript("""
+        CREATE TABLE author(id INTEGER PRIMARY KEY);
+        CREATE TABLE shelf(id INTEGER PRIMARY KEY);
+        CREATE TABLE book(title, author REFERENCES author ON DELETE CASCADE, at REFERENCES shelf);
+        CREATE TABLE log(title);
+        CREATE TRIGGER t DELETE ON book BEGIN INSERT INTO log VALUES (lower(old.title)); END;
+    """)
+    register(connection)
+    with pytest.raises(raftsql.NotSupportedError, match="lower"):
+        connection.execute("DELETE FROM author")
+    connection.execute("DELETE FROM shelf")
+
+
+@pytest.mark.parametrize("autocommit", [False, True])
+def test_override_applies_to_definitions_that_another_client_adds(
+    server: FakeServer, people: Connection, autocommit: bool
+) -> None:
+    people.autocommit = autocommit
+    write = "UPDATE town SET size = 1"
+    for call in (people.execute, people.executescript, lambda sql: people.executemany(sql, [()])):
+        call(write)
+        people.commit()
+        server.query("CREATE TRIGGER t UPDATE ON town BEGIN SELECT lower(1); END")
+        with pytest.raises(raftsql.NotSupportedError, match="lower"):
+            call(write)
+        server.query("DROP TRIGGER t")
+    server.query("CREATE VIEW late AS SELECT lower(name) FROM person WHERE id = 7")
+    assert people.execute("SELECT * FROM late").fetchall() == [("émilie",)]
+
+
+def test_trigger_may_have_name_of_table(people: Connection) -> None:
+    people.execute("CREATE TRIGGER town INSERT ON town BEGIN SELECT 1; END")
+    assert people.execute("SELECT add_up(size) FROM town", timeout=5).fetchall() == [(14,)]
+
+
 def test_names_alone_do_not_prevent_a_write(people: Connection) -> None:
     people.executescript("""
         CREATE TABLE lower(shout, regexp_count);
         CREATE INDEX i ON lower(shout);
         INSERT INTO lower(shout) VALUES ('lower(1) REGEXP');
+        INSERT INTO town VALUES ('small', 1, x'');
         DROP VIEW smaller;
     """)
     assert people.execute("SELECT shout FROM lower").fetchall() == [("lower(1) REGEXP",)]
