@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Final, NoReturn
 
 from grpc_health.v1 import health
 
-from raftsql.api.grpc.admin_service import MemberChange
 from raftsql.api.status import NodeStatus
 from raftsql.auth.authenticator import CallRejected
 from raftsql.auth.secret import read_secret
@@ -40,6 +39,7 @@ from raftsql.databases.plan import host_of, inherited_admins
 from raftsql.databases.tunnels import TunnelDialer, receive_socket
 from raftsql.limits.budget import LEDGER_BYTES, Budget, PasswordBudget
 from raftsql.net.listener import Listener, PortKind, uses_reserved_descriptor
+from raftsql.raft.membership import MemberChange
 from raftsql.raft.ready import RoleChange, RoleName
 from raftsql.replica.database import Database
 from raftsql.server import serve

@@ -24,7 +24,6 @@ from itertools import starmap
 from pathlib import Path
 from typing import Final
 
-from raftsql.api.grpc.admin_service import MemberChange
 from raftsql.auth.authenticator import CallRejected
 from raftsql.cluster.leader_proxy import LeaderService, RetryLater
 from raftsql.databases.catalog import CHANGE_SECONDS, Catalog, Entry, change_catalog, read_catalog
@@ -35,7 +34,7 @@ from raftsql.databases.tunnels import TunnelDialer
 from raftsql.net.calls import Context
 from raftsql.net.dialer import Probe, Unreachable
 from raftsql.net.messages import to_message
-from raftsql.raft.membership import PromoteMember
+from raftsql.raft.membership import MemberChange, PromoteMember
 from raftsql.raft.messages import NodeId
 from raftsql.replica.database import Database, RequestError
 from raftsql.server.node import NodeServer

@@ -26,7 +26,6 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from raftsql.api.grpc.socket_directory import remove_leaked_directories
 from raftsql.api.status import DatabaseSummary
 from raftsql.auth.authenticator import CallRejected
 from raftsql.databases import control
@@ -35,6 +34,7 @@ from raftsql.databases.control import Channel, Founding, HostState, Report, Resp
 from raftsql.databases.plan import Plan, preferred_host
 from raftsql.databases.tunnels import BY_ID
 from raftsql.limits.budget import LEDGER_BYTES
+from raftsql.net.socket_directory import remove_leaked_directories
 from raftsql.raft.messages import NodeId
 from raftsql.replica.database import Database, RequestError
 from raftsql.server.logs import NEEDS_REPLACEMENT

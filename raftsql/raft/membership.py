@@ -135,6 +135,9 @@ class UpdateMember(msgspec.Struct, frozen=True, tag=True):
     priority: int = 0
 
 
+MemberChange = PromoteMember | DemoteMember | RemoveMember
+"""The changes that an operator can request for a member."""
+
 Change = AddMember | PromoteMember | DemoteMember | RemoveMember | UpdateMember
 
 

@@ -17,10 +17,10 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 import raftsql
-from raftsql.api.grpc.socket_directory import PREFIX
 from raftsql.databases.catalog import Catalog, decode_catalog
 from raftsql.engine.sqlite import system_tables
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
+from raftsql.net.socket_directory import PREFIX
 from raftsql.sql.commands import Metadata, encode
 from raftsql_shell.output import CommandError
 from tests.databases.hosts import (

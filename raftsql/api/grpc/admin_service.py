@@ -28,7 +28,7 @@ from raftsql.cluster.leader_proxy import (
 )
 from raftsql.net.calls import CALL, Context
 from raftsql.net.messages import to_message
-from raftsql.raft.membership import Change, DemoteMember, PromoteMember, RemoveMember
+from raftsql.raft.membership import Change, DemoteMember, MemberChange, PromoteMember, RemoveMember
 from raftsql.raft.messages import NO_NODE
 from raftsql.raft.ready import ProposalDropped
 from raftsql.replica.database import Database, RequestError
@@ -55,7 +55,6 @@ MAX_REPAIR_SECONDS = 25.0
 Request = TypeVar("Request")
 Response = TypeVar("Response")
 Handler = Callable[["AdminService", Request], Awaitable[Response]]
-MemberChange = PromoteMember | DemoteMember | RemoveMember
 MemberGuard = Callable[[MemberChange, bool], AbstractAsyncContextManager[object]]
 
 

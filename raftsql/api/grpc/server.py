@@ -27,12 +27,12 @@ import grpc
 from google.protobuf.message import DecodeError
 
 from raftsql.api.grpc.frame_meter import FrameMeter
-from raftsql.api.grpc.socket_directory import SocketDirectory
 from raftsql.auth.authenticator import Authenticator, CallRejected
 from raftsql.limits.quota import HTTP_BYTES, Quota, Quotas
 from raftsql.net.calls import PEER_METHODS, Call, Context, credentials_in, database_in
 from raftsql.net.dialer import MAX_MESSAGE_BYTES, NODE_FLOW_CONTROL, Options
 from raftsql.net.listener import Connection
+from raftsql.net.socket_directory import SocketDirectory
 from raftsql.session.sql.limits import MAX_REQUEST_BYTES
 from raftsql.util.clock import until
 
