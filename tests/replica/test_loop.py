@@ -18,6 +18,7 @@ from raftsql.raft.membership import UpdateMember
 from raftsql.raft.messages import Position, SnapshotMeta
 from raftsql.replica import applier, journal_writer, loop
 from raftsql.replica.files.install import FetchedSnapshot
+from raftsql.replica.interface import status
 from raftsql.replica.requests import Read, RequestError, Write
 from raftsql.replica.write_queue.transactions import Mode, TransactionRequest
 from raftsql.sql.commands import CommandKind, Consistency, ErrorCode, Settings, Statement
@@ -339,3 +340,17 @@ async def test_read_after_database_replacement_reports_new_index(
         )
         await reply.future
         assert reply.index >= ahead.last.index
+
+
+async def test_executing_write_counts_as_pending(tmp_path: Path) -> None:
+    """A leadership transfer would roll a long write back, so the balancer waits for it."""
+    async with running(tmp_path / "d") as node:
+        replica_loop, resume = node.replica_loop, threading.Event()
+        replica_loop.maintenance.cancel()  # Disable background commands.
+        replica_loop.database.submit(resume.wait, short=False)
+        write = asyncio.ensure_future(node.write("CREATE TABLE t (x)"))
+        await until(lambda: replica_loop.replica.lock.holder is not None)
+        pending = status.describe(replica_loop).pending_writes
+        resume.set()
+        await write
+        assert pending == 1

@@ -101,7 +101,7 @@ def describe(loop: ReplicaLoop) -> DatabaseStatus:
         lease_valid=status.lease_valid,
         transferring_to=status.transferring_to or None,
         age_ms=replica.reads.age_ms(),
-        pending_writes=len(replica.writes),
+        pending_writes=len(replica.writes) + replica.batcher.executing_writes,
         pending_reads=len(replica.reads),
         transactions_open=len(replica.scheduler.transactions),
         transactions_waiting=len(replica.scheduler.waiting),

@@ -110,6 +110,11 @@ class WriteBatcher:
             self._lock.request(self)
 
     @property
+    def executing_writes(self) -> int:
+        """The number of writes that have left the queue, but are not proposed yet."""
+        return 0 if self._batch is None else len(self._batch.writes)
+
+    @property
     def can_execute(self) -> bool:
         if not self._writes.queued:  # The writes have expired, so the turn ends at once.
             return True
