@@ -171,6 +171,8 @@ class Effects(msgspec.Struct, array_like=True, frozen=True):
     """Whether the statement may change the schema or the query planner's statistics."""
     moves_savepoints: bool = False
     """Whether the statement is a SAVEPOINT, RELEASE or ROLLBACK TO."""
+    rolls_back: bool = False
+    """Whether the statement is a ROLLBACK TO."""
     clears_table: bool = False
     """Whether the statement is a DELETE without WHERE that changes only one table."""
     is_query: bool = False

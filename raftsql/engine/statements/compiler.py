@@ -341,6 +341,7 @@ class Compiler:
                 writes_virtual=writes_virtual,
                 changes_schema=authorizer.changes_schema,
                 moves_savepoints=authorizer.moves_savepoints,
+                rolls_back=word == "ROLLBACK",
                 clears_table=may_clear_table(text) and len(changed) == 1 and not writes_virtual,
                 uses_views=self._uses_views(text),
             )

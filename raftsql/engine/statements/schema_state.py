@@ -163,7 +163,7 @@ class SchemaState:
         Raises:
             StatementFailure: The new schema hides a function that the listeners need.
         """
-        if effects.moves_savepoints:
+        if effects.rolls_back:
             self.after_undo()
         if self._has_changed_schema:
             self.forget_views()

@@ -66,17 +66,21 @@ OTHER_SETTINGS: Final = "has other PRAGMA settings than the previous write"
 NOT_SINGLE: Final = "is a script, an executemany or a very large request"
 
 _SAVEPOINT: Final = re.compile(
-    r'(SAVEPOINT|RELEASE( SAVEPOINT)?|ROLLBACK TO( SAVEPOINT)?) ("?)(?!raftsql)\w{1,99}\4',
+    r"(SAVEPOINT|RELEASE( SAVEPOINT)?|(?P<undo>ROLLBACK TO)( SAVEPOINT)?)"
+    r' (?P<quote>"?)(?!raftsql)\w{1,99}(?P=quote)',
     re.ASCII | re.IGNORECASE,
 )
 """The savepoint statements of ORMs. Each has a new name, so its plan would never be cached."""
 
-_SAVEPOINT_PLAN: Final = CompiledStatement(
-    effects=Effects(moves_savepoints=True),
-    tables=Tables(frozenset(), frozenset(), moves_savepoints=True),
-    is_cacheable=False,
-    obstacle="",
-)
+_SAVEPOINT_PLANS: Final = {
+    rolls_back: CompiledStatement(
+        effects=Effects(moves_savepoints=True, rolls_back=rolls_back),
+        tables=Tables(frozenset(), frozenset(), moves_savepoints=True),
+        is_cacheable=False,
+        obstacle="",
+    )
+    for rolls_back in (False, True)
+}
 
 _OWN_FAULTS: Final = (apsw.ConstraintError, *BINDING_ERRORS)
 """The errors that the budget can't cause."""
@@ -88,7 +92,8 @@ _CASE_SENSITIVE_LIKE: Final = int(Settings.CASE_SENSITIVE_LIKE)
 
 def savepoint_plan(sql: str) -> CompiledStatement | None:
     """Return the plan of an ordinary SAVEPOINT, RELEASE or ROLLBACK TO, or None for other SQL."""
-    return _SAVEPOINT_PLAN if _SAVEPOINT.fullmatch(sql) else None
+    match = _SAVEPOINT.fullmatch(sql)
+    return None if match is None else _SAVEPOINT_PLANS[bool(match["undo"])]
 
 
 def obstacle(pipeline: Pipeline, statement: Statement | Batch | None) -> str:

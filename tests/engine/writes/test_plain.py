@@ -12,7 +12,7 @@ from raftsql.engine.writes.plain import PlainPath
 from raftsql.sql.access import AddUser, Grant, Revoke, Role
 from raftsql.sql.commands import CommandKind, Done, ErrorCode, Settings, Statement, of_user
 from raftsql.sql.cost import MAX_PLAIN_VALUE_BYTES
-from tests.support.engine import CLOCK_MS, Harness, dump, execute, plain_path, request
+from tests.support.engine import CLOCK_MS, Harness, dump, execute, is_plain, plain_path, request
 
 SCHEMA = (
     'CREATE TABLE "author" ("id" integer NOT NULL PRIMARY KEY AUTOINCREMENT, "name" text UNIQUE,'
@@ -140,3 +140,13 @@ def test_apply_that_found_database_locked_keeps_later_commands(harness: Harness)
         machine.apply([first])
     harness.apply(first)
     assert [command.payload for command in machine.pipeline.executed] == [second.payload]
+
+
+def test_savepoint_after_full_text_write_keeps_plans(harness: Harness) -> None:
+    """Django opens a savepoint for each nested atomic() block."""
+    harness.sql("CREATE VIRTUAL TABLE words USING fts5(a)")
+    transaction = prepare(harness, ADD_BOOK).machine.begin_transaction(Settings.FOREIGN_KEYS)
+    for sql in "INSERT INTO words VALUES ('a')", "SAVEPOINT s", "RELEASE s":
+        assert isinstance(execute(transaction, sql), Done)
+    harness.commit(transaction)
+    assert is_plain(harness.machine, ADD_BOOK)
