@@ -249,7 +249,7 @@ BUGS: Final = {
     "skips-read-validation": InjectedBug(
         Evidence.NOT_SERIALIZABLE,
         "a transaction writes without validating its reads",
-        _replica("a transaction writes without validating its reads"),
+        _replica("a transaction writes on the plain path without validating its reads"),
         ("lists", "bank"), ("transfer",),
     ),
     "validates-last-read-only": InjectedBug(
@@ -261,7 +261,9 @@ BUGS: Final = {
     "commit-skips-comparison": InjectedBug(
         Evidence.NOT_SERIALIZABLE,
         "a concurrent transaction commits without comparing its results",
-        _replica("a concurrent transaction commits without comparing its results"),
+        _replica(
+            "a concurrent transaction commits on the plain path without comparing its results"
+        ),
         ("lists", "bank"), ("transfer",),
     ),
     "reports-unknown-as-failed": InjectedBug(

@@ -58,7 +58,7 @@ def bank(operations: Iterable[Operation], total: int) -> list[Violation]:
             violations.append(
                 Violation(f"the balances add up to {sum(read.result)}, not {total}", [read])
             )
-        if min(read.result) < 0:
+        if min(read.result, default=0) < 0:
             violations.append(Violation(f"a balance is negative: {min(read.result)}", [read]))
     return violations
 
