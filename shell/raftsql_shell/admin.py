@@ -240,20 +240,24 @@ class AdminClient:
         Membership changes and Catalog calls go to `main`, and other calls to the URL's database.
         """
         client = self.main if method in _MAIN_ONLY else self
-        if method in _CATALOG_CHANGES:
-            return client._change_catalog(method, at or client._entry_node(), seconds, fields)
+        if method in _CATALOG_CHANGES:  # A repeated drop could delete a new database of that name.
+            node = at or client._entry_node()
+            return client._call_once(method, node, seconds, fields, check="database list")
+        if method == "Unlock" and not fields.get("id"):  # It would roll back the next holder too.
+            node = at or client.first_node().address
+            return client._call_once(method, node, seconds, fields, check="status --activity")
         return client._call_any(method, [at] if at else client._known, seconds, fields)[1]
 
-    def _change_catalog(
-        self, method: str, node: str, seconds: float, fields: dict[str, Any]
+    def _call_once(
+        self, method: str, node: str, seconds: float, fields: dict[str, Any], *, check: str
     ) -> dict[str, Any]:
-        """Call only one node, because a repeated drop could delete a new database of that name."""
+        """Call only one node. `check` is the command that shows an unknown outcome."""
         try:
             return self._call_any(method, [node], seconds, fields)[1]
         except Unreachable as error:
             raise CommandError(
                 f"the change may or may not have been applied ({error}); check"
-                " `raftsql database list` before you repeat it"
+                f" `raftsql {check}` before you repeat it"
             ) from error
 
     def _call_any(

@@ -70,8 +70,8 @@ def test_call_fails_over_to_next_node(cluster: ShellServer, admin: AdminClient) 
     cluster.revive(1)
 
 
-@pytest.mark.parametrize("method", ["CreateDatabase", "DropDatabase"])
-def test_catalog_change_without_a_response_is_not_repeated(
+@pytest.mark.parametrize("method", ["CreateDatabase", "DropDatabase", "Unlock"])
+def test_unrepeatable_call_without_a_response_is_not_repeated(
     admin: AdminClient, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:
     called, get_method = [], admin._method
@@ -82,7 +82,7 @@ def test_catalog_change_without_a_response_is_not_repeated(
 
     monkeypatch.setattr(admin, "_method", lose_change)
     with pytest.raises(CommandError, match="may or may not"):
-        admin.call(method, name="shop")
+        admin.call(method)
     assert called.count(method) == 1
 
 
