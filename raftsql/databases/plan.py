@@ -60,13 +60,15 @@ class Copies(NamedTuple):
 def objection(
     databases: Mapping[str, Copies], voters: Collection[NodeId], leaving: NodeId, *, force: bool
 ) -> str:
-    """Return why `leaving` must remain one of the `voters` of `main`, or an empty string.
+    """Return why `leaving` must keep its votes, or an empty string. `voters` are those of `main`.
 
     The operator sees what the change does to `main`. It must not do more to any other database, so
     each voter that remains has to be a working voter in every database.
     """
     remaining, problems = {*voters} - {leaving}, []
     for name, copies in databases.items():
+        if leaving not in voters and copies.voters and leaving not in copies.voters:
+            continue  # A learner of `main` matters only until the database has demoted it too.
         if remaining and {*copies.voters} == {leaving}:
             return (
                 f"node {leaving} has the only copy of database {name}. Wait until `raftsql members`"

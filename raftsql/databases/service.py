@@ -178,7 +178,7 @@ class CatalogService(LeaderService):
     async def _check_can_leave(self, node: NodeId, *, force: bool) -> None:
         """Raise CallRejected if some database depends on the vote of a member."""
         membership = self.running.group.committed_membership
-        if not membership.is_voter(node) or not self._supervisor.ready_children():
+        if node not in membership.members or not self._supervisor.ready_children():
             return
         deadline = time.monotonic() + CHECK_SECONDS
         while problem := objection(await self._copies(), membership.voters, node, force=force):

@@ -86,6 +86,21 @@ def test_node_may_leave_only_if_no_database_depends_on_it(
         assert (not problem) if expected else ("orders" in problem and "billing" not in problem)
 
 
+@pytest.mark.parametrize(
+    ("copies", "is_allowed"),
+    [
+        pytest.param(Copies({2}, {3}), True, id="has followed the demotion"),
+        pytest.param(Copies({1, 2}, {3}), False, id="still needs the vote"),
+        pytest.param(Copies((), {2, 3}), False, id="voters unknown"),
+    ],
+)
+def test_learner_of_main_may_leave_only_if_no_database_needs_its_vote(
+    copies: Copies, is_allowed: bool
+) -> None:
+    problem = objection({"orders": copies}, [2, 3], leaving=1, force=False)
+    assert (not problem) if is_allowed else "orders" in problem
+
+
 def test_node_ids_are_never_reused() -> None:
     assert unused_node_id(2, Membership()) == 2
     assert unused_node_id(2, Membership({1002: Member("", "")}, removed=(2,))) == 2002

@@ -88,6 +88,18 @@ def test_node_cannot_leave_while_database_lacks_its_replacement(cluster: Cluster
     assert query(three.url + "orders", "DELETE FROM t RETURNING x") == [("orders",)]
 
 
+def test_demoted_node_cannot_leave_while_database_needs_its_vote(cluster: Cluster) -> None:
+    one, two = start_with_orders(cluster, size=2)
+    child = healthy(one, "orders")["pid"]
+    os.kill(child, signal.SIGSTOP)
+    try:
+        assert "pending in: orders" in run(one.url, "demote", "2", "--force", code=1)
+        assert "nothing was changed" in run(one.url, "remove", "2", "--yes", code=1)
+    finally:
+        os.kill(child, signal.SIGCONT)
+    assert query(two.url + "orders", "DELETE FROM t RETURNING x") == [("orders",)]
+
+
 def test_commands_cover_every_database_or_name_the_others(cluster: Cluster, tmp_path: Path) -> None:
     url, backup = cluster.bootstrap().url, str(tmp_path / "main.db")
     create_with_row(url, "orders")
