@@ -167,7 +167,8 @@ def test_blocked_writes(tenants: Tenants) -> None:
         orders.execute("DELETE FROM account")
         leader, _ = leader_of(tenants, "orders")
         number = call(leader.url + "orders", "Status")["write_lock_holder"]["transaction"]
-        operator = tenants.operator(None, {"unlock 1207": f"unlock {number}"}, database="orders")
+        actual = {"unlock 6514432721": f"unlock {number}"}
+        operator = tenants.operator(None, actual, database="orders")
         status, _ = operator.run_all(steps("blocked-writes", "raftsql status", "raftsql unlock"))
         assert f"write lock  transaction {number}" in status.stdout
         with pytest.raises(raftsql.TransactionLost):
