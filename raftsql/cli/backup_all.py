@@ -45,7 +45,10 @@ def backup_all(main: AdminClient, options: argparse.Namespace) -> int:
     extension += ENCRYPTED_EXTENSION if options.encrypt_to else ""
     # `main` is last, so that it has an admin if any other database has users.
     names = {name: name + extension for name in (*others, MAIN)}
-    scratch = _prepare(destination, [*manifest.NAMES, *names.values()], force=options.force)
+    replaced = [*manifest.NAMES, *names.values()]
+    if options.encrypt_to:  # An earlier plain copy would defeat the encryption.
+        replaced += [f"{name}.db{suffix}" for name in names for suffix in _EXTENSIONS.values()]
+    scratch = _prepare(destination, replaced, force=options.force)
 
     with ExitStack() as stack:
         saved, written = [], {}
@@ -55,7 +58,7 @@ def backup_all(main: AdminClient, options: argparse.Namespace) -> int:
         listing = stack.enter_context(files.temporary_file(scratch))
         _write_manifest(saved, listing, options.encrypt_to)
         written[manifest.NAMES[bool(options.encrypt_to)]] = listing
-        _store(destination, written)
+        _store(destination, written, replaced)
     _report(saved, time.monotonic() - started, options)
     return 0
 
@@ -114,11 +117,12 @@ def _write_manifest(saved: list[SavedDatabase], path: Path, recipients: list[str
             out.write(content)
 
 
-def _store(destination: files.Destination, written: dict[str, Path]) -> None:
-    """Delete an old manifest, and then give the files their names in order."""
-    for file in destination.list_files():
-        if file.name in manifest.NAMES:
-            destination.delete(file.name)
+def _store(destination: files.Destination, written: dict[str, Path], replaced: list[str]) -> None:
+    """Delete an earlier backup, starting with its manifest, and then name the files in order."""
+    existing = {file.name for file in destination.list_files()}
+    for name in replaced:
+        if name in existing and (name in manifest.NAMES or name not in written):
+            destination.delete(name)
     for name, path in written.items():
         if isinstance(destination, files.Directory):
             files.publish(path, destination.path / name)

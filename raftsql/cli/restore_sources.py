@@ -156,7 +156,7 @@ def _open_root(main: AdminClient, options: argparse.Namespace) -> OpenArchive:
         cluster = usable[0] if len(usable) == 1 else None
     check_owner(location, MAIN)
     if cluster == own:
-        if is_now:
+        if is_now or options.source is not None:
             note(
                 "this is the cluster's own archive; for a lost cluster, check --from and --cluster"
             )

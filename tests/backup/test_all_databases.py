@@ -234,6 +234,14 @@ def test_interrupted_backup_has_no_manifest(
     assert {path.name for path in target.iterdir()} == {f"{name}.db" for name in DATABASES}
 
 
+def test_encrypted_backup_replaces_plain_files(old: Old, tmp_path: Path) -> None:
+    target, key = shutil.copytree(old.directory / "plain", tmp_path / "b"), Identity.generate()
+    options = "--force", "--encrypt-to", str(key.to_public())
+    result = old.nodes.run("backup", "--all", target, *options, url=url_of(old.nodes))
+    assert result.code == 0, result.err
+    assert [path.read_bytes()[:4] for path in target.iterdir()] == [b"age-"] * (len(DATABASES) + 1)
+
+
 def test_full_disk_keeps_the_earlier_backup(
     old: Old, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
