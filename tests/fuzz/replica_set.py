@@ -143,7 +143,8 @@ class ReplicaSet:
 
     def begin(self, settings: Settings) -> None:
         """Begin a transaction, on top of the uncommitted ones if the scheduler would allow it."""
-        if self._previous != settings or not self.leader.machine.pipeline.is_plain:
+        pipeline = self.leader.machine.pipeline
+        if self._previous != settings or pipeline.is_full or not pipeline.is_plain:
             self.replicate()
         self._previous = settings
         self.transaction = self.leader.machine.begin_transaction(settings)

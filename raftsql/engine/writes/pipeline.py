@@ -115,6 +115,9 @@ class Pipeline:
         self._executed_bytes = 0
         self._are_plain = True
         """Whether the plain path has run all commands since `executed` was last empty."""
+        self._left_savepoints = False
+        """Whether the newest command has used savepoints. The writer forgets this in `unwind`, but
+        the replay in `open` creates them again."""
         self.unwound_results: dict[int, bytes] = {}
         """The results of this leader's committed commands that have to be replayed, by log index.
         The log doesn't contain large results."""
@@ -129,6 +132,8 @@ class Pipeline:
     @property
     def is_full(self) -> bool:
         """Whether the executed commands must be applied before any further work."""
+        if self._left_savepoints and self.executed:
+            return True
         return self.writer.must_commit or self._executed_bytes > MAX_EXECUTED_BYTES
 
     def spent(self, seconds: float) -> None:
@@ -274,6 +279,7 @@ class Pipeline:
             self._executed_bytes, self._are_plain = 0, True
         self._executed_bytes += len(payload) + len(result)
         self._are_plain &= is_plain
+        self._left_savepoints = writer.statements.state.has_savepoints
         self.executed.append(Executed(payload, result, chunks))
         return self.executed[-1]
 

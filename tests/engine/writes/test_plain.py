@@ -150,3 +150,17 @@ def test_savepoint_after_full_text_write_keeps_plans(harness: Harness) -> None:
         assert isinstance(execute(transaction, sql), Done)
     harness.commit(transaction)
     assert is_plain(harness.machine, ADD_BOOK)
+
+
+def test_no_work_follows_command_that_left_savepoint(harness: Harness) -> None:
+    """The next client could roll back to the savepoint, which a replay creates again."""
+    machine = prepare(harness, ADD_BOOK).machine
+    transaction = machine.begin_transaction(Settings.FOREIGN_KEYS)
+    for statement in Statement("SAVEPOINT s"), Statement(ADD_BOOK, [1]):
+        transaction.execute_plain(plain_path(machine, transaction.settings), statement, CLOCK_MS, 1)
+    entry = harness.log.commit(transaction)
+    assert machine.pipeline.is_full
+    machine.pipeline.unwind()
+    assert machine.pipeline.is_full
+    harness.apply(entry)
+    assert not machine.pipeline.is_full
