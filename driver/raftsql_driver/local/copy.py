@@ -189,6 +189,8 @@ class Copy:
                 reads[table or ""].add(column or "")
             return sqlite3.SQLITE_OK
 
+        # In older versions of SQLite, the first use of json_each() appears to read sqlite_master.
+        self._execute("EXPLAIN QUERY PLAN ").close()
         self._database.set_authorizer(record)
         try:
             self._execute("EXPLAIN ").close()
