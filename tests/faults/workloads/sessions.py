@@ -28,15 +28,16 @@ class Sessions(Workload):
         await connection.execute("CREATE TABLE pulse(client INTEGER PRIMARY KEY, number)")
         numbers = [(number, 0) for number in range(self.clients)]
         await connection.executemany("INSERT INTO pulse VALUES(?, ?)", numbers)
+        # Without a bookmark, a session could read from a node that doesn't have the table yet.
+        self._first_bookmark: str = connection.bookmark
 
     async def work(self, client: int, endpoints: Endpoints) -> None:
-        rng, number, bookmark = self.rng(client), 0, ""
+        rng, number, bookmark = self.rng(client), 0, self._first_bookmark
         nodes = range(len(endpoints.addresses))
         connections = [await endpoints.connect(node, only=True) for node in nodes]
         while not self.stopped:
             connection, timeout = rng.choice(connections), random_timeout(rng)
-            if bookmark:
-                connection.bookmark = bookmark
+            connection.bookmark = bookmark
             if rng.random() < 0.4:
                 number += 1
                 operation = self.history.begin(client, "write", client, number)

@@ -27,8 +27,8 @@ class Staleness(Workload):
     clients = 3
 
     async def prepare(self, connection: Any) -> None:
-        await connection.execute("CREATE TABLE latest(number INTEGER NOT NULL)")
-        await connection.execute("INSERT INTO latest VALUES(0)")
+        # With a separate INSERT, a stale read could find the table empty.
+        await connection.execute("CREATE TABLE latest AS SELECT 0 AS number")
 
     async def work(self, client: int, endpoints: Endpoints) -> None:
         await (self._write(client, endpoints) if client == 0 else self._read(client, endpoints))
