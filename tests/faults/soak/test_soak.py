@@ -37,6 +37,16 @@ def test_detects_slow_leak_under_noise() -> None:
     assert trend.growth == pytest.approx(13.5, rel=0.1)
 
 
+@pytest.mark.parametrize("start", range(500, 1800, 100))
+def test_one_more_thread_is_within_limit_of_one(start: int) -> None:
+    assert fit_trend(series(lambda at: 16 + (at >= start)), Limit(0.03, 1)).is_flat
+
+
+def test_detects_two_more_threads() -> None:
+    threads = series(lambda at: 16 + (at >= 900) + (at >= 1350))
+    assert not fit_trend(threads, Limit(0.03, 1)).is_flat
+
+
 def test_ignores_growth_during_warm_up() -> None:
     assert fit_trend(series(lambda at: min(at, 400) / 4), LIMIT).is_flat
 

@@ -43,7 +43,10 @@ class Trend:
     median_value: float
     """The median of the samples."""
     growth: float
-    """The rise of the fitted line from its start to its end."""
+    """The rise of the fitted line from its start to its end, but at most the range of the samples.
+
+    A line through a single step, such as a thread that starts on first use, overshoots the step.
+    """
     limit: float
     hourly: float
     """The rise of the fitted line per hour."""
@@ -58,12 +61,12 @@ def fit_trend(points: Points, limit: Limit) -> Trend:
     """Fit a line to the (time, value) points after warm-up."""
     first, last = points[0][0], points[-1][0]
     warm = [point for point in points if point[0] >= first + (last - first) * WARM_UP]
-    median_value = median(value for _, value in warm)
+    values = [value for _, value in warm]
+    median_value = median(values)
     seconds = warm[-1][0] - warm[0][0]
     slope = _slope(_blocks(warm))
-    return Trend(
-        median_value, slope * seconds, limit.for_level(median_value), slope * SECONDS_PER_HOUR
-    )
+    growth = min(slope * seconds, max(values) - min(values))
+    return Trend(median_value, growth, limit.for_level(median_value), slope * SECONDS_PER_HOUR)
 
 
 def _blocks(points: Points) -> list[tuple[float, float]]:
