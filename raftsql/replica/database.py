@@ -265,7 +265,8 @@ class Database:
     async def catch_up(self, seconds: float, sql: str = "SELECT 1", *parameters: str) -> bytes:
         """Wait until this node has applied every write that was acknowledged before the call.
 
-        Then run `sql` and return the encoded rows. Raises RequestError.
+        Then run `sql` and return the encoded rows. The `seconds` include any wait for a leader.
+        Raises RequestError.
         """
         return await self._proposals.quorum_read(sql, parameters, seconds)
 
@@ -279,9 +280,12 @@ class Database:
     async def refresh_access(self, seconds: float) -> None:
         """Wait up to `seconds` until `state.access` includes every acknowledged change.
 
-        Unlike `catch_up`, this method also works on a node that is waiting for a repair.
+        Unlike `catch_up`, this method also works on a node that is waiting for a repair. If no
+        leader is known, it returns at once, so that logins for stale reads are not delayed.
         """
         loop = self._loop
+        if loop.node.leader == NO_NODE:
+            return
         if not loop.node.is_stuck:
             with suppress(RequestError):
                 await self.catch_up(seconds)

@@ -22,9 +22,10 @@ from raftsql.replica.interface import status
 from raftsql.replica.requests import Read, RequestError, Write
 from raftsql.replica.write_queue.transactions import Mode, TransactionRequest
 from raftsql.sql.commands import CommandKind, Consistency, ErrorCode, Settings, Statement
+from raftsql_common.frames import decode_rows
 from tests.support.running_replica import FutureResponder, RunningReplica, opened, running
 from tests.support.snapshots import take_snapshot
-from tests.support.waiting import until
+from tests.support.waiting import WAIT_TIMEOUT_SECONDS, until
 
 
 async def test_writes_survive_restart(tmp_path: Path) -> None:
@@ -47,6 +48,36 @@ async def test_concurrent_writes_each_get_their_result(tmp_path: Path) -> None:
         )
         assert [d.last_insert_rowid for d in done] == list(range(1, 501))
         assert node.replica_loop.node.log.last.index == last + 500
+
+
+async def test_catch_up_waits_for_next_leader(tmp_path: Path) -> None:
+    async with running(tmp_path / "d") as node:
+        await node.write("CREATE TABLE t AS SELECT 7")
+        node.replica_loop.node.step_down()
+        rows = await node.database.catch_up(WAIT_TIMEOUT_SECONDS, "SELECT * FROM t")
+        assert decode_rows(rows) == [[7]]
+
+
+async def test_catch_up_fails_if_no_leader_appears(tmp_path: Path) -> None:
+    async with running(tmp_path / "d") as node:
+        lose_leader(node)
+        with pytest.raises(RequestError) as caught:
+            await node.database.catch_up(0.1)
+        assert caught.value.error_code is ErrorCode.NOT_LEADER
+
+
+async def test_login_does_not_wait_for_a_leader(tmp_path: Path) -> None:
+    async with running(tmp_path / "d") as node:
+        lose_leader(node)
+        async with asyncio.timeout(WAIT_TIMEOUT_SECONDS):
+            await node.database.refresh_access(2 * WAIT_TIMEOUT_SECONDS)
+
+
+def lose_leader(node: RunningReplica) -> None:
+    """Make the node a follower that never campaigns."""
+    raft = node.replica_loop.node
+    raft.step_down()
+    raft.become_candidate = lambda **_: None  # type: ignore[method-assign]
 
 
 async def test_saves_move_to_thread_when_disk_is_slow(

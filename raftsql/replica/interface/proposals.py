@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from raftsql.engine.queries.reader import ConnectionCounters, Page
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.replica.requests import CommandReply, Read, RequestError, RequestStage, Write
 from raftsql.sql.commands import CommandKind, Consistency, ErrorCode, Settings
+
+RETRY_MS: Final = 20
 
 
 class Preemption(NamedTuple):
@@ -107,10 +109,22 @@ class Proposals:
             timer.cancel()
 
     async def quorum_read(self, sql: str, parameters: Sequence[str], seconds: float) -> bytes:
-        """Return the encoded rows of a query whose consistency doesn't depend on clocks."""
-        reply, deadline_ms = FutureReply(), self._deadline_ms(seconds)
-        read = Read(sql, list(parameters), reply, Consistency.QUORUM, deadline_ms=deadline_ms)
-        return await self._read(read, reply)
+        """Return the encoded rows of a query whose consistency doesn't depend on clocks.
+
+        Raft rejects its pending reads whenever the leader changes, even in a planned transfer. The
+        read is therefore repeated until a leader confirms it or `seconds` have passed.
+        """
+        deadline_ms = self._loop.now_ms() + int(seconds * 1000)
+        while True:
+            reply = FutureReply()
+            read = Read(sql, list(parameters), reply, Consistency.QUORUM, deadline_ms=deadline_ms)
+            try:
+                return await self._read(read, reply)
+            except RequestError as error:
+                is_late = self._loop.now_ms() + RETRY_MS >= deadline_ms
+                if error.error_code is not ErrorCode.NOT_LEADER or is_late:
+                    raise
+            await asyncio.sleep(RETRY_MS / 1000)
 
     async def stale_read(self, sql: str, user: int, seconds: float) -> bytes:
         """Return the encoded rows of a query on this node's current data."""
