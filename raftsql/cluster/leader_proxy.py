@@ -18,6 +18,7 @@ from raftsql.auth.authenticator import CallRejected
 from raftsql.net.calls import CALL, Context
 from raftsql.net.dialer import CONNECT_SECONDS, Dialer, Probe
 from raftsql.replica.database import Database, RaftGroup, RequestError
+from raftsql.sql.commands import ErrorCode
 from raftsql_proto.admin_pb2 import MissingNode
 
 Response = TypeVar("Response")
@@ -52,6 +53,7 @@ ASK_SECONDS: Final = 8.0
 """Maximum time that a call to all members waits for each of them."""
 
 _NO_RESPONSE: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
+_LEADER_CHANGED: Final = "the leader has changed"
 
 
 class LeaderService:
@@ -102,7 +104,7 @@ class LeaderService:
         """
         database, call = self.running, CALL.get()
         if call.is_forwarded and not database.group.leads:
-            raise CallRejected("the leader has changed", MOVED)
+            raise CallRejected(_LEADER_CHANGED, MOVED)
         remaining = context.time_remaining()
         if remaining is not None:
             seconds = min(seconds, DEADLINE_FRACTION * remaining)
@@ -114,6 +116,8 @@ class LeaderService:
             return await local()
 
         async def remote(channel: Channel, remaining_s: float) -> Any:
+            if call.is_forwarded:  # This node has lost leadership during the call.
+                raise CallRejected(_LEADER_CHANGED, MOVED)
             forward = getattr(self._stub(channel), method)
             return await forward(request, metadata=call.forwarding_metadata(), timeout=remaining_s)
 
@@ -160,6 +164,9 @@ async def call_leader(
     """Run `local` if this node is the leader. Otherwise run `remote` with a channel to the leader
     and the remaining number of seconds.
 
+    If `local` raises RetryLater or a RequestError with the code NOT_LEADER, its change was not
+    applied, so the call starts over, possibly on the next leader.
+
     Raises CallRejected if no leader responds in time, or if the leader rejects the call. If the
     connection to the leader is lost during the call, the outcome is unknown, so the call is retried
     only if it is `repeatable`.
@@ -176,7 +183,9 @@ async def call_leader(
             except RetryLater as error:
                 problem = str(error)
             except RequestError as error:
-                raise CallRejected(str(error)) from error
+                if error.error_code is not ErrorCode.NOT_LEADER:
+                    raise CallRejected(str(error)) from error
+                problem = str(error)
         elif group.leads:
             problem = "a majority has not confirmed this node as the leader"
         elif address := group.leader_address:

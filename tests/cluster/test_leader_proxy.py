@@ -7,6 +7,7 @@ import socket
 from collections.abc import AsyncIterator, Callable
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import grpc
 import grpc.aio
@@ -14,8 +15,17 @@ import pytest
 
 from raftsql.auth.authenticator import CallRejected
 from raftsql.cluster import leader_proxy
-from raftsql.cluster.leader_proxy import MOVED, RetryLater, call_leader, wait_until_no_quorum
+from raftsql.cluster.leader_proxy import (
+    MOVED,
+    LeaderService,
+    RetryLater,
+    call_leader,
+    wait_until_no_quorum,
+)
+from raftsql.net.calls import CALL
 from raftsql.raft.membership import Member, Membership
+from raftsql.replica.database import RequestError
+from raftsql.sql.commands import ErrorCode
 from tests.support.fake_nodes import DIALER, serving_nodes
 from tests.support.ports import free_port
 
@@ -141,7 +151,32 @@ async def test_retries_repeatable_call_with_unknown_outcome(address: str) -> Non
     )
 
 
-async def test_retries_remotely_after_losing_leadership(address: str) -> None:
+@pytest.mark.parametrize("error", [RetryLater(), RequestError(ErrorCode.NOT_LEADER, "deposed")])
+async def test_retries_remotely_after_losing_leadership(address: str, error: Exception) -> None:
+    node = follower(address)
+    node.leads = node.is_confirmed_leader = True
+
+    async def loses() -> str:
+        node.leads = node.is_confirmed_leader = False
+        raise error
+
+    leader = RemoteCall(lambda: "by the next")
+    assert await call_leader(node, DIALER, loses, leader, SECONDS) == "by the next"
+
+
+async def test_does_not_repeat_local_change_whose_outcome_is_unknown(address: str) -> None:
+    node = follower(address)
+    node.leads = node.is_confirmed_leader = True
+
+    async def loses() -> str:
+        node.leads = node.is_confirmed_leader = False
+        raise RequestError(ErrorCode.OUTCOME_UNKNOWN, "in flight")
+
+    with pytest.raises(CallRejected, match="in flight"):
+        await call_leader(node, DIALER, loses, RemoteCall(lambda: "applied twice"), SECONDS)
+
+
+async def test_deposed_leader_does_not_forward_call_again(address: str) -> None:
     node = follower(address)
     node.leads = node.is_confirmed_leader = True
 
@@ -149,8 +184,13 @@ async def test_retries_remotely_after_losing_leadership(address: str) -> None:
         node.leads = node.is_confirmed_leader = False
         raise RetryLater
 
-    leader = RemoteCall(lambda: "by the next")
-    assert await call_leader(node, DIALER, loses, leader, SECONDS) == "by the next"
+    service: Any = LeaderService()
+    service._database = Mock(group=node, log=AsyncMock())
+    service._dialer, service._stub = DIALER, lambda _: AsyncMock()
+    CALL.set(Mock(is_forwarded=True))
+    with pytest.raises(CallRejected) as caught:
+        await service.lead(Mock(time_remaining=lambda: None), "Change", None, loses, SECONDS)
+    assert caught.value.status is MOVED
 
 
 async def test_passes_on_rejection_from_leader(address: str) -> None:

@@ -36,7 +36,6 @@ from raftsql.session.activity import ActivityMonitor, State
 from raftsql.session.client_service import ClientService
 from raftsql.sql.access import Role
 from raftsql.sql.classify import Mode
-from raftsql.sql.commands import ErrorCode
 from raftsql_proto import admin_pb2
 
 MAX_CHANGE_SECONDS = 10.0
@@ -284,12 +283,7 @@ class AdminService(LeaderService):
 
     @on_leader(backup_service.VERIFY_SECONDS)
     async def Verify(self, request: admin_pb2.VerifyRequest) -> admin_pb2.VerifyResponse:
-        try:
-            report = await self.verify(request.timeout_ms / 1000 or backup_service.VERIFY_SECONDS)
-        except RequestError as error:
-            if error.error_code is ErrorCode.NOT_LEADER:  # For example, right after a repair.
-                raise RetryLater(str(error)) from error
-            raise
+        report = await self.verify(request.timeout_ms / 1000 or backup_service.VERIFY_SECONDS)
         return to_message(admin_pb2.VerifyResponse, report)
 
     async def Inspect(self, _: object, context: Context) -> admin_pb2.InspectResponse:
