@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
-from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -33,9 +32,13 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 def crash_during(cluster: Cluster, role: str, step: str, method: str, **fields: Any) -> None:
     leader = cluster.leader()
     victim = next(node for node in cluster.nodes if (node is leader) == (role == "leader"))
-    (victim.directory / "crash-at").write_text(step)
-    with suppress(CommandError):
+    trigger = victim.directory / "crash-at"
+    trigger.write_text(step)
+    try:
         call(leader.url, method, **fields)
+    except CommandError:
+        if trigger.exists():  # The victim removes the file, so it has not caused this error.
+            raise
     assert victim.wait_for_exit() < 0
     cluster.start()
 
