@@ -178,6 +178,7 @@ async def call_leader(
     while True:
         problem = "no leader is known"
         if group.is_confirmed_leader:
+            started = loop.time()
             try:
                 return await local()
             except RetryLater as error:
@@ -186,6 +187,8 @@ async def call_leader(
                 if error.error_code is not ErrorCode.NOT_LEADER:
                     raise CallRejected(str(error)) from error
                 problem = str(error)
+            # An attempt can take minutes, as for a clone, and that time is not part of the search.
+            search_until = min(deadline, search_until + loop.time() - started)
         elif group.leads:
             problem = "a majority has not confirmed this node as the leader"
         elif address := group.leader_address:

@@ -164,6 +164,25 @@ async def test_retries_remotely_after_losing_leadership(address: str, error: Exc
     assert await call_leader(node, DIALER, loses, leader, SECONDS) == "by the next"
 
 
+async def test_searches_for_next_leader_after_long_local_attempt(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(leader_proxy, "MAX_LEADER_SEARCH_SECONDS", SECONDS / 3)
+    node, loop = follower(), asyncio.get_running_loop()
+    node.leads = node.is_confirmed_leader = True
+    real_time, attempts = loop.time, list[None]()
+    monkeypatch.setattr(loop, "time", lambda: real_time() + len(attempts) * SECONDS / 2)
+
+    async def fails_late_once() -> str:
+        if attempts:
+            return "the second time"
+        attempts.append(None)
+        raise RetryLater
+
+    result = await call_leader(node, DIALER, fails_late_once, RemoteCall(), SECONDS)
+    assert result == "the second time"
+
+
 async def test_does_not_repeat_local_change_whose_outcome_is_unknown(address: str) -> None:
     node = follower(address)
     node.leads = node.is_confirmed_leader = True
