@@ -77,7 +77,7 @@ def lose_leader(node: RunningReplica) -> None:
     """Make the node a follower that never campaigns."""
     raft = node.replica_loop.node
     raft.step_down()
-    raft.become_candidate = lambda **_: None  # type: ignore[method-assign]
+    raft.become_candidate = lambda **_: raft.become_follower(raft.term)  # type: ignore[method-assign]
 
 
 async def test_saves_move_to_thread_when_disk_is_slow(
