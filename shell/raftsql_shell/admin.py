@@ -46,6 +46,9 @@ if TYPE_CHECKING:
 CALL_SECONDS: Final = 15.0
 LOGIN_SECONDS: Final = 10.0
 STATUS_SECONDS: Final = 2.0
+ELECTION_SECONDS: Final = 10.0
+"""Maximum time to wait for a leader before a call is sent. A node waits equally long."""
+POLL_SECONDS: Final = 0.1
 VERIFY_SECONDS: Final = 600.0
 SNAPSHOT_SECONDS: Final = 600.0
 """Timeout for a snapshot, which may have to write a gigabyte of changes to disk."""
@@ -328,11 +331,17 @@ class AdminClient:
         """Return the node for a backup, a restore or a catalog change, preferring the leader.
 
         Any node can serve them, so the leader's advertised address doesn't have to be reachable.
+        These calls are sent only once, so wait until a node knows a leader. A node that knows none
+        may be partitioned from the others.
         """
-        status = self.closest_to_leader(self._query_all(self._known))
-        if not status.state["leader_address"]:
-            raise Unreachable(NO_LEADER)
-        return status.address
+        deadline = time.monotonic() + ELECTION_SECONDS
+        while True:
+            status = self.closest_to_leader(self._query_all(self._known))
+            if status.state["leader_address"]:
+                return status.address
+            if time.monotonic() >= deadline:
+                raise Unreachable(NO_LEADER)
+            time.sleep(POLL_SECONDS)
 
     @cached_property
     def _credentials(self) -> grpc.ChannelCredentials | None:

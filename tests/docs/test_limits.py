@@ -32,6 +32,7 @@ CONSTANTS = {
     "Lifetime of a partly fetched result": (
         "raftsql.session.cursors.MAX_CURSOR_IDLE_MS raftsql.session.cursors.MAX_CURSOR_AGE_MS"
     ),
+    "Time that a backup, a restore": "raftsql_shell.admin.ELECTION_SECONDS",
     "Time that `raftsql verify` waits for a node": "raftsql.backup.backups.VERIFY_SECONDS",
     "Size of the copy": "raftsql_driver.local.copy.MAX_COPY_BYTES",
     "Size of a local result": "raftsql_driver.local.replica.MAX_RESULT_BYTES",

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from raftsql_driver.conninfo import parse
-from raftsql_shell.admin import AdminClient, Unreachable
+from raftsql_shell import admin as admin_module
+from raftsql_shell.admin import AdminClient, NodeStatus, Unreachable
 from raftsql_shell.commands.cluster import metric_rows, quantile, status_rows
 from raftsql_shell.output import CommandError
 from raftsql_shell.reports import describe_holder
@@ -84,6 +85,32 @@ def test_unrepeatable_call_without_a_response_is_not_repeated(
     with pytest.raises(CommandError, match="may or may not"):
         admin.call(method)
     assert called.count(method) == 1
+
+
+def test_restore_waits_for_election(
+    cluster: ShellServer, admin: AdminClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    query_all = admin._query_all
+
+    def query_and_elect(nodes: list[str]) -> list[NodeStatus]:
+        statuses = query_all(nodes)
+        cluster.leader = 2
+        return statuses
+
+    cluster.leader = 0
+    monkeypatch.setattr(admin, "_query_all", query_and_elect)
+    list(admin.restore(iter([b"a copy"])))
+    assert cluster.restored
+
+
+def test_restore_sends_nothing_if_no_leader_is_elected(
+    cluster: ShellServer, admin: AdminClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(admin_module, "ELECTION_SECONDS", 0.2)
+    cluster.leader = 0
+    with pytest.raises(Unreachable, match="no leader"):
+        list(admin.restore(iter([b"a copy"])))
+    assert not cluster.restored
 
 
 def test_rejected_call_is_not_retried(admin: AdminClient) -> None:
