@@ -3,8 +3,8 @@
 Rows, the log position and the results stored in sessions are committed together. A write is applied
 in one of two ways:
 
-* On the leader, the open SQLite transaction usually contains the entries already (`pipeline`), and
-  applying them is one COMMIT.
+* On the leader, the open SQLite transaction usually contains the entries already (`uncommitted`),
+  and applying them is one COMMIT.
 * Otherwise the entries are replayed, and their effects are compared with the leader's (`replay`).
   Consecutive writes share one SQLite transaction.
 
@@ -51,9 +51,9 @@ from raftsql.engine.statements.headers import (
 )
 from raftsql.engine.transactions.ordinary import DONE, OpenTransaction
 from raftsql.engine.writes.chunks import StagedChunks, is_chunk
-from raftsql.engine.writes.pipeline import Pipeline
 from raftsql.engine.writes.replay import replay
 from raftsql.engine.writes.sessions import WriteSessions
+from raftsql.engine.writes.uncommitted import UncommittedWork
 from raftsql.engine.writes.writer import Writer
 from raftsql.raft.messages import NO_NODE, Entry, NodeId, Position
 from raftsql.sql.access import InvalidAccessChange, decode_change
@@ -91,7 +91,7 @@ class StateMachine(Writer):
 
     def __init__(self, path: Path, vfs: str) -> None:
         super().__init__(path, vfs)
-        self.pipeline = Pipeline(self)
+        self.uncommitted = UncommittedWork(self)
         self._staged: StagedChunks | None = None
         self._keep_until = 0
         self.discarded: list[int] = []
@@ -130,7 +130,7 @@ class StateMachine(Writer):
     @property
     def in_transaction(self) -> bool:
         """Whether a SQLite transaction is open with writes that Raft has not committed yet."""
-        return self.pipeline.is_open
+        return self.uncommitted.is_open
 
     @property
     def newest_change(self) -> int:
@@ -139,7 +139,7 @@ class StateMachine(Writer):
 
     def close(self) -> None:
         """Close the database without a checkpoint, and roll back the open transaction."""
-        self.pipeline.is_open = False
+        self.uncommitted.is_open = False
         if self._staged is not None:
             self._staged.close()
         super().close()
@@ -162,7 +162,7 @@ class StateMachine(Writer):
 
         The transaction sees the writes that the leader has executed but not yet committed.
         """
-        return OpenTransaction(self.pipeline, settings, counters)
+        return OpenTransaction(self.uncommitted, settings, counters)
 
     def apply(
         self,
@@ -196,7 +196,7 @@ class StateMachine(Writer):
             if len(results) < len(entries):
                 self._check_next(first := entries[len(results)])
                 if self._staged is None and not is_chunk(first):
-                    results += self.pipeline.commit(entries[len(results) :])
+                    results += self.uncommitted.commit(entries[len(results) :])
             while (start := len(results)) < len(entries):
                 entry = entries[start]
                 kind = kind_of(entry.payload) if entry.kind == COMMAND else None
@@ -220,7 +220,7 @@ class StateMachine(Writer):
                 results.append(self._apply_command(entry))
                 if kind is CommandKind.VERIFY:
                     verify(entry)
-        if unwound := self.pipeline.unwound_results:
+        if unwound := self.uncommitted.unwound_results:
             pairs = zip(entries, results, strict=False)
             results = [unwound.pop(entry.index, result) for entry, result in pairs]
         return results
@@ -232,7 +232,7 @@ class StateMachine(Writer):
         """
         self._check_next(entry)
         with self.guard:
-            self.pipeline.discard()
+            self.uncommitted.discard()
             self.advance_clock(header_of(entry.payload).clock_ms)
             self.begin()
             self.commit(entry)
@@ -309,7 +309,7 @@ class StateMachine(Writer):
         self._staged = None
         with closing(staged):
             # A membership entry between the chunks shifts the index that the leader expected.
-            if staged.membership is None and (results := self.pipeline.commit([entry])):
+            if staged.membership is None and (results := self.uncommitted.commit([entry])):
                 return results[0]
             self._begin_after(staged)
             return self._replay_alone(entry, body.write, staged)
@@ -323,7 +323,7 @@ class StateMachine(Writer):
             self.commit(staged.last)
 
     def _begin_after(self, staged: StagedChunks | None) -> None:
-        self.pipeline.discard()
+        self.uncommitted.discard()
         self.begin()
         if staged is not None and staged.membership is not None:
             self.set_membership(staged.membership)

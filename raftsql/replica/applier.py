@@ -63,7 +63,7 @@ class Applier:
 
         Otherwise return None, and pass the results to `Replica.applied` later.
         """
-        short = self._replica.io.machine.pipeline.applies_plainly(entries)
+        short = self._replica.io.machine.uncommitted.applies_plainly(entries)
         job, done = partial(self._apply, entries), partial(self._applied, entries)
         results = self._database.submit(job, done, short=short)
         self._running = _Running(entries[-1].index, time.monotonic()) if results is None else None

@@ -104,7 +104,9 @@ class ReplicaLoop:
         self._journal_writer = JournalWriter(stores, node, self._journal, self.node_metrics)
         # Always wake after a database job: its callback may create work that Raft doesn't know of.
         database = self.database = WriterExecutor(
-            self._database_failed, self.wake, lambda seconds: stores.machine.pipeline.spent(seconds)
+            self._database_failed,
+            self.wake,
+            lambda seconds: stores.machine.uncommitted.spent(seconds),
         )
         slices = TimeSlices()
         self.read_executor = ReadExecutor(

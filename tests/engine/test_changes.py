@@ -167,10 +167,10 @@ def test_drops_oldest_changes_at_retention_limits(
 def test_concurrent_transaction_does_not_make_expiry_depend_on_batches(
     harness: Harness, tmp_path: Path
 ) -> None:
-    log, pipeline = harness.log, harness.machine.pipeline
+    log, uncommitted = harness.log, harness.machine.uncommitted
     harness.sql("INSERT INTO t(a) VALUES (1)")
     expiry_ms = log.clock_ms + changes.RETENTION_MS
-    transaction = ConcurrentTransaction(pipeline, ON, ZERO_COUNTERS, None, ConcurrencyStats())
+    transaction = ConcurrentTransaction(uncommitted, ON, ZERO_COUNTERS, None, ConcurrencyStats())
     assert isinstance(execute(transaction, "INSERT INTO t(a) VALUES (2)", clock_ms=expiry_ms), Done)
     transaction.end_request(lambda: None, keep_lock=False)
     log.clock_ms = expiry_ms + 100
@@ -196,7 +196,7 @@ def test_commit_that_drops_changes_is_not_plain(
     elif limit == "size":
         monkeypatch.setattr(changes, "MAX_RETAINED_BYTES", 100)
     entry = harness.log.sql(sql, on=harness.machine)
-    assert harness.machine.pipeline.applies_plainly([entry]) is (limit is None)
+    assert harness.machine.uncommitted.applies_plainly([entry]) is (limit is None)
 
 
 def test_recording_stops_after_watch_expires(harness: Harness) -> None:

@@ -126,7 +126,7 @@ def test_interrupt_after_rtree_write_fails_only_its_statement(
     else:
         earlier.append(harness.log.sql("INSERT INTO r VALUES (2, 1, 2)", on=machine))
         script = [Statement("INSERT INTO r VALUES (1, 1, 2)"), Statement(endless)]
-        command = machine.pipeline.execute(
+        command = machine.uncommitted.execute(
             request(script), clock_ms=CLOCK_MS, seed=1, check=interrupt_from_another_thread
         )
         assert command is not None

@@ -124,8 +124,11 @@ class Simulation:
     def _run_plain(self, job: Callable[[], Any]) -> Any:
         """Run a job on the plain path. Some jobs get so few steps that they exceed their budget."""
         budget = {"MAX_PLAIN_STEPS": self._rng.randrange(40), "CHECK_STEPS": 1}
-        stats, pipeline = self.leader.replica.scheduler.concurrency, self.leader.io.machine.pipeline
-        before, is_stacked = stats.replayed_statements, bool(pipeline.executed)
+        stats, uncommitted = (
+            self.leader.replica.scheduler.concurrency,
+            self.leader.io.machine.uncommitted,
+        )
+        before, is_stacked = stats.replayed_statements, bool(uncommitted.executed)
         with (
             patch.multiple(plain, PENALTY_RUNS=1, **(budget if self._rng.random() < 0.05 else {})),
             patch.object(plain.PlainPath, "is_enabled", self._is_plain_enabled),

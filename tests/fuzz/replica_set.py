@@ -24,7 +24,7 @@ from raftsql.engine.statements.interrupt import Check
 from raftsql.engine.transactions.large_results import LargeResult
 from raftsql.engine.transactions.ordinary import OpenTransaction
 from raftsql.engine.writes import plain
-from raftsql.engine.writes.pipeline import Executed
+from raftsql.engine.writes.uncommitted import Executed
 from raftsql.raft.messages import Entry, EntryKind
 from raftsql.replica.requests import Read
 from raftsql.session.admission import AdmittedRequest
@@ -107,7 +107,7 @@ class ReplicaSet:
         self, admitted: AdmittedRequest, settings: Settings, seed: int, checks: int
     ) -> Done | Failed:
         """Execute an autocommit write, and append it to the log."""
-        if self._previous is not None or not self.leader.machine.pipeline.has_room:
+        if self._previous is not None or not self.leader.machine.uncommitted.has_room:
             self.replicate()
         self._previous = None
         write = request(work=admitted.work, settings=settings)
@@ -121,9 +121,9 @@ class ReplicaSet:
             )
         if command is None or seed % 3 == 0:
             if command is not None:
-                machine.pipeline.withdraw(command)
+                machine.uncommitted.withdraw(command)
             check = self._timeout(checks)
-            general = machine.pipeline.execute(write, clock_ms=clock_ms, seed=seed, check=check)
+            general = machine.uncommitted.execute(write, clock_ms=clock_ms, seed=seed, check=check)
             assert general is not None
             if command is not None and general.result != encode(TIMED_OUT):
                 self.counts["on both paths"] += 1
@@ -143,8 +143,8 @@ class ReplicaSet:
 
     def begin(self, settings: Settings) -> None:
         """Begin a transaction, on top of the uncommitted ones if the scheduler would allow it."""
-        pipeline = self.leader.machine.pipeline
-        if self._previous != settings or pipeline.is_full or not pipeline.is_plain:
+        uncommitted = self.leader.machine.uncommitted
+        if self._previous != settings or uncommitted.is_full or not uncommitted.is_plain:
             self.replicate()
         self._previous = settings
         self.transaction = self.leader.machine.begin_transaction(settings)
@@ -262,7 +262,7 @@ class ReplicaSet:
     def elect(self, number: int, kept: int) -> None:
         """Make a node the leader. Of the uncommitted entries, only the first `kept` survive."""
         self.roll_back()
-        self.leader.machine.pipeline.discard()
+        self.leader.machine.uncommitted.discard()
         del self.log.entries[self.leader.applied + kept :]
         self.log.plain(EntryKind.NOOP)
         self._leader = number

@@ -13,7 +13,7 @@ import pytest
 
 from raftsql.auth.authenticator import Caller
 from raftsql.engine.statements import runner
-from raftsql.engine.writes import pipeline, reservations, sessions
+from raftsql.engine.writes import reservations, sessions, uncommitted
 from raftsql.raft.log import Log
 from raftsql.raft.messages import Position
 from raftsql.replica.database import Database
@@ -97,7 +97,7 @@ def test_leader_does_not_decode_an_admitted_write_again(
     harness.execute("CREATE TABLE other (a)")
     if has_reservation:
         harness.execute("INSERT INTO t (y) VALUES (1)", transaction=1, begin=Begin.CONCURRENT)
-    assert bool(harness.stage.io.machine.pipeline.reservations.tables) is has_reservation
+    assert bool(harness.stage.io.machine.uncommitted.reservations.tables) is has_reservation
     for module in (runner, pipeline, reservations):
         for name in ("decode_statement", "decode_many"):
             monkeypatch.setattr(module, name, None, raising=False)

@@ -23,8 +23,8 @@ from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.engine.statements.interrupt import Check
 from raftsql.engine.statements.runner import COMMAND_ERRORS
 from raftsql.engine.transactions.ordinary import OpenTransaction
-from raftsql.engine.writes.pipeline import Executed
 from raftsql.engine.writes.plain import PlainPath, obstacle
+from raftsql.engine.writes.uncommitted import Executed
 from raftsql.raft.messages import Entry, EntryKind
 from raftsql.replica.requests import CommandReply, Write
 from raftsql.sql import commands
@@ -61,7 +61,7 @@ def request(body: object = None, **fields: Any) -> Write:
 
 def plain_path(machine: StateMachine, settings: int = commands.Settings.FOREIGN_KEYS) -> PlainPath:
     """Start a job on the plain path that has unlimited time and disk space. Raises Detour."""
-    return PlainPath(machine.pipeline, settings, lambda: 0, lambda _: None)
+    return PlainPath(machine.uncommitted, settings, lambda: 0, lambda _: None)
 
 
 def execute_plain(
@@ -77,7 +77,7 @@ def execute_plain(
 
 def is_plain(machine: StateMachine, sql: str) -> bool:
     """Return whether the leader has a plan that lets a statement take the plain path."""
-    return not obstacle(machine.pipeline, Statement(sql))
+    return not obstacle(machine.uncommitted, Statement(sql))
 
 
 def make_plan(machine: StateMachine, statement: Statement) -> None:
@@ -158,7 +158,9 @@ class Log:
         write = request(body, **header)
         command = execute_plain(machine, write, **pinned) if self.tries_plain_path else None
         self.plain_writes += command is not None
-        command = command or machine.pipeline.execute(write, check=timeout_after(checks), **pinned)
+        command = command or machine.uncommitted.execute(
+            write, check=timeout_after(checks), **pinned
+        )
         assert command is not None
         return self.plain(EntryKind.COMMAND, command.payload)
 

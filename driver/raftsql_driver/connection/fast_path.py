@@ -52,7 +52,7 @@ def prepare(executor: Executor, cursor: AnyCursor, *arguments: *ExecuteArguments
         return None
     traits = statements.cached_traits(sql)
     current, cluster = transactions.current, state.cluster.state
-    if not traits.is_plain:
+    if not traits.is_passthrough:
         return None
     session = None
     if current is not None:

@@ -107,7 +107,7 @@ class Connection(Database.Connection):
         if transactions.current is not None or transactions.queue is not None:
             return None
         traits = statement_traits(self._state.check_sql(sql))
-        if not (traits.reads and traits.is_plain) or not (
+        if not (traits.reads and traits.is_passthrough) or not (
             transactions.autocommit
             or transactions.begins_before(traits, Consistency.LINEARIZABLE) is Begin.NO
         ):

@@ -79,7 +79,7 @@ class LocalReads:
         ):
             return None
         traits = statements.statement_traits(sql)
-        if not (traits.reads and traits.is_plain and traits.keyword in _QUERY_KEYWORDS):
+        if not (traits.reads and traits.is_passthrough and traits.keyword in _QUERY_KEYWORDS):
             return None
         features = state.features
         # The file's indexes were built with the nodes' functions, so an override can't use them.

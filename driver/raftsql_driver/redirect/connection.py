@@ -216,7 +216,7 @@ class RedirectedCursor(blocking.Cursor[Any], _sqlite3.Cursor):
         """Reject a write if the program has opened the database read-only."""
         if self._connection._target.is_read_only:
             traits = statements.statement_traits(sql)
-            if traits.is_plain and not traits.reads:
+            if traits.is_passthrough and not traits.reads:
                 raise from_sqlite(sqlite3.SQLITE_READONLY, "attempt to write a readonly database")
 
 

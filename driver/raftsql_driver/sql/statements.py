@@ -52,7 +52,7 @@ class StatementTraits(NamedTuple):
     end: int | None = None
     """The offset of a trailing FOR UPDATE clause, or None if the statement has no such clause. The
     driver removes the clause before sending the statement."""
-    is_plain: bool = False
+    is_passthrough: bool = False
     """Whether the statement can be sent unchanged and has no effect on the connection's state."""
 
     @property
@@ -153,8 +153,8 @@ def _traits_of(sql: str) -> StatementTraits:
         raise ProgrammingError(
             "You can only execute one statement at a time; use executescript() to run several"
         )
-    is_plain = traits.keyword != "" and traits.control is Control.NONE and traits.end is None
-    return traits._replace(is_plain=is_plain)
+    is_passthrough = traits.keyword != "" and traits.control is Control.NONE and traits.end is None
+    return traits._replace(is_passthrough=is_passthrough)
 
 
 def _tokens(sql: str) -> Iterator[Token]:

@@ -28,7 +28,7 @@ from raftsql.api.common.messages import (
     is_cross_site,
 )
 from raftsql.api.host import Host
-from raftsql.api.http import pipeline, query
+from raftsql.api.http import hrana, query
 from raftsql.api.http.exchange import Exchange
 from raftsql.net.http_connections import mark_authenticated
 from raftsql_driver.errors import Error
@@ -51,9 +51,9 @@ class Endpoint(NamedTuple):
 
 
 PIPELINE: Final = Endpoint(
-    pipeline.pipeline,
-    pipeline.PipelineBody,
-    (pipeline.PipelineResponse,),
+    hrana.pipeline,
+    hrana.PipelineBody,
+    (hrana.PipelineResponse,),
     "Run statements with the Hrana protocol of libSQL and Turso",
 )
 ENDPOINTS: Final = {
@@ -74,8 +74,8 @@ ENDPOINTS: Final = {
     "/v2/pipeline": PIPELINE,
     "/v3/pipeline": PIPELINE,
     "/v3/cursor": Endpoint(
-        pipeline.cursor,
-        pipeline.CursorBody,
+        hrana.cursor,
+        hrana.CursorBody,
         (dict[str, Any],),
         "Stream large results with the Hrana protocol",
     ),

@@ -43,9 +43,9 @@ from raftsql.engine.transactions.read_set import (
     find_changed_plain_read,
     size_of,
 )
-from raftsql.engine.writes.pipeline import Executed, Pipeline, WriteRequest
 from raftsql.engine.writes.plain import FAILS, PlainPath, savepoint_plan
 from raftsql.engine.writes.reservations import Reservation, Rewritten, packed_form
+from raftsql.engine.writes.uncommitted import Executed, UncommittedWork, WriteRequest
 from raftsql.raft.messages import Entry
 from raftsql.sql.commands import (
     Batch,
@@ -134,14 +134,14 @@ class ConcurrentTransaction:
 
     def __init__(
         self,
-        pipeline: Pipeline,
+        uncommitted: UncommittedWork,
         settings: Settings,
         counters: Counters,
         reads: ViewReads | None,
         stats: ConcurrencyStats,
     ) -> None:
-        self._pipeline = pipeline
-        self._writer = pipeline.writer
+        self._uncommitted = uncommitted
+        self._writer = uncommitted.writer
         self._settings = settings
         self._counters = counters
         self._stats = stats
@@ -189,7 +189,7 @@ class ConcurrentTransaction:
                 plain.end_trial()
 
     def _require_same_database(self, plain: PlainPath) -> None:
-        if self.aborted or plain.pipeline is not self._pipeline:
+        if self.aborted or plain.uncommitted is not self._uncommitted:
             raise Detour(FAILS)
         if self._schema is not None and self._schema is not self._writer.authorizer.schema:
             raise Detour("follows a possible change of the schema")
@@ -218,7 +218,7 @@ class ConcurrentTransaction:
     def _execute_plain(
         self, plain: PlainPath, original: Statement, clock_ms: int, seed: int
     ) -> Done:
-        reservations = self._pipeline.reservations
+        reservations = self._uncommitted.reservations
         if (rewritten := reservations.reserve(original)) is None:
             raise Detour("is an INSERT whose rowids cannot be reserved")
         statement, reservation, _ = rewritten
@@ -244,11 +244,11 @@ class ConcurrentTransaction:
         if self._trial is not None:
             return self._count(self._trial.commit_plain(plain, request, clock_ms))
         self._require_same_database(plain)
-        pipeline, writer = self._pipeline, self._writer
+        uncommitted, writer = self._uncommitted, self._writer
         with writer.guard:
             plain.begin_trial()
             try:
-                if pipeline.session_result(request):
+                if uncommitted.session_result(request):
                     raise Detour("is a retry")
                 logged = self._repeat_all_plain(plain)
             except Detour:
@@ -261,7 +261,7 @@ class ConcurrentTransaction:
                 return logged
             body = WriteBody(logged, DONE, True, writer.build)
             clock_ms = max(self._clock_ms, writer.clock_ms, clock_ms)
-            self._command = pipeline.append(request, body, DONE, clock_ms, is_plain=True)
+            self._command = uncommitted.append(request, body, DONE, clock_ms, is_plain=True)
             return self._count(self._command)
 
     def _repeat_all_plain(self, plain: PlainPath) -> list[LoggedRequest] | Failed:
@@ -315,7 +315,7 @@ class ConcurrentTransaction:
         check: Check,
     ) -> Done | Failed | None:
         """Execute a statement and add it to the history, or return None if that is impossible."""
-        writer, reservations = self._writer, self._pipeline.reservations
+        writer, reservations = self._writer, self._uncommitted.reservations
         with writer.guard:
             if failed := trial.open(check):
                 return failed
@@ -382,7 +382,7 @@ class ConcurrentTransaction:
             return self._trial
         failed: Failed | None = DATABASE_RESTORED
         if not self._writer.is_stopped:
-            trial = self._trial = OpenTransaction(self._pipeline, self._settings, self._counters)
+            trial = self._trial = OpenTransaction(self._uncommitted, self._settings, self._counters)
             if (failed := self._repeat_all(trial, check)) is None:
                 return trial
         self.roll_back()
@@ -430,7 +430,7 @@ class ConcurrentTransaction:
         if self._trial is not None:
             self._trial.roll_back()
         elif self._command is not None:
-            self._pipeline.withdraw(self._command)
+            self._uncommitted.withdraw(self._command)
 
     def _count(self, command: Executed | Failed) -> Executed | Failed:
         """Update the state after a COMMIT, and return its outcome."""
@@ -471,7 +471,7 @@ class ConcurrentTransaction:
         if reservation is not None:
             self._reservations.append(reservation)
         if explicit_table is not None:
-            self._pipeline.reservations.contest([explicit_table], own=self._reservations)
+            self._uncommitted.reservations.contest([explicit_table], own=self._reservations)
 
     def _has_same_schema(self) -> bool:
         """Return whether the history has run on the current schema, and remember that schema."""
@@ -490,14 +490,14 @@ class ConcurrentTransaction:
 
         INSERT OR REPLACE would report the same result after replacing another client's row.
         """
-        reservations = self._pipeline.reservations
+        reservations = self._uncommitted.reservations
         if step.explicit_table is not None:
             reservations.contest([step.explicit_table], own=self._reservations)
         return step.reservation is None or reservations.is_free(step.reservation)
 
     def _release_rowids(self) -> None:
         while self._reservations:
-            self._pipeline.reservations.release(self._reservations.pop())
+            self._uncommitted.reservations.release(self._reservations.pop())
 
 
 def _digest(result: Done | Failed) -> bytes:

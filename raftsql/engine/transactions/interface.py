@@ -6,8 +6,8 @@ from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
 from raftsql.engine.statements.interrupt import Check
-from raftsql.engine.writes.pipeline import Executed, WriteRequest
 from raftsql.engine.writes.plain import PlainPath
+from raftsql.engine.writes.uncommitted import Executed, WriteRequest
 from raftsql.sql.commands import Batch, Done, Failed, Settings, Statement
 
 _SAVEPOINT: Final = Statement("SAVEPOINT raftsql_request")

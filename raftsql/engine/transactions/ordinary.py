@@ -1,6 +1,6 @@
 """An interactive transaction on the leader's database.
 
-A transaction takes the same path as an autocommit write (see `pipeline`), but over several
+A transaction takes the same path as an autocommit write (see `uncommitted`), but over several
 requests. Each statement executes when it arrives, and the client sees its result immediately.
 COMMIT turns the statements that had an effect into one command.
 
@@ -30,9 +30,9 @@ from raftsql.engine.transactions.read_set import (
     tables_written,
 )
 from raftsql.engine.writes.chunks import CHUNK_BYTES, RequestLog
-from raftsql.engine.writes.pipeline import Executed, Pipeline, WriteRequest
 from raftsql.engine.writes.plain import PlainPath
 from raftsql.engine.writes.replay import replay_requests
+from raftsql.engine.writes.uncommitted import Executed, UncommittedWork, WriteRequest
 from raftsql.engine.writes.writer import Recovery, setting_pragmas
 from raftsql.raft.messages import Entry
 from raftsql.sql.admission import MAX_INTEGER
@@ -96,10 +96,12 @@ class OpenTransaction:
 
     keeps_lock = True
 
-    def __init__(self, pipeline: Pipeline, settings: Settings, counters: Counters) -> None:
-        assert pipeline.transaction is None, "another transaction holds the write lock"
-        self._pipeline = pipeline
-        self._writer = writer = pipeline.writer
+    def __init__(
+        self, uncommitted: UncommittedWork, settings: Settings, counters: Counters
+    ) -> None:
+        assert uncommitted.transaction is None, "another transaction holds the write lock"
+        self._uncommitted = uncommitted
+        self._writer = writer = uncommitted.writer
         self.settings = settings
         """The settings at the start of the transaction, which go into the command's header."""
         self._current_settings = settings
@@ -115,10 +117,10 @@ class OpenTransaction:
         operation."""
         self._command: Executed | None = None
         """The transaction's command, once `commit` has succeeded."""
-        if pipeline.is_open:
+        if uncommitted.is_open:
             with writer.guard:
                 self.restore(no_limit)
-        pipeline.transaction = self
+        uncommitted.transaction = self
 
     def restore(self, check: Check) -> None:
         """Apply the transaction's settings to the connection, and replay its statements."""
@@ -130,10 +132,10 @@ class OpenTransaction:
 
         A replay takes as long as all earlier statements together, so the request's limits apply.
         """
-        self._pipeline.open(check)
+        self._uncommitted.open(check)
         if not self.aborted:
             return None
-        self._pipeline.unwind()
+        self._uncommitted.unwind()
         failed = check() or ABORTED
         return failed if failed is ABANDONED else replace(failed, ended=True)
 
@@ -149,7 +151,7 @@ class OpenTransaction:
         writer = self._writer
         with writer.guard:
             self._open_plain()
-            if self._pipeline.reservations.tables:
+            if self._uncommitted.reservations.tables:
                 statement = plain.avoid_reserved_rowids(statement)
             plan, body = plain.plan(statement.sql), encode(statement)
             # Only the general path can deal with the file for a large transaction's statements.
@@ -182,12 +184,12 @@ class OpenTransaction:
         self, plain: PlainPath, request: WriteRequest, clock_ms: int
     ) -> Executed | Failed:
         """Like `commit`, on the event loop. Raises Detour."""
-        if not self._pipeline.is_plain:
+        if not self._uncommitted.is_plain:
             raise Detour("follows statements that took the general path")
         return self.commit(request, clock_ms=clock_ms)
 
     def _open_plain(self) -> None:
-        if self.aborted or (not self._pipeline.is_open and self.open(no_limit)):
+        if self.aborted or (not self._uncommitted.is_open and self.open(no_limit)):
             raise Detour("is part of a transaction that was aborted")
 
     # The general path.
@@ -221,7 +223,7 @@ class OpenTransaction:
             else:
                 self._clock_ms = max(self._clock_ms, writer.clock_ms, clock_ms)
                 writer.interrupter.start(check, interrupts=False)  # Compiling can be slow.
-                statement = self._pipeline.reservations.avoid(statement)
+                statement = self._uncommitted.reservations.avoid(statement)
             writer.pinned.set(self._clock_ms, seed)
             writer.interrupter.start(check)
             result, outcome = self._run(statement)
@@ -230,11 +232,11 @@ class OpenTransaction:
             if outcome is _Outcome.LOG and (failed := self._log(statement, result)):
                 result, outcome = failed, _Outcome.ABORT
             if isinstance(result, Failed) and outcome is _Outcome.ABORT:
-                self._pipeline.unwind()  # The statement may have changed rows.
+                self._uncommitted.unwind()  # The statement may have changed rows.
                 self.roll_back()
                 return result if result is ABANDONED else replace(result, ended=True)
             if outcome is _Outcome.OMIT or writer.recovery() is Recovery.ROLL_BACK:
-                self._pipeline.unwind()  # The next statement replays the transaction.
+                self._uncommitted.unwind()  # The next statement replays the transaction.
             return result
 
     def change_settings(self, settings: Settings, check: Check = no_limit) -> Failed | None:
@@ -318,7 +320,7 @@ class OpenTransaction:
         """
         writer = self._writer
         with writer.guard:
-            self._pipeline.open()
+            self._uncommitted.open()
             writer.pinned.set(max(self._clock_ms, writer.clock_ms, clock_ms), seed)
             writer.interrupter.start(check)
             statements, written = writer.statements, None
@@ -327,7 +329,7 @@ class OpenTransaction:
             changed = find_changed_read(statements, read_set, written)
             writer.interrupter.finish()
             if writer.recovery() is Recovery.ROLL_BACK:
-                self._pipeline.unwind()
+                self._uncommitted.unwind()
             return changed
 
     def commit(
@@ -342,7 +344,7 @@ class OpenTransaction:
         assert self._command is None, "the transaction is committed"
         if self.aborted:
             return ABORTED
-        pipeline, writer = self._pipeline, self._writer
+        uncommitted, writer = self._uncommitted, self._writer
         with writer.guard:
             if failed := self.open(check):
                 return failed
@@ -350,19 +352,19 @@ class OpenTransaction:
             if failed := statements.deferred_key_error():
                 return failed
             if failed := statements.commit_error(check):
-                pipeline.unwind()
+                uncommitted.unwind()
                 self.roll_back()
                 return failed if failed is ABANDONED else replace(failed, ended=True)
             clock_ms = max(self._clock_ms, writer.clock_ms, clock_ms)
-            if stored := pipeline.session_result(request):
+            if stored := uncommitted.session_result(request):
                 self.roll_back()
                 body = WriteBody([], result=stored)
-                self._command = pipeline.append(request, body, stored, clock_ms)
+                self._command = uncommitted.append(request, body, stored, clock_ms)
             else:
-                pipeline.transaction = None
+                uncommitted.transaction = None
                 body = WriteBody(self.logged.inline, DONE, True, writer.build)
                 chunks = None if self.logged.spool is None else self.logged
-                self._command = pipeline.append(
+                self._command = uncommitted.append(
                     request, body, DONE, clock_ms, chunks=chunks, is_plain=self.is_plain
                 )
             return self._command
@@ -372,11 +374,11 @@ class OpenTransaction:
 
         If the transaction's command was already proposed, Raft may still commit the command.
         """
-        pipeline = self._pipeline
+        uncommitted = self._uncommitted
         self.logged.close()
-        if pipeline.transaction is self:
-            self.aborted, pipeline.transaction = True, None
-            if self.logged or not pipeline.executed or self._writer.must_reconnect:
-                pipeline.unwind()
+        if uncommitted.transaction is self:
+            self.aborted, uncommitted.transaction = True, None
+            if self.logged or not uncommitted.executed or self._writer.must_reconnect:
+                uncommitted.unwind()
         elif self._command is not None:
-            pipeline.withdraw(self._command)
+            uncommitted.withdraw(self._command)

@@ -223,7 +223,7 @@ def find_changed_plain_read(
         plan = plain.plan(read.sql)
         done = plain.run(plan, Statement(read.sql, read.parameters), clock_ms, seed, 0)
         if not read.matches(plan.columns, iter(done.rows or ())):
-            writer = plain.pipeline.writer
+            writer = plain.uncommitted.writer
             cache = writer.statements.compiler.cache
             written = None if entries is None else tables_written(entries, cache, writer.settings)
             if _may_read(plan, read.sql, written, writer.statements):

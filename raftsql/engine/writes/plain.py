@@ -28,8 +28,8 @@ from raftsql.engine.sqlite.authorizer import AuthorizerMode
 from raftsql.engine.statements.compiler import NEW_STATEMENT, CompiledStatement, Tables
 from raftsql.engine.statements.interrupt import PROGRESS_STEPS, DiskCheck
 from raftsql.engine.statements.runner import NO_COUNT
-from raftsql.engine.writes.pipeline import Executed, Pipeline, WriteRequest
 from raftsql.engine.writes.sessions import storable
+from raftsql.engine.writes.uncommitted import Executed, UncommittedWork, WriteRequest
 from raftsql.sql.admission import MAX_LENGTH
 from raftsql.sql.commands import (
     PRAGMA_SETTINGS,
@@ -96,11 +96,11 @@ def savepoint_plan(sql: str) -> CompiledStatement | None:
     return None if match is None else _SAVEPOINT_PLANS[bool(match["undo"])]
 
 
-def obstacle(pipeline: Pipeline, statement: Statement | Batch | None) -> str:
+def obstacle(uncommitted: UncommittedWork, statement: Statement | Batch | None) -> str:
     """Return why an autocommit write is known not to be plain, or an empty string."""
     if not isinstance(statement, Statement):
         return NOT_SINGLE
-    plan = pipeline.writer.statements.compiler.cache.get(statement.sql)
+    plan = uncommitted.writer.statements.compiler.cache.get(statement.sql)
     if plan is None:
         return NEW_STATEMENT
     return OVER_BUDGET if plan.penalty_runs else plan.obstacle
@@ -113,15 +113,19 @@ class PlainPath:
     """Tests turn the plain path off, in order to compare it with the general path."""
 
     def __init__(
-        self, pipeline: Pipeline, settings: int, now_ms: Callable[[], int], check_disk: DiskCheck
+        self,
+        uncommitted: UncommittedWork,
+        settings: int,
+        now_ms: Callable[[], int],
+        check_disk: DiskCheck,
     ) -> None:
         """Start a job for a client with `settings`. Raises Detour."""
         if not self.is_enabled:
             raise Detour("runs while the plain path is turned off")
-        if not pipeline.admits_plain_work:
+        if not uncommitted.admits_plain_work:
             raise Detour("follows slow or complex work in its transaction")
-        self.pipeline = pipeline
-        self._writer = writer = pipeline.writer
+        self.uncommitted = uncommitted
+        self._writer = writer = uncommitted.writer
         self._statements = writer.statements
         self._settings = settings
         self._require_settings(settings)
@@ -141,7 +145,7 @@ class PlainPath:
 
     def open(self) -> None:
         """Prepare the connection for statements that are not part of an `OpenTransaction`."""
-        self.pipeline.open()
+        self.uncommitted.open()
         self._writer.start_write(self._settings)
 
     # Statements.
@@ -186,10 +190,10 @@ class PlainPath:
             # After SQLITE_CORRUPT, SQLite rejects all writes until the transaction ends.
             is_usable = connection.in_transaction and not isinstance(error, apsw.CorruptError)
             if not (effects.is_query and is_usable):
-                self.pipeline.unwind()
+                self.uncommitted.unwind()
             raise Detour(FAILS if is_own_fault else OVER_BUDGET) from error
         if changed.rejection is not None or self._check_disk(False) is not None:
-            self.pipeline.unwind()
+            self.uncommitted.unwind()
             raise Detour(FAILS)
         if effects.moves_savepoints:
             self._statements.state.has_savepoints = True
@@ -240,15 +244,15 @@ class PlainPath:
         if statement.sql not in self._statements.compiler.cache:
             self.plan(statement.sql)  # Only a savepoint statement passes.
             return statement
-        avoided = self.pipeline.reservations.avoid(statement)
+        avoided = self.uncommitted.reservations.avoid(statement)
         assert isinstance(avoided, Statement), "a rewrite keeps the kind of request"
         return avoided
 
     # Autocommit writes.
 
     def execute(self, write: WriteRequest, clock_ms: int, seed: int) -> Executed:
-        """Execute an autocommit write like `Pipeline.execute`. Call `open` first. Raises Detour."""
-        pipeline, writer = self.pipeline, self._writer
+        """Execute an autocommit write like `UncommittedWork.execute`. Call `open` first. Raises Detour."""
+        uncommitted, writer = self.uncommitted, self._writer
         statement, body = write.statement, write.body
         if not isinstance(statement, Statement):
             raise Detour(NOT_SINGLE)
@@ -261,7 +265,7 @@ class PlainPath:
             write.session, write.sequence, write.acknowledged
         ):
             raise Detour("is a retry")
-        if pipeline.reservations.tables:
+        if uncommitted.reservations.tables:
             original, statement = statement, self.avoid_reserved_rowids(statement)
             body = body if statement is original else encode(statement)
         plan = self.plan(statement.sql)
@@ -272,12 +276,12 @@ class PlainPath:
         logged = self.logged(plan, body, clock_ms, seed)
         self.check_deferred_keys()
         command = WriteBody([logged], storable(result), False, writer.build)
-        return pipeline.append(write, command, result, clock_ms, is_plain=True)
+        return uncommitted.append(write, command, result, clock_ms, is_plain=True)
 
     def check_deferred_keys(self) -> None:
         """If a write would fail at COMMIT, unwind the pipeline and raise Detour."""
         if self._statements.deferred_key_error() is not None:
-            self.pipeline.unwind()
+            self.uncommitted.unwind()
             raise Detour(FAILS)
 
     # Trials, for concurrent transactions.
@@ -285,16 +289,16 @@ class PlainPath:
     def begin_trial(self) -> None:
         """Like `open`, but the following statements last only until `end_trial`."""
         self.open()
-        self._has_savepoint = bool(self.pipeline.executed)
+        self._has_savepoint = bool(self.uncommitted.executed)
         if self._has_savepoint:
             self._statements.execute_internal("SAVEPOINT raftsql")
 
     def end_trial(self, *, keep: bool = False) -> None:
         """Undo the statements since `begin_trial`, or keep them for a command."""
         statements = self._statements
-        if not (self._has_savepoint and self.pipeline.is_open):
+        if not (self._has_savepoint and self.uncommitted.is_open):
             if not keep:
-                self.pipeline.unwind()
+                self.uncommitted.unwind()
         elif keep:
             statements.execute_internal("RELEASE raftsql")
         else:

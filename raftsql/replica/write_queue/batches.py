@@ -1,6 +1,6 @@
 """Group commit: executes queued autocommit writes in batches and proposes them to Raft.
 
-A batch is executed on the leader's database (`engine/writes/pipeline.py`), and then proposed like a
+A batch is executed on the leader's database (`engine/writes/uncommitted.py`), and then proposed like a
 transaction's COMMIT (`commits.py`). Only one batch is being replicated at a time. Writes that
 arrive in the meantime form the next batch, so batching needs no timer and a single write never
 waits.
@@ -29,8 +29,8 @@ from msgspec import Struct
 from raftsql.engine.apply import MAX_BATCH_ENTRIES
 from raftsql.engine.errors import Detour
 from raftsql.engine.writes import chunks
-from raftsql.engine.writes.pipeline import Executed
 from raftsql.engine.writes.plain import PlainPath, obstacle
+from raftsql.engine.writes.uncommitted import Executed
 from raftsql.raft.ready import DropReason, ProposalDropped
 from raftsql.replica.requests import (
     PendingWrites,
@@ -121,7 +121,7 @@ class WriteBatcher:
         if not self._commits.is_replicating:  # Applying the log takes only a moment.
             return self._proposer.is_drained
         first = self._writes.queued[0]
-        if first.detour or obstacle(self._io.machine.pipeline, first.statement):
+        if first.detour or obstacle(self._io.machine.uncommitted, first.statement):
             return False
         return self._commits.admits(first.settings)
 
@@ -179,8 +179,8 @@ class WriteBatcher:
     ) -> None:
         """Add the commands of `writes` to `commands`, until the batch is full. Raises Detour."""
         io, machine = self._io, self._io.machine
-        pipeline = machine.pipeline
-        plain = PlainPath(pipeline, writes[0].settings, io.now_ms, io.watch_disk())
+        uncommitted = machine.uncommitted
+        plain = PlainPath(uncommitted, writes[0].settings, io.now_ms, io.watch_disk())
         with machine.guard:
             plain.open()
             for write in writes:
@@ -189,7 +189,7 @@ class WriteBatcher:
                 write.started_ms = plain.started_ms
                 commands.append(plain.execute(write, clock_ms, io.seed()))
                 if len(commands) % _WRITES_PER_CHECK == 0 and (
-                    pipeline.is_full or io.now_ms() > plain.started_ms + MAX_BATCH_MS
+                    uncommitted.is_full or io.now_ms() > plain.started_ms + MAX_BATCH_MS
                 ):
                     return
 
@@ -204,38 +204,40 @@ class WriteBatcher:
         replay would have no time limit, so they execute again instead. The failed write may have
         depended on them, so it returns to the queue. If it has timed out, it gets no more time.
         """
-        io, pipeline = self._io, self._io.machine.pipeline
-        if pipeline.executed and not pipeline.is_open:  # The plain path has failed.
-            pipeline.discard()
+        io, uncommitted = self._io, self._io.machine.uncommitted
+        if uncommitted.executed and not uncommitted.is_open:  # The plain path has failed.
+            uncommitted.discard()
             commands = []
         while True:
             self._fill(commands, writes, clock_ms)
             earlier = [command for command in commands[:-1] if command is not None]
-            if pipeline.is_open or not earlier:
+            if uncommitted.is_open or not earlier:
                 return commands
-            pipeline.withdraw(earlier[0])
+            uncommitted.withdraw(earlier[0])
             *writes, failed = writes[: len(commands)]
             if (spent_ms := io.now_ms() - failed.started_ms) > failed.limits.timeout_ms:
                 failed.spent_ms = spent_ms
             commands = []
 
     def _fill(self, commands: list[Executed | None], writes: list[Write], clock_ms: int) -> None:
-        io, pipeline = self._io, self._io.machine.pipeline
+        io, uncommitted = self._io, self._io.machine.uncommitted
         end_ms = io.now_ms() + MAX_BATCH_MS
         for write in writes[len(commands) :]:
             now_ms = io.now_ms()
-            if commands and (now_ms > end_ms or not pipeline.has_room):
+            if commands and (now_ms > end_ms or not uncommitted.has_room):
                 break
             if is_abandoned(write, now_ms):
                 commands.append(None)
                 continue
             write.started_ms = now_ms
-            write.detour = write.detour or obstacle(pipeline, write.statement) or _SHARES_BATCH
+            write.detour = write.detour or obstacle(uncommitted, write.statement) or _SHARES_BATCH
             check = StatementCheck(write, io.now_ms, io.watch_disk())
             check.extend(-write.spent_ms)
-            commands.append(pipeline.execute(write, clock_ms=clock_ms, seed=io.seed(), check=check))
-        if not pipeline.executed:  # The plain path may have begun a SQLite transaction.
-            pipeline.unwind()
+            commands.append(
+                uncommitted.execute(write, clock_ms=clock_ms, seed=io.seed(), check=check)
+            )
+        if not uncommitted.executed:  # The plain path may have begun a SQLite transaction.
+            uncommitted.unwind()
 
     def _executed(self, batch: _Batch, commands: list[Executed | None]) -> None:
         if batch is not self._batch:
@@ -293,7 +295,7 @@ class WriteBatcher:
         more = list(map(self._command, others))
         if dropped := self._commits.propose(self.turn, writes + others, executed, more):
             if executed:
-                withdraw = partial(self._io.machine.pipeline.withdraw, executed[0])
+                withdraw = partial(self._io.machine.uncommitted.withdraw, executed[0])
                 self._io.on_database(withdraw, short=False)
             for write in writes + others:
                 write.reply.rejected(*_rejection(dropped))
@@ -310,7 +312,7 @@ class WriteBatcher:
             else:
                 write.cancelled = True
                 write.reply.rejected(error_code, reason)
-        self._io.on_database(lambda: self._io.machine.pipeline.discard(), short=False)
+        self._io.on_database(lambda: self._io.machine.uncommitted.discard(), short=False)
         for call in batch.followups:
             call()
 

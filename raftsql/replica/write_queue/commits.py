@@ -1,8 +1,8 @@
-"""The pipeline: commands that the leader has executed and proposed, but not applied yet.
+"""Pending commits: commands that the leader has executed and proposed, but not applied yet.
 
 The unit is a *commit*, which is a transaction's COMMIT or a batch of autocommit writes. While a
 commit is being replicated, the next writer may already execute on top of it
-(`engine/writes/pipeline.py`). SQLite cannot commit the earlier work without the later work. The
+(`engine/writes/uncommitted.py`). SQLite cannot commit the earlier work without the later work. The
 leader therefore responds to the clients as soon as a majority has stored their commit, and applies
 several commits later with one SQLite COMMIT. If a read is waiting for them, the leader applies them
 sooner.
@@ -16,7 +16,7 @@ from operator import attrgetter
 
 from msgspec import Struct
 
-from raftsql.engine.writes.pipeline import Executed
+from raftsql.engine.writes.uncommitted import Executed
 from raftsql.raft.messages import Entry, EntryKind
 from raftsql.raft.node import Node
 from raftsql.raft.ready import ProposalDropped, Proposed
@@ -26,8 +26,8 @@ from raftsql.replica.write_queue.lock import Turn, WriteLock
 from raftsql.replica.write_queue.proposer import Proposer
 from raftsql.sql.commands import Settings, changes_data
 
-MAX_PIPELINE_DEPTH = 32
-"""Maximum number of unapplied commits in the pipeline. Further writers wait."""
+MAX_PENDING_COMMITS = 32
+"""Maximum number of pending commits. Further writers wait."""
 
 DRAIN_AFTER_MS = 50
 """Maximum time in milliseconds that committed entries may stay unapplied before no further
@@ -80,7 +80,7 @@ class PendingCommits:
         self._commits: deque[_Commit] = deque()
         """The proposed commits that are not applied yet, in log order."""
         self._last_batch = 0
-        """The last index of the pipeline's newest batch."""
+        """The last index of the newest pending batch."""
         self._last_applied_change = 0
         self._deferred_at: int | None = None
         """The time at which the leader began to defer applying committed entries, or None."""
@@ -102,17 +102,17 @@ class PendingCommits:
 
     @property
     def has_transaction(self) -> bool:
-        """Whether the pipeline contains a transaction's COMMIT."""
+        """Whether a transaction's COMMIT is pending."""
         return any(commit.turn is not Turn.BATCH for commit in self._commits)
 
     @property
     def is_replicating(self) -> bool:
-        """Whether the pipeline contains a commit that is not committed yet."""
+        """Whether Raft has yet to commit a pending commit."""
         return bool(self._commits) and self._commits[-1].last > self._committed
 
     @property
     def is_replicating_batch(self) -> bool:
-        """Whether the pipeline contains a batch that is not committed yet."""
+        """Whether Raft has yet to commit a pending batch."""
         return bool(self._commits) and self._last_batch > self._committed
 
     def admits(self, settings: Settings) -> bool:
@@ -124,14 +124,14 @@ class PendingCommits:
             return self._proposer.is_drained
         if self._deferred_at is not None and self._node.now - self._deferred_at >= DRAIN_AFTER_MS:
             return False
-        newest, pipeline = self._commits[-1], self._io.machine.pipeline
+        newest, uncommitted = self._commits[-1], self._io.machine.uncommitted
         return (
-            len(self._commits) < MAX_PIPELINE_DEPTH
+            len(self._commits) < MAX_PENDING_COMMITS
             and newest.settings == settings
             and newest.last == self._node.log.last.index
             and newest.commands[-1].chunks is None
-            and not (self._proposer.has_chunks or pipeline.is_full)
-            and pipeline.is_plain  # A read may force a replay.
+            and not (self._proposer.has_chunks or uncommitted.is_full)
+            and uncommitted.is_plain  # A read may force a replay.
         )
 
     def propose(
@@ -177,7 +177,7 @@ class PendingCommits:
             self._deferred_at = None
             return False
         if not (has_later_work or self.is_replicating):
-            return False  # The whole pipeline is committed, so one SQLite COMMIT applies it.
+            return False  # Raft has committed everything, so one SQLite COMMIT applies it.
         for commit in self._commits:
             if commit.proposal.first <= committed < commit.last:
                 return True  # A batch is applied as a whole, because its replay could be slow.
@@ -218,4 +218,4 @@ class PendingCommits:
         """Roll the commits back locally. The next leader may still commit their entries."""
         if self._commits:
             self._commits.clear()
-            self._io.on_database(lambda: self._io.machine.pipeline.discard(), short=False)
+            self._io.on_database(lambda: self._io.machine.uncommitted.discard(), short=False)

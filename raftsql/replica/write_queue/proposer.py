@@ -22,7 +22,7 @@ from msgspec import Struct
 
 from raftsql.engine.statements.headers import header_of
 from raftsql.engine.writes.chunks import RequestLog
-from raftsql.engine.writes.pipeline import Executed
+from raftsql.engine.writes.uncommitted import Executed
 from raftsql.raft.node import Node
 from raftsql.raft.ready import ProposalDropped, Proposed
 from raftsql.replica.requests import PendingWrites, Write

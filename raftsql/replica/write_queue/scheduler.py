@@ -208,7 +208,7 @@ class TransactionScheduler:
             _time_out(transaction, "idle_transaction_timeout", limit_ms, "the client was idle")
 
     def reset(self, reason: str) -> None:
-        """Roll back all transactions and the pipeline, because this node cannot continue them."""
+        """Roll back all transactions and pending commits, which this node cannot continue."""
         for transaction in list(self.transactions):
             transaction.abort(reason)
         self._commits.discard()

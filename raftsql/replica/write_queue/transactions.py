@@ -43,8 +43,8 @@ from raftsql.engine.transactions.concurrent import (
 from raftsql.engine.transactions.interface import Transaction, execute_script
 from raftsql.engine.transactions.large_results import LargeResult
 from raftsql.engine.transactions.ordinary import OpenTransaction, conflict
-from raftsql.engine.writes.pipeline import Executed
 from raftsql.engine.writes.plain import NOT_SINGLE, OTHER_SETTINGS, PlainPath
+from raftsql.engine.writes.uncommitted import Executed
 from raftsql.raft.log import Log
 from raftsql.raft.messages import Entry
 from raftsql.raft.node import Node
@@ -356,7 +356,7 @@ class ClientTransaction:
             self._commit.reply.rejected(error_code, reason)
             self._commit = None
         if self._open is not None or self._lock.holder is self:
-            self._io.on_database(self._roll_back, short=self._io.machine.pipeline.is_plain)
+            self._io.on_database(self._roll_back, short=self._io.machine.uncommitted.is_plain)
         self._leave()
 
     def _leave(self) -> None:
@@ -402,7 +402,7 @@ class ClientTransaction:
         io = self._io
 
         def run() -> T:
-            plain = PlainPath(io.machine.pipeline, self.settings, io.now_ms, self._watch_disk())
+            plain = PlainPath(io.machine.uncommitted, self.settings, io.now_ms, self._watch_disk())
             if is_abandoned(request, plain.started_ms):
                 raise Detour("was canceled")
             request.started_ms = plain.started_ms
@@ -495,8 +495,8 @@ class ClientTransaction:
             reads = ViewReads(self._view.read_set)
             self._earlier_reads = reads, self._view.position.index
         self._finish_reading()
-        pipeline, stats = self._io.machine.pipeline, self._context.concurrency
-        self._open = ConcurrentTransaction(pipeline, self.settings, self.counters, reads, stats)
+        uncommitted, stats = self._io.machine.uncommitted, self._context.concurrency
+        self._open = ConcurrentTransaction(uncommitted, self.settings, self.counters, reads, stats)
 
     def _update_earlier_reads(self) -> None:
         """Tell a concurrent transaction which entries have followed its read view."""
@@ -599,7 +599,7 @@ class ClientTransaction:
         self._commits.flush()
 
     def drained(self) -> None:
-        """Continue after the earlier commits in the pipeline have been applied."""
+        """Continue after the pending commits have been applied."""
         if self.state is State.DRAINING:
             self.state = State.IDLE
             self._advance()
@@ -613,7 +613,7 @@ class ClientTransaction:
     def _check_for(self, request: TransactionRequest | Write) -> StatementCheck:
         request.started_ms = self._io.now_ms()
         check = StatementCheck(request, self._io.now_ms, self._watch_disk())
-        check.extend(self._io.machine.pipeline.redo_ms)
+        check.extend(self._io.machine.uncommitted.redo_ms)
         return check
 
     def _execute(

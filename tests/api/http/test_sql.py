@@ -15,7 +15,7 @@ import apsw
 import pytest
 
 from raftsql.api.http.api import ENDPOINTS
-from raftsql.api.http.pipeline import STATELESS
+from raftsql.api.http.hrana import STATELESS
 from raftsql.session.sql.limits import MAX_REQUEST_BYTES
 from raftsql_driver.sql.statements import numbered_parameters
 from tests.api.http.client import Client, execute, rows, statement

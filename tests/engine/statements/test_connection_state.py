@@ -88,7 +88,7 @@ def test_concurrent_transaction_continues_after_index_that_is_only_compiled(
 ) -> None:
     harness.script(*ANALYZED)
     transaction = ConcurrentTransaction(
-        harness.machine.pipeline, Settings.FOREIGN_KEYS, ZERO_COUNTERS, None, ConcurrencyStats()
+        harness.machine.uncommitted, Settings.FOREIGN_KEYS, ZERO_COUNTERS, None, ConcurrencyStats()
     )
     execute(transaction, "INSERT INTO pairs VALUES (1, 1)")
     assert not execute(transaction, statement).ended

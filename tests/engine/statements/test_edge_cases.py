@@ -377,7 +377,7 @@ def test_insert_into_malformed_table_fails_without_stopping_node(harness: Harnes
     harness.sql("CREATE TABLE t(a INTEGER PRIMARY KEY, CHECK (a <> '\n) --')) WITHOUT ROWID")
     assert isinstance(harness.sql("ALTER TABLE t ADD b --"), Done)
     transaction = ConcurrentTransaction(
-        harness.machine.pipeline, DEFAULT_SETTINGS, ZERO_COUNTERS, None, ConcurrencyStats()
+        harness.machine.uncommitted, DEFAULT_SETTINGS, ZERO_COUNTERS, None, ConcurrencyStats()
     )
     assert not isinstance(execute(transaction, "INSERT INTO t(b) VALUES (1)"), Done)
     transaction.roll_back()

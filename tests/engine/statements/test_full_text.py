@@ -669,4 +669,4 @@ def test_case_sensitive_executemany_flushes_like_its_replay(pair: Pair) -> None:
     assert isinstance(done, Done)
     pair.follower.apply(pair.leader.log.entries[-1:])
     segments = "SELECT * FROM f_data"
-    assert rows(pair.follower.pipeline.writer.path, segments) == pair.leader.rows(segments)
+    assert rows(pair.follower.uncommitted.writer.path, segments) == pair.leader.rows(segments)

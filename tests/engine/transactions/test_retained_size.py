@@ -39,7 +39,7 @@ def test_added_rowids_count_toward_limit_of_concurrent_transaction(
     monkeypatch.setattr(concurrent, "MAX_HISTORY_BYTES", 6_000)
     harness.sql("CREATE TABLE t(a)")
     transaction = ConcurrentTransaction(
-        harness.machine.pipeline, Settings.FOREIGN_KEYS, ZERO_COUNTERS, None, ConcurrencyStats()
+        harness.machine.uncommitted, Settings.FOREIGN_KEYS, ZERO_COUNTERS, None, ConcurrencyStats()
     )
     many = Many("INSERT INTO t VALUES (:a), (:a), (:a)", [{"a": None}] * rows)
     assert execute(transaction, Batch(many, encode(many))).changes == 3 * rows
@@ -51,9 +51,9 @@ def test_falls_back_to_write_lock_only_on_general_path(
 ) -> None:
     """The fallback repeats all earlier statements, which must not happen in the event loop."""
     harness.sql("CREATE TABLE t(a)")
-    pipeline, insert = harness.machine.pipeline, f"INSERT INTO t VALUES (1){', (1)' * 39}"
+    uncommitted, insert = harness.machine.uncommitted, f"INSERT INTO t VALUES (1){', (1)' * 39}"
     transaction = ConcurrentTransaction(
-        pipeline, Settings.FOREIGN_KEYS, ZERO_COUNTERS, None, ConcurrencyStats()
+        uncommitted, Settings.FOREIGN_KEYS, ZERO_COUNTERS, None, ConcurrencyStats()
     )
     # The limit fits two rewritten statements and the original text of a third.
     monkeypatch.setattr(concurrent, "MAX_HISTORY_BYTES", 4_500)

@@ -118,7 +118,7 @@ def test_new_trigger_takes_statement_off_plain_path(harness: Harness) -> None:
 
 def test_lack_of_disk_space_undoes_statement(harness: Harness) -> None:
     machine, full = prepare(harness, ADD_BOOK).machine, disk_full("no space", "Free some")
-    plain = PlainPath(machine.pipeline, Settings.FOREIGN_KEYS, lambda: 0, lambda _: full)
+    plain = PlainPath(machine.uncommitted, Settings.FOREIGN_KEYS, lambda: 0, lambda _: full)
     plain.open()
     with pytest.raises(Detour):
         plain.execute(request(Statement(ADD_BOOK, [1])), CLOCK_MS, 1)
@@ -139,7 +139,7 @@ def test_apply_that_found_database_locked_keeps_later_commands(harness: Harness)
     with patch.object(machine, "begin", side_effect=DatabaseLocked), pytest.raises(DatabaseLocked):
         machine.apply([first])
     harness.apply(first)
-    assert [command.payload for command in machine.pipeline.executed] == [second.payload]
+    assert [command.payload for command in machine.uncommitted.executed] == [second.payload]
 
 
 def test_savepoint_after_full_text_write_keeps_plans(harness: Harness) -> None:
@@ -159,8 +159,8 @@ def test_no_work_follows_command_that_left_savepoint(harness: Harness) -> None:
     for statement in Statement("SAVEPOINT s"), Statement(ADD_BOOK, [1]):
         transaction.execute_plain(plain_path(machine, transaction.settings), statement, CLOCK_MS, 1)
     entry = harness.log.commit(transaction)
-    assert machine.pipeline.is_full
-    machine.pipeline.unwind()
-    assert machine.pipeline.is_full
+    assert machine.uncommitted.is_full
+    machine.uncommitted.unwind()
+    assert machine.uncommitted.is_full
     harness.apply(entry)
-    assert not machine.pipeline.is_full
+    assert not machine.uncommitted.is_full

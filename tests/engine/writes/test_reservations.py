@@ -18,7 +18,7 @@ def first_reserved(path: Path, *setup: str) -> int | None:
     harness = Harness(path / "database")
     assert isinstance(harness.script(*setup), Done)
     harness.machine.start_write(Settings.FOREIGN_KEYS)
-    rewritten = harness.machine.pipeline.reservations.reserve(INSERT)
+    rewritten = harness.machine.uncommitted.reservations.reserve(INSERT)
     return None if rewritten is None or not rewritten.reservation else rewritten.reservation.first
 
 
@@ -46,7 +46,7 @@ def test_cache_limit_includes_templates(tmp_path: Path, monkeypatch: pytest.Monk
     harness = Harness(tmp_path / "database")
     harness.sql(f"CREATE TABLE t({'c' * 1_000})")
     harness.machine.start_write(Settings.FOREIGN_KEYS)
-    reserved = harness.machine.pipeline.reservations
+    reserved = harness.machine.uncommitted.reservations
     reserved.reserve(INSERT)
     assert INSERT.sql in harness.machine.statements.compiler.cache
     reserved.reserve(Statement("INSERT INTO t VALUES (1)"))
@@ -74,7 +74,7 @@ def test_reservation_does_not_scan_table_with_outdated_statistics(
     harness.machine.start_write(Settings.FOREIGN_KEYS)
     steps: list[None] = []
     harness.machine.connection.set_progress_handler(lambda: steps.append(None) or False, 1)
-    reserved = harness.machine.pipeline.reservations
+    reserved = harness.machine.uncommitted.reservations
     rewritten = reserved.reserve(Statement("INSERT INTO t(a) VALUES (1), (2)"))
     assert reserved.is_free(rewritten.reservation)
     assert len(steps) < 1_000
@@ -84,7 +84,7 @@ def test_rewrite_copies_no_value_to_unused_parameters(harness: Harness) -> None:
     harness.sql("CREATE TABLE t(a)")
     harness.machine.start_write(Settings.FOREIGN_KEYS)
     insert = Statement("INSERT INTO t VALUES (?3)", ["large", None, "used"])
-    rewritten = harness.machine.pipeline.reservations.reserve(insert)
+    rewritten = harness.machine.uncommitted.reservations.reserve(insert)
     assert rewritten.statement.parameters == [None, None, "used", 1]
 
 
@@ -92,7 +92,7 @@ def test_cache_limit_includes_parameters(harness: Harness, monkeypatch: pytest.M
     monkeypatch.setattr(compiler, "MAX_CACHED_CHARACTERS", 1_000)
     harness.sql("CREATE TABLE t(a)")
     harness.machine.start_write(Settings.FOREIGN_KEYS)
-    reserved, sql = harness.machine.pipeline.reservations, "INSERT INTO t VALUES (?1000)"
+    reserved, sql = harness.machine.uncommitted.reservations, "INSERT INTO t VALUES (?1000)"
     reserved.reserve(Statement(sql))
     assert sql in harness.machine.statements.compiler.cache
     reserved.reserve(INSERT)

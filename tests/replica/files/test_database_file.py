@@ -37,7 +37,7 @@ async def test_commit_waits_for_write_lock_outside_event_loop(
         with closing(open_connection(loop.stores.database, ConnectionKind.SERVICE)) as other:
 
             def take_write_lock() -> None:  # One job, so that no apply can run in between.
-                loop.machine.pipeline.unwind()
+                loop.machine.uncommitted.unwind()
                 other.execute("BEGIN IMMEDIATE")
 
             if is_proposed:

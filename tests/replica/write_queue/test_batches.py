@@ -135,7 +135,7 @@ def test_leadership_lost_before_proposal_rejects_the_batch(
     leader.io.finish_jobs()
     assert reply.error_code is ErrorCode.NOT_LEADER
     assert not leader.io.machine.in_transaction
-    assert not leader.io.machine.pipeline.executed
+    assert not leader.io.machine.uncommitted.executed
 
 
 @pytest.mark.parametrize(

@@ -127,7 +127,7 @@ def test_timeout_limits_replay_that_is_slower_than_expected(
     client = node.begin()
     for _ in range(10):
         assert client.execute(UPDATE).done
-    node.io.machine.pipeline.spent(spent_seconds)
+    node.io.machine.uncommitted.spent(spent_seconds)
     calls.duration_ms = TOO_SLOW_MS
     reply = client.execute(UPDATE, timeout_ms=3 * TOO_SLOW_MS)
     if times_out:
@@ -220,7 +220,7 @@ def test_large_default_is_part_of_digest(node: ReplicaHarness) -> None:
     for _ in range(3):
         client = node.begin()
         assert client.execute("DELETE FROM keyed WHERE k = 1").done.changes == 1
-        digests.add(node.io.machine.pipeline.writer.statements.rows.digest)
+        digests.add(node.io.machine.uncommitted.writer.statements.rows.digest)
         client.rollback()
         node.settle()
     assert len(digests) == 1

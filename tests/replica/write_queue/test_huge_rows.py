@@ -12,7 +12,7 @@ import apsw
 import pytest
 
 from raftsql.engine.statements import runner
-from raftsql.engine.writes.pipeline import MAX_REDONE_SECONDS
+from raftsql.engine.writes.uncommitted import MAX_REDONE_SECONDS
 from raftsql.replica.interface.proposals import FutureReply
 from raftsql.replica.requests import Write
 from raftsql.replica.write_queue.transactions import ClientTransaction, Mode, TransactionRequest
@@ -89,7 +89,7 @@ async def test_event_loop_runs_between_pipelined_statements(node: Node) -> None:
 async def test_slow_transaction_is_not_restored_in_event_loop(node: Node) -> None:
     node.update_seconds = 0.005
     transaction = await node.update_in(Mode.IMMEDIATE, 100)
-    await node.replica_loop.database.run(node.replica_loop.machine.pipeline.unwind)
+    await node.replica_loop.database.run(node.replica_loop.machine.uncommitted.unwind)
     await node.commit(transaction)
     assert node.clock == pytest.approx(200 * 0.005)
     assert node.inline_updates == 100

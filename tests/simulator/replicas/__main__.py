@@ -63,7 +63,7 @@ def main() -> int:
     )
     endings = ", ".join(f"{count} {ending}" for ending, count in concurrent_commits.most_common())
     print(f"COMMITs of concurrent transactions: {endings or 'none'}")
-    print(f"Commits in pipelines with both batches and transactions: {mixed_commits}")
+    print(f"Commits that were pending with the other kind of writer: {mixed_commits}")
     return 1 if failed else 0
 
 

@@ -69,7 +69,7 @@ BURST_EVERY_US = 1_000 * MS
 BURST_US = 70 * MS
 """Duration of a burst, in which clients send plain writes and transactions with hardly a pause.
 
-Bursts fill the leader's pipeline with both kinds of commits.
+Bursts make both kinds of commits pending at once.
 """
 
 INSERT_ORDER = "INSERT INTO orders (number, lines) VALUES (?, ?)"

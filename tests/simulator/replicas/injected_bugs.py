@@ -18,10 +18,10 @@ from raftsql.engine.transactions import concurrent
 from raftsql.engine.transactions.concurrent import ConcurrentTransaction
 from raftsql.engine.transactions.ordinary import OpenTransaction
 from raftsql.engine.transactions.read_set import ReadSet
-from raftsql.engine.writes.pipeline import Executed, Pipeline
 from raftsql.engine.writes.replay import replay, replay_requests
 from raftsql.engine.writes.reservations import RowidReservations
 from raftsql.engine.writes.sessions import WriteSessions
+from raftsql.engine.writes.uncommitted import Executed, UncommittedWork
 from raftsql.raft.leader import Leader
 from raftsql.raft.messages import Entry
 from raftsql.raft.node import Node
@@ -143,13 +143,13 @@ def _does_nothing(*_: object, **__: object) -> None:
 
 
 def _forgets_failures(
-    self: Pipeline, write: Write, body: WriteBody, *rest: Any, **options: Any
+    self: UncommittedWork, write: Write, body: WriteBody, *rest: Any, **options: Any
 ) -> Executed:
     is_failure = not body.requests and isinstance(decode_result(body.result), Failed)
     return _append(self, replace(write, session=0) if is_failure else write, body, *rest, **options)
 
 
-_append = Pipeline.append
+_append = UncommittedWork.append
 
 
 def _replays_without_comparing(*arguments: Any, **_: Any) -> bytes:
@@ -271,7 +271,7 @@ BUGS: dict[str, Patch] = {
     "a new leader executes before it has applied its log": (
         WriteBatcher, "can_execute", property(_ignores_unapplied_log),
     ),
-    "a failure is not logged for its session": (Pipeline, "append", _forgets_failures),
+    "a failure is not logged for its session": (UncommittedWork, "append", _forgets_failures),
     "a stale read reports the wrong age": (PendingReads, "age_ms", _is_always_fresh),
     **CHUNK_BUGS,
     **REPAIR_BUGS,

@@ -159,7 +159,7 @@ class ReplicaSimulation:
         self.reads = self.transactions = self.crashes = 0
         self.concurrent_commits: Counter[str] = Counter()
         self.mixed_commits: dict[tuple[int, int], Turn] = {}
-        """The commits that shared a pipeline with the other kind of writer, by term and index."""
+        """The commits that were pending with the other kind of writer, by term and index."""
         self.processes: dict[NodeId, Process] = {}
         self._snapshot_count = 0
         self.directory = directory

@@ -18,7 +18,7 @@ from raftsql.engine.apply import StateMachine
 from raftsql.engine.statements.headers import HEADER_BYTES
 from raftsql.engine.statements.interrupt import ABANDONED
 from raftsql.engine.transactions.ordinary import OpenTransaction
-from raftsql.engine.writes.pipeline import Executed
+from raftsql.engine.writes.uncommitted import Executed
 from raftsql.raft.messages import Entry, EntryKind
 from raftsql.sql.commands import (
     CommandKind,
@@ -54,7 +54,7 @@ class Cluster:
     def __init__(self, directory: Path) -> None:
         self.leader = Harness(directory / "leader.db")
         self.follower = StateMachine.open(directory / "follower.db")
-        self.log, self.pipeline = self.leader.log, self.leader.machine.pipeline
+        self.log, self.uncommitted = self.leader.log, self.leader.machine.uncommitted
         self.open: OpenTransaction | None = None
         self._seed = 0
         self.leader.script(*TABLES)
@@ -63,10 +63,10 @@ class Cluster:
 
     def write(self, body: Any, **header: Any) -> Any:
         """Execute an autocommit write, and return the result that its client will get."""
-        assert self.pipeline.has_room
+        assert self.uncommitted.has_room
         body = Statement(body) if isinstance(body, str) else body
         self.log.write(body, on=self.leader.machine, checks=20, **header)
-        return decode_result(self.pipeline.executed[-1].result)
+        return decode_result(self.uncommitted.executed[-1].result)
 
     def begin(self, *texts: str) -> OpenTransaction:
         self.open = self.leader.machine.begin_transaction(ON)
@@ -108,7 +108,7 @@ class Cluster:
         if self.open is not None:
             self.roll_back()
         self.commit()
-        assert not self.pipeline.executed
+        assert not self.uncommitted.executed
         assert not self.leader.machine.connection.in_transaction
         assert dump(self.leader.path) == dump(self.follower.path)
         assert self.leader.machine.applied == self.follower.applied
@@ -178,7 +178,7 @@ def test_failed_write_is_logged_without_statement_and_spares_its_batch(
     failed = cluster.write(FAILING[name], session=SESSION, sequence=1)
     assert isinstance(failed, Failed)
     assert statements_in(cluster.in_flight[-1]) == 0
-    if not cluster.pipeline.has_room:
+    if not cluster.uncommitted.has_room:
         cluster.commit()
     cluster.write("INSERT INTO t(b) VALUES ('after')")
     assert cluster.write("INSERT INTO u VALUES (1)", session=SESSION, sequence=1) == failed
@@ -202,7 +202,7 @@ def test_failed_write_ends_its_batch_only_if_sqlite_has_rolled_back(
     for value in (1, 2, 3):
         assert isinstance(cluster.write(Statement(sql, [value])), Done)
     assert isinstance(cluster.write(Statement(sql, [wrong])), Failed)
-    assert cluster.pipeline.has_room is not ends_batch
+    assert cluster.uncommitted.has_room is not ends_batch
     assert len(cluster.rows("SELECT a FROM keyed UNION ALL SELECT a FROM child")) == 3
 
 
@@ -250,7 +250,7 @@ def test_abandoned_write_is_not_logged_and_can_be_retried(cluster: Cluster, is_f
     if not is_first:
         cluster.write("INSERT INTO t(b) VALUES (1)")
     write = request(Statement("INSERT INTO u VALUES (1)"), session=SESSION, sequence=1)
-    assert cluster.pipeline.execute(write, clock_ms=1, seed=1, check=lambda: ABANDONED) is None
+    assert cluster.uncommitted.execute(write, clock_ms=1, seed=1, check=lambda: ABANDONED) is None
     assert cluster.rows("SELECT a FROM u") == []
     assert cluster.write("INSERT INTO u VALUES (1)", session=SESSION, sequence=1) == Done(1, 1)
 
@@ -272,7 +272,7 @@ def test_other_entry_at_the_proposed_index_replaces_the_executed_write(cluster: 
 
 def test_discarded_write_may_still_be_committed(cluster: Cluster) -> None:
     cluster.write("INSERT INTO t(b) VALUES (random())", session=SESSION, sequence=1)
-    cluster.pipeline.discard()
+    cluster.uncommitted.discard()
     assert len(cluster.rows("SELECT b FROM t")) == 1
 
 
@@ -339,7 +339,7 @@ def test_timeout_aborts_the_transaction(cluster: Cluster) -> None:
     assert cluster.rows("SELECT a FROM u") == []
 
 
-def test_full_session_rejects_commit_within_a_pipeline(
+def test_full_session_rejects_commit_behind_uncommitted_work(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftsql.engine.writes.sessions.MAX_UNACKNOWLEDGED", 2)
@@ -384,7 +384,7 @@ def test_rollback_after_the_database_was_closed_does_nothing(cluster: Cluster) -
     transaction = cluster.begin("INSERT INTO u VALUES (1)")
     cluster.leader.machine.close()
     transaction.roll_back()
-    cluster.pipeline.discard()
+    cluster.uncommitted.discard()
     assert transaction.aborted
 
 
@@ -410,8 +410,8 @@ ACTIONS = ["begin", "propose", "roll back", "commit", "commit one", "no-op"]
 
 
 def _act(cluster: Cluster, action: str, session: dict[str, int]) -> None:
-    pipeline, is_open = cluster.pipeline, cluster.open is not None
-    may_start = pipeline.has_room and not cluster.leader.machine.statements.state.wrote_virtual
+    uncommitted, is_open = cluster.uncommitted, cluster.open is not None
+    may_start = uncommitted.has_room and not cluster.leader.machine.statements.state.wrote_virtual
     if action.startswith("commit"):
         cluster.commit(1 if action == "commit one" else None)
     elif action == "no-op":
@@ -424,17 +424,17 @@ def _act(cluster: Cluster, action: str, session: dict[str, int]) -> None:
         cluster.begin()
     elif is_open and action in STATEMENTS:
         cluster.run(action)
-    elif action in STATEMENTS and pipeline.has_room:
+    elif action in STATEMENTS and uncommitted.has_room:
         cluster.write(action, **session)
 
 
 @pytest.mark.slow
 @settings(max_examples=150, suppress_health_check=list(HealthCheck))
 @given(actions=st.lists(st.sampled_from(STATEMENTS + 2 * ACTIONS), min_size=5, max_size=40))
-def test_any_pipeline_has_the_same_effect_as_its_log(
+def test_any_uncommitted_work_has_the_same_effect_as_its_log(
     tmp_path_factory: pytest.TempPathFactory, actions: list[str]
 ) -> None:
-    cluster = Cluster(tmp_path_factory.mktemp("pipeline"))
+    cluster = Cluster(tmp_path_factory.mktemp("uncommitted"))
     for number, action in enumerate(actions):
         _act(cluster, action, {"session": SESSION * (number % 2), "sequence": 1 + number // 3})
     cluster.check()
@@ -455,7 +455,7 @@ def test_interrupted_query_spares_earlier_write_of_a_session(harness: Harness) -
 
     machine.connection.create_scalar_function("pi", time_out, 0)
     script = request([Statement("SELECT count(pi()) FROM json_each('[1, 2]')")])
-    command = machine.pipeline.execute(
+    command = machine.uncommitted.execute(
         script, clock_ms=0, seed=0, check=lambda: next(iter(timeouts), None)
     )
     assert command is not None

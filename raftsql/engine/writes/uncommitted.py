@@ -6,10 +6,10 @@ don't see the write until SQLite commits, which happens only after Raft has comm
 write that fails is rolled back, and its command contains only the error. A statement that times
 out, fills the disk or crashes SQLite therefore never reaches a follower.
 
-An ordinary statement takes the plain path (`plain.py`), on the event loop. `Pipeline.execute` is
+An ordinary statement takes the plain path (`plain.py`), on the event loop. `UncommittedWork.execute` is
 the general path for autocommit writes, and runs only in the writer thread.
 
-The open SQLite transaction acts as a cache of the effects of the commands in `Pipeline.executed`.
+The open SQLite transaction acts as a cache of the effects of the commands in `UncommittedWork.executed`.
 If the log commits exactly those commands, applying them is one COMMIT. In every other case the
 transaction is rolled back (`unwind`), and the leader replays the committed entries like a follower.
 This fallback handles a change of leadership, an entry between two executed commands, and errors
@@ -86,7 +86,7 @@ class Executed(Struct, eq=False):
     command's payload."""
 
 
-class PipelinedTransaction(Protocol):
+class ReplayableTransaction(Protocol):
     """An open interactive transaction, which runs after the executed commands and sees their
     changes."""
 
@@ -95,20 +95,20 @@ class PipelinedTransaction(Protocol):
     """Whether the plain path has run all logged statements."""
 
     def restore(self, check: Check) -> None:
-        """Run the transaction's statements again after `Pipeline.unwind`."""
+        """Run the transaction's statements again after `UncommittedWork.unwind`."""
 
     def abort(self) -> None:
         """Fail the transaction's later statements, because the underlying data has changed."""
 
 
-class Pipeline:
+class UncommittedWork:
     """The leader's uncommitted work: executed commands, and at most one open transaction."""
 
     def __init__(self, writer: Writer) -> None:
         self.writer = writer
         self.executed: list[Executed] = []
         """The commands in the order in which they are proposed."""
-        self.transaction: PipelinedTransaction | None = None
+        self.transaction: ReplayableTransaction | None = None
         self.is_open = False
         """Whether a SQLite transaction is open that contains `executed` and `transaction`."""
         self.reservations = RowidReservations(writer)

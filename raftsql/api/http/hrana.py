@@ -463,7 +463,7 @@ async def _describe(session: SqlSession, sql: str) -> dict[str, Any]:
     traits = (await session.prepare(sql)).traits
     names = await session.parser.run(len(sql), partial(numbered_parameters, sql))
     columns: list[dict[str, Any]] = []
-    if traits.is_plain:
+    if traits.is_passthrough:
         nulls: list[Any] = [None] * len(names)
         body = (await session.parser.run(len(sql), partial(statements.split, sql)))[0].rstrip(";")
         query = sql
