@@ -56,7 +56,8 @@ def prepare(executor: Executor, cursor: AnyCursor, *arguments: *ExecuteArguments
         return None
     session = None
     if current is not None:
-        if not current.open or current.lost or (current.reads_only and not traits.reads):
+        is_ready = current.open and not (current.lost or current.sent_ahead)
+        if not is_ready or (current.reads_only and not traits.reads):
             return None
     elif not traits.reads:
         session = cluster.session if transactions.autocommit else None

@@ -99,8 +99,7 @@ class ManagedTransactions(TransactionControl):
         while True:
             deferred, self._savepoints = self._savepoints, []
             try:
-                for _, sql in deferred:
-                    yield from super().savepoint(statement_traits(sql), sql, deadline)
+                yield from self._send_savepoints(deferred, deadline)
                 return (yield from super().send(run, traits, deadline, *texts, alone=alone))
             except TransactionLost as error:
                 if not began or self._state.cluster.state.clock() >= deadline:
@@ -120,9 +119,12 @@ class ManagedTransactions(TransactionControl):
             traits.locks or not traits.reads for _, traits, _ in self.queue or ()
         ):
             deferred, self._savepoints = self._savepoints, []
-            for _, sql in deferred:
-                yield from super().savepoint(statement_traits(sql), sql, self._state.deadline(None))
+            yield from self._send_savepoints(deferred, self._state.deadline(None))
         yield from super().sync()
+
+    def _send_savepoints(self, deferred: list[tuple[str, str]], deadline: float) -> Steps[None]:
+        for _, sql in deferred:
+            yield from self._savepoint(statement_traits(sql), sql, deadline, precedes_write=True)
 
     @property
     def is_active(self) -> bool:

@@ -6,11 +6,13 @@ pipelines. `remote.RemoteTransaction` implements the protocol for a single trans
 
 from __future__ import annotations
 
+import re
 import threading
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
 from raftsql_common.frames import Begin, Consistency, Run
+from raftsql_common.tokens import KEYWORDS, ascii_upper
 from raftsql_driver import conninfo, errors
 from raftsql_driver.conninfo import IsolationLevel, Options
 from raftsql_driver.constants import LEGACY_TRANSACTION_CONTROL
@@ -34,6 +36,12 @@ _LEGACY_WITHOUT_AUTOCOMMIT: Final = _FalsyInt(LEGACY_TRANSACTION_CONTROL)
 Code written for sqlite3 compares `autocommit` with -1. Other code tests `autocommit` as a boolean
 to decide whether a commit is needed.
 """
+
+_WELL_FORMED: Final = re.compile(
+    r'(SAVEPOINT|RELEASE( SAVEPOINT)?) (?P<quote>"?)(?!sqlite_)[a-z_]\w{0,98}(?P=quote)',
+    re.ASCII | re.IGNORECASE,
+)
+"""A SAVEPOINT or RELEASE that every node accepts, unless the name is a keyword."""
 
 
 class Queued(NamedTuple):
@@ -331,12 +339,21 @@ class TransactionControl:
             raise
 
     def savepoint(self, traits: StatementTraits, sql: str, deadline: float) -> Steps[None]:
+        """Run SAVEPOINT, RELEASE or ROLLBACK TO for the application."""
+        return self._savepoint(traits, sql, deadline, precedes_write=False)
+
+    def _savepoint(
+        self, traits: StatementTraits, sql: str, deadline: float, *, precedes_write: bool
+    ) -> Steps[None]:
         """Run SAVEPOINT, RELEASE or ROLLBACK TO.
 
         As in SQLite, a SAVEPOINT outside a transaction begins a transaction. Releasing that
         savepoint commits the transaction.
+
+        A savepoint counts as a write, because the node acquires the write lock for it. That can
+        fail, so the first write is sent ahead only if another one follows at once.
         """
-        name = traits.argument.casefold()
+        name = ascii_upper(traits.argument)
         current, begins = self.current, self.current is None
         if current is None:
             if traits.control is not Control.SAVEPOINT:
@@ -348,9 +365,18 @@ class TransactionControl:
         if traits.control is Control.RELEASE and index == 0 and current.is_savepoint:
             yield from self.commit(deadline)
             return
+        cannot_fail = (
+            (traits.control is Control.SAVEPOINT or index >= 0)
+            and (precedes_write or not current.reads_only)
+            and name not in KEYWORDS
+            and _WELL_FORMED.fullmatch(sql)
+        )
         try:
-            # A savepoint counts as a write, because the node acquires the write lock for it.
-            yield from self.execute_control(current, sql, deadline)
+            if cannot_fail and current.can_send_ahead:
+                run = self._state.make_run(conversion.pack(sql, None), None)
+                yield from current.send_ahead(run, deadline)
+            else:
+                yield from self.execute_control(current, sql, deadline)
         except BaseException:
             if begins:
                 yield from self.rollback()

@@ -7,6 +7,10 @@ other write. If any other response is lost, the transaction is `lost` and can on
 
 COMMIT may be sent together with a pipeline's statements. It then carries the number of statements
 in the transaction, and the leader rolls back unless that many have succeeded.
+
+A SAVEPOINT or RELEASE that can't fail by itself is *sent ahead*: the driver doesn't wait for its
+response. If it fails after all, the next statement raises its error, and the transaction is `lost`.
+A COMMIT that follows it carries the number of statements too.
 """
 
 from __future__ import annotations
@@ -77,6 +81,9 @@ ROLLBACK_S: Final = 5.0
 """Seconds that a rollback waits for the node's response. The rollback succeeds even if no
 response arrives."""
 
+MAX_SENT_AHEAD: Final = 32
+"""Maximum number of statements whose responses have not been checked."""
+
 _next_number: Final = count(1).__next__
 """Return a new transaction number. Numbers are unique in the process, so a COMMIT that is retried
 on another stream can't refer to a different transaction."""
@@ -120,6 +127,9 @@ class RemoteTransaction:
     """The number of statements that were sent with the transaction's current number."""
     has_failed_statement: bool = False
     savepoints: list[str] = field(default_factory=list)
+    """The names of the open savepoints, in uppercase."""
+    sent_ahead: list[Wait] = field(default_factory=list)
+    """The steps that wait for the statements whose responses have not been checked."""
     is_block: bool = False
     """Whether a `with connection.transaction()` block began the transaction."""
     is_savepoint: bool = False
@@ -153,7 +163,40 @@ class RemoteTransaction:
             yield from self._prepare_to_lock(deadline, reads=reads)
         if not self.open:
             return (yield from self._open(run, deadline, pipelined, reads=reads))
-        return (yield from self._wait_for(self.make_request(run, deadline, pipelined)))
+        request = self.make_request(run, deadline, pipelined)
+        outcome = yield from self._outcome_of(request)
+        yield from self._confirm(deadline)
+        return self.unpack_result(request, outcome)
+
+    @property
+    def can_send_ahead(self) -> bool:
+        """Whether `send_ahead` may be used.
+
+        A failed statement may have ended the transaction. It also keeps COMMIT from requiring that
+        all statements have succeeded.
+        """
+        return self.open and not self.has_failed_statement and len(self.sent_ahead) < MAX_SENT_AHEAD
+
+    def send_ahead(self, run: Run, deadline: float) -> Steps[None]:
+        """Send SAVEPOINT or RELEASE without waiting for the response."""
+        self._check_usable()
+        if self.reads_only:
+            yield from self._prepare_to_lock(deadline, reads=False)
+        self.make_request(run, deadline)
+        ticket = yield from self._outcome_of(Send(self.node, run, self.serial))
+        self.sent_ahead.append(Wait(ticket, run, self.node, self.serial, deadline))
+
+    def _confirm(self, deadline: float) -> Steps[None]:
+        """Raise the first error among the statements that were sent ahead."""
+        waits, self.sent_ahead = self.sent_ahead, []
+        try:
+            for wait in waits:
+                wait.deadline = deadline
+                self.unpack_result(wait, (yield from self._outcome_of(wait)))
+        except Error as error:
+            error.add_note("the error belongs to an earlier SAVEPOINT or RELEASE")
+            self.lost = error
+            raise
 
     def _prepare_to_lock(self, deadline: float, *, reads: bool) -> Steps[None]:
         """Open the session that COMMIT needs, which is impossible once the write lock is held."""
@@ -180,7 +223,7 @@ class RemoteTransaction:
             results.append((yield from steps))
             for wait in pipelined:
                 wait.node, wait.serial = self.node, self.serial
-                results.append((yield from self._wait_for(wait)))
+                results.append(self.unpack_result(wait, (yield from self._outcome_of(wait))))
         except Error as error:
             _note_position(error, len(results))
             raise
@@ -203,6 +246,7 @@ class RemoteTransaction:
         committed, and its error is raised as in `execute_pipeline`.
         """
         self._check_usable()
+        yield from self._confirm(deadline)
         if self.reads_only:
             yield from self._prepare_to_lock(deadline, reads=False)
         retries, begins = Retries(self.state, deadline, idempotent=True), not self.open
@@ -282,13 +326,12 @@ class RemoteTransaction:
             frame.id, frame.transaction, frame.timeout_ms = next_id(), self.number, timeout_ms
         return Request(self.node, run, deadline, self.serial, pipelined)
 
-    def _wait_for(self, step: Request | Wait) -> Steps[StatementResult]:
+    def _outcome_of(self, step: Request | Send | Wait) -> Steps[Any]:
         try:
-            outcome = yield step
+            return (yield step)
         except BaseException:
             self.interrupted()
             raise
-        return self.unpack_result(step, outcome)
 
     def unpack_result(self, step: Request | Wait, outcome: Any) -> StatementResult:
         """Return the result of a statement in the open transaction, or raise its error."""
@@ -360,7 +403,13 @@ class RemoteTransaction:
         if self.reads_only:
             yield self.abort()
             return 0
-        return (yield from self._commit(deadline, None))
+        try:
+            return (yield from self._commit(deadline, None))
+        except OutcomeUnknown:
+            raise
+        except Error:  # Nothing was committed, and an earlier error may explain why.
+            yield from self._confirm(deadline)
+            raise
 
     def _commit(self, deadline: float, pipeline: _Pipeline | None) -> Steps[int]:
         while True:
@@ -390,11 +439,12 @@ class RemoteTransaction:
         """
         state, node, serial = self.state, self.node, self.serial
         number = session.number if sequence else 0
+        required = pipeline.statements if pipeline else self.statements if self.sent_ahead else 0
         while True:
             timeout_ms = budget_ms(retries.deadline - state.clock())
             frame = Commit(
                 next_id(), self.number, number, sequence, session.acknowledged, timeout_ms,
-                statements=0 if pipeline is None else pipeline.statements,
+                statements=required,
             )  # fmt: skip
             request = Request(node, frame, retries.deadline, serial)
             try:
