@@ -58,7 +58,6 @@ from raftsql.engine.writes.writer import Writer
 from raftsql.raft.messages import NO_NODE, Entry, NodeId, Position
 from raftsql.sql.access import InvalidAccessChange, decode_change
 from raftsql.sql.commands import (
-    USER_SHIFT,
     ZERO_COUNTERS,
     CommandKind,
     Counters,
@@ -73,6 +72,7 @@ from raftsql.sql.commands import (
     decode_open_session,
     decode_write,
     encode,
+    user_of,
 )
 
 log = logging.getLogger("raftsql.engine")
@@ -107,7 +107,8 @@ class StateMachine(Writer):
         except apsw.Error as error:
             raise fatal_error_for(path, error) from error
         try:
-            check_all_pages(machine.connection, path)
+            with machine.authorizer.disabled():
+                check_all_pages(machine.connection, path)
         except DatabaseCorrupted:
             machine.close()
             raise
@@ -252,9 +253,10 @@ class StateMachine(Writer):
             raise Diverged(f"an operator has chosen to keep the data of node {chosen}")
         self.begin()
         self.advance_clock(header.clock_ms)
-        if not self._compares(entry):  # Watchers may have received changes that no longer exist.
-            self.end_history(entry.index, header.seed)
-        system_tables.set_fact(self.connection, system_tables.KEPT, encode(entry.index))
+        with self.authorizer.disabled():
+            if not self._compares(entry):  # Watchers may have changes that no longer exist.
+                self.end_history(entry.index, header.seed)
+            system_tables.set_fact(self.connection, system_tables.KEPT, encode(entry.index))
         self.commit(entry)
         self.kept_index = entry.index
         return DONE
@@ -277,7 +279,8 @@ class StateMachine(Writer):
             self.roll_back()
             # A rollback doesn't undo what `commit` has done to the recorder and the sessions.
             self.reconnect()
-            self.sessions = WriteSessions(self.connection)
+            with self.authorizer.disabled():
+                self.sessions = WriteSessions(self.connection)
             self._begin_after(staged)
             return self._discard_write(entry)
         return result
@@ -373,12 +376,14 @@ class StateMachine(Writer):
         is_new = result is None
         if header.kind == CommandKind.VACUUM:
             self.use_settings(header.settings)
-            result = encode(vacuum(self))
+            with self.authorizer.disabled():
+                result = encode(vacuum(self, user_of(header.settings)))
         self.begin()
         self.advance_clock(header.clock_ms)
         if result is None:
             try:
-                result = self._change_state(entry, header)
+                with self.authorizer.disabled():
+                    result = self._change_state(entry, header)
             except msgspec.MsgspecError:
                 result = encode(MALFORMED)
         if session and is_new:
@@ -412,7 +417,7 @@ class StateMachine(Writer):
             case CommandKind.CLOSE_SESSION:
                 sessions.close(decode_number(body))
             case CommandKind.ACCESS:
-                user = header.settings >> USER_SHIFT
+                user = user_of(header.settings)
                 try:
                     self.change_access(decode_change(body), user, entry.index)
                 except InvalidAccessChange as error:

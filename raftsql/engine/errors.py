@@ -21,6 +21,7 @@ import apsw
 
 from raftsql.sql.classify import leading_word
 from raftsql.sql.commands import ErrorCode, Failed
+from raftsql.sql.cost import AnyObstacle
 
 
 def code_of(error: BaseException) -> int:
@@ -143,14 +144,11 @@ class Interrupted(Exception):
 
 
 class Detour(Exception):
-    """The plain path can't run a statement, and has left no effect. The general path must run it.
+    """The plain path can't run a statement, and has left no effect. The general path runs it."""
 
-    `reason` completes the sentence "The statement ..." for operators.
-    """
-
-    def __init__(self, reason: str) -> None:
-        super().__init__(reason)
-        self.reason = reason
+    def __init__(self, obstacle: AnyObstacle) -> None:
+        super().__init__(obstacle.value)
+        self.obstacle = obstacle
 
 
 class DatabaseLocked(Exception):

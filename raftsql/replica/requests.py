@@ -33,6 +33,7 @@ from raftsql.sql.commands import (
     Statement,
     Work,
 )
+from raftsql.sql.cost import AnyObstacle
 from raftsql.sql.timeouts import statement_timeout_message
 
 
@@ -140,8 +141,8 @@ class Write(Struct, eq=False):
     observer: RequestObserver | None = None
     statement: Statement | Batch | None = None
     """The decoded `body`, or None if the general path has to decode the body."""
-    detour: str = ""
-    """The reason why the write takes the general path, or an empty string. See `Detour`."""
+    obstacle: AnyObstacle | None = None
+    """The reason why the write takes the general path, or None if it may take the plain path."""
     started_ms: int = 0
     """The time on the replica's clock at which the write began to execute, or 0."""
     spent_ms: int = 0

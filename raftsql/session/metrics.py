@@ -177,9 +177,13 @@ class RequestMetrics:
                 row.max_seconds = seconds
             if kind is not _PAGE:
                 row.calls += 1
-                if request.detour:
+                if isinstance(request, Read):
+                    detour = request.detour
+                else:
+                    detour = "" if request.obstacle is None else request.obstacle.value
+                if detour:
                     row.detours += 1
-                    row.detour = request.detour
+                    row.detour = detour
             if outcome is not DONE:
                 if response is ErrorCode.SERIALIZATION:
                     row.conflicts += 1

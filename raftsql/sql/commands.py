@@ -302,6 +302,11 @@ def of_user(settings: Settings, user: int) -> Settings:
     return Settings(int(settings) | user << USER_SHIFT) if user else settings
 
 
+def user_of(settings: int) -> int:
+    """Return the user ID in a command's settings, or 0 if there is no user."""
+    return settings >> USER_SHIFT
+
+
 def encode_command(
     kind: CommandKind,
     body: bytes,

@@ -21,8 +21,9 @@ in its thread before, so it checks the bytecode and the time that compiling took
 from __future__ import annotations
 
 from collections.abc import Sequence, Set
+from enum import Enum
 from itertools import dropwhile, pairwise, takewhile
-from typing import Any, Final
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftsql_common.tokens import OPERATOR, WORD, Token, ascii_upper, tokenize, words
 
@@ -81,20 +82,72 @@ PLAIN_FUNCTIONS: Final = words(
 )
 """Functions whose running time is linear in the size of their arguments."""
 
+
+class Obstacle(Enum):
+    """A reason why a statement on the writer connection takes the general path.
+
+    The values are only for operators, and complete the sentence "The statement ...".
+    """
+
+    # The statement's plan.
+    NEW = "is new, or changes the schema"
+    TOO_COMPLEX = "is too complex"
+    CLEARS_TABLE = "deletes a whole table"
+    COUNTS_TABLE = "counts a whole table"
+    FIRES_TRIGGER = "fires a trigger or a foreign key action"
+    SORTS = "sorts without an index"
+    VIRTUAL_TABLE = "uses a virtual table"
+    UNKNOWN_TABLES = "may use a virtual table, a system table or a function such as changes()"
+    UNUSUAL_KIND = "uses a view, or is not an ordinary SELECT, INSERT, UPDATE or DELETE"
+    LONG_TEXT = "is very long, or the schema has a very long definition"
+    LARGE_CONSTANT = "contains a large constant"
+
+    # The request.
+    OVER_BUDGET = "visits too many rows, or uses large values"
+    FAILS = "fails"
+    NOT_SINGLE = "is a script, an executemany or a very large request"
+    TOO_LARGE = "is large, or part of a large transaction"
+    OTHER_SETTINGS = "has other PRAGMA settings than the previous write"
+    CHANGES_NO_ROWS = "changes no rows"
+    NO_ROWIDS = "is an INSERT whose rowids cannot be reserved"
+    RETRY = "is a retry"
+    CANCELED = "was canceled"
+
+    # The work before the request.
+    AFTER_GENERAL_PATH = "follows statements that took the general path"
+    AFTER_SLOW_WORK = "follows slow or complex work in its transaction"
+    AFTER_SCHEMA_CHANGE = "follows a possible change of the schema"
+    AFTER_UNUSUAL_READ = "follows a query that has failed or has returned many rows"
+    LONG_BATCH = "follows too many statements in its batch"
+    SHARES_BATCH = "shares a batch with a statement that is not plain"
+    BUSY_THREAD = "arrives while the writer thread is busy"
+    BUSY_LOOP = "follows statements that have kept the event loop busy"
+
+
+class SlowCall(NamedTuple):
+    """The obstacle of a statement that calls a function other than `PLAIN_FUNCTIONS`."""
+
+    function: str
+
+    @property
+    def value(self) -> str:
+        return f"calls {self.function}()"
+
+
+AnyObstacle: TypeAlias = Obstacle | SlowCall
+
 _CALLS: Final = frozenset({"Function", "PureFunc", "AggStep", "AggStep1"})
 
 _SLOW_OPCODES: Final = {
-    "Clear": "deletes a whole table",
-    "Count": "counts a whole table",
-    "Program": "fires a trigger or a foreign key action",
-    "SorterSort": "sorts without an index",
-    "VOpen": "uses a virtual table",
-    "VUpdate": "uses a virtual table",
+    "Clear": Obstacle.CLEARS_TABLE,
+    "Count": Obstacle.COUNTS_TABLE,
+    "Program": Obstacle.FIRES_TRIGGER,
+    "SorterSort": Obstacle.SORTS,
+    "VOpen": Obstacle.VIRTUAL_TABLE,
+    "VUpdate": Obstacle.VIRTUAL_TABLE,
 }
 """Instructions that the budget can't limit. For example, SQLite doesn't check the budget while it
 returns from nested triggers."""
-
-TOO_COMPLEX: Final = "is too complex"
 
 _DELETES_PER_ROW: Final = 2
 """A DELETE has one Delete instruction for the row, and one for the index entry that found it."""
@@ -106,26 +159,26 @@ the authorizer."""
 _CLAUSES: Final = words("from where group having order limit")
 
 
-def obstacle_in(program: Sequence[Any]) -> str:
-    """Return why a statement may do much work between two checks of its budget, or "".
+def obstacle_in(program: Sequence[Any]) -> AnyObstacle | None:
+    """Return why a statement may do much work between two checks of its budget, or None.
 
     `program` holds the rows of the statement's EXPLAIN. SQLite checks the budget in every iteration
     of a loop, so the work in between is at most one pass through the program. The limit on values
     doesn't stop SQLite from skipping or freeing a huge one, so a pass may touch only a few rows.
     """
     if len(program) > MAX_PLAIN_INSTRUCTIONS:
-        return TOO_COMPLEX
+        return Obstacle.TOO_COMPLEX
     stored, read, deletes = set(), set(), 0
     for _, opcode, p1, _, _, operand, *_ in program:
         if opcode in _SLOW_OPCODES:
             return _SLOW_OPCODES[opcode]
         if opcode in _CALLS and ascii_upper(name := operand.split("(")[0]) not in PLAIN_FUNCTIONS:
-            return f"calls {name}()"
+            return SlowCall(name)
         if opcode == "Blob" and operand is None and p1 <= MAX_PLAIN_VALUE_BYTES:
             continue  # A small Bloom filter.
         length = p1 if opcode == "Blob" else len(operand or "")  # EXPLAIN cuts a blob at a NUL.
         if length > MAX_PLAIN_CHARACTERS // 2:  # The limit could cut an error message.
-            return "contains a large constant"
+            return Obstacle.LARGE_CONSTANT
         if opcode in ("OpenRead", "OpenWrite", "ReopenIdx"):
             stored.add(p1)
         elif opcode == "Column":
@@ -133,7 +186,7 @@ def obstacle_in(program: Sequence[Any]) -> str:
         elif opcode == "Delete":  # SQLite also uses Delete for an update or a replacement.
             deletes += 1
     is_simple = len(stored & read) <= MAX_PLAIN_TABLES and deletes <= _DELETES_PER_ROW
-    return "" if is_simple else TOO_COMPLEX
+    return None if is_simple else Obstacle.TOO_COMPLEX
 
 
 def has_plain_text(sql: str, expensive_tables: Set[str]) -> bool:

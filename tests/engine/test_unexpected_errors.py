@@ -88,7 +88,7 @@ def test_error_aborts_transaction(broken: Pair, sql: str) -> None:
 def test_plain_query_does_not_affect_uncommitted_write(broken: Pair) -> None:
     leader, machine = broken.leader, broken.leader.machine
     entry = leader.log.sql("INSERT INTO u VALUES (1)", on=machine)
-    make_plan(machine, Statement(QUERY))
+    make_plan(machine, QUERY)
     assert is_plain(machine, QUERY)
     transaction = machine.begin_transaction(ON)
     with pytest.raises(Detour):

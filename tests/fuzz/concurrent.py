@@ -27,6 +27,7 @@ from typing import Any, Final
 from unittest.mock import patch
 
 from raftsql.engine.apply import StateMachine
+from raftsql.engine.errors import Detour
 from raftsql.engine.statements.headers import COMMAND, HEADER_BYTES, kind_of
 from raftsql.engine.statements.runner import Statements
 from raftsql.engine.writes import plain
@@ -50,6 +51,7 @@ from raftsql.sql.commands import (
     decode_write,
     encode,
 )
+from raftsql.sql.cost import Obstacle
 from tests.fuzz.comparison import assert_equal
 from tests.fuzz.concurrent_workload import (
     COMMIT,
@@ -123,6 +125,8 @@ class Simulation:
 
     def _run_plain(self, job: Callable[[], Any]) -> Any:
         """Run a job on the plain path. Some jobs get so few steps that they exceed their budget."""
+        if not self._is_plain_enabled:
+            raise Detour(Obstacle.BUSY_LOOP)
         budget = {"MAX_PLAIN_STEPS": self._rng.randrange(40), "CHECK_STEPS": 1}
         stats, uncommitted = (
             self.leader.replica.scheduler.concurrency,
@@ -131,7 +135,6 @@ class Simulation:
         before, is_stacked = stats.replayed_statements, bool(uncommitted.executed)
         with (
             patch.multiple(plain, PENALTY_RUNS=1, **(budget if self._rng.random() < 0.05 else {})),
-            patch.object(plain.PlainPath, "is_enabled", self._is_plain_enabled),
             patch.object(Statements, "_start_request", _fail_in_event_loop),
         ):
             result = FakeIO.run_plain(self.leader.io, job)

@@ -144,7 +144,8 @@ class ReplicaSet:
     def begin(self, settings: Settings) -> None:
         """Begin a transaction, on top of the uncommitted ones if the scheduler would allow it."""
         uncommitted = self.leader.machine.uncommitted
-        if self._previous != settings or uncommitted.is_full or not uncommitted.is_plain:
+        is_admitted = all(map(uncommitted.admits_writer_after, uncommitted.executed[-1:]))
+        if self._previous != settings or not is_admitted:
             self.replicate()
         self._previous = settings
         self.transaction = self.leader.machine.begin_transaction(settings)
@@ -199,7 +200,7 @@ class ReplicaSet:
         """Make most statements known to the leader, as if they had run before."""
         machine = self.leader.machine
         if seed % 4 and isinstance(statement, Statement) and machine.settings == settings:
-            make_plan(machine, statement)
+            make_plan(machine, statement.sql)
 
     def _try_plain(self, job: Callable[[], T | None], seed: int) -> T | None:
         """Run a job on the plain path, often with a tiny budget. Return None after a detour."""

@@ -10,7 +10,7 @@ from raftsql.engine.transactions.concurrent import ConcurrentTransaction
 from raftsql.engine.writes.reservations import RowidReservations
 from tests.fuzz.concurrent import run_round
 
-SEED = 1
+SEED = 3
 
 
 def skip_comparison(patch: pytest.MonkeyPatch) -> None:
@@ -18,7 +18,7 @@ def skip_comparison(patch: pytest.MonkeyPatch) -> None:
 
 
 def reuse_rowids(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(RowidReservations, "avoid", lambda self, statement: statement)
+    patch.setattr(RowidReservations, "avoid", lambda self, statement, user: statement)
 
 
 def miss_dependency(patch: pytest.MonkeyPatch) -> None:

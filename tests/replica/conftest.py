@@ -42,9 +42,3 @@ def leader(make_harness: HarnessFactory) -> ReplicaHarness:
     harness = make_harness(3).lead()
     harness.wrote("CREATE TABLE t (x INTEGER PRIMARY KEY, y)")
     return harness
-
-
-@pytest.fixture
-def known_statements(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let ordinary statements take the plain path at their first use, instead of their third."""
-    monkeypatch.setattr(ReplicaHarness, "knows_statements", True)

@@ -98,7 +98,7 @@ def test_leader_does_not_decode_an_admitted_write_again(
     if has_reservation:
         harness.execute("INSERT INTO t (y) VALUES (1)", transaction=1, begin=Begin.CONCURRENT)
     assert bool(harness.stage.io.machine.uncommitted.reservations.tables) is has_reservation
-    for module in (runner, pipeline, reservations):
+    for module in (runner, uncommitted, reservations):
         for name in ("decode_statement", "decode_many"):
             monkeypatch.setattr(module, name, None, raising=False)
     insert = "INSERT INTO other VALUES (?)"

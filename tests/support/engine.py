@@ -11,25 +11,26 @@ from functools import cached_property
 from itertools import count
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
 
 import apsw
 
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.errors import Detour
 from raftsql.engine.sqlite import system_tables
-from raftsql.engine.sqlite.authorizer import AuthorizerMode
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
+from raftsql.engine.statements.compiler import NULL_BINDINGS
 from raftsql.engine.statements.interrupt import Check
 from raftsql.engine.statements.runner import COMMAND_ERRORS
 from raftsql.engine.transactions.ordinary import OpenTransaction
 from raftsql.engine.writes.plain import PlainPath, obstacle
 from raftsql.engine.writes.uncommitted import Executed
+from raftsql.engine.writes.writer import Writer
 from raftsql.raft.messages import Entry, EntryKind
 from raftsql.replica.requests import CommandReply, Write
 from raftsql.sql import commands
 from raftsql.sql.classify import leading_word
 from raftsql.sql.commands import Batch, CommandKind, ErrorCode, Failed, Many, Statement, Work
+from raftsql.sql.cost import Obstacle
 from raftsql_common.exact_rows import exact_rows
 from raftsql_common.tokens import quoted
 
@@ -80,16 +81,17 @@ def is_plain(machine: StateMachine, sql: str) -> bool:
     return not obstacle(machine.uncommitted, Statement(sql))
 
 
-def make_plan(machine: StateMachine, statement: Statement) -> None:
-    """Let the leader make its plan for a statement, as if the statement had run twice."""
-    if leading_word(sql := statement.sql) not in _PLANNED_WORDS:
+def make_plan(writer: Writer, sql: str) -> None:
+    """Let the leader make its plan for a statement, as if an administrator had run it twice."""
+    if leading_word(sql) not in _PLANNED_WORDS:
         return
-    compiler = machine.statements.compiler
-    with patch.object(machine.authorizer, "mode", AuthorizerMode.CLIENT), suppress(*COMMAND_ERRORS):
-        plan = compiler.describe(sql)
-        if not plan.effects.changes_schema:
+    compiler, access = writer.statements.compiler, writer.access
+    user = next((number for number in access.numbers if not access.permissions(number)), 0)
+    with suppress(*COMMAND_ERRORS):
+        plan = compiler.describe(sql, user)
+        if plan.obstacle is Obstacle.NEW and not plan.effects.changes_schema:
             compiler.remember(sql, plan)
-            compiler.examine(sql, statement.parameters, plan)
+            compiler.examine(sql, NULL_BINDINGS, plan, user)
 
 
 _PLANNED_WORDS = "SELECT", "INSERT", "REPLACE", "UPDATE", "DELETE", "WITH"
@@ -111,11 +113,12 @@ class Log:
     caller passes, or by default on the log's private database.
     """
 
+    tries_plain_path = False
+    """Whether writes try the plain path first, as on a node. See the `write_path` fixture."""
+
     def __init__(self) -> None:
         self.entries: list[Entry] = []
         self.clock_ms = CLOCK_MS
-        self.tries_plain_path = False
-        """Whether writes try the plain path first. Otherwise they all take the general path."""
         self.plain_writes = 0
 
     @cached_property
@@ -253,9 +256,14 @@ def execute(
     if isinstance(statement, str):
         statement = Statement(statement)
     check = timeout_after(options.pop("checks", 20_000))
-    return transaction.execute(
-        statement, **{"clock_ms": CLOCK_MS, "seed": 1, "check": check, **options}
-    )
+    tries_plain_path = options.pop("tries_plain_path", Log.tries_plain_path)
+    options = {"clock_ms": CLOCK_MS, "seed": 1, "check": check, **options}
+    if tries_plain_path and isinstance(statement, Statement):
+        uncommitted, settings = transaction._uncommitted, transaction._current_settings
+        with suppress(Detour):
+            plain = PlainPath(uncommitted, settings, lambda: 0, lambda _: None)
+            return transaction.execute_plain(plain, statement, options["clock_ms"], options["seed"])
+    return transaction.execute(statement, **options)
 
 
 def rows(path: Path, sql: str) -> list[Any]:

@@ -55,8 +55,9 @@ from raftsql.sql.commands import (
     decode_result,
     encode,
 )
+from raftsql.sql.cost import Obstacle
 from raftsql_common.frames import decode_rows
-from tests.support.engine import logged_write, make_plan
+from tests.support.engine import logged_write
 from tests.support.readers import Readers
 
 
@@ -170,7 +171,7 @@ class FakeIO:
 
     def run_plain(self, job: Callable[[], Any]) -> Any:
         if self.database_paused or self._jobs:
-            raise Detour("arrives while the writer thread is busy")
+            raise Detour(Obstacle.BUSY_THREAD)
         return job()
 
     @property
@@ -234,9 +235,6 @@ class FakeIO:
 
 class ReplicaHarness:
     """Node 1 of a cluster, with methods that act as its peers and its clients."""
-
-    knows_statements = False
-    """Whether the leader gets a plan for each statement in advance, as if it had run before."""
 
     def __init__(self, directory: Path, nodes: int, **limits: int) -> None:
         self.peers = list(range(2, nodes + 1))
@@ -353,19 +351,12 @@ class ReplicaHarness:
 
     # Clients.
 
-    def statement(self, sql: str, parameters: Parameters = None) -> Statement:
-        """Return a statement that a client is about to send."""
-        statement = Statement(sql, parameters)
-        if self.knows_statements and self.replica.leads and not self.io.machine.is_stopped:
-            make_plan(self.io.machine, statement)
-        return statement
-
     def write(self, sql: str, *parameters: Any, **fields: Any) -> RecordingReply:
         """Queue an autocommit write.
 
         The replica starts the write in the next iteration of its loop.
         """
-        reply, statement = RecordingReply(), self.statement(sql, list(parameters))
+        reply, statement = RecordingReply(), Statement(sql, list(parameters))
         body = encode(statement)
         self.replica.write(Write(CommandKind.WRITE, body, reply, statement=statement, **fields))
         return reply
@@ -422,7 +413,7 @@ class Client:
     def execute(self, *texts: str, deadline_ms: int = 0, timeout_ms: int = 0) -> RecordingReply:
         """Run a statement, or several as one request."""
         reply = RecordingReply()
-        statements = [self.harness.statement(sql) for sql in texts]
+        statements = [Statement(sql) for sql in texts]
         limits = StatementLimits(timeout_ms)
         request = TransactionRequest(statements, reply, deadline_ms, limits=limits)
         self.transaction.execute(request, None)
@@ -435,7 +426,7 @@ class Client:
         """Run a statement that the client has classified as read-only."""
         reply = RecordingReply()
         read = Read(sql, parameters, reply)
-        statement = self.harness.statement(sql, parameters)
+        statement = Statement(sql, parameters)
         self.transaction.execute(TransactionRequest([statement], reply), read)
         self.harness.settle()
         return reply

@@ -42,11 +42,11 @@ _PLAIN_VFS: Final = "unix"
 """A VFS that ignores page checksums, which VACUUM INTO doesn't write."""
 
 
-def vacuum(writer: Writer) -> Done | Failed:
+def vacuum(writer: Writer, user: int) -> Done | Failed:
     """Run a client's VACUUM outside of any transaction, and return the outcome on this node."""
     try:
         writer.statements.compiler.check_permissions(
-            CompiledStatement(uses=frozenset({(CHANGES_SCHEMA, "")}))
+            CompiledStatement(uses=frozenset({(CHANGES_SCHEMA, "")})), user
         )
     except StatementFailure as denied:
         return writer.statements.failure(denied, "VACUUM")

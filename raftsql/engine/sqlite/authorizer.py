@@ -54,6 +54,10 @@ from raftsql_common.tokens import ascii_upper
 INTERNAL_PREFIX: Final = allowlist.INTERNAL_PREFIX.lower()
 """The name prefix of the system tables. SQLite does not allow dropping or altering such tables."""
 
+OUTER_SAVEPOINT: Final = "raftsql outer"
+"""The savepoint around a client's own ones (`statements/savepoints.py`). The plain path bypasses
+the authorizer, but accepts no name with a space."""
+
 SAMPLES: Final = "sqlite_stat4"
 """The table in which some builds of SQLite store samples from ANALYZE. The table must stay empty.
 If samples exist, SQLite evaluates constant function calls at compile time, which could block the
@@ -124,17 +128,21 @@ class Authorizer:
         listed = connection.execute("PRAGMA function_list")
         self._functions = {ascii_upper(name) for name, *_ in listed}
         """The uppercase names of the functions that exist on the connection."""
-        self.mode = AuthorizerMode.INTERNAL
-        self.savepoints = False
-        """Whether the client may use savepoints, which is the case in an interactive
-        transaction."""
+        self.mode = AuthorizerMode.CLIENT
+        """Code that needs another mode sets it only around its own statements. SQL that nobody has
+        vouched for is therefore checked like a client's."""
         self.is_interrupted: Callable[[], bool] = lambda: False
         """A callback that returns whether the client's statement must stop."""
         self.schema = Schema()
         self.start()
 
-    def start(self, sql: str = "") -> None:
-        """Reset the observations for a new statement."""
+    def start(self, sql: str = "", *, in_transaction: bool = False) -> None:
+        """Reset the observations for a client's new statement.
+
+        Only a statement of an interactive transaction may use savepoints.
+        """
+        assert self.mode is AuthorizerMode.CLIENT, "a client's statement is always checked"
+        self._allows_savepoints = in_transaction
         named = joined_tables(sql) | classify.internal_tables(sql)
         self._unreported = self.schema.joins | {None: set(map(fold_name, named))}
         """A map from each view or trigger to the tables that it may read without an authorizer
@@ -257,8 +265,9 @@ class Authorizer:
     def _rejection(
         self, action: int, name: str, second: str | None, schema: str | None, source: str | None
     ) -> str | None:
-        if action == apsw.SQLITE_SAVEPOINT and self.savepoints:
-            return None
+        if action == apsw.SQLITE_SAVEPOINT and self._allows_savepoints:
+            is_reserved = fold_name(second or "") == OUTER_SAVEPOINT
+            return f"the savepoint name {second} is reserved; use another" if is_reserved else None
         if self.compiling:
             self._actions += 1
             if self._actions > MAX_ACTIONS:

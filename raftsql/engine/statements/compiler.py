@@ -8,6 +8,8 @@ a change of the schema, the permissions or the connection's settings.
 A `CompiledStatement` is the statement's *plan*. It holds every decision that depends only on the
 text: the permissions, the tables, the rowid rewrite, and whether the plain path may run it.
 
+The compiler has no current user. Each call that checks permissions names the user by its ID.
+
 Only the leader uses this module. A replay doesn't check or cache anything.
 """
 
@@ -44,7 +46,8 @@ from raftsql.sql.commands import (
 from raftsql.sql.cost import (
     MAX_PLAIN_COMPILE_SECONDS,
     MAX_PLAIN_VALUE_BYTES,
-    TOO_COMPLEX,
+    AnyObstacle,
+    Obstacle,
     obstacle_in,
 )
 from raftsql.sql.inserts import Insert
@@ -66,10 +69,9 @@ A short statement can expand to hundreds of megabytes. It must not fill the stat
 limits only the number of statements, or be compiled again in the event loop. The measurement
 includes the bound parameters, so it is repeated at each use of a large statement."""
 
-NEW_STATEMENT: Final = "is new, or changes the schema"
-"""The obstacle of a statement that has not been examined. That happens at its second run."""
-
 _ROW_CHANGING_WORDS: Final = frozenset({"INSERT", "REPLACE", "UPDATE", "DELETE", "WITH"})
+
+NULL_BINDINGS: Final = apsw._null_bindings  # type: ignore[attr-defined] # As in apsw.ext.
 
 _QUERY: Final = Effects(is_query=True)
 
@@ -126,8 +128,9 @@ class CompiledStatement:
     """The IDs of the users who have already passed the permission check for this statement."""
     compile_seconds: float = 0.0
     """The CPU time that compiling took."""
-    obstacle: str = NEW_STATEMENT
-    """The reason why the statement is not plain (see `plain.py`), or an empty string."""
+    obstacle: AnyObstacle | None = Obstacle.NEW
+    """The reason why the statement is not plain (see `plain.py`), or None. It is `Obstacle.NEW`
+    until the statement is examined, at its second run."""
     penalty_runs: int = 0
     """The number of runs until the statement, which has exceeded its budget, is plain again."""
     is_analyzed: bool = False
@@ -137,7 +140,7 @@ class CompiledStatement:
 
 
 class Compiler:
-    """Compiles statements for the current user of one connection."""
+    """Compiles clients' statements on one connection."""
 
     def __init__(
         self,
@@ -153,8 +156,6 @@ class Compiler:
         self.cache: dict[str, CompiledStatement] = {}
         self._cached_characters = 0
         self._access = NO_USERS
-        self.user = 0
-        """The ID of the user whose permissions apply."""
 
     # Permissions.
 
@@ -163,36 +164,36 @@ class Compiler:
         self._access = access
         self.clear_cache()
 
-    def check_permissions(self, statement: CompiledStatement) -> None:
-        """Raise StatementFailure if the current user may not run a statement."""
-        if problem := self._permission_problem(statement):
+    def check_permissions(self, statement: CompiledStatement, user: int) -> None:
+        """Raise StatementFailure if a user may not run a statement."""
+        if problem := self._permission_problem(statement, user):
             raise StatementFailure(Failed(ErrorCode.PERMISSION_DENIED, 0, problem), ran=False)
 
-    def may_write(self, table: str) -> bool:
-        """Return whether the current user may change the rows of a table."""
-        permissions = self._access.permissions(self.user)
+    def may_write(self, table: str, user: int) -> bool:
+        """Return whether a user may change the rows of a table."""
+        permissions = self._access.permissions(user)
         grant_tables = self._authorizer.schema.grant_tables
         return not (permissions and permissions.denial_reason({(WRITES, table)}, grant_tables))
 
-    def _permission_problem(self, statement: CompiledStatement) -> str | None:
-        permissions = self._access.permissions(self.user)
+    def _permission_problem(self, statement: CompiledStatement, user: int) -> str | None:
+        permissions = self._access.permissions(user)
         if permissions and (
             problem := permissions.denial_reason(
                 statement.uses, self._authorizer.schema.grant_tables
             )
         ):
             return problem
-        statement.allowed_users.add(self.user)
+        statement.allowed_users.add(user)
         return None
 
     # The cache.
 
-    def lookup(self, sql: str) -> CompiledStatement | None:
+    def lookup(self, sql: str, user: int) -> CompiledStatement | None:
         """Return the cached statement for `sql`, or None if it is not cached or not permitted."""
         statement = self.cache.get(sql)
-        if statement is None or self.user in statement.allowed_users:
+        if statement is None or user in statement.allowed_users:
             return statement
-        return None if self._permission_problem(statement) else statement
+        return None if self._permission_problem(statement, user) else statement
 
     def remember(self, sql: str, statement: CompiledStatement) -> None:
         """Cache a statement that has left the schema unchanged."""
@@ -222,7 +223,10 @@ class Compiler:
         self,
         sql: str,
         parameters: Parameters,
+        user: int,
         before_first_step: Callable[[CompiledStatement], None],
+        *,
+        in_transaction: bool = False,
     ) -> tuple[apsw.Cursor, CompiledStatement]:
         """Compile and check a statement, call `before_first_step`, and start the statement.
 
@@ -236,14 +240,14 @@ class Compiler:
             if not compiled:  # APSW calls again when the caller resets the cursor.
                 is_large = apsw.memory_high_water() - memory_before > MAX_CACHED_PROGRAM_BYTES
                 seconds = self._cpu_clock() - started
-                compiled.append(self._inspect(cursor, sql, text))
+                compiled.append(self._inspect(cursor, sql, text, user))
                 compiled[0].compile_seconds, compiled[0].is_large = seconds, is_large
                 before_first_step(compiled[0])
             return True
 
         cursor = self._connection.cursor()
         cursor.exec_trace = trace
-        self._authorizer.start(sql)
+        self._authorizer.start(sql, in_transaction=in_transaction)
         try:
             self._restrict_quoted_strings(without_leading_blank(sql))
             cursor.execute(sql, parameters, can_cache=False)
@@ -252,16 +256,16 @@ class Compiler:
             self._connection.config(apsw.SQLITE_DBCONFIG_DQS_DDL, 1)
         return cursor, compiled[0]
 
-    def describe(self, sql: str) -> CompiledStatement:
+    def describe(self, sql: str, user: int) -> CompiledStatement:
         """Compile and check a statement without running it."""
         if sql in self.cache:
             return self.cache[sql]
-        statement = self._compile_only(sql)
+        statement = self._compile_only(sql, user)
         if statement.effects.is_query:
             self.remember(sql, statement)
         return statement
 
-    def _compile_only(self, sql: str) -> CompiledStatement:
+    def _compile_only(self, sql: str, user: int) -> CompiledStatement:
         compiled: list[CompiledStatement] = []
 
         def stop(statement: CompiledStatement) -> None:
@@ -269,7 +273,7 @@ class Compiler:
             raise apsw.ExecTraceAbort
 
         with suppress(apsw.ExecTraceAbort):
-            self.compile(sql, apsw._null_bindings, stop)  # type: ignore[attr-defined] # As apsw.ext.
+            self.compile(sql, NULL_BINDINGS, user, stop)
         return compiled[0]
 
     def _restrict_quoted_strings(self, sql: str) -> None:
@@ -295,7 +299,7 @@ class Compiler:
             self._connection.config(apsw.SQLITE_DBCONFIG_DQS_DML, 1)
         self._authorizer.start(sql)
 
-    def _inspect(self, cursor: apsw.Cursor, sql: str, text: str) -> CompiledStatement:
+    def _inspect(self, cursor: apsw.Cursor, sql: str, text: str, user: int) -> CompiledStatement:
         """Check the statement that SQLite has just compiled.
 
         `text` is the first statement in `sql`.
@@ -310,7 +314,7 @@ class Compiler:
             raise StatementFailure(rejected(reason), ran=False)
         if is_query and authorizer.has_touched_schema:
             raise StatementFailure(rejected(_EXPLAINS_DDL), ran=False)
-        self.check_permissions(statement)
+        self.check_permissions(statement, user)
         if not is_query and not cursor.is_readonly and authorizer.schema.fts5:
             with authorizer.disabled():
                 check_cursor_ids(self._connection, text, authorizer.schema.fts5)
@@ -382,42 +386,44 @@ class Compiler:
         written = frozenset(table for access, table in uses if access == WRITES)
         return Tables(used, written, self._authorizer.moves_savepoints)
 
-    def examine(self, sql: str, parameters: Parameters, statement: CompiledStatement) -> None:
+    def examine(self, sql: str, parameters: Parameters, plan: CompiledStatement, user: int) -> None:
         """Decide whether a cached statement is plain, at a run on the general path.
 
         Getting the bytecode requires compiling the statement again, which pays off only for a
         statement that is used more than once.
         """
-        statement.penalty_runs = max(0, statement.penalty_runs - 1)
-        if statement.obstacle is NEW_STATEMENT:
+        plan.penalty_runs = max(0, plan.penalty_runs - 1)
+        if plan.obstacle is Obstacle.NEW:
             try:
-                statement.obstacle = self._obstacle(sql, parameters, statement)
+                plan.obstacle = self._obstacle(sql, parameters, plan, user)
             except BINDING_ERRORS:
                 pass  # The next run may have valid parameters.
             except (*SQL_ERRORS, StatementFailure):  # An optimization must never fail a statement.
-                statement.obstacle = TOO_COMPLEX
+                plan.obstacle = Obstacle.TOO_COMPLEX
 
-    def _obstacle(self, sql: str, parameters: Parameters, statement: CompiledStatement) -> str:
-        effects = statement.effects
+    def _obstacle(
+        self, sql: str, parameters: Parameters, plan: CompiledStatement, user: int
+    ) -> AnyObstacle | None:
+        effects = plan.effects
         if effects.clears_table:
-            return "deletes a whole table"
-        if statement.tables is None or statement.reads_local_state:
-            return "may use a virtual table, a system table or a function such as changes()"
+            return Obstacle.CLEARS_TABLE
+        if plan.tables is None or plan.reads_local_state:
+            return Obstacle.UNKNOWN_TABLES
         if effects != PLAIN_WRITE and not (effects.is_query and leading_word(sql) == "SELECT"):
-            return "uses a view, or is not an ordinary SELECT, INSERT, UPDATE or DELETE"
+            return Obstacle.UNUSUAL_KIND
         # Under a budget, SQLite would silently replace a longer blob constant with NULL.
         if max(len(sql), self._authorizer.schema.max_definition_length) > MAX_PLAIN_VALUE_BYTES:
-            return "or a definition in the schema is very long"
-        if statement.is_large or not self._compiles_quickly(sql, statement):
-            return TOO_COMPLEX
+            return Obstacle.LONG_TEXT
+        if plan.is_large or not self._compiles_quickly(sql, plan, user):
+            return Obstacle.TOO_COMPLEX
         explain = f"EXPLAIN {without_leading_blank(sql)}"
         return obstacle_in(self._query(explain, parameters, can_cache=False))
 
-    def _compiles_quickly(self, sql: str, statement: CompiledStatement) -> bool:
-        if statement.compile_seconds <= MAX_PLAIN_COMPILE_SECONDS:
+    def _compiles_quickly(self, sql: str, plan: CompiledStatement, user: int) -> bool:
+        if plan.compile_seconds <= MAX_PLAIN_COMPILE_SECONDS:
             return True
         # The time may include other work, such as garbage collection.
-        return self._compile_only(sql).compile_seconds <= MAX_PLAIN_COMPILE_SECONDS
+        return self._compile_only(sql, user).compile_seconds <= MAX_PLAIN_COMPILE_SECONDS
 
 
 def _characters(sql: str, statement: CompiledStatement) -> int:

@@ -2,15 +2,16 @@
 
 `Statements` runs a request, builds its result, and describes it for the log (`logged`). All clients
 share the writer connection, and a replay must change the same rows on every node. The class
-coordinates five components:
+coordinates six components:
 
 - `Compiler` checks a new statement and its user's permissions, and caches it.
 - `ClientCounters` gives each client its own changes() and last_insert_rowid().
 - `SchemaState` keeps the schema and the virtual tables in memory the same on every node.
 - `ForeignKeys` applies the client's foreign key settings.
+- `OuterSavepoint` ends the client's savepoints with its command.
 - `ChangedRows` computes the digest of the changed rows, and prevents random rowids.
 
-A replay (`replay.py`) uses the last four, between `start_statement` and `finish_statement`.
+A replay (`replay.py`) uses the last five, between `start_statement` and `finish_statement`.
 
 A statement that fails raises one of `COMMAND_ERRORS`, and `failure` converts the exception to the
 statement's result. The caller owns the SQLite transaction and rolls back.
@@ -25,7 +26,7 @@ from operator import length_hint
 from typing import Any, Final
 
 import apsw
-from msgspec import Raw
+from msgspec import Raw, Struct
 from msgspec.structs import replace
 
 from raftsql.engine.errors import (
@@ -48,6 +49,7 @@ from raftsql.engine.statements.foreign_keys import ForeignKeys
 from raftsql.engine.statements.headers import decode_large
 from raftsql.engine.statements.interrupt import Check, Interrupter
 from raftsql.engine.statements.like import WriterLike
+from raftsql.engine.statements.savepoints import OuterSavepoint
 from raftsql.engine.statements.schema_rules import has_large_statistics
 from raftsql.engine.statements.schema_state import SchemaState
 from raftsql.sql.commands import (
@@ -112,6 +114,15 @@ _TOO_MANY_COLUMNS: Final = Failed(
 )
 
 
+class Sender(Struct, frozen=True):
+    """The client that has sent a request."""
+
+    user: int
+    """The ID of the user whose permissions apply."""
+    counters: Counters
+    in_transaction: bool = False
+
+
 class _Result:
     """Accumulates the row count and the returned rows of one or more runs of a statement."""
 
@@ -174,6 +185,7 @@ class Statements:
         self.compiler = Compiler(connection, authorizer, self.execute_internal, cpu_clock)
         self.counters = ClientCounters(connection, authorizer)
         self.foreign_keys = ForeignKeys(connection, self.execute_internal)
+        self.outer_savepoint = OuterSavepoint(self.execute_internal)
         self.state = SchemaState(
             connection, authorizer, interrupter, self.execute_internal, cpu_clock
         )
@@ -214,10 +226,10 @@ class Statements:
         finally:
             self._authorizer.mode, self._interrupter.is_paused = mode, was_paused
 
-    # Requests. Each starts from its client's counters.
+    # Requests. Each runs with its sender's permissions, and starts from the sender's counters.
 
     def run(
-        self, work: Work, body: bytes, counters: Counters, decoded: Statement | Batch | None = None
+        self, work: Work, body: bytes, sender: Sender, decoded: Statement | Batch | None = None
     ) -> Done:
         """Run an autocommit write. `decoded` is the statement in `body`, if the caller has it.
 
@@ -225,56 +237,54 @@ class Statements:
             msgspec.MsgspecError: The body is malformed.
         """
         if work is Work.SCRIPT:
-            return self.script(decode_large(decode_script, body), counters)
-        self._start_request(counters)
+            return self.script(decode_large(decode_script, body), sender)
+        self._start_request(sender.counters)
         result = _Result()
         if decoded is None and work is Work.MANY:
             decoded = Batch(decode_large(decode_many, body), body)
         decoded = decoded or decode_large(decode_statement, body)
         if isinstance(decoded, Statement):
-            statement = self._run(decoded.sql, decoded.parameters, result)
+            statement = self._run(decoded.sql, decoded.parameters, sender, result)
         elif rows := decoded.many.rows:
-            statement = self._run_many(decoded.sql, iter(rows), result, keep_rows=True)
+            statement = self._run_many(decoded.sql, iter(rows), sender, result)
         else:
             return Done(0, 0)
-        rowid = counters.last_insert_rowid
+        rowid = sender.counters.last_insert_rowid
         if statement.inserts:
             rowid = self.connection.last_insert_rowid()
         return self._done(statement, result, rowid)
 
-    def script(self, statements: Iterable[Statement], counters: Counters) -> Done:
+    def script(self, statements: Iterable[Statement], sender: Sender) -> Done:
         """Run several statements as one autocommit write, and return the sum of their changes."""
-        self._start_request(counters)
-        changes, rowid = NO_COUNT, counters.last_insert_rowid
+        self._start_request(sender.counters)
+        changes, rowid = NO_COUNT, sender.counters.last_insert_rowid
         for item in statements:
             result = _Result()
-            statement = self._run(item.sql, item.parameters, result)
+            statement = self._run(item.sql, item.parameters, sender, result)
             if statement.effects.changes_rows:
                 changes = max(changes, 0) + result.changes
             if statement.inserts:
                 rowid = self.connection.last_insert_rowid()
             self._pinned.next_seed()
-        counted = self.counters.counted_since(counters.total_changes, changes)
+        counted = self.counters.counted_since(sender.counters.total_changes, changes)
         return Done(changes, rowid, counted=counted)
 
-    def run_in_transaction(
-        self, request: Statement | Batch, counters: Counters, store: Store
-    ) -> Done:
+    def run_in_transaction(self, request: Statement | Batch, sender: Sender, store: Store) -> Done:
         """Run a request of an interactive transaction.
 
         If a row of an `executemany` fails, the changes made for earlier rows are kept.
         """
-        self._start_request(counters)
+        self._start_request(sender.counters)
         result = _Result(store)
         if isinstance(request, Statement):
-            statement = self._run(request.sql, request.parameters, result)
+            statement = self._run(request.sql, request.parameters, sender, result)
             rowid = self.connection.last_insert_rowid()
             return result.stored or self._done(statement, result, rowid)
         rows, remaining = request.many.rows, iter(request.many.rows)
         if not rows:
-            return Done(0, counters.last_insert_rowid)
+            return Done(0, sender.counters.last_insert_rowid)
         try:
-            statement = self._run_many(request.sql, remaining, result, keep_rows=False)
+            statement = self._run_many(request.sql, remaining, sender, result)
         except COMMAND_ERRORS:
             self._failed_row = len(rows) - length_hint(remaining) - 1
             raise
@@ -316,25 +326,34 @@ class Statements:
 
     # Running a client's statement.
 
-    def _run(self, sql: str, parameters: Parameters, result: _Result) -> CompiledStatement:
+    def _run(
+        self, sql: str, parameters: Parameters, sender: Sender, result: _Result
+    ) -> CompiledStatement:
         """Check and run a statement once, and add its changes and rows to `result`."""
         self.like.prepare(sql, self.schema)
         self.state.is_next_row = False
-        return self._run_row(sql, parameters, result)
+        return self._run_row(sql, parameters, sender, result)
 
-    def _run_row(self, sql: str, parameters: Parameters, result: _Result) -> CompiledStatement:
-        cached = self.compiler.lookup(sql)
+    def _run_row(
+        self, sql: str, parameters: Parameters, sender: Sender, result: _Result
+    ) -> CompiledStatement:
+        compiler, user = self.compiler, sender.user
+        cached = compiler.lookup(sql, user)
         if cached is None:
             # The hook affects the bytecode, so it must be the same as in a replay.
-            clears_table = may_clear_table(sql) and self.compiler.describe(sql).effects.clears_table
+            clears_table = (
+                may_clear_table(sql) and compiler.describe(sql, user).effects.clears_table
+            )
             self.rows.observe(not clears_table)
             with self.foreign_keys.settings_for(sql):
                 start = partial(self._start_new, sql, parameters)
-                cursor, statement = self.compiler.compile(sql, parameters, start)
+                cursor, statement = compiler.compile(
+                    sql, parameters, user, start, in_transaction=sender.in_transaction
+                )
             result.fetch(cursor, statement)
         else:
             statement = cached
-            self.compiler.examine(sql, parameters, cached)
+            compiler.examine(sql, parameters, cached, user)
             self._check_width(sql, parameters, cached)
             self._start(cached)
             cursor = self.cursor.execute(sql, parameters, can_cache=not cached.effects.uses_views)
@@ -343,7 +362,7 @@ class Statements:
         if effects.changes_schema:
             self.state.check_schema(sql, schema_before)
         elif cached is None and not effects.moves_savepoints:
-            self.compiler.remember(sql, statement)
+            compiler.remember(sql, statement)
         if effects.changes_rows:
             result.changes += self.counters.changes
         return statement
@@ -395,15 +414,15 @@ class Statements:
         return effects
 
     def _run_many(
-        self, sql: str, rows: Iterator[Any], result: _Result, *, keep_rows: bool
+        self, sql: str, rows: Iterator[Any], sender: Sender, result: _Result
     ) -> CompiledStatement:
         """Run a statement for each row of parameters in `rows`, which must not be empty."""
         run = self._run
         for parameters in rows:
-            statement = run(sql, parameters, result)
+            statement = run(sql, parameters, sender, result)
             run = self._run_row  # Preparing LIKE flushes virtual tables, which a replay does once.
             del self._effects[1:]  # `logged` needs only the first.
-            if not keep_rows:
+            if sender.in_transaction:
                 result.discard_rows()
             can_repeat = statement.effects.is_repeatable and statement.columns is None
             if can_repeat and sql in self.compiler.cache and length_hint(rows):
@@ -433,6 +452,8 @@ class Statements:
         self._running = effects
         self.rows.observe(not effects.clears_table)
         self.state.start_statement(effects)
+        if effects.moves_savepoints:
+            self.outer_savepoint.open()
         self.counters.start_statement(effects)
 
     def finish_statement(self, effects: Effects) -> None:
@@ -450,9 +471,10 @@ class Statements:
     def deferred_key_error(self) -> Failed | None:
         """Return the error that COMMIT would raise now because of deferred foreign keys."""
         # ROLLBACK TO restores SQLite's count of violations, even if deferral is off by then.
-        state = self.state
         may_have_deferred = (
-            self._authorizer.schema.defers or state.needs_reload or state.has_savepoints
+            self._authorizer.schema.defers
+            or self.state.needs_reload
+            or self.outer_savepoint.is_open
         )
         return self.foreign_keys.deferred_error(may_have_deferred=may_have_deferred)
 

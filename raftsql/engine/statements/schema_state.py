@@ -95,8 +95,6 @@ class SchemaState:
         """Whether the transaction has written to a virtual table."""
         self._has_changed_schema = False
         """Whether a statement that changes the schema has started in the transaction."""
-        self.has_savepoints = False
-        """Whether a client has used savepoints in the transaction."""
         self.is_next_row = False
         """Whether the views were reset for an earlier row of parameters of the same statement. The
         caller clears this before the first row of each statement."""
@@ -136,7 +134,6 @@ class SchemaState:
         if effects.changes_schema:
             self.needs_reload = self.readers_are_stale = self._has_changed_schema = True
         if effects.moves_savepoints:
-            self.has_savepoints = True
             # Flush now. If ROLLBACK TO removes a virtual table, flushing it at COMMIT would fail.
             self.flush()
 
@@ -254,8 +251,7 @@ class SchemaState:
         Until the reload, SQLite keeps the old statistics and remembers the order in which tables
         were created. Both affect ANALYZE and query plans.
         """
-        self.needs_flush = self.wrote_virtual = self.has_savepoints = False
-        self._has_changed_schema = False
+        self.needs_flush = self.wrote_virtual = self._has_changed_schema = False
         if not self.needs_reload:
             return
         self.needs_reload = self.has_local_changes = False

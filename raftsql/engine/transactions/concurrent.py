@@ -9,7 +9,8 @@ SQLite allows one write transaction at a time. A concurrent transaction therefor
 
 COMMIT repeats the whole history, including queries, and keeps the changes. If every result equals
 the one that the client saw, the transaction is equivalent to one that ran entirely at that point. A
-different result is a conflict.
+different result is a conflict. `_repeat_all` is the only validation, whichever path runs the
+statements, and `OpenTransaction.commit` then makes the same checks as for an ordinary transaction.
 
 A trial on the plain path repeats only the writes that its statement could observe, and compares
 nothing. Skipping too much can thus cause a conflict at COMMIT, but never a wrong commit. A trial on
@@ -34,16 +35,11 @@ from msgspec.structs import replace
 from raftsql.engine.errors import Detour
 from raftsql.engine.sqlite.schema import Schema
 from raftsql.engine.statements.compiler import CompiledStatement, Tables
-from raftsql.engine.statements.interrupt import ABANDONED, Check
+from raftsql.engine.statements.interrupt import ABANDONED, Check, no_limit
 from raftsql.engine.transactions.large_results import LargeResult
-from raftsql.engine.transactions.ordinary import ABORTED, DONE, OpenTransaction, conflict
-from raftsql.engine.transactions.read_set import (
-    OBJECT_BYTES,
-    ReadSet,
-    find_changed_plain_read,
-    size_of,
-)
-from raftsql.engine.writes.plain import FAILS, PlainPath, savepoint_plan
+from raftsql.engine.transactions.ordinary import ABORTED, OpenTransaction, conflict
+from raftsql.engine.transactions.read_set import OBJECT_BYTES, ReadSet, RecordedRead, size_of
+from raftsql.engine.writes.plain import PlainPath, savepoint_plan
 from raftsql.engine.writes.reservations import Reservation, Rewritten, packed_form
 from raftsql.engine.writes.uncommitted import Executed, UncommittedWork, WriteRequest
 from raftsql.raft.messages import Entry
@@ -53,12 +49,12 @@ from raftsql.sql.commands import (
     Done,
     ErrorCode,
     Failed,
-    LoggedRequest,
     Settings,
     Statement,
-    WriteBody,
     encode,
+    user_of,
 )
+from raftsql.sql.cost import Obstacle
 
 MAX_HISTORY_STATEMENTS: Final = 256
 """Maximum number of statements that a concurrent transaction records for replay.
@@ -129,6 +125,42 @@ class _Step(Struct, eq=False):
     """The value of last_insert_rowid() before the statement."""
 
 
+class _GeneralRunner(Struct):
+    """Repeats a transaction's reads and steps in `trial`, on the general path."""
+
+    trial: OpenTransaction
+    check: Check
+
+    def find_changed_read(self, reads: ViewReads, clock_ms: int) -> RecordedRead | None:
+        return self.trial.find_changed_read(
+            reads.read_set, reads.newer_entries, clock_ms=clock_ms, seed=0, check=self.check
+        )
+
+    def run(self, step: _Step) -> Done | Failed:
+        return self.trial.execute(
+            step.statement, clock_ms=step.clock_ms, seed=step.seed, check=self.check, is_step=True
+        )
+
+
+class _PlainRunner(Struct):
+    """Like `_GeneralRunner`, on the plain path. The methods raise Detour."""
+
+    trial: OpenTransaction
+    plain: PlainPath
+    check: Check = no_limit
+
+    def find_changed_read(self, reads: ViewReads, clock_ms: int) -> RecordedRead | None:
+        return self.trial.find_changed_plain_read(
+            self.plain, reads.read_set, reads.newer_entries, clock_ms, 0
+        )
+
+    def run(self, step: _Step) -> Done:
+        statement = _single(step.statement)
+        return self.trial.execute_plain(
+            self.plain, statement, step.clock_ms, step.seed, is_step=True
+        )
+
+
 class ConcurrentTransaction:
     """A concurrent `Transaction`, from its first write until its COMMIT or ROLLBACK."""
 
@@ -143,6 +175,7 @@ class ConcurrentTransaction:
         self._uncommitted = uncommitted
         self._writer = uncommitted.writer
         self._settings = settings
+        self._user = user_of(settings)
         self._counters = counters
         self._stats = stats
         self._reads = reads
@@ -157,9 +190,7 @@ class ConcurrentTransaction:
         self._clock_ms = 0
         self._last_rowid = counters.last_insert_rowid
         self._trial: OpenTransaction | None = None
-        """The transaction in which the general path has repeated the history, if any."""
-        self._command: Executed | None = None
-        """The command that `commit_plain` has returned."""
+        """The transaction in which the whole history has been repeated, if any."""
         self.keeps_lock = False
         """Whether the transaction has fallen back to keeping the write lock."""
         self.aborted = False
@@ -177,57 +208,54 @@ class ConcurrentTransaction:
         with self._writer.guard:
             # Perhaps only the rewritten form of an INSERT has run, so its plan may not be plain.
             plan = self._writer.statements.compiler.cache.get(statement.sql)
-            steps = self._dependencies(plan or plain.plan(statement.sql))
+            steps = self._dependencies(plan or plain.plan(statement.sql, self._user))
             plain.begin_trial()
             try:
-                if self._schema is None:
-                    self._has_same_schema()
+                if not self._has_same_schema():
+                    raise Detour(Obstacle.AFTER_SCHEMA_CHANGE)
                 for step in steps:
                     self._repeat_plain(plain, step)
                 return self._execute_plain(plain, statement, clock_ms, seed)
             finally:
-                plain.end_trial()
+                plain.undo_trial()
 
     def _require_same_database(self, plain: PlainPath) -> None:
         if self.aborted or plain.uncommitted is not self._uncommitted:
-            raise Detour(FAILS)
-        if self._schema is not None and self._schema is not self._writer.authorizer.schema:
-            raise Detour("follows a possible change of the schema")
+            raise Detour(Obstacle.FAILS)
 
     def _dependencies(self, plan: CompiledStatement) -> list[_Step]:
         """Return the earlier statements that a statement could observe, directly or through
         others. Raises Detour if they are unknown."""
         if plan.tables is None:
-            raise Detour(plan.obstacle)
+            raise Detour(Obstacle.UNKNOWN_TABLES)
         needed, used = [], plan.tables.used
         for step in reversed(self._history):
             if step.tables is None:
-                raise Detour("follows statements that took the general path")
+                raise Detour(Obstacle.AFTER_GENERAL_PATH)
             if step.tables.moves_savepoints or not used.isdisjoint(step.tables.written):
                 needed.append(step)
                 used |= step.tables.used
         return needed[::-1]
 
-    def _repeat_plain(self, plain: PlainPath, step: _Step) -> tuple[CompiledStatement, Done]:
-        if not isinstance(statement := step.statement, Statement):
-            raise Detour("follows statements that took the general path")
+    def _repeat_plain(self, plain: PlainPath, step: _Step) -> None:
         self._stats.replayed_statements += 1
-        plan = plain.plan(statement.sql)
-        return plan, plain.run(plan, statement, step.clock_ms, step.seed, step.previous_rowid)
+        statement = _single(step.statement)
+        plan = plain.plan(statement.sql, self._user)
+        plain.run(plan, statement, step.clock_ms, step.seed, step.previous_rowid)
 
     def _execute_plain(
         self, plain: PlainPath, original: Statement, clock_ms: int, seed: int
     ) -> Done:
         reservations = self._uncommitted.reservations
-        if (rewritten := reservations.reserve(original)) is None:
-            raise Detour("is an INSERT whose rowids cannot be reserved")
+        if (rewritten := reservations.reserve(original, self._user)) is None:
+            raise Detour(Obstacle.NO_ROWIDS)
         statement, reservation, _ = rewritten
         assert isinstance(statement, Statement), "a rewrite keeps the kind of request"
         clock_ms, size = max(self._clock_ms, self._writer.clock_ms, clock_ms), _size_of(statement)
         try:
             if not self._has_room(size):
-                raise Detour("is large, or part of a large transaction")
-            plan = plain.plan(statement.sql)
+                raise Detour(Obstacle.TOO_LARGE)
+            plan = plain.plan(statement.sql, self._user)
             done = plain.run(plan, statement, clock_ms, seed, self._last_rowid)
         except Detour:
             if reservation is not None:
@@ -244,45 +272,19 @@ class ConcurrentTransaction:
         if self._trial is not None:
             return self._count(self._trial.commit_plain(plain, request, clock_ms))
         self._require_same_database(plain)
-        uncommitted, writer = self._uncommitted, self._writer
-        with writer.guard:
+        with self._writer.guard:
             plain.begin_trial()
+            trial = OpenTransaction(self._uncommitted, self._settings, self._counters)
             try:
-                if uncommitted.session_result(request):
-                    raise Detour("is a retry")
-                logged = self._repeat_all_plain(plain)
+                failed = self._repeat_all(_PlainRunner(trial, plain))
             except Detour:
-                plain.end_trial()
+                trial.undo_trial(plain)
                 raise
-            plain.end_trial(keep=not isinstance(logged, Failed))
-            if isinstance(logged, Failed):
-                self._stats.conflicts += 1
-                self.roll_back()
-                return logged
-            body = WriteBody(logged, DONE, True, writer.build)
-            clock_ms = max(self._clock_ms, writer.clock_ms, clock_ms)
-            self._command = uncommitted.append(request, body, DONE, clock_ms, is_plain=True)
-            return self._count(self._command)
-
-    def _repeat_all_plain(self, plain: PlainPath) -> list[LoggedRequest] | Failed:
-        """Repeat the reads and the history. Return the requests for the log, or the conflict."""
-        if (reads := self._stale_reads) and (
-            changed := find_changed_plain_read(
-                plain, reads.read_set, reads.newer_entries, self._clock_ms, 0
-            )
-        ):
-            return conflict(changed.sql)
-        logged = []
-        for step in self._history:
-            if not self._claim_rowids(step):
-                return conflict(step.sql)
-            plan, done = self._repeat_plain(plain, step)
-            if _digest(done) != step.digest:
-                return conflict(step.sql)
-            if not plan.effects.is_query:
-                logged.append(plain.logged(plan, encode(step.statement), step.clock_ms, step.seed))
-        plain.check_deferred_keys()
-        return logged
+            if failed is not None:
+                trial.undo_trial(plain)
+                return self._fail(failed, no_limit)
+        self._trial = trial
+        return self.commit(request, clock_ms=clock_ms, check=no_limit)
 
     # The general path.
 
@@ -320,7 +322,7 @@ class ConcurrentTransaction:
             if failed := trial.open(check):
                 return failed
             writer.interrupter.start(check, interrupts=False)  # Compiling can be slow.
-            rewritten = reservations.reserve(original)
+            rewritten = reservations.reserve(original, self._user)
             writer.interrupter.finish()  # After an error, `check` also stops the statement.
         if rewritten is None:
             return None
@@ -356,7 +358,7 @@ class ConcurrentTransaction:
         trial = self._open_trial(check)  # A request for the write lock has no statements.
         if isinstance(trial, Failed):
             return trial
-        if keep_lock or not self._writer.is_plain:  # Every trial would load the schema again.
+        if keep_lock or not self._writer.ends_quickly:  # Each trial would reload the schema.
             self._fall_back()
         else:
             self._trial = None
@@ -380,38 +382,12 @@ class ConcurrentTransaction:
             return ABORTED
         if self._trial is not None:
             return self._trial
-        failed: Failed | None = DATABASE_RESTORED
-        if not self._writer.is_stopped:
-            trial = self._trial = OpenTransaction(self._uncommitted, self._settings, self._counters)
-            if (failed := self._repeat_all(trial, check)) is None:
-                return trial
-        self.roll_back()
-        if interrupted := check():
-            return interrupted if interrupted is ABANDONED else replace(interrupted, ended=True)
-        self._stats.conflicts += 1
-        return failed or ABORTED
-
-    def _repeat_all(self, trial: OpenTransaction, check: Check) -> Failed | None:
+        if self._writer.is_stopped:
+            return self._fail(DATABASE_RESTORED, check)
+        trial = self._trial = OpenTransaction(self._uncommitted, self._settings, self._counters)
         with self._writer.guard:
-            if not self._has_same_schema():
-                return SCHEMA_CHANGED
-        if reads := self._stale_reads:
-            changed = trial.find_changed_read(
-                reads.read_set, reads.newer_entries, clock_ms=self._clock_ms, seed=0, check=check
-            )
-            if changed is not None:
-                return conflict(changed.sql)
-        for step in self._history:
-            self._stats.replayed_statements += 1
-            with self._writer.guard:
-                if trial.open(check) or not self._claim_rowids(step):
-                    return conflict(step.sql)
-            result = trial.execute(
-                step.statement, clock_ms=step.clock_ms, seed=step.seed, check=check, is_step=True
-            )
-            if trial.aborted or _digest(result) != step.digest:
-                return conflict(step.sql)
-        return None
+            failed = self._repeat_all(_GeneralRunner(trial, check))
+        return trial if failed is None else self._fail(failed, check)
 
     def _fall_back(self) -> None:
         """Keep the open trial and the write lock until the transaction ends."""
@@ -422,6 +398,30 @@ class ConcurrentTransaction:
 
     # Both paths.
 
+    def _repeat_all(self, runner: _GeneralRunner | _PlainRunner) -> Failed | None:
+        """Repeat the reads and the history in the runner's trial. Return the conflict, if any."""
+        if not self._has_same_schema():
+            return SCHEMA_CHANGED
+        reads, trial = self._stale_reads, runner.trial
+        if reads and (changed := runner.find_changed_read(reads, self._clock_ms)):
+            return conflict(changed.sql)
+        for step in self._history:
+            self._stats.replayed_statements += 1
+            if trial.open(runner.check) or not self._claim_rowids(step):
+                return conflict(step.sql)
+            result = runner.run(step)
+            if trial.aborted or _digest(result) != step.digest:
+                return conflict(step.sql)
+        return None
+
+    def _fail(self, failed: Failed, check: Check) -> Failed:
+        """Roll back after a conflict. If `check` has caused it, return that error instead."""
+        self.roll_back()
+        if interrupted := check():
+            return interrupted if interrupted is ABANDONED else replace(interrupted, ended=True)
+        self._stats.conflicts += 1
+        return failed
+
     def roll_back(self) -> None:
         """Roll the transaction back. The caller need not hold the write lock."""
         self.aborted = True
@@ -429,8 +429,6 @@ class ConcurrentTransaction:
         self._release_rowids()
         if self._trial is not None:
             self._trial.roll_back()
-        elif self._command is not None:
-            self._uncommitted.withdraw(self._command)
 
     def _count(self, command: Executed | Failed) -> Executed | Failed:
         """Update the state after a COMMIT, and return its outcome."""
@@ -475,10 +473,13 @@ class ConcurrentTransaction:
 
     def _has_same_schema(self) -> bool:
         """Return whether the history has run on the current schema, and remember that schema."""
+        if self._schema is self._writer.authorizer.schema:
+            return True
         ((version,),) = self._writer.statements.execute_internal("PRAGMA schema_version")
-        is_same = not self._history or version == self._schema_version
+        if self._history and version != self._schema_version:
+            return False
         self._schema, self._schema_version = self._writer.authorizer.schema, version
-        return is_same
+        return True
 
     @property
     def _stale_reads(self) -> ViewReads | None:
@@ -498,6 +499,13 @@ class ConcurrentTransaction:
     def _release_rowids(self) -> None:
         while self._reservations:
             self._uncommitted.reservations.release(self._reservations.pop())
+
+
+def _single(statement: Statement | Batch) -> Statement:
+    """Return a step's statement for the plain path. Raises Detour for an `executemany`."""
+    if not isinstance(statement, Statement):
+        raise Detour(Obstacle.AFTER_GENERAL_PATH)
+    return statement
 
 
 def _digest(result: Done | Failed) -> bytes:

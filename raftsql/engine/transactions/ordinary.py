@@ -4,7 +4,8 @@ A transaction takes the same path as an autocommit write (see `uncommitted`), bu
 requests. Each statement executes when it arrives, and the client sees its result immediately.
 COMMIT turns the statements that had an effect into one command.
 
-On the general path, a concurrent transaction runs each request in a new `OpenTransaction`.
+A concurrent transaction runs its COMMIT in a new `OpenTransaction`, and also each request that
+takes the general path.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from msgspec.structs import replace
 from raftsql.engine.errors import Detour, is_from_callback
 from raftsql.engine.queries.reader import Row
 from raftsql.engine.statements.interrupt import ABANDONED, Check, no_limit
-from raftsql.engine.statements.runner import COMMAND_ERRORS
+from raftsql.engine.statements.runner import COMMAND_ERRORS, Sender
 from raftsql.engine.transactions import large_results
 from raftsql.engine.transactions.read_set import (
     ReadSet,
@@ -49,8 +50,9 @@ from raftsql.sql.commands import (
     Work,
     WriteBody,
     encode,
+    user_of,
 )
-from raftsql.sql.cost import MAX_PLAIN_BYTES
+from raftsql.sql.cost import MAX_PLAIN_BYTES, Obstacle
 
 ABORTED: Final = Failed(
     ErrorCode.SQL,
@@ -105,6 +107,7 @@ class OpenTransaction:
         self.settings = settings
         """The settings at the start of the transaction, which go into the command's header."""
         self._current_settings = settings
+        self._user = user_of(settings)
         self.counters = counters
         """The client's counters after its last statement."""
         self.logged = RequestLog(writer.path.parent)
@@ -124,7 +127,7 @@ class OpenTransaction:
 
     def restore(self, check: Check) -> None:
         """Apply the transaction's settings to the connection, and replay its statements."""
-        self._writer.start_write(self.settings, allows_savepoints=True)
+        self._writer.start_write(self.settings)
         replay_requests(self._writer, self.logged, check=check)
 
     def open(self, check: Check) -> Failed | None:
@@ -145,20 +148,30 @@ class OpenTransaction:
     # The plain path.
 
     def execute_plain(
-        self, plain: PlainPath, statement: Statement, clock_ms: int, seed: int
+        self,
+        plain: PlainPath,
+        statement: Statement,
+        clock_ms: int,
+        seed: int,
+        *,
+        is_step: bool = False,
     ) -> Done:
-        """Execute a statement on the plain path. Raises Detour."""
-        writer = self._writer
+        """Like `execute`, on the plain path. Raises Detour."""
+        writer, uncommitted = self._writer, self._uncommitted
         with writer.guard:
             self._open_plain()
-            if self._uncommitted.reservations.tables:
-                statement = plain.avoid_reserved_rowids(statement)
-            plan, body = plain.plan(statement.sql), encode(statement)
+            if not is_step:
+                clock_ms = max(self._clock_ms, writer.clock_ms, clock_ms)
+                if uncommitted.reservations.tables:
+                    statement = plain.avoid_reserved_rowids(statement, self._user)
+            plan, body = plain.plan(statement.sql, self._user), encode(statement)
             # Only the general path can deal with the file for a large transaction's statements.
             if len(body) > MAX_PLAIN_BYTES or self.logged.size > CHUNK_BYTES - 2 * MAX_PLAIN_BYTES:
-                raise Detour("is large, or part of a large transaction")
-            clock_ms = self._clock_ms = max(self._clock_ms, writer.clock_ms, clock_ms)
-            done = plain.run(plan, statement, clock_ms, seed, self.counters.last_insert_rowid)
+                raise Detour(Obstacle.TOO_LARGE)
+            self._clock_ms, rowid = clock_ms, self.counters.last_insert_rowid
+            # After a step has failed, its whole trial is repeated anyway.
+            protects = not is_step and bool(self.logged.size or uncommitted.executed)
+            done = plain.run(plan, statement, clock_ms, seed, rowid, protects=protects)
             if not plan.effects.is_query:
                 self.logged.append(plain.logged(plan, body, clock_ms, seed))
             if plan.effects.changes_rows:
@@ -178,19 +191,19 @@ class OpenTransaction:
         with self._writer.guard:
             self._open_plain()
             clock_ms = max(self._writer.clock_ms, clock_ms)
-            return find_changed_plain_read(plain, read_set, entries, clock_ms, seed)
+            return find_changed_plain_read(plain, read_set, entries, self._user, clock_ms, seed)
 
     def commit_plain(
         self, plain: PlainPath, request: WriteRequest, clock_ms: int
     ) -> Executed | Failed:
         """Like `commit`, on the event loop. Raises Detour."""
-        if not self._uncommitted.is_plain:
-            raise Detour("follows statements that took the general path")
+        if not self._uncommitted.fits_event_loop:
+            raise Detour(Obstacle.AFTER_GENERAL_PATH)
         return self.commit(request, clock_ms=clock_ms)
 
     def _open_plain(self) -> None:
         if self.aborted or (not self._uncommitted.is_open and self.open(no_limit)):
-            raise Detour("is part of a transaction that was aborted")
+            raise Detour(Obstacle.FAILS)
 
     # The general path.
 
@@ -223,7 +236,7 @@ class OpenTransaction:
             else:
                 self._clock_ms = max(self._clock_ms, writer.clock_ms, clock_ms)
                 writer.interrupter.start(check, interrupts=False)  # Compiling can be slow.
-                statement = self._uncommitted.reservations.avoid(statement)
+                statement = self._uncommitted.reservations.avoid(statement, self._user)
             writer.pinned.set(self._clock_ms, seed)
             writer.interrupter.start(check)
             result, outcome = self._run(statement)
@@ -267,8 +280,9 @@ class OpenTransaction:
     def _run(self, statement: Statement | Batch) -> tuple[Done | Failed, _Outcome]:
         statements, sql = self._writer.statements, statement.sql
         result: Done | Failed
+        sender = Sender(self._user, self.counters, in_transaction=True)
         try:
-            result = statements.run_in_transaction(statement, self.counters, self._store)
+            result = statements.run_in_transaction(statement, sender, self._store)
             outcome = _Outcome.LOG
         except COMMAND_ERRORS as error:
             result = statements.failure(error, sql)
@@ -326,7 +340,7 @@ class OpenTransaction:
             statements, written = writer.statements, None
             if entries is not None:
                 written = tables_written(entries, statements.compiler.cache, self.settings)
-            changed = find_changed_read(statements, read_set, written)
+            changed = find_changed_read(statements, read_set, written, self._user)
             writer.interrupter.finish()
             if writer.recovery() is Recovery.ROLL_BACK:
                 self._uncommitted.unwind()
@@ -369,6 +383,14 @@ class OpenTransaction:
                 )
             return self._command
 
+    def undo_trial(self, plain: PlainPath) -> None:
+        """Roll back a transaction that has run on the plain path since `plain.begin_trial`.
+
+        Unlike `roll_back`, this doesn't unwind the commands below the transaction.
+        """
+        self.aborted, self._uncommitted.transaction = True, None
+        plain.undo_trial()
+
     def roll_back(self) -> None:
         """Roll back the transaction locally.
 
@@ -378,7 +400,8 @@ class OpenTransaction:
         self.logged.close()
         if uncommitted.transaction is self:
             self.aborted, uncommitted.transaction = True, None
-            if self.logged or not uncommitted.executed or self._writer.must_reconnect:
+            has_changes = self.logged or self._writer.statements.outer_savepoint.is_open
+            if has_changes or not uncommitted.executed or self._writer.must_reconnect:
                 uncommitted.unwind()
         elif self._command is not None:
             uncommitted.withdraw(self._command)

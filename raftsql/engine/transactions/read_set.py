@@ -39,6 +39,7 @@ from raftsql.sql.commands import (
     encode,
     texts_of,
 )
+from raftsql.sql.cost import Obstacle
 from raftsql.sql.references import tables_read
 
 MAX_RECORDED_READS: Final = 4_096
@@ -210,7 +211,12 @@ _SAVEPOINTS: Final = frozenset({"SAVEPOINT", "RELEASE", "ROLLBACK"})
 
 
 def find_changed_plain_read(
-    plain: PlainPath, read_set: ReadSet, entries: Sequence[Entry] | None, clock_ms: int, seed: int
+    plain: PlainPath,
+    read_set: ReadSet,
+    entries: Sequence[Entry] | None,
+    user: int,
+    clock_ms: int,
+    seed: int,
 ) -> RecordedRead | None:
     """Like `find_changed_read`, on the plain path. Raises Detour.
 
@@ -219,8 +225,8 @@ def find_changed_plain_read(
     """
     for read in read_set:
         if not read.is_comparable or read.failed is not None or read.cursor is not None:
-            raise Detour("follows a query that has failed or has returned many rows")
-        plan = plain.plan(read.sql)
+            raise Detour(Obstacle.AFTER_UNUSUAL_READ)
+        plan = plain.plan(read.sql, user)
         done = plain.run(plan, Statement(read.sql, read.parameters), clock_ms, seed, 0)
         if not read.matches(plan.columns, iter(done.rows or ())):
             writer = plain.uncommitted.writer
@@ -232,7 +238,7 @@ def find_changed_plain_read(
 
 
 def find_changed_read(
-    statements: Statements, read_set: ReadSet, written: frozenset[str] | None
+    statements: Statements, read_set: ReadSet, written: frozenset[str] | None, user: int
 ) -> RecordedRead | None:
     """Return a read whose result may have changed, or None if all results are unchanged.
 
@@ -248,9 +254,9 @@ def find_changed_read(
             continue  # A query plan contains no table data.
         try:
             statements.like.prepare(read.sql, statements.schema)
-            cached = statements.compiler.describe(read.sql)
+            cached = statements.compiler.describe(read.sql, user)
             if read.is_comparable:
-                statements.compiler.examine(read.sql, read.parameters, cached)
+                statements.compiler.examine(read.sql, read.parameters, cached, user)
             if not _may_read(cached, read.sql, written, statements):
                 continue
             rows, size = rows + read.length, size + read.size

@@ -10,7 +10,7 @@ statement and raises `Detour`. The caller then runs the statement on the general
 and put the same command in the log.
 
 A `PlainPath` serves one job: a batch of autocommit writes, or one request of a transaction. Its
-constructor checks everything that doesn't depend on the statement. The caller must hold
+constructor checks everything that doesn't depend on the statement or the user. The caller must hold
 `Writer.guard`.
 """
 
@@ -25,7 +25,7 @@ from msgspec import Raw
 
 from raftsql.engine.errors import BINDING_ERRORS, SQL_ERRORS, Detour
 from raftsql.engine.sqlite.authorizer import AuthorizerMode
-from raftsql.engine.statements.compiler import NEW_STATEMENT, CompiledStatement, Tables
+from raftsql.engine.statements.compiler import CompiledStatement, Tables
 from raftsql.engine.statements.interrupt import PROGRESS_STEPS, DiskCheck
 from raftsql.engine.statements.runner import NO_COUNT
 from raftsql.engine.writes.sessions import storable
@@ -42,12 +42,15 @@ from raftsql.sql.commands import (
     Work,
     WriteBody,
     encode,
+    user_of,
 )
 from raftsql.sql.cost import (
     MAX_PLAIN_BYTES,
     MAX_PLAIN_SECONDS,
     MAX_PLAIN_STEPS,
     MAX_PLAIN_VALUE_BYTES,
+    AnyObstacle,
+    Obstacle,
 )
 
 CHECK_STEPS: Final = 50
@@ -57,17 +60,9 @@ dozen rows."""
 PENALTY_RUNS: Final = 16
 """Number of runs for which a statement takes the general path after it has exceeded the budget."""
 
-OVER_BUDGET: Final = "visits too many rows, or uses large values"
-
-FAILS: Final = "fails"
-
-OTHER_SETTINGS: Final = "has other PRAGMA settings than the previous write"
-
-NOT_SINGLE: Final = "is a script, an executemany or a very large request"
-
 _SAVEPOINT: Final = re.compile(
     r"(SAVEPOINT|RELEASE( SAVEPOINT)?|(?P<undo>ROLLBACK TO)( SAVEPOINT)?)"
-    r' (?P<quote>"?)(?!raftsql)\w{1,99}(?P=quote)',
+    r' (?P<quote>"?)\w{1,99}(?P=quote)',
     re.ASCII | re.IGNORECASE,
 )
 """The savepoint statements of ORMs. Each has a new name, so its plan would never be cached."""
@@ -77,7 +72,7 @@ _SAVEPOINT_PLANS: Final = {
         effects=Effects(moves_savepoints=True, rolls_back=rolls_back),
         tables=Tables(frozenset(), frozenset(), moves_savepoints=True),
         is_cacheable=False,
-        obstacle="",
+        obstacle=None,
     )
     for rolls_back in (False, True)
 }
@@ -96,21 +91,20 @@ def savepoint_plan(sql: str) -> CompiledStatement | None:
     return None if match is None else _SAVEPOINT_PLANS[bool(match["undo"])]
 
 
-def obstacle(uncommitted: UncommittedWork, statement: Statement | Batch | None) -> str:
-    """Return why an autocommit write is known not to be plain, or an empty string."""
+def obstacle(
+    uncommitted: UncommittedWork, statement: Statement | Batch | None
+) -> AnyObstacle | None:
+    """Return why an autocommit write is known not to be plain, or None."""
     if not isinstance(statement, Statement):
-        return NOT_SINGLE
+        return Obstacle.NOT_SINGLE
     plan = uncommitted.writer.statements.compiler.cache.get(statement.sql)
     if plan is None:
-        return NEW_STATEMENT
-    return OVER_BUDGET if plan.penalty_runs else plan.obstacle
+        return Obstacle.NEW
+    return Obstacle.OVER_BUDGET if plan.penalty_runs else plan.obstacle
 
 
 class PlainPath:
     """Runs the plain statements of one job."""
-
-    is_enabled = True
-    """Tests turn the plain path off, in order to compare it with the general path."""
 
     def __init__(
         self,
@@ -120,10 +114,8 @@ class PlainPath:
         check_disk: DiskCheck,
     ) -> None:
         """Start a job for a client with `settings`. Raises Detour."""
-        if not self.is_enabled:
-            raise Detour("runs while the plain path is turned off")
         if not uncommitted.admits_plain_work:
-            raise Detour("follows slow or complex work in its transaction")
+            raise Detour(Obstacle.AFTER_SLOW_WORK)
         self.uncommitted = uncommitted
         self._writer = writer = uncommitted.writer
         self._statements = writer.statements
@@ -134,14 +126,13 @@ class PlainPath:
         self.started_ms = now_ms()
         self._deadline_ms = self.started_ms + MAX_PLAIN_SECONDS * 1000
         self._steps_left = 0
-        self._has_savepoint = False
         apsw.status(apsw.SQLITE_STATUS_MALLOC_SIZE, True)  # For `ChangedRows.huge_row`.
 
     def _require_settings(self, settings: int) -> None:
         """Raise Detour unless the plans were made for `settings`, apart from the user."""
         bits = int(settings)
         if (bits ^ self._writer.settings) & _PRAGMAS or bits & _CASE_SENSITIVE_LIKE:
-            raise Detour(OTHER_SETTINGS)
+            raise Detour(Obstacle.OTHER_SETTINGS)
 
     def open(self) -> None:
         """Prepare the connection for statements that are not part of an `OpenTransaction`."""
@@ -150,32 +141,42 @@ class PlainPath:
 
     # Statements.
 
-    def plan(self, sql: str) -> CompiledStatement:
-        """Return the plan of a plain statement that the user may run. Raises Detour."""
+    def plan(self, sql: str, user: int) -> CompiledStatement:
+        """Return the plan of a plain statement that `user` may run. Raises Detour."""
         compiler = self._statements.compiler
-        plan = compiler.cache.get(sql)
+        plan = compiler.lookup(sql, user) or savepoint_plan(sql)
         if plan is None:
-            if plan := savepoint_plan(sql):
-                return plan
-            raise Detour(NEW_STATEMENT)
+            raise Detour(Obstacle.FAILS if sql in compiler.cache else Obstacle.NEW)
         if plan.obstacle or plan.penalty_runs:
-            raise Detour(plan.obstacle or OVER_BUDGET)
-        if compiler.user not in plan.allowed_users and compiler.lookup(sql) is None:
-            raise Detour(FAILS)
+            raise Detour(plan.obstacle or Obstacle.OVER_BUDGET)
         return plan
 
     def run(
-        self, plan: CompiledStatement, statement: Statement, clock_ms: int, seed: int, rowid: int
+        self,
+        plan: CompiledStatement,
+        statement: Statement,
+        clock_ms: int,
+        seed: int,
+        rowid: int,
+        *,
+        protects: bool = False,
     ) -> Done:
         """Run a statement within the budget. `rowid` is the client's last_insert_rowid().
 
+        If `protects` is set, a write runs inside a savepoint, so that an error such as a duplicate
+        key doesn't unwind the work before it.
+
         Raises:
-            Detour: The statement has had no effect. Undoing it may have unwound the pipeline.
+            Detour: The statement has had no effect. The uncommitted work may be unwound.
         """
         if self._now_ms() > self._deadline_ms:
-            raise Detour("follows too many statements in its batch")
+            raise Detour(Obstacle.LONG_BATCH)
         writer, changed, effects = self._writer, self._statements.rows, plan.effects
-        connection = writer.connection
+        connection, execute = writer.connection, self._statements.execute_internal
+        if effects.moves_savepoints:
+            self._statements.outer_savepoint.open()
+        if has_savepoint := protects and effects.changes_rows:
+            execute("SAVEPOINT raftsql")
         writer.pinned.set(clock_ms, seed)
         changed.reset()
         connection.set_last_insert_rowid(rowid)
@@ -189,14 +190,16 @@ class PlainPath:
                 plan.penalty_runs = PENALTY_RUNS
             # After SQLITE_CORRUPT, SQLite rejects all writes until the transaction ends.
             is_usable = connection.in_transaction and not isinstance(error, apsw.CorruptError)
-            if not (effects.is_query and is_usable):
+            if is_usable and has_savepoint and is_own_fault:
+                execute("ROLLBACK TO raftsql; RELEASE raftsql")
+            elif not (is_usable and effects.is_query):
                 self.uncommitted.unwind()
-            raise Detour(FAILS if is_own_fault else OVER_BUDGET) from error
+            raise Detour(Obstacle.FAILS if is_own_fault else Obstacle.OVER_BUDGET) from error
         if changed.rejection is not None or self._check_disk(False) is not None:
             self.uncommitted.unwind()
-            raise Detour(FAILS)
-        if effects.moves_savepoints:
-            self._statements.state.has_savepoints = True
+            raise Detour(Obstacle.FAILS)
+        if has_savepoint:
+            execute("RELEASE raftsql")
         changes = connection.changes() if effects.changes_rows else NO_COUNT
         return Done(changes, connection.last_insert_rowid(), plan.columns, rows)
 
@@ -239,68 +242,54 @@ class PlainPath:
             huge_row=changed.huge_row,
         )  # fmt: skip
 
-    def avoid_reserved_rowids(self, statement: Statement) -> Statement:
+    def avoid_reserved_rowids(self, statement: Statement, user: int) -> Statement:
         """Apply `RowidReservations.avoid`, unless it would have to compile. Raises Detour."""
         if statement.sql not in self._statements.compiler.cache:
-            self.plan(statement.sql)  # Only a savepoint statement passes.
-            return statement
-        avoided = self.uncommitted.reservations.avoid(statement)
+            self.plan(statement.sql, user)  # Only a savepoint statement passes.
+        avoided = self.uncommitted.reservations.avoid(statement, user)
         assert isinstance(avoided, Statement), "a rewrite keeps the kind of request"
         return avoided
 
     # Autocommit writes.
 
     def execute(self, write: WriteRequest, clock_ms: int, seed: int) -> Executed:
-        """Execute an autocommit write like `UncommittedWork.execute`. Call `open` first. Raises Detour."""
+        """Like `UncommittedWork.execute`. Call `open` first. Raises Detour."""
         uncommitted, writer = self.uncommitted, self._writer
-        statement, body = write.statement, write.body
+        statement, body, user = write.statement, write.body, user_of(write.settings)
         if not isinstance(statement, Statement):
-            raise Detour(NOT_SINGLE)
+            raise Detour(Obstacle.NOT_SINGLE)
         if len(body) > MAX_PLAIN_BYTES:
-            raise Detour("has large parameters")
-        if write.settings != writer.settings:
+            raise Detour(Obstacle.TOO_LARGE)
+        if write.settings != self._settings:
             self._require_settings(write.settings)
-            writer.use_settings(write.settings)
-        if write.session and writer.sessions.lookup(
-            write.session, write.sequence, write.acknowledged
-        ):
-            raise Detour("is a retry")
+        if uncommitted.session_result(write):
+            raise Detour(Obstacle.RETRY)
         if uncommitted.reservations.tables:
-            original, statement = statement, self.avoid_reserved_rowids(statement)
+            original, statement = statement, self.avoid_reserved_rowids(statement, user)
             body = body if statement is original else encode(statement)
-        plan = self.plan(statement.sql)
+        plan = self.plan(statement.sql, user)
         if not plan.effects.changes_rows:
-            raise Detour("changes no rows")
+            raise Detour(Obstacle.CHANGES_NO_ROWS)
         clock_ms = max(clock_ms, writer.clock_ms)
         result = encode(self.run(plan, statement, clock_ms, seed, write.counters.last_insert_rowid))
         logged = self.logged(plan, body, clock_ms, seed)
-        self.check_deferred_keys()
+        if self._statements.deferred_key_error() is not None:
+            uncommitted.unwind()
+            raise Detour(Obstacle.FAILS)
         command = WriteBody([logged], storable(result), False, writer.build)
         return uncommitted.append(write, command, result, clock_ms, is_plain=True)
-
-    def check_deferred_keys(self) -> None:
-        """If a write would fail at COMMIT, unwind the pipeline and raise Detour."""
-        if self._statements.deferred_key_error() is not None:
-            self.uncommitted.unwind()
-            raise Detour(FAILS)
 
     # Trials, for concurrent transactions.
 
     def begin_trial(self) -> None:
-        """Like `open`, but the following statements last only until `end_trial`."""
+        """Like `open`, but `undo_trial` can undo the following statements on their own."""
         self.open()
-        self._has_savepoint = bool(self.uncommitted.executed)
-        if self._has_savepoint:
-            self._statements.execute_internal("SAVEPOINT raftsql")
+        if self.uncommitted.executed:
+            self._statements.outer_savepoint.open()
 
-    def end_trial(self, *, keep: bool = False) -> None:
-        """Undo the statements since `begin_trial`, or keep them for a command."""
-        statements = self._statements
-        if not (self._has_savepoint and self.uncommitted.is_open):
-            if not keep:
-                self.uncommitted.unwind()
-        elif keep:
-            statements.execute_internal("RELEASE raftsql")
+    def undo_trial(self) -> None:
+        """Undo the statements since `begin_trial`."""
+        if self.uncommitted.executed and self.uncommitted.is_open:
+            self._statements.outer_savepoint.roll_back()
         else:
-            statements.execute_internal("ROLLBACK TO raftsql; RELEASE raftsql")
-            statements.state.has_savepoints = False  # No work may follow a command that left any.
+            self.uncommitted.unwind()

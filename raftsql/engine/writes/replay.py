@@ -88,6 +88,7 @@ def replay(
             )
         if writer.statements.state.needs_flush and writer.statements.flush_error() is not None:
             raise Diverged(f"a virtual table cannot store the rows of entry {index}")
+        writer.statements.outer_savepoint.release()
     if session:
         sessions.record(index, session, sequence, header.acknowledged, body.result)
     return body.result
@@ -114,7 +115,7 @@ def replay_requests(
         statements.rows.reset(request)
         mode, writer.authorizer.mode = writer.authorizer.mode, AuthorizerMode.REPLAY
         try:
-            if check is no_limit and _is_plain(statements, request):
+            if check is no_limit and _needs_only_steps(statements, request):
                 problem = _replay_plain(writer, request)
             else:
                 problem = _replay_general(writer, request, check)
@@ -128,7 +129,7 @@ def replay_requests(
             raise _diverged(request, "changes different rows on this node than on the leader")
 
 
-def _is_plain(statements: Statements, request: LoggedRequest) -> bool:
+def _needs_only_steps(statements: Statements, request: LoggedRequest) -> bool:
     return (
         request.effects == _PLAIN
         and request.work is Work.EXECUTE

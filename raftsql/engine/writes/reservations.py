@@ -24,13 +24,12 @@ from msgspec import Struct
 from raftsql.engine.sqlite.schema import HAS_ROWID_SQL
 from raftsql.engine.statements.changed_rows import MAX_ROWID
 from raftsql.engine.statements.compiler import CompiledStatement
-from raftsql.engine.statements.runner import COMMAND_ERRORS, Statements
+from raftsql.engine.statements.runner import COMMAND_ERRORS, Sender, Statements
 from raftsql.engine.writes.chunks import CHUNK_BYTES, needs_chunks
 from raftsql.engine.writes.writer import Writer
 from raftsql.sql.classify import leading_word
 from raftsql.sql.commands import (
     Batch,
-    Counters,
     Done,
     Many,
     Statement,
@@ -121,14 +120,14 @@ class RowidReservations:
         self.tables: dict[str, _ReservedTable] = {}
         """The tables with reserved rowids. While there are none, other writes need no rewriting."""
 
-    def reserve(self, statement: Statement | Batch) -> Rewritten | None:
+    def reserve(self, statement: Statement | Batch, user: int) -> Rewritten | None:
         """Reserve rowids for a statement of a concurrent transaction.
 
         Return None if the statement may generate rowids but cannot be rewritten.
         """
-        insert = self._analyze(statement.sql)
+        insert = self._analyze(statement.sql, user)
         # The analysis may be cached for another user. A denied INSERT must not use up rowids.
-        if insert is None or not self._writer.statements.compiler.may_write(insert.table):
+        if insert is None or not self._writer.statements.compiler.may_write(insert.table, user):
             return Rewritten(statement)
         if insert.template is None:
             return None
@@ -162,12 +161,12 @@ class RowidReservations:
                 return False
         return True
 
-    def avoid(self, statement: Statement | Batch) -> Statement | Batch:
+    def avoid(self, statement: Statement | Batch, user: int) -> Statement | Batch:
         """Rewrite a statement of an ordinary write, so that its rows skip the reserved rowids.
 
         Return `statement` itself if a rewrite is unnecessary or impossible.
         """
-        insert = self._analyze(statement.sql) if self.tables else None
+        insert = self._analyze(statement.sql, user) if self.tables else None
         if insert is None or insert.table not in self.tables:
             return statement
         highest_used = 0 if insert.template is None else self._highest_used(insert)
@@ -187,18 +186,18 @@ class RowidReservations:
             for reservation in self.tables[name].reservations.difference(own):
                 reservation.is_contested = True
 
-    def _contest_target(self, sql: str) -> None:
-        if insert := self._analyze(sql):
+    def _contest_target(self, sql: str, user: int) -> None:
+        if insert := self._analyze(sql, user):
             self.contest([insert.table])
 
-    def run(self, write: AutocommitWrite, counters: Counters) -> Done:
+    def run(self, write: AutocommitWrite, sender: Sender) -> Done:
         """Run an autocommit write with `avoid` applied to its statements, and update its body.
 
         Raises:
             msgspec.MsgspecError: The body is malformed.
             COMMAND_ERRORS: The write failed.
         """
-        statements, body = self._writer.statements, write.body
+        statements, body, user = self._writer.statements, write.body, sender.user
         if len(body) > MAX_REWRITTEN_REQUEST_BYTES:
             # Decoding the request twice would be slow, so assume that it inserts into every table.
             self.contest(self.tables)
@@ -208,31 +207,35 @@ class RowidReservations:
             max_bytes = MAX_REWRITTEN_REQUEST_BYTES if needs_chunks(body) else CHUNK_BYTES
             if write.work is Work.SCRIPT:
                 script = decode_script(body)
-                done = statements.script(self._avoid_in(script, max_bytes - len(body)), counters)
+                done = statements.script(
+                    self._avoid_in(script, max_bytes - len(body), user), sender
+                )
                 write.body = encode(script)
                 return done
             is_batch = write.work is Work.MANY
             original = write.statement = write.statement or (
                 Batch(decode_many(body), body) if is_batch else decode_statement(body)
             )
-            statement = self.avoid(original)
+            statement = self.avoid(original, user)
             if statement is not original and len(packed := packed_form(statement)) <= max_bytes:
                 write.body, write.statement = packed, None
             elif statement is not original:
-                self._contest_target(original.sql)
-        return statements.run(write.work, write.body, counters, write.statement)
+                self._contest_target(original.sql, user)
+        return statements.run(write.work, write.body, sender, write.statement)
 
-    def _avoid_in(self, script: list[Statement], spare_bytes: int) -> Iterator[Statement]:
+    def _avoid_in(
+        self, script: list[Statement], spare_bytes: int, user: int
+    ) -> Iterator[Statement]:
         """Rewrite a script in place. Each statement is rewritten just before it runs, because the
         earlier ones may have changed the schema or used rowids."""
         for index, original in enumerate(script):
-            statement = self.avoid(original)
+            statement = self.avoid(original, user)
             if statement is not original and isinstance(statement, Statement):
                 spare_bytes -= len(encode(statement)) - len(encode(original))
                 if spare_bytes >= 0:
                     script[index] = statement
                 else:
-                    self._contest_target(original.sql)
+                    self._contest_target(original.sql, user)
             yield script[index]
 
     def _rewrite(
@@ -278,7 +281,7 @@ class RowidReservations:
         ((rows, counter),) = statements.execute_internal(_COUNTER_SQL, [insert.table])
         return MAX_ROWID if rows > MAX_COUNTERS else cast(int | None, counter)
 
-    def _analyze(self, sql: str) -> Insert | None:
+    def _analyze(self, sql: str, user: int) -> Insert | None:
         """Describe an INSERT into a table with rowids. Return None for any other statement."""
         statements = self._writer.statements
         compiler = statements.compiler
@@ -287,7 +290,7 @@ class RowidReservations:
             if leading_word(sql) not in ("INSERT", "REPLACE", "WITH"):
                 return None
             try:
-                plan = compiler.describe(sql)
+                plan = compiler.describe(sql, user)
             except COMMAND_ERRORS:
                 return None  # Executing the original statement reports the error.
             if plan.effects.changes_rows and not plan.effects.changes_schema:

@@ -6,14 +6,17 @@ don't see the write until SQLite commits, which happens only after Raft has comm
 write that fails is rolled back, and its command contains only the error. A statement that times
 out, fills the disk or crashes SQLite therefore never reaches a follower.
 
-An ordinary statement takes the plain path (`plain.py`), on the event loop. `UncommittedWork.execute` is
-the general path for autocommit writes, and runs only in the writer thread.
+An ordinary statement takes the plain path (`plain.py`), on the event loop. `execute` is the general
+path for autocommit writes, and runs only in the writer thread.
 
-The open SQLite transaction acts as a cache of the effects of the commands in `UncommittedWork.executed`.
-If the log commits exactly those commands, applying them is one COMMIT. In every other case the
-transaction is rolled back (`unwind`), and the leader replays the committed entries like a follower.
-This fallback handles a change of leadership, an entry between two executed commands, and errors
-after which SQLite has rolled back the whole transaction.
+The open SQLite transaction acts as a cache of the effects of the commands in `executed`. If the log
+commits exactly those commands, applying them is one COMMIT. In every other case the transaction is
+rolled back (`unwind`), and the leader replays the committed entries like a follower. This fallback
+handles a change of leadership, an entry between two executed commands, and errors after which
+SQLite has rolled back the whole transaction.
+
+`unwind` resets the state of the connection, and a replay brings that state back. Whether further
+work may follow a command is therefore recorded in the command (`Executed`), which never changes.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ from msgspec import Struct
 from raftsql.engine.errors import MALFORMED, Diverged
 from raftsql.engine.statements.headers import COMMAND, HEADER_BYTES, header_of
 from raftsql.engine.statements.interrupt import ABANDONED, Check, no_limit
-from raftsql.engine.statements.runner import COMMAND_ERRORS
+from raftsql.engine.statements.runner import COMMAND_ERRORS, Sender
 from raftsql.engine.writes.chunks import RequestLog, needs_chunks
 from raftsql.engine.writes.replay import replay
 from raftsql.engine.writes.reservations import AutocommitWrite, RowidReservations
@@ -50,12 +53,13 @@ from raftsql.sql.commands import (
     encode,
     encode_command,
     texts_in,
+    user_of,
 )
 from raftsql.sql.cost import MAX_PLAIN_SECONDS
 
 MAX_REDONE_SECONDS: Final = 1.0
 """Maximum duration of the uncommitted work on top of which the plain path may run. If a plain write
-fails, that work has to be replayed."""
+exceeds its budget, that work has to be replayed."""
 
 MAX_EXECUTED_BYTES: Final = 16 << 20
 """Maximum total size of the uncommitted commands and their results. Above it, new writes wait."""
@@ -76,14 +80,20 @@ class WriteRequest(Protocol):
     acknowledged: int
 
 
-class Executed(Struct, eq=False):
+class Executed(Struct, eq=False, frozen=True):
     """A command that the leader has executed but not yet applied."""
 
     payload: bytes
     result: bytes
-    chunks: RequestLog | None = None
+    chunks: RequestLog | None
     """The statements of a large write, or None. The caller must propose the chunks before the
     command's payload."""
+    is_plain: bool
+    """Whether the plain path has run the statements of this command, and of those below it."""
+    is_last: bool
+    """Whether the command must be applied before any further write executes."""
+    total_bytes: int
+    """The size of this command and of those below it, with their results."""
 
 
 class ReplayableTransaction(Protocol):
@@ -112,12 +122,6 @@ class UncommittedWork:
         self.is_open = False
         """Whether a SQLite transaction is open that contains `executed` and `transaction`."""
         self.reservations = RowidReservations(writer)
-        self._executed_bytes = 0
-        self._are_plain = True
-        """Whether the plain path has run all commands since `executed` was last empty."""
-        self._left_savepoints = False
-        """Whether the newest command has used savepoints. The writer forgets this in `unwind`, but
-        the replay in `open` creates them again."""
         self.unwound_results: dict[int, bytes] = {}
         """The results of this leader's committed commands that have to be replayed, by log index.
         The log doesn't contain large results."""
@@ -126,15 +130,11 @@ class UncommittedWork:
 
     @property
     def has_room(self) -> bool:
-        """Whether another write may execute before the earlier ones are applied."""
-        return not self.executed or (self.is_open and not self.is_full)
-
-    @property
-    def is_full(self) -> bool:
-        """Whether the executed commands must be applied before any further work."""
-        if self._left_savepoints and self.executed:
+        """Whether another write of a batch may execute before the earlier ones are applied."""
+        if not self.executed:
             return True
-        return self.writer.must_commit or self._executed_bytes > MAX_EXECUTED_BYTES
+        # An abandoned write has no command, but may also require the transaction to end.
+        return self.is_open and not (self.executed[-1].is_last or self.writer.must_commit)
 
     def spent(self, seconds: float) -> None:
         """Record the duration of a job that has just used the writer connection."""
@@ -160,7 +160,9 @@ class UncommittedWork:
             writer.start_write(write.settings)
             writer.pinned.set(clock_ms, seed)
             request = AutocommitWrite(write.work, write.body, write.statement)
-            result, is_kept = self._run(request, write.counters, check)
+            result, is_kept = self._run(
+                request, Sender(user_of(write.settings), write.counters), check
+            )
             if result is ABANDONED:
                 return None
             packed = encode(result)
@@ -188,13 +190,13 @@ class UncommittedWork:
         return self.append(write, body, result, clock_ms, chunks=chunks)
 
     def _run(
-        self, write: AutocommitWrite, counters: Counters, check: Check
+        self, write: AutocommitWrite, sender: Sender, check: Check
     ) -> tuple[Done | Failed, bool]:
         """Run a write. Return the write's result, and whether the write's changes were kept."""
         statements, has_savepoint = self.writer.statements, bool(self.executed)
         if has_savepoint:  # It protects the earlier writes.
             statements.execute_internal("SAVEPOINT raftsql")
-        result, keep = self._attempt(write, counters, check)
+        result, keep = self._attempt(write, sender, check)
         match self.writer.recovery(keep=keep):
             case Recovery.NONE:
                 if has_savepoint:
@@ -206,7 +208,7 @@ class UncommittedWork:
         return result, keep
 
     def _attempt(
-        self, write: AutocommitWrite, counters: Counters, check: Check
+        self, write: AutocommitWrite, sender: Sender, check: Check
     ) -> tuple[Done | Failed, bool]:
         """Run a write. Return the write's result, and whether its changes are to be kept."""
         writer, statements = self.writer, self.writer.statements
@@ -214,9 +216,9 @@ class UncommittedWork:
         writer.interrupter.start(check)
         try:
             if self.reservations.tables:
-                result = self.reservations.run(write, counters)
+                result = self.reservations.run(write, sender)
             else:
-                result = statements.run(write.work, write.body, counters, write.statement)
+                result = statements.run(write.work, write.body, sender, write.statement)
             keep = True
         except msgspec.MsgspecError:
             result, keep = MALFORMED, False
@@ -257,6 +259,7 @@ class UncommittedWork:
         execute until the command is applied.
         """
         writer = self.writer
+        writer.statements.outer_savepoint.release()
         # If the command is logged at another index, the leader has to replay it.
         index = writer.applied.index + len(self.executed) + 1
         session, sequence, acknowledged = write.session, write.sequence, write.acknowledged
@@ -275,12 +278,12 @@ class UncommittedWork:
                 writer.recorder.set_index(index)
             if session and (body.requests or self.session_result(write) is None):
                 writer.sessions.record(index, session, sequence, acknowledged, body.result)
-        if not self.executed:
-            self._executed_bytes, self._are_plain = 0, True
-        self._executed_bytes += len(payload) + len(result)
-        self._are_plain &= is_plain
-        self._left_savepoints = writer.statements.state.has_savepoints
-        self.executed.append(Executed(payload, result, chunks))
+        size = len(payload) + len(result)
+        if self.executed:
+            size += self.executed[-1].total_bytes
+            is_plain &= self.executed[-1].is_plain
+        is_last = chunks is not None or size > MAX_EXECUTED_BYTES or writer.must_commit
+        self.executed.append(Executed(payload, result, chunks, is_plain, is_last, size))
         return self.executed[-1]
 
     def open(self, check: Check = no_limit) -> None:
@@ -370,21 +373,29 @@ class UncommittedWork:
     # Their results may be out of date while that thread is busy. That is harmless, because every
     # job is then queued for the thread anyway.
 
+    def admits_writer_after(self, newest: Executed) -> bool:
+        """Return whether the next writer may start before the `newest` command is applied.
+
+        A read may force the leader to unwind and replay the commands, so that must be quick.
+        """
+        return newest.is_plain and not newest.is_last and self._spent_seconds <= MAX_PLAIN_SECONDS
+
     @property
-    def is_plain(self) -> bool:
+    def fits_event_loop(self) -> bool:
         """Whether the uncommitted work may be committed, undone or replayed in the event loop."""
-        if self.executed and not self._are_plain:
+        newest = self.executed[-1:]  # The writer thread may empty the list at any time.
+        if newest and not newest[0].is_plain:
             return False
         if self.transaction is not None and not self.transaction.is_plain:
             return False
-        return self._spent_seconds <= MAX_PLAIN_SECONDS and self.writer.is_plain
+        return self._spent_seconds <= MAX_PLAIN_SECONDS and self.writer.ends_quickly
 
     @property
     def admits_plain_work(self) -> bool:
         """Whether the plain path may run on top of the uncommitted work, and may roll it back."""
         if self.is_open:
-            return self._spent_seconds <= MAX_REDONE_SECONDS and self.writer.is_plain
-        return self.is_plain
+            return self._spent_seconds <= MAX_REDONE_SECONDS and self.writer.ends_quickly
+        return self.fits_event_loop
 
     @property
     def redo_ms(self) -> int:
@@ -396,4 +407,4 @@ class UncommittedWork:
         recorder = self.writer.recorder
         if recorder is not None and not recorder.saves_quickly(self.writer.clock_ms):
             return False
-        return self._begins_with(entries) and self.is_plain
+        return self._begins_with(entries) and self.fits_event_loop

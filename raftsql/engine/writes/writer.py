@@ -24,7 +24,6 @@ from raftsql.engine.errors import (
     fatal_error_for,
 )
 from raftsql.engine.sqlite import system_tables
-from raftsql.engine.sqlite.authorizer import AuthorizerMode
 from raftsql.engine.sqlite.connection import open_writer
 from raftsql.engine.sqlite.fingerprint import build_id
 from raftsql.engine.statements.interrupt import PROGRESS_STEPS, Interrupter, no_limit
@@ -34,8 +33,8 @@ from raftsql.raft.messages import Entry, Position
 from raftsql.sql.access import Change, apply_change
 from raftsql.sql.commands import (
     PRAGMA_SETTINGS,
+    SETTINGS_MASK,
     STATEMENT_SETTINGS,
-    USER_SHIFT,
     ClusterState,
     Metadata,
     Settings,
@@ -116,17 +115,24 @@ class Writer:
         self.cpu_clock: Callable[[], float] = lambda: 0.0
         """Returns the calling thread's CPU time in seconds, to detect slow compiling."""
         self._connect()
-        self.applied, self.clock_ms = system_tables.position(self.connection)
-        self.membership = system_tables.get_fact(self.connection, system_tables.MEMBERSHIP) or b""
-        self.kept_index = system_tables.kept_index(self.connection)
-        """The index of the last KEEP_DATA entry that the database includes, or 0."""
-        self.sessions = WriteSessions(self.connection)
+        with self.authorizer.disabled():
+            connection = self.connection
+            self.applied, self.clock_ms = system_tables.position(connection)
+            self.membership = system_tables.get_fact(connection, system_tables.MEMBERSHIP) or b""
+            self.kept_index = system_tables.kept_index(connection)
+            """The index of the last KEEP_DATA entry that the database includes, or 0."""
+            self.sessions = WriteSessions(connection)
         self._committed = (self.clock_ms, self.membership, self.access, self.watched)
         """The in-memory replicated state as of the last commit."""
 
     def _connect(self) -> None:
         self.connection, self.pinned, self.authorizer = open_writer(self.path, base=self.vfs)
         self.connection.set_busy_handler(self._on_busy)
+        with self.authorizer.disabled():
+            self._load()
+
+    def _load(self) -> None:
+        """Set up a new connection, and read the replicated state that depends on it."""
         system_tables.create(self.connection)
         self.statements = Statements(
             self.connection,
@@ -138,12 +144,11 @@ class Writer:
         self.pinned.report_to(self.connection, self.interrupter, PROGRESS_STEPS)
         self.access = system_tables.access(self.connection)
         self.statements.compiler.set_access(self.access)
-        self._control = self.connection.cursor()
         # A restored file keeps its original page size.
         self._wal_page_bytes = self.connection.pragma("page_size") + WAL_HEADER_BYTES
         self.connection.set_wal_hook(self._count_wal)
         self.settings = UNSET
-        """The current settings, including the user ID."""
+        """The current settings, without the user ID."""
         self.watched = watched(self.connection)
         self.recorder: Recorder | None = None
         """The change recorder, or None if no client is watching."""
@@ -191,41 +196,37 @@ class Writer:
     def close(self) -> None:
         """Close the connection, which rolls back the open transaction."""
         self.is_stopped = True
-        self.authorizer.mode = AuthorizerMode.INTERNAL
         self.interrupter.start(no_limit)  # An error may have skipped `finish`.
         self.connection.close(force=True)
 
     def begin(self) -> None:
         """Begin SQLite's transaction."""
-        self.authorizer.mode = AuthorizerMode.INTERNAL
         self.statements.had_unexpected_error = False
-        self._control.execute("BEGIN IMMEDIATE")
+        execute = self.statements.execute_internal
+        execute("BEGIN IMMEDIATE")
         if self.recorder is not None:
-            self._control.execute(JOIN)
+            execute(JOIN)
         if self.settings != UNSET and self.settings & _DEFER:
-            self._control.execute("PRAGMA defer_foreign_keys = ON")  # Every COMMIT resets it.
+            execute("PRAGMA defer_foreign_keys = ON")  # Every COMMIT resets it.
 
-    def start_write(
-        self, settings: int, *, allows_savepoints: bool = False, index: int = 0
-    ) -> None:
-        """Prepare the open transaction for one client's statements, and enable the authorizer.
+    def start_write(self, settings: int, *, index: int = 0) -> None:
+        """Prepare the open transaction for one client's statements.
 
         `index` is the log index of the command, or 0 if it has none yet.
         """
-        if settings != self.settings:
+        if int(settings) & SETTINGS_MASK != self.settings:
             self.use_settings(settings)
         self.pinned.index = index
-        self.authorizer.mode, self.authorizer.savepoints = AuthorizerMode.CLIENT, allows_savepoints
 
     def use_settings(self, settings: int) -> None:
-        """Switch to the settings and the user of a command.
+        """Switch to the settings of a command. Its user is not part of the connection's state.
 
         Unlike PRAGMA foreign_keys, this method can turn foreign keys on or off inside a
         transaction. Switching is safe because no command leaves an unresolved violation, and
         foreign keys can't be switched within a client's transaction.
         """
         statements, config = self.statements, self.connection.config
-        settings = int(settings)
+        settings = int(settings) & SETTINGS_MASK
         changed = _PRAGMAS if self.settings == UNSET else settings ^ self.settings
         if changed & _PRAGMAS:
             enabled = Settings(settings & PRAGMA_SETTINGS)
@@ -237,7 +238,6 @@ class Writer:
             statements.like.is_case_sensitive = Settings.CASE_SENSITIVE_LIKE in enabled
             statements.compiler.clear_cache()  # These settings change the bytecode.
         statements.foreign_keys.drops_may_cascade = bool(settings & _EXPLICIT_FOREIGN_KEYS)
-        statements.compiler.user = settings >> USER_SHIFT
         self.settings = settings
 
     @property
@@ -246,14 +246,13 @@ class Writer:
         statements, recorder = self.statements, self.recorder
         return (
             statements.state.needs_reload  # See `SchemaState.end_transaction`.
-            or statements.state.has_savepoints  # The next client could use those savepoints.
             or self.must_reconnect
             or self.sessions.unsaved_bytes > MAX_UNSAVED_BYTES
             or (recorder is not None and recorder.waiting_bytes > MAX_UNSAVED_BYTES)
         )
 
     @property
-    def is_plain(self) -> bool:
+    def ends_quickly(self) -> bool:
         """Whether the SQLite transaction can end without loading the schema again, which is too
         slow for the event loop."""
         state = self.statements.state
@@ -336,13 +335,14 @@ class Writer:
 
     def commit(self, last: Entry | Position) -> None:
         """Commit the open transaction, and record `last` as the applied position."""
-        self.authorizer.mode = AuthorizerMode.INTERNAL
-        if self.recorder is not None:
-            self.recorder.save()
-        self.sessions.save(last.index, last.term, self.clock_ms)
-        if self.statements.state.needs_reload and self.statements.state.readers_are_stale:
-            self._invalidate_readers()
-        self._control.execute("COMMIT")
+        assert not self.statements.outer_savepoint.is_open, "savepoints end with their command"
+        with self.authorizer.disabled():
+            if self.recorder is not None:
+                self.recorder.save()
+            self.sessions.save(last.index, last.term, self.clock_ms)
+            if self.statements.state.needs_reload and self.statements.state.readers_are_stale:
+                self._invalidate_readers()
+            self.connection.execute("COMMIT")
         self.applied = Position(index=last.index, term=last.term)
         self._committed = (self.clock_ms, self.membership, self.access, self.watched)
         self.statements.state.end_transaction()
@@ -362,14 +362,14 @@ class Writer:
 
     def roll_back(self) -> None:
         """Roll back the transaction if it is still open, and restore the state in memory."""
-        self.authorizer.mode = AuthorizerMode.INTERNAL
         self.sessions.undo()  # `reconnect` requires that no records are unsaved.
         if self.connection.in_transaction and self.connection.is_interrupted:
             # SQLite interrupts every statement, even ROLLBACK, until no statement is active. An
             # R-tree keeps a statement active until the transaction ends.
             self.reconnect()
         elif self.connection.in_transaction:
-            self.connection.execute("ROLLBACK")
+            self.statements.execute_internal("ROLLBACK")
+        self.statements.outer_savepoint.is_open = False
         self.statements.state.after_undo()
         self.statements.state.end_transaction()
         self.clock_ms, self.membership, access, self.watched = self._committed

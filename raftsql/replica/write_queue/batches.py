@@ -1,6 +1,6 @@
 """Group commit: executes queued autocommit writes in batches and proposes them to Raft.
 
-A batch is executed on the leader's database (`engine/writes/uncommitted.py`), and then proposed like a
+A batch is executed on the leader's database (`engine/writes/uncommitted.py`), and proposed like a
 transaction's COMMIT (`commits.py`). Only one batch is being replicated at a time. Writes that
 arrive in the meantime form the next batch, so batching needs no timer and a single write never
 waits.
@@ -22,6 +22,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from itertools import filterfalse, takewhile
 from typing import Final
 
 from msgspec import Struct
@@ -46,6 +47,7 @@ from raftsql.replica.write_queue.io import WriterIO
 from raftsql.replica.write_queue.lock import Turn, WriteLock
 from raftsql.replica.write_queue.proposer import Proposer
 from raftsql.sql.commands import REQUIRED_CLUSTER_VERSION, CommandKind, ErrorCode, encode_command
+from raftsql.sql.cost import Obstacle
 
 MAX_BATCH_MS: Final = 50
 """Time for which each path executes one batch, in milliseconds.
@@ -56,8 +58,6 @@ long queue of quick writes doesn't count as a slow job.
 
 _WRITES_PER_CHECK: Final = 16
 """Number of plain writes between two checks of a batch's time and memory. Each result is small."""
-
-_SHARES_BATCH: Final = "shares a batch with a statement that is not plain"
 
 _CAN_SHARE: Final = frozenset(
     {
@@ -77,8 +77,15 @@ class _Batch(Struct, eq=False):
     """A batch that is not in the log yet."""
 
     writes: list[Write]
+    commands: dict[Write, Executed] = {}
+    """The writes that have executed, in order, with their commands."""
+    abandoned: set[Write] = set()
+    """The writes that were canceled or whose deadline has passed. They have had no effect."""
     followups: list[Callable[[], None]] = []
     """The calls to make after the batch has been proposed or rejected."""
+
+    def is_finished(self, write: Write) -> bool:
+        return write in self.commands or write in self.abandoned
 
 
 class WriteBatcher:
@@ -121,7 +128,7 @@ class WriteBatcher:
         if not self._commits.is_replicating:  # Applying the log takes only a moment.
             return self._proposer.is_drained
         first = self._writes.queued[0]
-        if first.detour or obstacle(self._io.machine.uncommitted, first.statement):
+        if first.obstacle or obstacle(self._io.machine.uncommitted, first.statement):
             return False
         return self._commits.admits(first.settings)
 
@@ -140,23 +147,22 @@ class WriteBatcher:
         is_on_top = bool(self._commits)
         batch = self._batch = _Batch(self._take(is_on_top=is_on_top))
         writes = [write for write in batch.writes if write.kind is CommandKind.WRITE]
-        commands: list[Executed | None] = []
         if writes:
             clock_ms = self._proposer.next_clock()
             try:
-                self._io.run_plain(partial(self._execute_plain, writes, commands, clock_ms))
+                self._io.run_plain(partial(self._execute_plain, batch, writes, clock_ms))
             except Detour as detour:
-                writes[len(commands)].detour = detour.reason
-                if is_on_top and not commands:  # The general path waits for the other commits.
+                next(filterfalse(batch.is_finished, writes)).obstacle = detour.obstacle
+                if is_on_top and not batch.commands:  # The general path waits for the commits.
                     self._batch = None
                     self._writes.put_back(batch.writes)
                     self._lock.give_back(self)
                     return
                 if not is_on_top:  # Otherwise the remaining writes return to the queue.
-                    job = partial(self._execute, writes, commands, clock_ms)
-                    self._io.on_database(job, partial(self._executed, batch), short=False)
+                    job = partial(self._execute, batch, writes, clock_ms)
+                    self._io.on_database(job, lambda _: self._executed(batch), short=False)
                     return
-        self._executed(batch, commands)
+        self._executed(batch)
 
     def _take(self, *, is_on_top: bool) -> list[Write]:
         """Remove the next batch from the queue. On top of other commits, it has only writes."""
@@ -174,31 +180,25 @@ class WriteBatcher:
         if isinstance(proposal, ProposalDropped):
             write.reply.rejected(*_rejection(proposal))
 
-    def _execute_plain(
-        self, writes: list[Write], commands: list[Executed | None], clock_ms: int
-    ) -> None:
-        """Add the commands of `writes` to `commands`, until the batch is full. Raises Detour."""
+    def _execute_plain(self, batch: _Batch, writes: list[Write], clock_ms: int) -> None:
+        """Execute `writes` on the plain path, until the batch is full. Raises Detour."""
         io, machine = self._io, self._io.machine
         uncommitted = machine.uncommitted
         plain = PlainPath(uncommitted, writes[0].settings, io.now_ms, io.watch_disk())
         with machine.guard:
             plain.open()
-            for write in writes:
-                if write.detour or is_abandoned(write, plain.started_ms):
-                    raise Detour(write.detour or "was canceled")
+            for count, write in enumerate(writes, 1):
+                if write.obstacle or is_abandoned(write, plain.started_ms):
+                    raise Detour(write.obstacle or Obstacle.CANCELED)
                 write.started_ms = plain.started_ms
-                commands.append(plain.execute(write, clock_ms, io.seed()))
-                if len(commands) % _WRITES_PER_CHECK == 0 and (
-                    uncommitted.is_full or io.now_ms() > plain.started_ms + MAX_BATCH_MS
+                batch.commands[write] = plain.execute(write, clock_ms, io.seed())
+                if count % _WRITES_PER_CHECK == 0 and (
+                    not uncommitted.has_room or io.now_ms() > plain.started_ms + MAX_BATCH_MS
                 ):
                     return
 
-    def _execute(
-        self, writes: list[Write], commands: list[Executed | None], clock_ms: int
-    ) -> list[Executed | None]:
-        """Continue a batch on the general path until it is full, and return all of its commands.
-
-        The list contains None for a write that was cancelled or timed out before it started.
+    def _execute(self, batch: _Batch, writes: list[Write], clock_ms: int) -> None:
+        """Continue a batch on the general path until it is full.
 
         A failed write can roll back the earlier ones and empty the caches that made them fast. A
         replay would have no time limit, so they execute again instead. The failed write may have
@@ -207,68 +207,64 @@ class WriteBatcher:
         io, uncommitted = self._io, self._io.machine.uncommitted
         if uncommitted.executed and not uncommitted.is_open:  # The plain path has failed.
             uncommitted.discard()
-            commands = []
+            batch.commands.clear()
         while True:
-            self._fill(commands, writes, clock_ms)
-            earlier = [command for command in commands[:-1] if command is not None]
-            if uncommitted.is_open or not earlier:
-                return commands
-            uncommitted.withdraw(earlier[0])
-            *writes, failed = writes[: len(commands)]
-            if (spent_ms := io.now_ms() - failed.started_ms) > failed.limits.timeout_ms:
-                failed.spent_ms = spent_ms
-            commands = []
+            self._fill(batch, writes, clock_ms)
+            *writes, last = takewhile(batch.is_finished, writes)
+            if uncommitted.is_open or batch.commands.keys().isdisjoint(writes):
+                return
+            uncommitted.withdraw(next(iter(batch.commands.values())))
+            batch.commands.clear()
+            batch.abandoned.clear()
+            if (spent_ms := io.now_ms() - last.started_ms) > last.limits.timeout_ms:
+                last.spent_ms = spent_ms
 
-    def _fill(self, commands: list[Executed | None], writes: list[Write], clock_ms: int) -> None:
+    def _fill(self, batch: _Batch, writes: list[Write], clock_ms: int) -> None:
         io, uncommitted = self._io, self._io.machine.uncommitted
         end_ms = io.now_ms() + MAX_BATCH_MS
-        for write in writes[len(commands) :]:
-            now_ms = io.now_ms()
-            if commands and (now_ms > end_ms or not uncommitted.has_room):
+        for write in filterfalse(batch.is_finished, writes):
+            now_ms, command = io.now_ms(), None
+            if write is not writes[0] and (now_ms > end_ms or not uncommitted.has_room):
                 break
-            if is_abandoned(write, now_ms):
-                commands.append(None)
-                continue
-            write.started_ms = now_ms
-            write.detour = write.detour or obstacle(uncommitted, write.statement) or _SHARES_BATCH
-            check = StatementCheck(write, io.now_ms, io.watch_disk())
-            check.extend(-write.spent_ms)
-            commands.append(
-                uncommitted.execute(write, clock_ms=clock_ms, seed=io.seed(), check=check)
-            )
+            if not is_abandoned(write, now_ms):
+                write.started_ms = now_ms
+                known = write.obstacle or obstacle(uncommitted, write.statement)
+                write.obstacle = known or Obstacle.SHARES_BATCH
+                check = StatementCheck(write, io.now_ms, io.watch_disk())
+                check.extend(-write.spent_ms)
+                command = uncommitted.execute(write, clock_ms=clock_ms, seed=io.seed(), check=check)
+            if command is None:
+                batch.abandoned.add(write)
+            else:
+                batch.commands[write] = command
         if not uncommitted.executed:  # The plain path may have begun a SQLite transaction.
             uncommitted.unwind()
 
-    def _executed(self, batch: _Batch, commands: list[Executed | None]) -> None:
+    def _executed(self, batch: _Batch) -> None:
         if batch is not self._batch:
             return  # `abort` has already rejected the batch.
-        propose = partial(self._propose_batch, batch, commands)
-        if commands and (first := commands[0]) is not None and first.chunks is not None:
+        propose = partial(self._propose_batch, batch)
+        first = next(iter(batch.commands.values()), None)
+        if first is not None and first.chunks is not None:
             self._proposer.start_chunks(first, lambda: batch is self._batch, propose)
         else:
             propose()
 
-    def _propose_batch(self, batch: _Batch, commands: list[Executed | None]) -> None:
+    def _propose_batch(self, batch: _Batch) -> None:
         self._batch = None
-        writes: list[Write] = []
-        executed: list[Executed] = []
         others: list[Write] = []
-        remaining = commands[::-1]
         for number, write in enumerate(batch.writes):
             if write.kind is not CommandKind.WRITE:
                 if self._is_enabled(write):
                     others.append(write)
-            elif not remaining:
-                self._writes.put_back(batch.writes[number:])
-                break
-            elif (command := remaining.pop()) is not None:
-                writes.append(write)
-                executed.append(command)
-            else:
+            elif write in batch.abandoned:
                 error_code, reason = out_of_time("the write finished", cancelled=write.cancelled)
                 write.reply.rejected(error_code, f"{reason}, so it was rolled back")
-        if writes or others:
-            self._propose(writes, others, executed)
+            elif write not in batch.commands:
+                self._writes.put_back(batch.writes[number:])
+                break
+        if batch.commands or others:
+            self._propose(batch.commands, others)
         self._release()
         for call in batch.followups:
             call()
@@ -291,13 +287,14 @@ class WriteBatcher:
             acknowledged=write.acknowledged,
         )  # fmt: skip
 
-    def _propose(self, writes: list[Write], others: list[Write], executed: list[Executed]) -> None:
+    def _propose(self, commands: dict[Write, Executed], others: list[Write]) -> None:
+        writes, executed = [*commands, *others], [*commands.values()]
         more = list(map(self._command, others))
-        if dropped := self._commits.propose(self.turn, writes + others, executed, more):
+        if dropped := self._commits.propose(self.turn, writes, executed, more):
             if executed:
                 withdraw = partial(self._io.machine.uncommitted.withdraw, executed[0])
                 self._io.on_database(withdraw, short=False)
-            for write in writes + others:
+            for write in writes:
                 write.reply.rejected(*_rejection(dropped))
 
     def abort(self, error_code: ErrorCode, reason: str, *, is_deposed: bool = False) -> None:

@@ -129,9 +129,8 @@ class PendingCommits:
             len(self._commits) < MAX_PENDING_COMMITS
             and newest.settings == settings
             and newest.last == self._node.log.last.index
-            and newest.commands[-1].chunks is None
-            and not (self._proposer.has_chunks or uncommitted.is_full)
-            and uncommitted.is_plain  # A read may force a replay.
+            and not self._proposer.has_chunks
+            and uncommitted.admits_writer_after(newest.commands[-1])
         )
 
     def propose(

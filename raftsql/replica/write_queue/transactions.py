@@ -43,7 +43,7 @@ from raftsql.engine.transactions.concurrent import (
 from raftsql.engine.transactions.interface import Transaction, execute_script
 from raftsql.engine.transactions.large_results import LargeResult
 from raftsql.engine.transactions.ordinary import OpenTransaction, conflict
-from raftsql.engine.writes.plain import NOT_SINGLE, OTHER_SETTINGS, PlainPath
+from raftsql.engine.writes.plain import PlainPath
 from raftsql.engine.writes.uncommitted import Executed
 from raftsql.raft.log import Log
 from raftsql.raft.messages import Entry
@@ -79,6 +79,7 @@ from raftsql.sql.commands import (
     Statement,
     encode,
 )
+from raftsql.sql.cost import AnyObstacle, Obstacle
 from raftsql.sql.timeouts import DEFAULT_TIMEOUTS
 
 T = TypeVar("T")
@@ -154,8 +155,8 @@ class TransactionRequest(Struct, eq=False):
     """The settings for these statements, or None to use the transaction's initial settings."""
     cancelled: bool = False
     observer: RequestObserver | None = None
-    detour: str = ""
-    """The reason why the request takes the general path, or an empty string. See `Detour`."""
+    obstacle: AnyObstacle | None = None
+    """The reason why the request takes the general path, or None if it may take the plain path."""
     started_ms: int = 0
     """The time on the replica's clock at which the request began to execute, or 0."""
 
@@ -356,7 +357,9 @@ class ClientTransaction:
             self._commit.reply.rejected(error_code, reason)
             self._commit = None
         if self._open is not None or self._lock.holder is self:
-            self._io.on_database(self._roll_back, short=self._io.machine.uncommitted.is_plain)
+            self._io.on_database(
+                self._roll_back, short=self._io.machine.uncommitted.fits_event_loop
+            )
         self._leave()
 
     def _leave(self) -> None:
@@ -404,7 +407,7 @@ class ClientTransaction:
         def run() -> T:
             plain = PlainPath(io.machine.uncommitted, self.settings, io.now_ms, self._watch_disk())
             if is_abandoned(request, plain.started_ms):
-                raise Detour("was canceled")
+                raise Detour(Obstacle.CANCELED)
             request.started_ms = plain.started_ms
             return job(plain)
 
@@ -574,7 +577,7 @@ class ClientTransaction:
         """Try to run the first request on the plain path, and return whether that succeeded."""
         open_ = self._open
         assert open_ is not None, "the transaction has begun"
-        if request.detour:
+        if request.obstacle:
             return False
         statements = request.statements
         if statements:
@@ -582,17 +585,17 @@ class ClientTransaction:
         if request.observer is not None:
             request.observer.reached(RequestStage.RUNS)
         if len(statements) != 1 or not isinstance(statement := statements[0], Statement):
-            request.detour = NOT_SINGLE
+            request.obstacle = Obstacle.NOT_SINGLE
         elif request.settings is not None:
-            request.detour = OTHER_SETTINGS
+            request.obstacle = Obstacle.OTHER_SETTINGS
         else:
             clock_ms, seed = self._proposer.next_clock(), self._io.seed()
             job = partial(open_.execute_plain, statement=statement, clock_ms=clock_ms, seed=seed)
             try:
                 self._run_plain(request, job, self._executed)
             except Detour as detour:
-                request.detour = detour.reason
-        return not request.detour
+                request.obstacle = detour.obstacle
+        return not request.obstacle
 
     def _drain(self) -> None:
         self.state = State.DRAINING
@@ -668,14 +671,14 @@ class ClientTransaction:
         # in flight, and only a majority can confirm that this node was the leader.
         open_, clock_ms = self._open, self._proposer.next_clock()
         done = partial(self._prepared, write)
-        if not write.detour:
+        if not write.obstacle:
             self._update_earlier_reads()
             job = partial(open_.commit_plain, request=write, clock_ms=clock_ms)
             try:
                 self._run_plain(write, job, done)
                 return
             except Detour as detour:
-                write.detour = detour.reason
+                write.obstacle = detour.obstacle
         if self._commits and not open_.keeps_lock:  # Repeating the history may be slow.
             self._drain()
         else:

@@ -20,14 +20,12 @@ from typing import Final, TypeVar
 from raftsql.engine.errors import DatabaseLocked, Detour
 from raftsql.engine.statements.interrupt import MAX_MEMORY_BYTES
 from raftsql.replica.executor import SerialExecutor
-from raftsql.sql.cost import MAX_PLAIN_SECONDS
+from raftsql.sql.cost import MAX_PLAIN_SECONDS, Obstacle
 
 T = TypeVar("T")
 
 TURN_SECONDS: Final = 0.05
 """Maximum total duration of the jobs that start in one iteration of the event loop."""
-
-BUSY: Final = "arrives while the writer thread is busy"
 
 COOL_DOWN_SECONDS: Final = 10.0
 """Time for which all jobs run in the writer thread after a short job was slow."""
@@ -67,18 +65,18 @@ class WriterExecutor(SerialExecutor):
         """Run a job in the event loop. Raises Detour if the writer thread has to do the work."""
         began = monotonic()
         if self._queued or self._cancelled:
-            raise Detour(BUSY)
+            raise Detour(Obstacle.BUSY_THREAD)
         if began < self._slow_until or self._used_seconds >= TURN_SECONDS:
-            raise Detour("follows statements that have kept the event loop busy")
+            raise Detour(Obstacle.BUSY_LOOP)
         try:
             return job()
         except Detour:
             raise
         except DatabaseLocked as error:  # Only the thread may wait for the lock.
-            raise Detour(BUSY) from error
+            raise Detour(Obstacle.BUSY_THREAD) from error
         except BaseException as error:
             self._report(error)
-            raise Detour(BUSY) from error
+            raise Detour(Obstacle.BUSY_THREAD) from error
         finally:
             seconds = monotonic() - began
             self._record_duration(seconds)

@@ -7,7 +7,7 @@ from typing import Any
 import apsw
 import pytest
 
-from raftsql.engine.sqlite.authorizer import Authorizer, AuthorizerMode, authorize_query
+from raftsql.engine.sqlite.authorizer import Authorizer, authorize_query
 from raftsql.sql.allowlist import REJECTED_FUNCTIONS
 from raftsql.sql.commands import Done, ErrorCode, Failed, Settings
 from tests.support.engine import Harness
@@ -25,7 +25,6 @@ def observe(sql: str) -> Authorizer:
     for text in SCHEMA:
         connection.execute(text)
     authorizer = Authorizer(connection)
-    authorizer.mode = AuthorizerMode.CLIENT
     connection.authorizer = authorizer.writing
     connection.execute(sql)
     return authorizer
@@ -94,15 +93,26 @@ def test_start_resets_observations() -> None:
     assert authorizer.rejection is None
 
 
-def test_allows_internal_statements() -> None:
+def test_denies_unless_statement_is_declared_internal() -> None:
     authorizer = Authorizer(apsw.Connection(":memory:"))
-    assert authorizer.mode is AuthorizerMode.INTERNAL, (
-        "internal statements run first, to create the system tables"
-    )
     attach = (apsw.SQLITE_ATTACH, "other.db", None, None, None)
-    assert authorizer.writing(*attach) == apsw.SQLITE_OK
-    authorizer.mode = AuthorizerMode.CLIENT
     assert authorizer.writing(*attach) == apsw.SQLITE_DENY
+    with authorizer.disabled():
+        assert authorizer.writing(*attach) == apsw.SQLITE_OK
+    assert authorizer.writing(*attach) == apsw.SQLITE_DENY
+
+
+def test_writer_checks_statements_between_and_inside_transactions(harness: Any) -> None:
+    machine = harness.machine
+    for step in (
+        machine.reconnect,
+        machine.begin,
+        machine.roll_back,
+        lambda: harness.script(*SCHEMA),
+    ):
+        step()
+        with pytest.raises(apsw.AuthError):
+            machine.connection.execute("DELETE FROM sqlite_raftsql_facts", can_cache=False)
 
 
 @pytest.mark.parametrize(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -95,9 +96,10 @@ def test_pinned_random_works_in_defaults_triggers_and_views(tmp_path: Path) -> N
 
 
 def test_reader_cannot_write_or_read_system_tables(tmp_path: Path) -> None:
-    connection, _, _ = open_writer(tmp_path / "a.db")
+    connection, _, authorizer = open_writer(tmp_path / "a.db")
     connection.execute("CREATE TABLE t(a)")
-    system_tables.create(connection)
+    with authorizer.disabled():
+        system_tables.create(connection)
     reader = Reader(tmp_path / "a.db").connection
     hidden = "SELECT * FROM main.sqlite_raftsql_facts"
     for sql in ("INSERT INTO t VALUES (1)", "PRAGMA query_only = OFF", "ATTACH 'x' AS y", hidden):
@@ -214,7 +216,7 @@ def test_rejects_node_specific_function_in_existing_default(
     tmp_path: Path,
 ) -> None:
     path = tmp_path / "a.db"
-    with open_writer(path)[0] as connection:
+    with closing(open_writer(path)[0]) as connection:
         connection.authorizer = None
         connection.execute("CREATE TABLE t(a, b DEFAULT (fts5_locale('en', 'x')))")
         with pytest.raises(apsw.SQLError, match="unsafe use of fts5_locale"):

@@ -15,6 +15,7 @@ from raftsql.sql.commands import CommandKind, Done, ErrorCode, Failed, Settings,
 from raftsql_common.frames import decode_rows
 from tests.support.engine import Harness, store_position
 from tests.support.readers import Readers
+from tests.support.write_paths import BOTH_PATHS
 
 
 def test_grants_follow_schema_changes(tmp_path: Path) -> None:
@@ -43,6 +44,7 @@ def test_grants_follow_schema_changes(tmp_path: Path) -> None:
     readers.close()
 
 
+@BOTH_PATHS
 @pytest.mark.parametrize(
     "query",
     [
@@ -73,7 +75,8 @@ def test_join_by_column_name_requires_permission(harness: Harness, query: str) -
     denied = Failed(ErrorCode.PERMISSION_DENIED, 0, "user ann may not read secret")
     assert readers.read(query, counters=ConnectionCounters(user=2)) == denied
     assert isinstance(readers.read(query, counters=ConnectionCounters(user=1)), Page)
-    for _ in range(3):
+    for _ in range(2):
+        assert harness.sql("INSERT INTO mine VALUES (1)", settings=ann).changes == 1
         assert harness.sql(f"INSERT INTO mine {query}", settings=ann) == denied
         assert isinstance(harness.sql(f"INSERT INTO mine {query}", settings=root), Done)
     readers.close()

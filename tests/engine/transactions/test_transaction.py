@@ -17,6 +17,9 @@ from raftsql.raft.messages import Entry
 from raftsql.sql.commands import Counters, Done, ErrorCode, Failed, Settings, Statement
 from raftsql_common.sqlite_config import LIMITS
 from tests.support.engine import Harness, dump, execute, request
+from tests.support.write_paths import BOTH_PATHS, only_path
+
+pytestmark = BOTH_PATHS
 
 ON = Settings.FOREIGN_KEYS
 TABLES = ("CREATE TABLE t(a INTEGER PRIMARY KEY, b UNIQUE, c)", "CREATE TABLE u(a)")
@@ -256,6 +259,7 @@ def test_proposed_transaction_is_replayed_after_local_rollback(
     assert pair.leader.rows("SELECT count(*) FROM t") == [(1,)]
 
 
+@only_path("general")
 def test_different_full_text_segments_are_not_divergence(pair: Pair) -> None:
     log = pair.leader.log
     pair.both(log.sql("CREATE VIRTUAL TABLE f USING fts5(a)"))

@@ -11,8 +11,17 @@ from raftsql.engine.errors import DatabaseLocked, Detour, disk_full
 from raftsql.engine.writes.plain import PlainPath
 from raftsql.sql.access import AddUser, Grant, Revoke, Role
 from raftsql.sql.commands import CommandKind, Done, ErrorCode, Settings, Statement, of_user
-from raftsql.sql.cost import MAX_PLAIN_VALUE_BYTES
-from tests.support.engine import CLOCK_MS, Harness, dump, execute, is_plain, plain_path, request
+from raftsql.sql.cost import MAX_PLAIN_VALUE_BYTES, Obstacle
+from tests.support.engine import (
+    CLOCK_MS,
+    Harness,
+    dump,
+    execute,
+    is_plain,
+    make_plan,
+    plain_path,
+    request,
+)
 
 SCHEMA = (
     'CREATE TABLE "author" ("id" integer NOT NULL PRIMARY KEY AUTOINCREMENT, "name" text UNIQUE,'
@@ -152,15 +161,32 @@ def test_savepoint_after_full_text_write_keeps_plans(harness: Harness) -> None:
     assert is_plain(harness.machine, ADD_BOOK)
 
 
-def test_no_work_follows_command_that_left_savepoint(harness: Harness) -> None:
-    """The next client could roll back to the savepoint, which a replay creates again."""
-    machine = prepare(harness, ADD_BOOK).machine
+@pytest.mark.parametrize("duplicate", ["('first', 0)", "('new', 0), ('first', 0)"])
+def test_caught_constraint_error_replays_nothing(harness: Harness, duplicate: str) -> None:
+    machine, sql = (
+        prepare(harness, ADD_BOOK).machine,
+        'INSERT INTO "author" ("name", "books") VALUES ',
+    )
+    make_plan(machine, sql + duplicate)
     transaction = machine.begin_transaction(Settings.FOREIGN_KEYS)
-    for statement in Statement("SAVEPOINT s"), Statement(ADD_BOOK, [1]):
-        transaction.execute_plain(plain_path(machine, transaction.settings), statement, CLOCK_MS, 1)
-    entry = harness.log.commit(transaction)
-    assert machine.uncommitted.is_full
-    machine.uncommitted.unwind()
-    assert machine.uncommitted.is_full
-    harness.apply(entry)
-    assert not machine.uncommitted.is_full
+    transaction.execute_plain(plain_path(machine), Statement(ADD_BOOK, [2]), CLOCK_MS, 1)
+    with pytest.raises(Detour) as caught:
+        transaction.execute_plain(plain_path(machine), Statement(sql + duplicate), CLOCK_MS, 1)
+    assert caught.value.obstacle is Obstacle.FAILS
+    assert machine.in_transaction, "the earlier statements were not unwound"
+    assert "UNIQUE" in execute(transaction, sql + duplicate).message
+    harness.commit(transaction)
+    assert harness.rows("SELECT count(*) FROM author UNION ALL SELECT count(*) FROM book") == [
+        (2,),
+        (2,),
+    ]
+
+
+def test_facts_of_command_outlast_unwind(harness: Harness) -> None:
+    uncommitted = prepare(harness, ADD_BOOK).machine.uncommitted
+    harness.log.tries_plain_path = True
+    harness.log.sql(ADD_BOOK, [1], on=harness.machine)
+    harness.log.sql("CREATE TABLE other(a)", on=harness.machine)
+    uncommitted.unwind()
+    assert list(map(uncommitted.admits_writer_after, uncommitted.executed)) == [True, False]
+    assert [command.is_last for command in uncommitted.executed] == [False, True]

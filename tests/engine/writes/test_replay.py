@@ -33,6 +33,7 @@ from raftsql.sql.commands import (
     of_user,
 )
 from tests.support.engine import Harness, dump, execute
+from tests.support.write_paths import BOTH_PATHS
 
 TABLES = (
     "CREATE TABLE t(a INTEGER PRIMARY KEY, b DEFAULT (random()), c DEFAULT CURRENT_TIMESTAMP)",
@@ -168,6 +169,7 @@ def test_replays_row_with_virtual_column_that_cannot_be_read_again(
     assert dump(follower.path) == dump(harness.path)
 
 
+@BOTH_PATHS
 def test_replayed_statement_is_still_authorized_for_a_client(
     harness: Harness, follower: Harness
 ) -> None:
@@ -355,7 +357,7 @@ def test_query_in_transaction_cannot_fail_on_one_node_only(
     transaction = harness.machine.begin_transaction(Settings.FOREIGN_KEYS)
     query = "SELECT json(iif(f % 2, 'malformed', '1')) FROM f"
     execute(transaction, "INSERT INTO other VALUES (1)")
-    harness.machine.statements.compiler.describe(query)  # Conflict detection does this too.
+    harness.machine.statements.compiler.describe(query, 0)  # Conflict detection does this too.
     for _ in range(4):
         execute(transaction, query)
     harness.commit(transaction)

@@ -8,7 +8,7 @@ import pytest
 
 from raftsql.engine.statements import compiler
 from raftsql.engine.writes.reservations import MAX_COUNTERS, MAX_REWRITTEN_CHARACTERS
-from raftsql.sql.commands import Done, Settings, Statement
+from raftsql.sql.commands import Done, Statement
 from tests.support.engine import Harness
 
 INSERT = Statement("INSERT INTO t VALUES (NULL)")
@@ -17,8 +17,7 @@ INSERT = Statement("INSERT INTO t VALUES (NULL)")
 def first_reserved(path: Path, *setup: str) -> int | None:
     harness = Harness(path / "database")
     assert isinstance(harness.script(*setup), Done)
-    harness.machine.start_write(Settings.FOREIGN_KEYS)
-    rewritten = harness.machine.uncommitted.reservations.reserve(INSERT)
+    rewritten = harness.machine.uncommitted.reservations.reserve(INSERT, 0)
     return None if rewritten is None or not rewritten.reservation else rewritten.reservation.first
 
 
@@ -45,11 +44,10 @@ def test_cache_limit_includes_templates(tmp_path: Path, monkeypatch: pytest.Monk
     monkeypatch.setattr(compiler, "MAX_CACHED_CHARACTERS", 1_000)
     harness = Harness(tmp_path / "database")
     harness.sql(f"CREATE TABLE t({'c' * 1_000})")
-    harness.machine.start_write(Settings.FOREIGN_KEYS)
     reserved = harness.machine.uncommitted.reservations
-    reserved.reserve(INSERT)
+    reserved.reserve(INSERT, 0)
     assert INSERT.sql in harness.machine.statements.compiler.cache
-    reserved.reserve(Statement("INSERT INTO t VALUES (1)"))
+    reserved.reserve(Statement("INSERT INTO t VALUES (1)"), 0)
     assert INSERT.sql not in harness.machine.statements.compiler.cache
 
 
@@ -71,29 +69,26 @@ def test_reservation_does_not_scan_table_with_outdated_statistics(
         f"INSERT INTO sqlite_stat1 VALUES {statistics}",
     )
     harness.many("INSERT INTO t(a) VALUES (?)", [[1]] * 1_000)
-    harness.machine.start_write(Settings.FOREIGN_KEYS)
     steps: list[None] = []
     harness.machine.connection.set_progress_handler(lambda: steps.append(None) or False, 1)
     reserved = harness.machine.uncommitted.reservations
-    rewritten = reserved.reserve(Statement("INSERT INTO t(a) VALUES (1), (2)"))
+    rewritten = reserved.reserve(Statement("INSERT INTO t(a) VALUES (1), (2)"), 0)
     assert reserved.is_free(rewritten.reservation)
     assert len(steps) < 1_000
 
 
 def test_rewrite_copies_no_value_to_unused_parameters(harness: Harness) -> None:
     harness.sql("CREATE TABLE t(a)")
-    harness.machine.start_write(Settings.FOREIGN_KEYS)
     insert = Statement("INSERT INTO t VALUES (?3)", ["large", None, "used"])
-    rewritten = harness.machine.uncommitted.reservations.reserve(insert)
+    rewritten = harness.machine.uncommitted.reservations.reserve(insert, 0)
     assert rewritten.statement.parameters == [None, None, "used", 1]
 
 
 def test_cache_limit_includes_parameters(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compiler, "MAX_CACHED_CHARACTERS", 1_000)
     harness.sql("CREATE TABLE t(a)")
-    harness.machine.start_write(Settings.FOREIGN_KEYS)
     reserved, sql = harness.machine.uncommitted.reservations, "INSERT INTO t VALUES (?1000)"
-    reserved.reserve(Statement(sql))
+    reserved.reserve(Statement(sql), 0)
     assert sql in harness.machine.statements.compiler.cache
-    reserved.reserve(INSERT)
+    reserved.reserve(INSERT, 0)
     assert sql not in harness.machine.statements.compiler.cache

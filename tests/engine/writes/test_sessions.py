@@ -16,6 +16,9 @@ from raftsql.sql import commands
 from raftsql.sql.access import AddUser, RemoveUser, Role
 from raftsql.sql.commands import CommandKind, Done, ErrorCode, Failed, Settings, WriteSessionOpened
 from tests.support.engine import Log, dump, execute
+from tests.support.write_paths import BOTH_PATHS, only_path
+
+pytestmark = BOTH_PATHS
 
 INSERT = "INSERT INTO t(b) VALUES (?)"
 
@@ -75,12 +78,14 @@ def test_acknowledged_write_is_rejected_even_after_restart(harness: Any, client:
     assert harness.rows("SELECT count(*) FROM t") == [(6,)]
 
 
+@only_path("general")
 def test_rejects_write_in_unknown_session(harness: Any, client: int) -> None:
     result = harness.sql(INSERT, ["x"], session=99, sequence=1)
     assert rejection(result) is ErrorCode.SESSION_UNKNOWN
     assert harness.rows("SELECT count(*) FROM t") == [(0,)]
 
 
+@only_path("general")
 def test_same_nonce_returns_same_session(harness: Any, client: int) -> None:
     assert harness.apply(harness.log.open_session(b"nonce")) == WriteSessionOpened(client)
     harness.reopen()
@@ -125,6 +130,7 @@ def test_set_clock_moves_log_clock_backward(harness: Any, client: int) -> None:
     assert abs(seconds() - now // 1000) <= 1
 
 
+@only_path("general")
 def test_reopening_session_renews_it(harness: Any, client: int) -> None:
     for _ in range(3):
         expire(harness, 50_000)
@@ -134,6 +140,7 @@ def test_reopening_session_renews_it(harness: Any, client: int) -> None:
     assert harness.sql(INSERT, ["x"], session=client, sequence=1) == Done(1, 1)
 
 
+@only_path("general")
 def test_retry_of_oversized_result_reports_it_discarded(harness: Any, client: int) -> None:
     long = "INSERT INTO t(b) VALUES (zeroblob(70000)) RETURNING b"
     assert isinstance(harness.sql(long, session=client, sequence=1), Done)
@@ -245,6 +252,7 @@ def add_users(harness: Any) -> None:
         assert isinstance(result, Done)
 
 
+@only_path("general")
 def test_session_with_only_denied_writes_is_evicted(
     harness: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -260,6 +268,7 @@ def test_session_with_only_denied_writes_is_evicted(
     assert harness.machine.owner(first) is None
 
 
+@only_path("general")
 def test_removing_user_closes_its_sessions(harness: Any) -> None:
     add_users(harness)
     admins, eves = (
@@ -270,6 +279,7 @@ def test_removing_user_closes_its_sessions(harness: Any) -> None:
     assert (harness.machine.owner(admins), harness.machine.owner(eves)) == (1, None)
 
 
+@only_path("general")
 def test_close_session_command_closes_session(harness: Any, client: int) -> None:
     harness.apply(harness.log.append(CommandKind.CLOSE_SESSION, client))
     assert (
@@ -283,6 +293,7 @@ def limit_results(patch: pytest.MonkeyPatch, max_bytes: int) -> None:
     patch.setattr(sessions, "QUOTA_THRESHOLD_BYTES", max_bytes // 2)
 
 
+@only_path("general")
 def test_limits_size_of_stored_results(
     harness: Any, client: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -396,7 +407,7 @@ def compare_batches(directory: Path, writes: list[Any], cuts: set[int], again: b
 
 def test_sessions_survive_copy_of_file(harness: Any, client: int, tmp_path: Path) -> None:
     harness.sql(INSERT, ["x"], session=client, sequence=1)
-    harness.machine.connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+    harness.machine.statements.execute_internal("PRAGMA wal_checkpoint(TRUNCATE)")
     copy = tmp_path / "copy.db"
     copy.write_bytes(harness.path.read_bytes())
     other = StateMachine.open(copy)

@@ -53,4 +53,4 @@ async def test_commit_waits_for_write_lock_outside_event_loop(
 
 def test_node_measures_time_to_compile_statements(tmp_path: Path) -> None:
     with closing(database_file.open_machine(tmp_path / "data.db")) as machine:
-        assert machine.statements.compiler.describe("SELECT 1").compile_seconds > 0
+        assert machine.statements.compiler.describe("SELECT 1", 0).compile_seconds > 0

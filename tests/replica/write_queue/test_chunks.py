@@ -27,6 +27,7 @@ from raftsql.sql.commands import CommandKind, ErrorCode
 from raftsql_common import spool
 from tests.support.engine import rows
 from tests.support.replica_harness import Client, RecordingReply, ReplicaHarness, command, noop
+from tests.support.write_paths import BOTH_PATHS, only_path
 
 CHUNK_BYTES = 200
 INSERT = "INSERT INTO t(y) VALUES (?)"
@@ -226,7 +227,8 @@ def test_membership_between_chunks_is_stored(
     assert follower.membership == leader.node.membership.encode()
 
 
-@pytest.mark.usefixtures("known_statements")
+@BOTH_PATHS
+@only_path("plain")
 def test_next_transaction_sees_large_commit_that_leader_has_to_replay(
     leader: ReplicaHarness, follower: StateMachine
 ) -> None:

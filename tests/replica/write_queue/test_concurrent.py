@@ -30,6 +30,9 @@ from raftsql.sql.commands import (
     of_user,
 )
 from tests.support.replica_harness import Client, RecordingReply, ReplicaHarness, command
+from tests.support.write_paths import BOTH_PATHS, only_path
+
+pytestmark = BOTH_PATHS
 
 INSERT = "INSERT INTO t (y) VALUES ('a')"
 
@@ -110,26 +113,25 @@ def test_conflict_quotes_insert_as_client_wrote_it(node: ReplicaHarness) -> None
 
 
 def test_trial_leaves_nothing_behind(node: ReplicaHarness) -> None:
-    for _ in range(3):  # The statements are plain from their third run.
-        client = started(node)
-        client.select("SELECT count(*) FROM t")
-        for sql in INSERT, "SELECT 1", "INSERT INTO other VALUES (1)", "SAVEPOINT s", INSERT:
-            assert client.execute(sql).done
-            assert not node.io.machine.in_transaction
-        assert client.commit().done
-    assert node.rows("SELECT count(*) FROM t") == [[7]]
+    client = started(node)
+    client.select("SELECT count(*) FROM t")
+    for sql in INSERT, "SELECT 1", "INSERT INTO other VALUES (1)", "SAVEPOINT s", INSERT:
+        assert client.execute(sql).done
+        assert not node.io.machine.in_transaction
+    assert client.commit().done
+    assert node.rows("SELECT count(*) FROM t") == [[3]]
 
 
+@only_path("plain")
 def test_plain_trial_repeats_savepoint_statements(node: ReplicaHarness) -> None:
     query = "SELECT max(x) FROM t"
-    started(node, *[INSERT, query] * 2).rollback()
     client = started(node, INSERT, 'SAVEPOINT "s1"', INSERT, 'ROLLBACK TO SAVEPOINT "s1"')
     node.io.on_database = None  # type: ignore[method-assign] # Nothing needs the writer thread.
     assert client.execute(query).done.rows == [[2]]
 
 
+@only_path("plain")
 def test_plain_trial_repeats_only_writes_it_could_observe(node: ReplicaHarness) -> None:
-    started(node, *["UPDATE other SET z = 1", "SELECT 1"] * 2).rollback()
     client, stats = started(node, INSERT, "SELECT 1"), node.replica.scheduler.concurrency
     before = stats.replayed_statements
     assert client.execute("UPDATE other SET z = 1").done
@@ -318,6 +320,7 @@ def test_falls_back_to_write_lock(node: ReplicaHarness, kind: str) -> None:
     assert node.replica.scheduler.concurrency.fallbacks == 1
 
 
+@only_path("general")
 def test_case_sensitive_like_keeps_write_lock(node: ReplicaHarness) -> None:
     """Every trial would reopen the connection."""
     settings = Settings.FOREIGN_KEYS | Settings.CASE_SENSITIVE_LIKE
@@ -327,6 +330,7 @@ def test_case_sensitive_like_keeps_write_lock(node: ReplicaHarness) -> None:
     assert client.commit().done
 
 
+@only_path("general")
 def test_repeated_read_with_case_sensitive_like_keeps_write_lock(node: ReplicaHarness) -> None:
     settings = Settings.FOREIGN_KEYS | Settings.CASE_SENSITIVE_LIKE
     client, other = (
@@ -345,6 +349,7 @@ def test_repeated_read_with_case_sensitive_like_keeps_write_lock(node: ReplicaHa
     assert blocked.done
 
 
+@only_path("general")
 def test_repeating_reads_at_commit_is_not_a_fallback(node: ReplicaHarness) -> None:
     settings = Settings.FOREIGN_KEYS | Settings.CASE_SENSITIVE_LIKE
     client, other = (
@@ -358,6 +363,7 @@ def test_repeating_reads_at_commit_is_not_a_fallback(node: ReplicaHarness) -> No
     assert node.replica.scheduler.concurrency.fallbacks == 0
 
 
+@only_path("general")
 def test_history_limit_counts_memory_of_decoded_parameters(node: ReplicaHarness) -> None:
     many = Many("DELETE FROM t WHERE x = ?", [[0]] * (MAX_HISTORY_BYTES // 50))
     client, reply = started(node), RecordingReply()
@@ -383,6 +389,7 @@ def make_statements_slow(node: ReplicaHarness, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(Statements, "run_in_transaction", slow)
 
 
+@only_path("general")
 def test_slow_statement_keeps_write_lock(
     node: ReplicaHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -390,12 +397,12 @@ def test_slow_statement_keeps_write_lock(
     assert started(node, "UPDATE t SET y = 1").state == "idle"
 
 
+@only_path("plain")
 def test_expensive_statement_is_never_replayed_in_event_loop(
     node: ReplicaHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     scan, unrelated = "UPDATE t SET y = instr(y, y)", "UPDATE other SET z = 1 WHERE rowid = 1"
     related = "SELECT y FROM t WHERE x = 1"
-    started(node, *[scan, unrelated, related] * 2).rollback()
     client = started(node, scan)
     inline: list[str] = []
     run = PlainPath.run
@@ -474,11 +481,11 @@ def test_leader_change_before_commit_aborts_transaction(leader: ReplicaHarness) 
 
 @pytest.mark.parametrize("survives", [True, False])
 def test_leader_change_during_commit_applies_all_or_nothing(
-    leader: ReplicaHarness, survives: bool
+    leader: ReplicaHarness, survives: bool, write_path: str
 ) -> None:
     client, above = started(leader, INSERT, INSERT), started(leader, INSERT)
     reply = client.commit()
-    assert above.execute(INSERT).done
+    assert bool(above.execute(INSERT).results) is (write_path == "plain")
     leader.lose_leadership()
     index = leader.node.log.last.index + survives
     leader.replicate(command(index, leader.node.term, "INSERT INTO t VALUES (9, 0)", rowid=9))

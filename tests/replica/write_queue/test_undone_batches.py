@@ -5,6 +5,9 @@ from __future__ import annotations
 from raftsql.replica.requests import StatementLimits
 from raftsql.sql.commands import ErrorCode
 from tests.support.replica_harness import ReplicaHarness
+from tests.support.write_paths import BOTH_PATHS, only_path
+
+pytestmark = BOTH_PATHS
 
 LIMITS = StatementLimits(timeout_ms=1_000)
 
@@ -47,6 +50,7 @@ def test_undone_write_times_out_if_it_has_become_slow(single_node: ReplicaHarnes
     assert second.done.changes == 1, "the conflicting row was never committed"
 
 
+@only_path("general")
 def test_failed_write_does_not_get_a_second_timeout(single_node: ReplicaHarness) -> None:
     node = single_node
     set_durations(node, 2_000, 0)

@@ -132,9 +132,9 @@ def test_sees_compilation_for_reserved_rowids(
     node, hang, describe = single_node, Hang(single_node), Compiler.describe
     assert node.begin(concurrent=True).execute("INSERT INTO t (y) VALUES (1)").done
 
-    def slow_describe(self: Compiler, sql: str) -> Any:
+    def slow_describe(self: Compiler, sql: str, user: int) -> Any:
         hang()
-        return describe(self, sql)
+        return describe(self, sql, user)
 
     monkeypatch.setattr(Compiler, "describe", slow_describe)
     client = node.begin(concurrent=concurrent)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final
 from unittest.mock import ANY, patch
@@ -32,7 +32,6 @@ from raftsql.replica.write_queue.batches import WriteBatcher, _Batch
 from raftsql.replica.write_queue.commits import PendingCommits
 from raftsql.replica.write_queue.lock import Turn, WriteLock
 from raftsql.sql.commands import (
-    CommandKind,
     ErrorCode,
     Failed,
     Settings,
@@ -61,23 +60,23 @@ def _forgets_reads(self: ReadSet, sql: str, parameters: Any, part: Any) -> Any:
 _add = ReadSet.add
 
 
-def _commits_without_comparing(self: ConcurrentTransaction, *arguments: Any) -> Any:
-    self._reads = None
-    with patch.object(concurrent, "_digest", lambda _: ANY):
-        return _repeat_all(self, *arguments)
+def _skips_comparing_with(kind: type) -> Callable[..., Any]:
+    """Return a validation that compares nothing if a runner of this kind runs the statements."""
 
+    def repeat_all(self: ConcurrentTransaction, runner: Any) -> Any:
+        if not isinstance(runner, kind):
+            return _repeat_all(self, runner)
+        self._reads = None
+        with patch.object(concurrent, "_digest", lambda _: ANY):
+            return _repeat_all(self, runner)
 
-def _commits_plainly_without_comparing(self: ConcurrentTransaction, *arguments: Any) -> Any:
-    self._reads = None
-    with patch.object(concurrent, "_digest", lambda _: ANY):
-        return _repeat_all_plain(self, *arguments)
+    return repeat_all
 
 
 _repeat_all = ConcurrentTransaction._repeat_all
-_repeat_all_plain = ConcurrentTransaction._repeat_all_plain
 
 
-def _ignores_reservations(self: RowidReservations, statement: Any) -> Any:
+def _ignores_reservations(self: RowidReservations, statement: Any, user: int) -> Any:
     return statement
 
 
@@ -117,15 +116,11 @@ def _last_change_without_batches(self: PendingCommits) -> int:
     return max(indexes, default=self._last_applied_change)
 
 
-def _responds_after_executing(
-    self: WriteBatcher, batch: _Batch, commands: list[Executed | None]
-) -> None:
-    writes = [write for write in batch.writes if write.kind is CommandKind.WRITE]
-    for write, command in zip(writes if batch is self._batch else (), commands, strict=False):
-        if command is not None:
-            write.reply.result(command.result, 0)
-            write.reply = CommandReply()
-    _executed(self, batch, commands)
+def _responds_after_executing(self: WriteBatcher, batch: _Batch) -> None:
+    for write, command in batch.commands.items() if batch is self._batch else ():
+        write.reply.result(command.result, 0)
+        write.reply = CommandReply()
+    _executed(self, batch)
 
 
 _executed = WriteBatcher._executed
@@ -242,10 +237,10 @@ BUGS: dict[str, Patch] = {
         ReadSet, "add", _forgets_reads,
     ),
     "a concurrent transaction commits without comparing its results": (
-        ConcurrentTransaction, "_repeat_all", _commits_without_comparing,
+        ConcurrentTransaction, "_repeat_all", _skips_comparing_with(concurrent._GeneralRunner),
     ),
     "a concurrent transaction commits on the plain path without comparing its results": (
-        ConcurrentTransaction, "_repeat_all_plain", _commits_plainly_without_comparing,
+        ConcurrentTransaction, "_repeat_all", _skips_comparing_with(concurrent._PlainRunner),
     ),
     "a transaction writes on the plain path without validating its reads": (
         OpenTransaction, "find_changed_plain_read", _compares_nothing,

@@ -37,6 +37,7 @@ from raftsql.replica.replica import Replica
 from raftsql.replica.requests import Read
 from raftsql.replica.write_queue.lock import Turn
 from raftsql.sql.commands import Failed, encode
+from raftsql.sql.cost import Obstacle
 from raftsql.storage.datadir import RepairRecord
 from raftsql.storage.journal import Journal
 from tests.simulator.faulty_files import Fault, MemoryFiles, PowerLoss
@@ -311,12 +312,12 @@ class Process:
     def run_plain(self, job: Callable[[], Any]) -> Any:
         """Run a job inline, unless the writer thread is busy or the event loop needs a break."""
         if self.is_repairing or self._jobs or self._working or self.rng.random() < 0.05:
-            raise Detour("arrives while the writer thread is busy")
+            raise Detour(Obstacle.BUSY_THREAD)
         try:
             return self._run_job(job)
         except Diverged as error:
             self._queue(partial(_raise, error), lambda _: None)
-            raise Detour("fails") from error
+            raise Detour(Obstacle.FAILS) from error
 
     def _queue(self, job: Callable[[], Any], done: Callable[[Any], None]) -> None:
         self._jobs.append((job, done))
