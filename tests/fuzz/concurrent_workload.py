@@ -16,6 +16,7 @@ from typing import Any, Final
 import apsw
 
 from raftsql.sql.commands import Parameters, Settings
+from tests.fuzz.rules import savepoint_statement
 
 SCHEMA: Final = [
     "CREATE TABLE hot (id INTEGER PRIMARY KEY, v NOT NULL DEFAULT 0 CHECK (v >= 0))",
@@ -124,6 +125,7 @@ class Workload:
             lambda _: plain(
                 "UPDATE pairs SET v = (SELECT v FROM items WHERE k = ?1) WHERE k = ?1", key()
             ),
+            *[lambda _: plain(savepoint_statement(self._rng))] * 3,
         ]
 
     def chains(self) -> list[Generator]:
@@ -176,9 +178,6 @@ class Workload:
             lambda _: plain("SELECT seq FROM sqlite_sequence"),
             lambda _: plain("SELECT last_insert_rowid(), changes()"),
             lambda _: plain("SELECT missing FROM hot"),
-            lambda _: plain(
-                rng.choice(["SAVEPOINT s", "SAVEPOINT s", "ROLLBACK TO s", "RELEASE s"])
-            ),
             lambda _: self._volatile("abs(random() % 100)"),
             lambda _: self._volatile("unixepoch('now', 'subsec')"),
             lambda _: plain("INSERT INTO search VALUES (?)", f"word{key()}"),

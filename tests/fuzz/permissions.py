@@ -6,13 +6,15 @@ result on both databases.
 
 Writes take the plain path on the first database if they can, and the general path on the second.
 Some writes run several times while a grant is revoked and given again, so an outdated plan would
-also cause a difference.
+also cause a difference. Others run in a transaction with savepoints, on top of an administrator's
+transaction that has left its own savepoints open.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any, Final
@@ -22,17 +24,20 @@ import apsw
 from raftsql.engine.files.checksum import checksum_file
 from raftsql.engine.queries.reader import ConnectionCounters, Page
 from raftsql.engine.sqlite.schema import OBJECTS_SQL, Schema
+from raftsql.engine.writes.uncommitted import Executed
+from raftsql.raft.messages import EntryKind
 from raftsql.session.admission import AdmittedRequest
 from raftsql.sql.access import AddUser, Grant, Revoke, Role
 from raftsql.sql.admission import statement_info
 from raftsql.sql.classify import StatementKind
-from raftsql.sql.commands import CommandKind, Settings, of_user
+from raftsql.sql.commands import CommandKind, Failed, Settings, of_user
 from raftsql_common.frames import decode_rows
 from raftsql_common.tokens import quoted
 from tests.fuzz.comparison import admit
 from tests.fuzz.grammar import Grammar
+from tests.fuzz.rules import SAVEPOINT_NAMES, savepoint_statement
 from tests.fuzz.steps import MAX_CHECKS, Execute
-from tests.support.engine import Harness, rows
+from tests.support.engine import CLOCK_MS, Harness, execute, request, rows
 from tests.support.readers import Readers
 
 STATEMENTS: Final = 90
@@ -110,6 +115,10 @@ def run_round(directory: Path, seed: int, note: Callable[[str], None]) -> str:
                 for change in Revoke("ann", table), Grant("ann", _role_for(table), table):
                     change_access(change)
                     runs += [write(sql, ANN, databases) for _ in range(3)]
+            if rng.random() < 0.5:
+                texts = [rng.choice([sql, savepoint_statement(rng)]) for _ in range(8)]
+                note("; ".join(texts))
+                runs.append([_transaction(harness, texts) for harness in databases])
             results = [repr(each) for each in zip(*runs, strict=True)]
             assert _checksums(databases[0], granted) == _checksums(databases[1], granted), (
                 f"written by {sql}"
@@ -128,14 +137,35 @@ def run_round(directory: Path, seed: int, note: Callable[[str], None]) -> str:
     return f"{allowed} of {ATTEMPTS} allowed, {databases[0].log.plain_writes} plain writes"
 
 
+def _transaction(harness: Harness, texts: list[str]) -> list[Any]:
+    """Run statements as `ann`, behind a COMMIT that is not applied yet. Return the results."""
+    run = partial(execute, checks=MAX_CHECKS, tries_plain_path=harness.log.tries_plain_path)
+    earlier = harness.machine.begin_transaction(ROOT)
+    for name in SAVEPOINT_NAMES:
+        run(earlier, f"SAVEPOINT {name}")
+    entries = [harness.log.commit(earlier)]
+    transaction = harness.machine.begin_transaction(ANN)
+    reached = run(transaction, f"RELEASE {SAVEPOINT_NAMES[0]}")
+    assert isinstance(reached, Failed), "a savepoint has outlived its COMMIT"
+    results = [run(transaction, sql) for sql in texts]
+    command = transaction.commit(request(settings=ANN), clock_ms=CLOCK_MS)
+    if isinstance(command, Executed):
+        entries.append(harness.log.plain(EntryKind.COMMAND, command.payload))
+    else:
+        results.append(command)
+        transaction.roll_back()
+    harness.batch(*entries)
+    return results
+
+
 def _role_for(table: str) -> Role:
     return Role.WRITE if len(table) % 2 else Role.READ
 
 
 def _is_admitted_write(sql: str) -> bool:
-    request = admit(Execute(sql))
+    admitted = admit(Execute(sql))
     kinds = StatementKind.WRITE, StatementKind.DDL, StatementKind.MAINTENANCE
-    return isinstance(request, AdmittedRequest) and request.kind in kinds
+    return isinstance(admitted, AdmittedRequest) and admitted.kind in kinds
 
 
 def _split_tables(path: Path, rng: Random) -> tuple[list[str], list[str]]:

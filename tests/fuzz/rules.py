@@ -10,7 +10,11 @@ test the handling of errors.
 
 from __future__ import annotations
 
+from random import Random
 from typing import Final
+
+SAVEPOINT_NAMES: Final = ("s1", "S1", '"s1"', "[S1]", "s2", '"S2"', "raftsql", "raftsql_flush")
+"""Few names in several spellings, so that clients repeat them and leave them open."""
 
 REMEMBERED: Final = ("condition", "computed", "savepoint_name")
 """The rules that often repeat an earlier expansion, so that a query can match an index."""
@@ -104,7 +108,7 @@ _WRITES: Final = {
     "savepoint": """
         3* SAVEPOINT {savepoint_name} | RELEASE {savepoint_name} | 2* ROLLBACK TO {savepoint_name}
     """,
-    "savepoint_name": "s1 | s2 | raftsql | raftsql_flush",
+    "savepoint_name": " | ".join(SAVEPOINT_NAMES),
 }
 
 _DEFINITIONS: Final = {
@@ -348,3 +352,9 @@ _EXPRESSIONS: Final = {
 }
 
 RULES: Final = _WRITES | _DEFINITIONS | _QUERIES | _EXPRESSIONS
+
+
+def savepoint_statement(rng: Random) -> str:
+    """Return a SAVEPOINT, RELEASE or ROLLBACK TO, for fuzzers that don't use the grammar."""
+    verb = rng.choice(["SAVEPOINT", "SAVEPOINT", "RELEASE", "ROLLBACK TO"])
+    return f"{verb} {rng.choice(SAVEPOINT_NAMES)}"
