@@ -26,6 +26,9 @@ from tests.faults.network import LINKS_VARIABLE
 
 EVENTS_PREFIX: Final = "events-"
 """The name of the file with a database's lifecycle events, without the database's name."""
+PATHS_FILE: Final = "write-paths"
+"""The file with one byte for each command that a node has executed: `PLAIN` or `GENERAL`."""
+PLAIN, GENERAL = b"p", b"g"
 LOCK_FILE: Final = "lock"
 """The file on which every process of a node holds a shared lock."""
 
@@ -49,6 +52,7 @@ def main(arguments: list[str]) -> int:
         database, undo = entry.name, f"undo-{entry.id}"
     disks.install(knobs, directory / undo)
     record_lifecycle(event_writer(directory / (EVENTS_PREFIX + database)))
+    record_write_paths(directory / PATHS_FILE)
     if LINKS_VARIABLE in os.environ:
         dial_through(json.loads(os.environ[LINKS_VARIABLE]))
     if own[1:2] == ["--inject"]:
@@ -99,6 +103,21 @@ def record_lifecycle(record: Callable[[EventKind, str], None]) -> None:
     Applier._applied = recording_applied  # type: ignore[method-assign]
     Applier._installed = recording_installed  # type: ignore[method-assign]
     ReplicaLoop.fail = recording_fail  # type: ignore[method-assign]
+
+
+def record_write_paths(path: Path) -> None:
+    """Patch the leader to record which path has run each write and each transaction."""
+    from raftsql.engine.writes.uncommitted import UncommittedWork
+
+    file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
+    append = UncommittedWork.append
+
+    def recording_append(self: Any, write: Any, body: Any, *rest: Any, **options: Any) -> Any:
+        if body.requests:
+            os.write(file, PLAIN if options.get("is_plain") else GENERAL)
+        return append(self, write, body, *rest, **options)
+
+    UncommittedWork.append = recording_append  # type: ignore[method-assign]
 
 
 def dial_through(proxy_addresses: dict[str, str]) -> None:

@@ -18,7 +18,7 @@ from tests.faults import disks
 from tests.faults.knobs import Knobs
 from tests.faults.lifecycle import Event, EventKind, EventLog
 from tests.faults.network import Link, Network
-from tests.faults.node import EVENTS_PREFIX, LOCK_FILE
+from tests.faults.node import EVENTS_PREFIX, LOCK_FILE, PATHS_FILE
 from tests.support.nodes import Nodes, call_admin, status_of
 from tests.support.waiting import wait_until
 
@@ -68,6 +68,11 @@ class FaultyNodes(Nodes):
         for number in self.processes:
             log.read(number, self.harness_directory(number) / (EVENTS_PREFIX + database))
         return log.ordered()
+
+    def write_paths(self) -> bytes:
+        """Return `PLAIN` or `GENERAL` for each command that any node has executed so far."""
+        files = (self.harness_directory(number) / PATHS_FILE for number in self.processes)
+        return b"".join(file.read_bytes() for file in files if file.exists())
 
     def harness_directory(self, number: int) -> Path:
         """Return the directory that holds a node's fault settings, undo log and lifecycle

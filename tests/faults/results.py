@@ -91,6 +91,9 @@ class Result:
     nodes: int
     seconds: float
     writes: int
+    executed: int
+    plain: int
+    """See `Outcome` for these two counts."""
     work: list[WorkloadCounts]
     faults: list[FaultImpact]
     longest: WritePause
@@ -105,6 +108,11 @@ class Result:
 
     def save(self, path: Path) -> None:
         path.write_text(json.dumps(asdict(self), indent=1) + "\n")
+
+
+def plain_share(*results: Result) -> float:
+    """Return the fraction of the executed writes and transactions that took the plain path."""
+    return sum(item.plain for item in results) / max(1, sum(item.executed for item in results))
 
 
 def result_of(outcome: Outcome) -> Result:
@@ -127,6 +135,8 @@ def result_of(outcome: Outcome) -> Result:
         nodes=outcome.nodes,
         seconds=outcome.seconds,
         writes=len(outcome.writes()),
+        executed=outcome.executed,
+        plain=outcome.plain,
         work=work,
         faults=faults,
         longest=longest_of(pauses),

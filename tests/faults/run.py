@@ -23,6 +23,7 @@ from tests.faults.injected_bugs import injected_in_clients
 from tests.faults.lifecycle import Event
 from tests.faults.nemesis import FAULTS, LOCAL_NODE, MAX_NODE_ID, SKIPPED, Fault, FaultContext
 from tests.faults.network import Network
+from tests.faults.node import PLAIN
 from tests.faults.nodes import FaultyNodes
 from tests.faults.schedule import COOL_DOWN_S, ScheduledFault, add_child_faults, plan, plan_in_turn
 from tests.faults.workloads import WORKLOADS
@@ -81,6 +82,10 @@ class Outcome:
     violations: list[Violation] = field(default_factory=list)
     logs: dict[int, str] = field(default_factory=dict)
     """The log of each node."""
+    executed: int = 0
+    """The number of writes and transactions that the leaders have executed."""
+    plain: int = 0
+    """The number of those that took only the plain path."""
 
     @property
     def operations(self) -> int:
@@ -141,6 +146,8 @@ class Run:
                 nodes.create_database(database)
             asyncio.run(self._run(nodes))
             self.outcome.events = nodes.events(self._started_at)
+            paths = nodes.write_paths()
+            self.outcome.executed, self.outcome.plain = len(paths), paths.count(PLAIN)
             self.outcome.violations += self._coverage_gaps(nodes, self.outcome.workloads)
         return self.outcome
 

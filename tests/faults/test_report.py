@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.driver.exactly_once.ledger import CommitStatus
 from tests.faults.history import Operation, Violation
 from tests.faults.lifecycle import Event, EventKind, Phase
@@ -110,3 +112,11 @@ def test_summarizes_saved_results_in_tables(tmp_path: Path) -> None:
     assert "| 3 | none | 8 | 8 | 1 | 2.00 s (electing 1.90, resuming 0.10) | 2.00 s | 0 |" in report
     assert "| registers | 24 | 24 | 0 | 0 |" in report
     assert "| kill | 3 | 2.00 s, 3.00 s | 0.00, 0.00, 1.90, 1.10 | 2.00 s, 3.00 s |" in report
+
+
+@pytest.mark.parametrize(("plain", "is_enough"), [(20, False), (80, True)])
+def test_totals_require_a_share_of_plain_writes(plain: int, is_enough: bool) -> None:
+    outcome = Outcome(1, "none", 10.0, [], executed=100, plain=plain)
+    totals = Totals([result_of(outcome)])
+    assert f"{plain}% of the writes" in str(totals)
+    assert totals.covers_plain_path is is_enough

@@ -6,7 +6,11 @@ from collections import Counter
 from collections.abc import Iterable
 
 from tests.faults.lifecycle import Phase
-from tests.faults.results import FaultImpact, Result, longest_of
+from tests.faults.results import FaultImpact, Result, longest_of, plain_share
+
+MIN_PLAIN_SHARE = 0.25
+"""Minimum fraction of the writes that must take the plain path. A slow job turns that path off for
+ten seconds, so the runs on an overloaded machine would test little more than the general path."""
 
 
 class Totals:
@@ -18,6 +22,10 @@ class Totals:
     def add(self, result: Result) -> None:
         self.results.append(result)
 
+    @property
+    def covers_plain_path(self) -> bool:
+        return plain_share(*self.results) >= MIN_PLAIN_SHARE
+
     def __str__(self) -> str:
         results = self.results
         minutes = sum(result.seconds for result in results) / 60
@@ -27,6 +35,8 @@ class Totals:
         lines = [
             f"{len(results)} rounds, {minutes:.1f} minutes under load, {operations} operations, "
             f"{faults} faults, {violations} violations ({', '.join(self._environments())})",
+            "",
+            f"{plain_share(*results):.0%} of the writes and transactions took the plain path.",
             "",
             *self._rounds(),
             "",
