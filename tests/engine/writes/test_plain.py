@@ -182,11 +182,26 @@ def test_caught_constraint_error_replays_nothing(harness: Harness, duplicate: st
     ]
 
 
-def test_facts_of_command_outlast_unwind(harness: Harness) -> None:
-    uncommitted = prepare(harness, ADD_BOOK).machine.uncommitted
-    harness.log.tries_plain_path = True
-    harness.log.sql(ADD_BOOK, [1], on=harness.machine)
-    harness.log.sql("CREATE TABLE other(a)", on=harness.machine)
-    uncommitted.unwind()
-    assert list(map(uncommitted.admits_writer_after, uncommitted.executed)) == [True, False]
-    assert [command.is_last for command in uncommitted.executed] == [False, True]
+@pytest.mark.parametrize("reason", ["", "general path below", "size"])
+def test_admission_of_next_writer_outlasts_unwind(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, reason: str
+) -> None:
+    machine, log = prepare(harness, ADD_BOOK).machine, harness.log
+    if reason == "size":
+        monkeypatch.setattr("raftsql.engine.writes.uncommitted.MAX_EXECUTED_BYTES", 0)
+    for is_plain_write in reason != "general path below", True:
+        log.tries_plain_path = is_plain_write
+        log.sql(ADD_BOOK, [1], on=machine)
+    newest = machine.uncommitted.executed[-1]
+    assert machine.uncommitted.admits_writer_after(newest) is (not reason)
+    machine.uncommitted.unwind()
+    assert machine.uncommitted.admits_writer_after(newest) is (not reason)
+
+
+def test_rolled_back_transaction_leaves_no_outer_savepoint(harness: Harness) -> None:
+    """The next trial would roll back to it, and undo the commands in between."""
+    machine = prepare(harness, ADD_BOOK).machine
+    harness.log.sql(ADD_BOOK, [1], on=machine)
+    plain_path(machine).begin_trial()
+    machine.begin_transaction(Settings.FOREIGN_KEYS).roll_back()
+    assert not machine.statements.outer_savepoint.is_open
