@@ -161,25 +161,23 @@ def test_savepoint_after_full_text_write_keeps_plans(harness: Harness) -> None:
     assert is_plain(harness.machine, ADD_BOOK)
 
 
-@pytest.mark.parametrize("duplicate", ["('first', 0)", "('new', 0), ('first', 0)"])
-def test_caught_constraint_error_replays_nothing(harness: Harness, duplicate: str) -> None:
-    machine, sql = (
-        prepare(harness, ADD_BOOK).machine,
-        'INSERT INTO "author" ("name", "books") VALUES ',
-    )
-    make_plan(machine, sql + duplicate)
+@pytest.mark.parametrize(("resolution", "kept_rows"), [("ABORT", 0), ("FAIL", 1)])
+def test_caught_constraint_error_replays_nothing(
+    harness: Harness, resolution: str, kept_rows: int
+) -> None:
+    machine = prepare(harness, ADD_BOOK).machine
+    sql = f"INSERT OR {resolution} INTO author (name, books) VALUES (NULL, 0), ('first', 0)"
+    make_plan(machine, sql)
     transaction = machine.begin_transaction(Settings.FOREIGN_KEYS)
     transaction.execute_plain(plain_path(machine), Statement(ADD_BOOK, [2]), CLOCK_MS, 1)
     with pytest.raises(Detour) as caught:
-        transaction.execute_plain(plain_path(machine), Statement(sql + duplicate), CLOCK_MS, 1)
+        transaction.execute_plain(plain_path(machine), Statement(sql), CLOCK_MS, 1)
     assert caught.value.obstacle is Obstacle.FAILS
-    assert machine.in_transaction, "the earlier statements were not unwound"
-    assert "UNIQUE" in execute(transaction, sql + duplicate).message
+    assert machine.in_transaction, "the earlier statements must not be unwound"
+    assert "UNIQUE" in execute(transaction, sql).message
     harness.commit(transaction)
-    assert harness.rows("SELECT count(*) FROM author UNION ALL SELECT count(*) FROM book") == [
-        (2,),
-        (2,),
-    ]
+    assert harness.rows("SELECT count(*) FROM book") == [(2,)]
+    assert harness.rows("SELECT count(*) FROM author") == [(2 + kept_rows,)]
 
 
 @pytest.mark.parametrize("reason", ["", "general path below", "size"])
