@@ -114,7 +114,7 @@ def test_summarizes_saved_results_in_tables(tmp_path: Path) -> None:
     assert "| kill | 3 | 2.00 s, 3.00 s | 0.00, 0.00, 1.90, 1.10 | 2.00 s, 3.00 s |" in report
 
 
-@pytest.mark.parametrize(("plain", "is_enough"), [(20, False), (80, True)])
+@pytest.mark.parametrize(("plain", "is_enough"), [(10, False), (80, True)])
 def test_totals_require_a_share_of_plain_writes(plain: int, is_enough: bool) -> None:
     outcome = Outcome(1, "none", 10.0, [], executed=100, plain=plain)
     totals = Totals([result_of(outcome)])

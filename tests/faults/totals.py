@@ -8,9 +8,10 @@ from collections.abc import Iterable
 from tests.faults.lifecycle import Phase
 from tests.faults.results import FaultImpact, Result, longest_of, plain_share
 
-MIN_PLAIN_SHARE = 0.25
+MIN_PLAIN_SHARE = 0.15
 """Minimum fraction of the writes that must take the plain path. A slow job turns that path off for
-ten seconds, so the runs on an overloaded machine would test little more than the general path."""
+ten seconds, so the runs on an overloaded machine would test little more than the general path.
+The workloads also send scripts and fire triggers, which are never plain."""
 
 
 class Totals:
