@@ -294,7 +294,7 @@ def test_transaction_survives_leader_failure() -> None:
     with Nodes(3, *STABLE_LEADER) as nodes:
         connect_databases(nodes.url)
         models.create()
-        concurrent_actions[:] = [lambda: nodes.kill(nodes.leader())]
+        concurrent_actions[:] = [lambda: nodes.kill(nodes.wait_for_leader())]
 
         def work() -> None:
             models.Account.objects.update(cents=200)
