@@ -15,23 +15,24 @@ import sys
 import sysconfig
 import tempfile
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 
-from benchmarks import network, operations, plan, systems
+from benchmarks import availability, network, operations, plan, systems
+from benchmarks.availability.events import EVENTS, Event
 from benchmarks.databases import measure_cost, measure_isolation
 from benchmarks.results import PUBLISHED, RAFTSQL, ROOT
 from benchmarks.runner import Runner
 from benchmarks.systems.base import System, output_of
 
 SMOKE_SHRINK = 200
-OPT_IN = "large", "databases"
+OPT_IN = "large", "databases", "availability"
 STOP_SIGNALS = signal.SIGINT, signal.SIGTERM, signal.SIGHUP
 
 
-def steps(shrink: int) -> dict[str, Callable[[Runner], None]]:
+def steps(shrink: int, events: Sequence[Event] = EVENTS) -> dict[str, Callable[[Runner], None]]:
     """Return the steps of a run by name."""
 
     def scale_clients(runner: Runner) -> None:
@@ -70,6 +71,7 @@ def steps(shrink: int) -> dict[str, Callable[[Runner], None]]:
         "large": large,
         "databases-isolation": measure_isolation,
         "databases-cost": partial(measure_cost, shrink=shrink),
+        "availability": partial(availability.measure, events=events, shrink=shrink),
     }
 
 
@@ -138,9 +140,11 @@ def parse_arguments() -> argparse.Namespace:
         nargs="+",
         metavar="NAME",
         default=[name for name in names if not name.startswith(OPT_IN)],
-        help=f"Steps to run, by name or prefix (default: all except {' and '.join(OPT_IN)}): "
+        help=f"Steps to run, by name or prefix (default: all except {', '.join(OPT_IN)}): "
         f"{', '.join(names)}",
     )
+    add("--events", nargs="+", metavar="NAME", default=[""], help="Availability events to run, "
+        f"by name or prefix (default: all): {', '.join(each.name for each in EVENTS)}")  # fmt: skip
     add("--seconds", type=float, help="Measured time of each turn in seconds (default: 3)")
     add("--turns", type=int, help="Number of turns for each system (default: 3)")
     add("--smoke", action="store_true", help="Check that the suite works, using tiny data sets")
@@ -183,9 +187,10 @@ def main() -> int:
         network.enter_namespace()
     for signal_number in STOP_SIGNALS:
         signal.signal(signal_number, _interrupt)
+    events = [event for event in EVENTS if event.name.startswith(tuple(options.events))]
     selected = {
         name: step
-        for name, step in steps(SMOKE_SHRINK if options.smoke else 1).items()
+        for name, step in steps(SMOKE_SHRINK if options.smoke else 1, events).items()
         if name.startswith(tuple(options.only))
     }
     options.directory.mkdir(parents=True, exist_ok=True)

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks import plan
+from benchmarks.availability.events import EVENTS, Event
 from benchmarks.results import (
     CONCURRENT,
     DELAYED,
@@ -32,6 +33,7 @@ from benchmarks.results import (
 
 PAGES = [
     "README.md",
+    "docs/concepts/availability.md",
     "docs/concepts/performance.md",
     "docs/guides/transaction-modes.md",
     "docs/operations/capacity.md",
@@ -255,6 +257,40 @@ def isolation(results: Results) -> str:
     return table(header, rows)
 
 
+def _pauses(cell: Cell | None) -> str:
+    if cell is None or cell.disruption is None:
+        return "n/a" if cell is None else "**failed**"
+    seen = cell.disruption
+    return f"{seen.read_pause:.1f} / {seen.write_pause:.1f} / {seen.errors}"
+
+
+def availability(results: Results) -> str:
+    """Return the pauses of reads and writes, and the number of errors, for each system."""
+    rows = [
+        [event.title, *(_pauses(results.find(event.scenario, LOOPBACK, s)) for s in plan.FAILOVER)]
+        for event in EVENTS
+        if _cells(results, event.scenario)
+    ]
+    return table(["Event", *plan.FAILOVER], rows)
+
+
+def disruptions(results: Results, events: Sequence[Event] = EVENTS) -> str:
+    """Return everything that was measured during the events, for each system."""
+    header = ["Event", "System", "Duration (s)", "Reads paused (s)", "Writes paused (s)"]
+    header += ["Writes slow until (s)", "Errors", "Lost transactions", "Elections"]
+    rows = []
+    for event in events:
+        for cell in _cells(results, event.scenario):
+            if (seen := cell.disruption) is None or cell.error:
+                rows.append([event.title, cell.system, "**failed**", *[""] * (len(header) - 3)])
+                continue
+            lost = seen.lost_transactions if cell.system == RAFTSQL else None
+            times = seen.seconds, seen.read_pause, seen.write_pause, seen.slow_until
+            figures = map(number, (*times, seen.errors, lost, cell.elections))
+            rows.append([event.title, cell.system, *figures])
+    return table(header, rows, labels=2)
+
+
 def _range(cell: Cell) -> str:
     return f"{number(min(cell.values))} to {number(max(cell.values))}"
 
@@ -333,7 +369,7 @@ def charted(results: Results) -> dict[str, str]:
 
 BLOCKS: dict[str, Callable[[Results], str]] = {
     **{f.__name__: f for f in (conditions, summary, targets, transactions, large, details, runs)},
-    **{f.__name__: f for f in (databases, isolation)},
+    **{f.__name__: f for f in (databases, isolation, availability, disruptions)},
     **{name: partial(scaling, dimension=each) for name, each in SCALING_NAMES.items()},
 }
 

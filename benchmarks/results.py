@@ -28,6 +28,19 @@ POSTGRESQL = "PostgreSQL"
 SQLITE = "SQLite"
 
 
+class Disruption(msgspec.Struct):
+    """What an application saw during a fault or a routine operation. Times are in seconds."""
+
+    seconds: float
+    read_pause: float
+    write_pause: float
+    slow_until: float
+    """The time after which writes had their normal latency again."""
+    errors: int
+    """The number of reads and autocommit writes that failed."""
+    lost_transactions: int
+
+
 class Cell(msgspec.Struct, omit_defaults=True):
     """The measurements of one system in one scenario on one network."""
 
@@ -50,9 +63,12 @@ class Cell(msgspec.Struct, omit_defaults=True):
     retried: float = 0.0
     """The fraction of operations that were retried, or that a local replica could not serve."""
     elections: int | None = None
-    """The number of Raft terms that began during an operation on the large database."""
+    """The number of Raft terms that began during an event, or an operation on a large database."""
     failed_writes: int = 0
     """The number of writes that failed during an operation on the large database."""
+    disruption: Disruption | None = None
+    baseline_seconds: float | None = None
+    """The duration of the statement that an event is about, for comparison with its pauses."""
     error: str = ""
 
     @property

@@ -160,6 +160,8 @@ class Runner:
         minutes, seconds = divmod(int(time.monotonic() - self._started), 60)
         for cell in cells:
             outcome = f"FAILED: {cell.error}" if cell.error else f"{cell.median:10,.2f} {cell.unit}"
+            if cell.disruption is not None:
+                outcome = f"{cell.disruption}, elections={cell.elections}"
             print(
                 f"{minutes:2}:{seconds:02}  {cell.scenario:19} {cell.network:9}"
                 f"{cell.system:23} {outcome}",

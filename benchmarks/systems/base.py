@@ -102,10 +102,10 @@ class Cluster(ABC):
             self.start_node(node)
         self.endpoint()
 
-    def start_node(self, node: int) -> None:
+    def start_node(self, node: int, command: list[str] | None = None) -> None:
         with (self.directory / f"node{node}.log").open("ab") as log:
             self.processes[node] = subprocess.Popen(
-                self.command(node), stdout=log, stderr=log, process_group=0
+                command or self.command(node), stdout=log, stderr=log, process_group=0
             )
 
     def data(self, node: int) -> Path:
@@ -180,6 +180,10 @@ class Client(ABC):
 
     def transaction(self, work: Callable[[], object]) -> None:
         """Call a function in a transaction and commit. Retry after a conflict."""
+        raise NotImplementedError
+
+    def roll_back(self) -> None:
+        """Roll back the open transaction, if there is one."""
         raise NotImplementedError
 
     def django_settings(self) -> dict[str, Any]:

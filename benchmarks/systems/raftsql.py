@@ -111,6 +111,10 @@ class Client(base.Client):
         self.connection.run_transaction(attempt)
         self.retried += attempts > 1
 
+    def roll_back(self) -> None:
+        if self.connection.in_transaction:
+            self.connection.execute("ROLLBACK")
+
     def django_settings(self) -> dict[str, Any]:
         return {"ENGINE": "raftsql.django", "NAME": self._url}
 

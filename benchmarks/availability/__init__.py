@@ -1,0 +1,35 @@
+"""Measures how long faults and routine operations pause an application.
+
+`events` lists what happens to a cluster, `operators` does it to each system, and `application`
+records what the clients see meanwhile.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+
+from benchmarks.availability.events import Event, Site
+from benchmarks.availability.operators import OPERATORS
+from benchmarks.results import LOOPBACK, Cell
+from benchmarks.runner import Runner, recording_failure
+
+
+def measure(runner: Runner, events: Sequence[Event], shrink: int) -> None:
+    """Put one cluster of each installed system through the events that apply to it."""
+    cells: dict[str, list[Cell]] = {event.scenario: [] for event in events}
+    for name, operator in OPERATORS.items():
+        selected = [event for event in events if name in event.systems]
+        if name not in runner.systems or not selected:
+            continue
+        runner.stop_clusters()
+        system = runner.systems[name]
+        site = Site(operator(system, runner.cluster(system)), runner.seconds, shrink)
+        for event in selected:
+            cell = Cell(event.scenario, LOOPBACK, name, runner.run, system.client.library, "s")
+            with recording_failure(cell):
+                site.run(event, cell)
+            cells[event.scenario].append(cell)
+            runner.record(cells[event.scenario])
+            os.sync()
+    runner.stop_clusters()

@@ -1,0 +1,142 @@
+"""The clients that keep reading and writing during an event."""
+
+from __future__ import annotations
+
+import statistics
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from dataclasses import replace
+from itertools import pairwise
+from typing import NamedTuple
+
+from benchmarks.results import RAFTSQL, Disruption
+from benchmarks.systems.base import Client, Endpoint, System, Table
+
+TABLE = Table("application", fields=1)
+"""The clients' own table. It has one row for each writer."""
+
+THINK_SECONDS = 0.02
+"""The time between two operations of a client."""
+
+PEER_TIMEOUT_SECONDS = 1.5
+"""The time after which a client of rqlite or etcd gives up a request, and tries the next node."""
+
+SLOW_SECONDS = 0.15
+"""The latency above which an operation counts as slow."""
+
+
+class _Call(NamedTuple):
+    start: float
+    end: float
+    error: str
+
+
+class _Worker:
+    """A thread that repeats one operation until `stop` is set."""
+
+    def __init__(
+        self,
+        system: System,
+        endpoint: Endpoint,
+        operation: Callable[[Client], object],
+        stop: threading.Event,
+    ) -> None:
+        self.calls: list[_Call] = []
+        self._system, self._endpoint = system, endpoint
+        self._operation, self._stop = operation, stop
+        self.thread = threading.Thread(target=self._run, daemon=True)
+        self.thread.start()
+
+    def _run(self) -> None:
+        """raftsql's driver fails over by itself. Other clients use the next node after an error."""
+        while not self._stop.is_set():
+            with closing(self._system.connect(self._endpoint)) as client:
+                while not self._stop.wait(THINK_SECONDS):
+                    if not self._call(client) and self._system.name != RAFTSQL:
+                        break
+            first, *others = self._endpoint.ports
+            self._endpoint = replace(self._endpoint, ports=(*others, first))
+
+    def _call(self, client: Client) -> bool:
+        start, error = time.monotonic(), ""
+        try:
+            self._operation(client)
+        except Exception as failure:  # Each client library has its own exception classes.
+            error = " ".join(repr(failure).split())[:200]
+        self.calls.append(_Call(start, time.monotonic(), error))
+        return not error
+
+    def has_succeeded_since(self, start: float) -> bool:
+        return any(call.start >= start and not call.error for call in self.calls)
+
+    def pause(self, start: float, end: float) -> float:
+        """Return the longest time between `start` and `end` without a successful operation."""
+        successes = [call.end for call in self.calls if not call.error and start < call.end < end]
+        return round(max(b - a for a, b in pairwise([start, *successes, end])), 2)
+
+    def errors(self, start: float) -> list[str]:
+        return [call.error for call in self.calls if call.error and call.end > start]
+
+
+def _transaction(client: Client) -> None:
+    client.execute("BEGIN")
+    try:
+        client.read(TABLE, 2)
+        client.update(TABLE, 2, [str(time.time())])
+        client.execute("COMMIT")
+    except Exception:
+        client.roll_back()
+        raise
+
+
+class Application:
+    """A reader, an autocommit writer and, for raftsql, a client with interactive transactions."""
+
+    def __init__(self, system: System, endpoint: Endpoint) -> None:
+        leader, *followers = endpoint.ports
+        endpoint = replace(endpoint, ports=(*followers, leader), timeout=PEER_TIMEOUT_SECONDS)
+        self._stop = threading.Event()
+
+        def start(operation: Callable[[Client], object]) -> _Worker:
+            return _Worker(system, endpoint, operation, self._stop)
+
+        self._reader = start(lambda client: client.read(TABLE, 1))
+        self._writer = start(lambda client: client.update(TABLE, 1, [str(time.time())]))
+        self._transactions = [start(_transaction)] if system.name == RAFTSQL else []
+        self._workers = [self._reader, self._writer, *self._transactions]
+
+    def is_served_since(self, start: float) -> bool:
+        """Return whether every client has completed an operation that began after `start`."""
+        return all(worker.has_succeeded_since(start) for worker in self._workers)
+
+    def close(self) -> None:
+        self._stop.set()
+        for worker in self._workers:
+            worker.thread.join()
+
+    def disruption(self, start: float, end: float) -> Disruption:
+        """Return what the clients saw between two times, and print their errors."""
+        for error in {error for worker in self._workers for error in worker.errors(start)}:
+            print(f"    A client saw {error}", flush=True)
+        writers = [self._writer, *self._transactions]
+        return Disruption(
+            seconds=round(end - start, 1),
+            read_pause=self._reader.pause(start, end),
+            write_pause=max(worker.pause(start, end) for worker in writers),
+            slow_until=round(_end_of_slowness(self._writer.calls, start, end) - start, 1),
+            errors=len(self._reader.errors(start) + self._writer.errors(start)),
+            lost_transactions=sum(len(worker.errors(start)) for worker in self._transactions),
+        )
+
+
+def _end_of_slowness(calls: Sequence[_Call], start: float, end: float) -> float:
+    """Return the time after which the median of any three consecutive calls was normal."""
+    recent = [call for call in calls if call.end > start and call.start < end]
+    for last in range(len(recent), 2, -1):
+        window = recent[last - 3 : last]
+        latencies = [SLOW_SECONDS if call.error else call.end - call.start for call in window]
+        if statistics.median(latencies) >= SLOW_SECONDS:
+            return min(end, window[-1].end)
+    return start if len(recent) > 2 else end

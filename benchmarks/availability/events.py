@@ -1,0 +1,190 @@
+"""The faults and routine operations, in the order in which they run and are published.
+
+Disk faults are injected with strace, which can delay the system calls of any program.
+"""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+
+from benchmarks import plan
+from benchmarks.availability.application import TABLE, Application
+from benchmarks.availability.operators import LONG_SECONDS, Operator
+from benchmarks.results import RAFTSQL, RQLITE, Cell
+from benchmarks.systems.base import wait_for
+
+DATABASE_MB = 1050
+SYNCS = "fsync,fdatasync"
+WRITES = f"{SYNCS},pwrite64"
+
+
+@dataclass(frozen=True)
+class Event:
+    name: str
+    title: str
+    run: Callable[[Site], None]
+    """Causes the event inside `Site.watch`, and leaves a healthy cluster."""
+    systems: Sequence[str] = plan.FAILOVER
+
+    @property
+    def scenario(self) -> str:
+        return f"availability-{self.name}"
+
+
+class Site:
+    """A cluster with a large database, and an application that can be watched."""
+
+    def __init__(self, operator: Operator, turn_seconds: float, shrink: int) -> None:
+        self.operator, self.cluster = operator, operator.cluster
+        self.turn_seconds, self.shrink = turn_seconds, shrink
+        self.is_loaded = False
+        self.started = 0.0
+        """The start of the current measurement. An event may move it forward."""
+        with closing(operator.connect()) as client:
+            client.create(TABLE)
+            client.load(TABLE.name, [(1, ""), (2, "")])
+
+    def run(self, event: Event, cell: Cell) -> None:
+        self.cell = cell
+        if event.run is not _bulk_load:
+            self.load()
+        event.run(self)
+
+    def load(self) -> None:
+        """Fill the large table, unless that has been done."""
+        if not self.is_loaded:
+            self.is_loaded = True
+            self.operator.load(plan.big_records(DATABASE_MB, self.shrink))
+
+    def nodes(self) -> list[int]:
+        """Wait until every node is ready, and return the leader followed by the other nodes."""
+        wait_for(self.cluster.find_leader, "all nodes to be ready", LONG_SECONDS, interval=0.2)
+        return [self.cluster.ports.index(port) for port in self.cluster.endpoint().ports]
+
+    def wait(self, turns: float) -> None:
+        time.sleep(turns * self.turn_seconds)
+
+    @contextmanager
+    def watch(self) -> Iterator[Application]:
+        """Run the application during a `with` block, and record in `cell` what it has seen."""
+        self.nodes()
+        with closing(Application(self.operator.system, self.cluster.endpoint())) as application:
+            wait_for(partial(application.is_served_since, 0), "the application to start")
+            self.started = time.monotonic()
+            yield application
+            self.wait(0.5)
+            self.cell.disruption = application.disruption(self.started, time.monotonic())
+            self.cell.values = [self.cell.disruption.write_pause]
+
+    @contextmanager
+    def counting_elections(self) -> Iterator[None]:
+        self.nodes()
+        term = self.operator.term()
+        yield
+        self.nodes()
+        self.cell.elections = self.operator.term() - term
+
+    def restart(self, node: int) -> None:
+        """Wait until a node's process has exited, and start it again."""
+        self.cluster.processes[node].wait(LONG_SECONDS)
+        self.cluster.start_node(node)
+        self.nodes()
+
+
+def _kill(site: Site) -> None:
+    leader = site.nodes()[0]
+    with site.watch():
+        site.cluster.processes[leader].kill()
+        site.wait(2)
+    site.restart(leader)
+
+
+def _freeze(site: Site) -> None:
+    process = site.cluster.processes[site.nodes()[0]]
+    with ExitStack() as healing, site.watch():
+        healing.callback(process.send_signal, signal.SIGCONT)
+        process.send_signal(signal.SIGSTOP)
+        site.wait(2)
+
+
+def _delay_disks(site: Site, *, which: slice, calls: str, seconds: float, turns: float) -> None:
+    """Delay system calls on the nodes that `which` selects from `Site.nodes`."""
+    pids = [site.cluster.processes[node].pid for node in site.nodes()[which]]
+    command = ["strace", "-qq", "-f", "-o/dev/null", f"-etrace={calls}"]
+    command.append(f"-einject={calls}:delay_enter={round(seconds * 1000)}ms")
+    with site.counting_elections(), ExitStack() as healing, site.watch():
+        tracers = [healing.enter_context(subprocess.Popen([*command, f"-p{pid}"])) for pid in pids]
+        for tracer in tracers:
+            healing.callback(tracer.terminate)
+        site.wait(turns)
+        if any(tracer.poll() is not None for tracer in tracers):
+            raise RuntimeError("strace could not attach to a node; it may need root")
+
+
+def _routine(operation: Callable[[Site], object]) -> Callable[[Site], None]:
+    def run(site: Site) -> None:
+        with site.counting_elections(), site.watch():
+            operation(site)
+
+    return run
+
+
+_bulk_load = _routine(Site.load)
+
+
+def _stop_after_long_write(site: Site) -> None:
+    """Writers wait for the write itself, so the measurement starts when it has finished."""
+    leader = site.nodes()[0]
+    with site.watch() as application:
+        site.operator.execute(f"CREATE INDEX long_write ON {plan.BIG_TABLE.name} (field0)")
+        site.cell.baseline_seconds = round(time.monotonic() - site.started, 1)
+        site.started = time.monotonic()
+        site.cluster.processes[leader].terminate()
+        site.cluster.processes[leader].wait(LONG_SECONDS)
+        with suppress(TimeoutError):
+            wait_for(partial(application.is_served_since, time.monotonic()), "a new leader")
+    site.restart(leader)
+    site.operator.execute("DROP INDEX long_write")
+
+
+def _rolling_restart(site: Site) -> None:
+    for node in site.nodes():
+        site.cluster.processes[node].terminate()
+        site.restart(node)
+
+
+def _back_up(site: Site) -> None:
+    path = site.cluster.directory / "backup.db"
+    site.operator.back_up(path)
+    path.unlink()
+
+
+_LEADER, _FOLLOWER, _ALL = slice(1), slice(1, 2), slice(None)
+_hang = partial(_delay_disks, calls=WRITES, seconds=LONG_SECONDS, turns=3)
+_slow = partial(_delay_disks, calls=SYNCS, seconds=1, turns=5)
+
+EVENTS = [
+    Event("load", "Loading the data", _bulk_load),
+    Event("kill", "The leader is killed", _kill),
+    Event("freeze", "The leader is frozen", _freeze),
+    Event("leader-hang", "The leader's disk hangs", partial(_hang, which=_LEADER)),
+    Event("leader-200ms", "The leader's syncs take 0.2 s",
+          partial(_slow, which=_LEADER, seconds=0.2)),
+    Event("leader-1s", "The leader's syncs take 1 s", partial(_slow, which=_LEADER)),
+    Event("follower-hang", "A follower's disk hangs", partial(_hang, which=_FOLLOWER, turns=2)),
+    Event("follower-1s", "A follower's syncs take 1 s", partial(_slow, which=_FOLLOWER, turns=2)),
+    Event("all-1s", "All nodes' syncs take 1 s", partial(_slow, which=_ALL)),
+    Event("restart", "A rolling restart", _routine(_rolling_restart)),
+    Event("backup", "A backup", _routine(_back_up)),
+    Event("stop", "The leader is stopped after `CREATE INDEX`", _stop_after_long_write,
+          (RAFTSQL, RQLITE)),
+    Event("vacuum", "`VACUUM`, or etcd's `defrag`", _routine(lambda site: site.operator.vacuum())),
+    # This event must be the last, because it leaves four nodes.
+    Event("join", "Adding a node", _routine(lambda site: site.operator.add_node())),
+]  # fmt: skip
