@@ -15,6 +15,7 @@ from __future__ import annotations
 from typing import Any
 
 from raftsql_common.frames import Begin, Consistency, Run
+from raftsql_common.tokens import ascii_upper
 from raftsql_driver.conninfo import Options
 from raftsql_driver.errors import Error, TransactionLost, sql_error
 from raftsql_driver.failover.retries import StatementResult
@@ -74,7 +75,7 @@ class ManagedTransactions(TransactionControl):
         if self.autocommit or (self.has_written and not self._savepoints):
             yield from super().savepoint(traits, sql, deadline)
             return
-        name, deferred = traits.argument.casefold(), self._savepoints
+        name, deferred = ascii_upper(traits.argument), self._savepoints
         if traits.control is Control.SAVEPOINT:
             deferred.append((name, sql))
             return
