@@ -7,6 +7,23 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
+class Impairment(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    IMPAIRMENT_NONE: _ClassVar[Impairment]
+    IMPAIRMENT_STUCK: _ClassVar[Impairment]
+    IMPAIRMENT_HUNG_DISK: _ClassVar[Impairment]
+    IMPAIRMENT_VACUUM: _ClassVar[Impairment]
+    IMPAIRMENT_SLOW_DISK: _ClassVar[Impairment]
+    IMPAIRMENT_BEHIND: _ClassVar[Impairment]
+    IMPAIRMENT_STOPPING: _ClassVar[Impairment]
+IMPAIRMENT_NONE: Impairment
+IMPAIRMENT_STUCK: Impairment
+IMPAIRMENT_HUNG_DISK: Impairment
+IMPAIRMENT_VACUUM: Impairment
+IMPAIRMENT_SLOW_DISK: Impairment
+IMPAIRMENT_BEHIND: Impairment
+IMPAIRMENT_STOPPING: Impairment
+
 class PeerHello(_message.Message):
     __slots__ = ("protocol", "cluster", "node", "identity", "fingerprint", "address", "target", "version", "clock_ms", "max_lease_ms", "max_cluster_version")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
@@ -136,28 +153,30 @@ class AppendEntriesRejected(_message.Message):
     def __init__(self, prev_log_index: _Optional[int] = ..., hint_index: _Optional[int] = ..., hint_term: _Optional[int] = ..., read_sequence: _Optional[int] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
-    __slots__ = ("leader_commit", "read_sequence")
+    __slots__ = ("leader_commit", "read_sequence", "disk_ms")
     LEADER_COMMIT_FIELD_NUMBER: _ClassVar[int]
     READ_SEQUENCE_FIELD_NUMBER: _ClassVar[int]
+    DISK_MS_FIELD_NUMBER: _ClassVar[int]
     leader_commit: int
     read_sequence: int
-    def __init__(self, leader_commit: _Optional[int] = ..., read_sequence: _Optional[int] = ...) -> None: ...
+    disk_ms: int
+    def __init__(self, leader_commit: _Optional[int] = ..., read_sequence: _Optional[int] = ..., disk_ms: _Optional[int] = ...) -> None: ...
 
 class HeartbeatResponse(_message.Message):
-    __slots__ = ("read_sequence", "applied_index", "is_behind", "low_on_disk", "is_stuck", "has_readers")
+    __slots__ = ("read_sequence", "applied_index", "impairment", "low_on_disk", "disk_ms", "has_readers")
     READ_SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
-    IS_BEHIND_FIELD_NUMBER: _ClassVar[int]
+    IMPAIRMENT_FIELD_NUMBER: _ClassVar[int]
     LOW_ON_DISK_FIELD_NUMBER: _ClassVar[int]
-    IS_STUCK_FIELD_NUMBER: _ClassVar[int]
+    DISK_MS_FIELD_NUMBER: _ClassVar[int]
     HAS_READERS_FIELD_NUMBER: _ClassVar[int]
     read_sequence: int
     applied_index: int
-    is_behind: bool
+    impairment: Impairment
     low_on_disk: bool
-    is_stuck: bool
+    disk_ms: int
     has_readers: bool
-    def __init__(self, read_sequence: _Optional[int] = ..., applied_index: _Optional[int] = ..., is_behind: bool = ..., low_on_disk: bool = ..., is_stuck: bool = ..., has_readers: bool = ...) -> None: ...
+    def __init__(self, read_sequence: _Optional[int] = ..., applied_index: _Optional[int] = ..., impairment: _Optional[_Union[Impairment, str]] = ..., low_on_disk: bool = ..., disk_ms: _Optional[int] = ..., has_readers: bool = ...) -> None: ...
 
 class RequestVote(_message.Message):
     __slots__ = ("last_log_index", "last_log_term", "pre_vote", "leadership_transfer")
@@ -388,6 +407,30 @@ class ChecksumResponse(_message.Message):
     problem: str
     corrupted: bool
     def __init__(self, checksum: _Optional[_Union[DatabaseChecksum, _Mapping]] = ..., problem: _Optional[str] = ..., corrupted: bool = ...) -> None: ...
+
+class VacuumRequest(_message.Message):
+    __slots__ = ("hello", "term", "index", "start")
+    HELLO_FIELD_NUMBER: _ClassVar[int]
+    TERM_FIELD_NUMBER: _ClassVar[int]
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    START_FIELD_NUMBER: _ClassVar[int]
+    hello: PeerHello
+    term: int
+    index: int
+    start: bool
+    def __init__(self, hello: _Optional[_Union[PeerHello, _Mapping]] = ..., term: _Optional[int] = ..., index: _Optional[int] = ..., start: bool = ...) -> None: ...
+
+class VacuumResponse(_message.Message):
+    __slots__ = ("state", "reason", "code", "problem")
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    CODE_FIELD_NUMBER: _ClassVar[int]
+    PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    state: str
+    reason: str
+    code: int
+    problem: str
+    def __init__(self, state: _Optional[str] = ..., reason: _Optional[str] = ..., code: _Optional[int] = ..., problem: _Optional[str] = ...) -> None: ...
 
 class RepairStatusRequest(_message.Message):
     __slots__ = ("hello", "elect")

@@ -84,6 +84,11 @@ class PeersStub(object):
                 request_serializer=raftsql__proto_dot_peers__pb2.EntryRequest.SerializeToString,
                 response_deserializer=raftsql__proto_dot_peers__pb2.SnapshotResponse.FromString,
                 _registered_method=True)
+        self.Vacuum = channel.unary_unary(
+                '/raftsql.v1.Peers/Vacuum',
+                request_serializer=raftsql__proto_dot_peers__pb2.VacuumRequest.SerializeToString,
+                response_deserializer=raftsql__proto_dot_peers__pb2.VacuumResponse.FromString,
+                _registered_method=True)
 
 
 class PeersServicer(object):
@@ -167,6 +172,13 @@ class PeersServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Vacuum(self, request, context):
+        """Returns how far the receiver is with a VACUUM, and optionally starts the receiver's turn.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_PeersServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -219,6 +231,11 @@ def add_PeersServicer_to_server(servicer, server):
                     servicer.Snapshot,
                     request_deserializer=raftsql__proto_dot_peers__pb2.EntryRequest.FromString,
                     response_serializer=raftsql__proto_dot_peers__pb2.SnapshotResponse.SerializeToString,
+            ),
+            'Vacuum': grpc.unary_unary_rpc_method_handler(
+                    servicer.Vacuum,
+                    request_deserializer=raftsql__proto_dot_peers__pb2.VacuumRequest.FromString,
+                    response_serializer=raftsql__proto_dot_peers__pb2.VacuumResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(

@@ -6,7 +6,7 @@ The core has its own message classes, so that it depends on no wire format.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, assert_never
+from typing import Any, assert_never, cast
 
 from raftsql.engine.files.checksum import Checksum, TableChecksum
 from raftsql.raft import membership
@@ -66,16 +66,18 @@ def _kind_of(message: PeerMessage) -> dict[str, Any]:
             return {"append_entries_rejected": rejected}
         case raft.Heartbeat():
             heartbeat = wire.Heartbeat(
-                leader_commit=message.commit, read_sequence=message.read_sequence
+                leader_commit=message.commit,
+                read_sequence=message.read_sequence,
+                disk_ms=message.disk_ms,
             )
             return {"heartbeat": heartbeat}
         case raft.HeartbeatResponse():
             response = wire.HeartbeatResponse(
                 read_sequence=message.read_sequence,
                 applied_index=message.applied,
-                is_behind=message.is_behind,
+                impairment=cast("wire.Impairment", message.impairment),
+                disk_ms=message.disk_ms,
                 low_on_disk=message.low_on_disk,
-                is_stuck=message.is_stuck,
                 has_readers=message.has_readers,
             )
             return {"heartbeat_response": response}
@@ -120,15 +122,16 @@ def decode_message(message: wire.RaftMessage) -> PeerMessage:
             hint = Position(body.hint_index, body.hint_term)
             return raft.AppendRejected(term, body.prev_log_index, hint, body.read_sequence)
         case "heartbeat":
-            return raft.Heartbeat(term, body.leader_commit, body.read_sequence)
+            return raft.Heartbeat(term, body.leader_commit, body.read_sequence, body.disk_ms)
         case "heartbeat_response":
             return raft.HeartbeatResponse(
                 term,
                 body.read_sequence,
                 body.applied_index,
-                body.is_behind,
+                # A later release may have more reasons, which also mean that the node can't serve.
+                _IMPAIRMENTS.get(body.impairment, raft.Impairment.BEHIND),
+                body.disk_ms,
                 body.low_on_disk,
-                body.is_stuck,
                 body.has_readers,
             )
         case "request_vote":
@@ -147,6 +150,8 @@ def decode_message(message: wire.RaftMessage) -> PeerMessage:
         case _:
             raise UnknownMessage(f"unknown kind of Raft message: {kind}")
 
+
+_IMPAIRMENTS = {impairment.value: impairment for impairment in raft.Impairment}
 
 _ENTRY_KINDS = {kind.value: kind for kind in raft.EntryKind}
 

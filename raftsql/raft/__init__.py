@@ -21,6 +21,9 @@ leadership with a quorum, or hold a lease, before it serves a read. See `read_in
 Membership changes. Nodes are added, promoted, demoted and removed one at a time, through entries
 in the log. See `membership.py`.
 
+Fitness. A node that can't serve clients, for example because its disk is slow, leaves the
+leadership to a node that can. See `fitness.py`.
+
 This package uses no clock, random number generator, disk, thread or network. The caller passes
 inputs to a `Node` (`node.py`) and carries out the work in the `Ready` that it returns (`ready.py`),
 as with etcd/raft. The simulator can therefore run the same code as production.

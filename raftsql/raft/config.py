@@ -33,12 +33,21 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     """
     max_drift_ms: int = 30
     """Maximum time that a voter's clock may gain on the leader's clock during one lease."""
-    disk_timeout_ms: int = 3_000
-    """Maximum duration of a journal write before the disk is considered stalled.
-
-    A node with a stalled disk neither leads nor campaigns. A stalled leader could not complete any
-    request, but its heartbeats would prevent the election of another node.
-    """
+    max_lag_ms: int = 400
+    """Maximum time to apply a committed entry before the node counts as behind."""
+    slow_save_ms: int = 100
+    """Minimum duration of a slow save. Shorter saves are never compared with other nodes' saves."""
+    slow_disk_window_ms: int = 3_000
+    """Time for which saves must be much slower than on the other nodes before the disk is slow."""
+    very_slow_save_ms: int = 1_200
+    """Duration of a single such save that marks the disk as slow, unless an election timeout is
+    longer."""
+    hung_save_ms: int = 5_000
+    """Duration of a save after which the disk counts as hung, whatever the other disks do."""
+    disk_recovery_ms: int = 10_000
+    """Time for which a slow disk must be normal before the node can serve again."""
+    probe_interval_ms: int = 100
+    """Time without a save after which a node that is busy, or has seen a slow save, probes."""
     down_stagger_ms: int = 40
     """Delay between the campaigns of successive voters after the leader's process has exited."""
     commit_notice_ms: int = 50
@@ -53,12 +62,6 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     """
     reader_memory_ms: int = 5_000
     """Time after a client's read for which a node expects further reads."""
-    max_backlog_entries: int = 1_000
-    """Maximum number of committed but unapplied entries before a node is considered lagging.
-
-    A lagging node delays its campaign and is not promoted to voter. A lagging leader would block
-    all clients until its backlog was applied.
-    """
     max_promote_rounds: int = 10
     """Number of catch-up rounds after which a slow learner is promoted anyway."""
     snapshot_timeout_ms: int = 30_000

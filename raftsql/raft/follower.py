@@ -51,12 +51,19 @@ class LogLost(AssertionError):
 class NonLeader:
     """Behavior shared by followers and candidates."""
 
-    __slots__ = ("node", "deadline")
+    __slots__ = ("node", "deadline", "others_disk_ms")
 
     def __init__(self, node: Node) -> None:
         self.node = node
         self.deadline = 0
         """The time of the next campaign."""
+        self.others_disk_ms: int | None = None
+        """The duration of the leader's saves, or None if no leader has reported it."""
+
+    @property
+    def due_index(self) -> int:
+        """The index that this node must apply before it can serve a linearizable read."""
+        return max(self.node.log.committed, self.node.leader_commit)
 
     def reset_timeouts(self) -> None:
         """Postpone the election after a process pause, to allow time to read buffered messages."""
@@ -123,12 +130,12 @@ class Follower(NonLeader):
 
     @property
     def _campaigns_at(self) -> int:
-        """The time of the next campaign, which is delayed while this node is lagging.
+        """The time of the next campaign, which is delayed while this node can't serve.
 
         The delay ends as soon as the node catches up. Under load, every node lags briefly when the
         leader fails, so a fixed delay would slow down every election.
         """
-        delay = self.node.config.election_timeout_ms if self.node.is_behind else 0
+        delay = self.node.config.election_timeout_ms if self.node.impairment else 0
         return self.deadline + delay
 
     def tick(self) -> None:
@@ -240,6 +247,7 @@ class Follower(NonLeader):
 
     def _on_append(self, source: NodeId, append: Append) -> None:
         node, log = self.node, self.node.log
+        node.leader_commit = append.commit
         if node.installing is not None:
             return  # The snapshot is about to replace the log.
         if append.prev.index < log.base.index:
@@ -286,6 +294,7 @@ class Follower(NonLeader):
             )
         if node.installing is None:
             node.commit(heartbeat.commit)
+        self.others_disk_ms = heartbeat.disk_ms
         if heartbeat.read_sequence > self.responded_sequence:
             # A heartbeat that only updates the commit index repeats an old sequence number.
             self.responded_sequence = heartbeat.read_sequence
@@ -293,9 +302,9 @@ class Follower(NonLeader):
                 node.term,
                 heartbeat.read_sequence,
                 node.log.applied,
-                node.is_behind,
+                node.impairment,
+                node.disk_ms,
                 node.low_on_disk,
-                node.is_stuck,
                 node.has_readers,
             )
             node.send_with_state(source, reply)

@@ -20,6 +20,9 @@ quorum, and the two exchange roles. No failure detection is involved.
 Heartbeats keep followers from starting elections, and the responses confirm that this node still
 leads. If no quorum responds for an election timeout, the leader steps down so that clients can find
 a new leader (CheckQuorum, thesis 6.2).
+
+A leader that can't serve clients (see `fitness.py`) hands over to a voter that can. If there is no
+such voter, it stays.
 """
 
 from __future__ import annotations
@@ -50,6 +53,7 @@ from raftsql.raft.messages import (
     EntryKind,
     Heartbeat,
     HeartbeatResponse,
+    Impairment,
     InstallSnapshot,
     Message,
     NodeId,
@@ -75,6 +79,8 @@ class Transfer(Struct):
 
     target: NodeId
     deadline: int
+    applied: int
+    """The index that the target must apply before it takes over."""
     sent: bool = False
 
 
@@ -84,8 +90,8 @@ class Leader:
     __slots__ = (
         "node", "progress", "sequences", "reads", "first_index", "heartbeat_at", "check_at",
         "notice_at", "quorum_seen_at", "transfer", "lease_ms", "lease_revoked", "priority_at",
-        "uncommitted", "uncommitted_bytes", "leaving", "broadcast_at", "spare_at", "_opened",
-        "_cached_append",
+        "hand_over_at", "uncommitted", "uncommitted_bytes", "leaving", "broadcast_at", "spare_at",
+        "_opened", "_cached_append",
     )  # fmt: skip
 
     def __init__(self, node: Node) -> None:
@@ -121,8 +127,10 @@ class Leader:
         """
         self.lease_revoked = False
         """Whether the lease is permanently invalid because TimeoutNow was sent in this term."""
+        self.hand_over_at = node.now
+        """The earliest time at which this leader hands over because it can't serve."""
         self.priority_at = node.now + 2 * node.config.election_timeout_ms
-        """The earliest time for a transfer to a voter with a higher priority or no backlog."""
+        """The earliest time for a transfer to a voter with a higher priority."""
         self.uncommitted: deque[tuple[int, int]] = deque()
         """The last index and the size in bytes of each uncommitted proposal."""
         self.uncommitted_bytes = 0
@@ -213,14 +221,14 @@ class Leader:
         A majority of `voters` must be responsive. Otherwise the change could be neither committed
         nor undone, and no leader could be elected.
 
-        At least one responsive voter must also be caught up. Lagging voters may be waiting for a
-        restore file that exists only on the node being removed.
+        At least one responsive voter must also be able to serve. Lagging voters may be waiting for
+        a restore file that exists only on the node being removed.
         """
         node = self.node
         responsive = [v for v in voters if v == node.id or self._is_responsive(self.progress[v])]
         if len(responsive) < majority(len(voters)):
             raise ProposalDropped(DropReason.TOO_FEW_VOTERS, node.id)
-        if all(node.is_behind if v == node.id else self.progress[v].is_behind for v in responsive):
+        if all((node if v == node.id else self.progress[v]).impairment for v in responsive):
             raise ProposalDropped(DropReason.NO_DATA, node.id)
 
     @property
@@ -232,6 +240,24 @@ class Leader:
             return False
         with_space = sum(self._is_responsive(peer) and not peer.low_on_disk for peer in peers)
         return with_space + (not self.node.low_on_disk) < majority(len(voters))
+
+    @property
+    def others_disk_ms(self) -> int | None:
+        """The time that a majority without this node takes for a save, or None if there is none."""
+        voters = self.node.membership.voters
+        peers = [self.progress[v] for v in voters if v != self.node.id]
+        durations = sorted([peer.disk_ms for peer in peers if self._is_responsive(peer)])
+        needed = majority(len(voters))
+        return durations[needed - 1] if len(durations) >= needed else None
+
+    @property
+    def due_index(self) -> int:
+        """The index that this node must apply before it can serve.
+
+        A leader executes its own entries before any other node does, so only earlier ones count.
+        """
+        log = self.node.log
+        return min(log.committed, log.stored, self.first_index)
 
     def _is_responsive(self, progress: Progress) -> bool:
         node = self.node
@@ -302,7 +328,7 @@ class Leader:
         peers = [(self.progress[v], v) for v in node.membership.voters if v != node.id]
         if peers:
             # Don't send the commit index first. The voter would then ignore this node as removed.
-            *_, best = max((not p.is_stuck, p.match, not p.is_behind, v) for p, v in peers)
+            *_, best = max((not p.is_stuck, p.match, not p.impairment, v) for p, v in peers)
             node.send(best, TimeoutNow(node.term))
         node.become_follower(node.term)
 
@@ -314,12 +340,13 @@ class Leader:
         quorum_seen_at = max(
             self.quorum_seen_at, self.sequences.confirmed_at or self.quorum_seen_at
         )
-        if node.now - quorum_seen_at > node.config.election_timeout_ms or node.disk_is_stalled:
+        if node.now - quorum_seen_at > node.config.election_timeout_ms:
             node.become_follower(node.term)
             return
         transfer = self.transfer
         if transfer is not None and node.now >= transfer.deadline:
-            self.transfer = None
+            self.transfer, node.handed_over_term = None, 0
+            self.hand_over_at = node.now + node.config.election_timeout_ms
             self.priority_at = node.now + 4 * node.config.election_timeout_ms
         if self.spare_at is not None and node.now >= self.spare_at:
             self.spare_at, node.has_ready = None, True
@@ -365,7 +392,7 @@ class Leader:
         node, progress = self.node, self.progress[peer]
         commit = min(node.log.committed, progress.match)
         progress.commit_sent = max(progress.commit_sent, commit)
-        node.send(peer, Heartbeat(node.term, commit, self.sequences.newest))
+        node.send(peer, Heartbeat(node.term, commit, self.sequences.newest, node.disk_ms))
 
     def _check_peers(self) -> None:
         config, now = self.node.config, self.node.now
@@ -378,31 +405,31 @@ class Leader:
                 progress.probe_from(self.node.log.base.index + 1)
                 self.node.has_ready = True
         self._promote_learners()
-        if self.node.is_stuck:
-            self._hand_over(min_applied=0)
-        elif self.node.log.applied < self._inherited and now >= self.priority_at:
-            # Clients can't be served until a slow entry is applied. A peer may be done with it.
-            self._hand_over(min_applied=self._inherited)
-        else:
+        if self.transfer is not None:
+            return
+        # A stopping node still serves, and its caller hands over after the open transactions.
+        if self.node.impairment in (Impairment.NONE, Impairment.STOPPING):
             self._prefer_priority()
+        elif now >= self.hand_over_at:
+            self._hand_over()
 
-    @property
-    def _inherited(self) -> int:
-        """The index of the last entry of earlier terms."""
-        return self.first_index - 1
-
-    def _hand_over(self, min_applied: int) -> None:
-        """Transfer leadership to the most up-to-date voter that is fit to lead, if there is one."""
+    def successors(self, applied: int) -> list[NodeId]:
+        """Return the voters that can serve and have applied the index `applied`, best first."""
+        members = self.node.membership.members
         fit = [
-            (progress.match, peer)
+            (members[peer].priority, progress.match, peer)
             for peer, progress in self.progress.items()
-            if self.node.membership.is_voter(peer)
+            if members[peer].voter
             and self._is_responsive(progress)
-            and not progress.is_behind
-            and progress.applied >= min_applied
+            and not progress.impairment
+            and progress.applied >= applied
         ]
-        if fit and self.transfer is None:
-            self.transfer_leadership(max(fit)[1])
+        return [peer for _, _, peer in sorted(fit, reverse=True)]
+
+    def _hand_over(self) -> None:
+        """Transfer leadership to a voter that has finished replaying the earlier terms, if any."""
+        if successors := self.successors(self.first_index - 1):
+            self.transfer_leadership(successors[0])
 
     def _promote_learners(self) -> None:
         node, last = self.node, self.node.log.last.index
@@ -418,23 +445,15 @@ class Leader:
                 return
 
     def _prefer_priority(self) -> None:
-        """Transfer leadership if a caught-up voter has a higher priority than this node."""
-        node = self.node
-        member_self = node.membership.members.get(node.id)
-        if member_self is None or node.now < self.priority_at or self.transfer is not None:
+        """Transfer leadership if a voter that can serve has a higher priority than this node."""
+        node, members = self.node, self.node.membership.members
+        if node.id not in members or node.now < self.priority_at or not self.committed_in_term:
             return
-        better = [
-            (node.membership.members[v].priority, v)
-            for v in node.membership.voters
-            if v != node.id
-            and node.membership.members[v].priority > member_self.priority
-            and self._keeps_up(self.progress[v])
-            and not self.progress[v].is_behind
-            and self.progress[v].applied >= self._inherited
-            and node.now - self.progress[v].heard_at < 3 * node.config.heartbeat_interval_ms
-        ]
-        if better and self.committed_in_term:
-            self.transfer_leadership(max(better)[1])
+        for peer in self.successors(self.first_index - 1):
+            is_preferred = members[peer].priority > members[node.id].priority
+            if is_preferred and self._keeps_up(self.progress[peer]):
+                self.transfer_leadership(peer)
+                return
 
     def _keeps_up(self, progress: Progress) -> bool:
         """Return whether a peer has stored the whole log or, if it is a spare, its last batch."""
@@ -448,7 +467,7 @@ class Leader:
     def transferring_to(self) -> NodeId:
         return NO_NODE if self.transfer is None else self.transfer.target
 
-    def transfer_leadership(self, target: NodeId) -> None:
+    def transfer_leadership(self, target: NodeId, applied: int = 0) -> None:
         """Start a leadership transfer to `target`.
 
         The leader stops accepting proposals, waits for `target` to catch up, and sends TimeoutNow.
@@ -462,7 +481,7 @@ class Leader:
         if self.progress[target].is_stuck:
             raise ProposalDropped(DropReason.STUCK, node.id)
         deadline = node.now + node.config.election_timeout_ms
-        self.transfer = Transfer(target, deadline)
+        self.transfer = Transfer(target, deadline, applied)
         self.progress[target].has_batch, node.has_ready = False, True
         self._continue_transfer(target)
 
@@ -477,8 +496,13 @@ class Leader:
         progress = self.progress[peer]
         if progress.is_stuck:
             self.transfer = None
-        elif progress.match == node.log.last.index and not (progress.is_behind or transfer.sent):
+        elif (
+            progress.match == node.log.last.index
+            and progress.applied >= transfer.applied
+            and not (progress.impairment or transfer.sent)
+        ):
             transfer.sent = self.lease_revoked = True
+            node.handed_over_term = node.term
             node.send(peer, TimeoutNow(node.term))
 
     # Reads.
@@ -656,8 +680,8 @@ class Leader:
                     self._on_accepted(source, progress, message)
             case HeartbeatResponse():
                 if progress is not None:
-                    progress.applied, progress.is_behind = message.applied, message.is_behind
-                    progress.low_on_disk, progress.is_stuck = message.low_on_disk, message.is_stuck
+                    progress.applied, progress.impairment = message.applied, message.impairment
+                    progress.disk_ms, progress.low_on_disk = message.disk_ms, message.low_on_disk
                     progress.has_readers = message.has_readers
                     self._record_response(progress, message.read_sequence)
                     self._on_heartbeat_response(source, progress)
@@ -759,8 +783,6 @@ class Leader:
     def peer_status(self) -> dict[NodeId, PeerStatus]:
         now = self.node.now
         return {
-            peer: PeerStatus(
-                p.match, p.next_index, p.state.name, now - p.heard_at, p.is_behind, p.is_stuck
-            )
+            peer: PeerStatus(p.match, p.next_index, p.state.name, now - p.heard_at, p.impairment)
             for peer, p in self.progress.items()
         }

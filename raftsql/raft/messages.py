@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from enum import IntEnum
+from typing import Final
 
 from msgspec import Struct
 
@@ -73,6 +74,39 @@ class SnapshotMeta(Struct, frozen=True):
     membership: bytes
 
 
+class Impairment(IntEnum):
+    """The first of these reasons why a node can't serve clients. See `fitness.py`."""
+
+    NONE = 0
+    STUCK = 1
+    HUNG_DISK = 2
+    VACUUM = 3
+    SLOW_DISK = 4
+    BEHIND = 5
+    STOPPING = 6
+
+    @property
+    def is_temporary(self) -> bool:
+        """Whether it makes sense to wait for the node."""
+        return self not in (Impairment.STUCK, Impairment.STOPPING)
+
+    @property
+    def description(self) -> str:
+        """The description that follows "the node" or "node 2" in a message."""
+        return _DESCRIPTIONS[self]
+
+
+_DESCRIPTIONS: Final = {
+    Impairment.NONE: "can serve",
+    Impairment.STUCK: "is waiting for a repair",
+    Impairment.HUNG_DISK: "has a disk that is not responding",
+    Impairment.VACUUM: "is running VACUUM",
+    Impairment.SLOW_DISK: "has a disk that is much slower than the other nodes' disks",
+    Impairment.BEHIND: "is still applying earlier writes",
+    Impairment.STOPPING: "is stopping",
+}
+
+
 class Append(Struct, frozen=True):
     """A request to append entries after `prev` (AppendEntries, Raft 5.3).
 
@@ -112,6 +146,8 @@ class Heartbeat(Struct, frozen=True, gc=False):
     term: int
     commit: int
     read_sequence: int
+    disk_ms: int = 0
+    """The time that the leader's disk currently takes for a save."""
 
 
 class HeartbeatResponse(Struct, frozen=True, gc=False):
@@ -121,11 +157,10 @@ class HeartbeatResponse(Struct, frozen=True, gc=False):
     read_sequence: int
     applied: int = 0
     """The follower's applied index."""
-    is_behind: bool = False
-    """Whether the follower is unfit to lead, for example because it is lagging or shutting down."""
+    impairment: Impairment = Impairment.NONE
+    disk_ms: int = 0
+    """The time that the follower's disk currently takes for a save."""
     low_on_disk: bool = False
-    is_stuck: bool = False
-    """Whether the follower can't apply entries until it is repaired."""
     has_readers: bool = False
     """Whether clients read from the follower, so that it needs new entries without delay."""
 

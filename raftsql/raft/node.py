@@ -22,6 +22,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from raftsql.raft.config import Config
+from raftsql.raft.fitness import DiskMonitor, LagMonitor
 from raftsql.raft.follower import Candidate, Follower
 from raftsql.raft.leader import Leader
 from raftsql.raft.log import Log
@@ -35,6 +36,7 @@ from raftsql.raft.messages import (
     HardState,
     Heartbeat,
     HeartbeatResponse,
+    Impairment,
     InstallSnapshot,
     Message,
     NodeId,
@@ -82,6 +84,8 @@ class Node:
     A candidate can't get the vote of a stuck node whose log is more up to date. The stuck node must
     then lead for long enough to replicate that log. A repair can also need a leader.
     """
+    is_vacuuming = False
+    """Whether the state machine is being compacted, and applies no entries meanwhile."""
     low_on_disk = False
     """Whether this node's disk is almost full."""
     awaits_file = False
@@ -134,6 +138,12 @@ class Node:
         """
         self.down_leader = NO_NODE
         """The ID of the leader if its process is known to have exited, or `NO_NODE`."""
+        self.leader_commit = 0
+        """The commit index in the latest append, which may be far beyond this node's log."""
+        self.handed_over_term = 0
+        """The term in which this leader has told a successor to take over, unless that failed."""
+        self.disk = DiskMonitor(config, now)
+        self.lag = LagMonitor(config, is_restarted=self.log.last.index > 1)
         self.max_leases: dict[NodeId, int] = {}
         """The maximum lease duration in milliseconds that each peer honors, by node ID."""
         self.installing: SnapshotMeta | None = None
@@ -294,9 +304,16 @@ class Node:
         """Propose a membership change, or raise `ProposalDropped` or `InvalidMembershipChange`."""
         return self._leading().change(change)
 
-    def transfer_leadership(self, target: NodeId) -> None:
-        """Start a leadership transfer to a voter, replacing any transfer in progress."""
-        self._leading().transfer_leadership(target)
+    def successors(self, *, applied: int) -> list[NodeId]:
+        """On the leader, return the voters that can serve and have applied an index, best first."""
+        return self.role.successors(applied) if isinstance(self.role, Leader) else []
+
+    def transfer_leadership(self, target: NodeId, *, applied: int = 0) -> None:
+        """Start a leadership transfer to a voter, replacing any transfer in progress.
+
+        The voter takes over once it has stored the whole log, and has applied the index `applied`.
+        """
+        self._leading().transfer_leadership(target, applied)
 
     def step_down(self) -> None:
         """Step down if this node is the leader, without waiting for a successor to catch up."""
@@ -327,11 +344,12 @@ class Node:
         """Whether `expect_readers` was called in the last `Config.reader_memory_ms`."""
         return self.now < self._readers_until
 
-    def saved(self, number: int) -> list[Envelope]:
-        """Record that the saves up to `number` are durable.
+    def saved(self, number: int, duration_ms: int = 0) -> list[Envelope]:
+        """Record that the saves up to `number` are durable, and how long the disk took.
 
         Return the messages that were waiting for those saves.
         """
+        self.disk.last_ms, self.disk.saved_at = duration_ms, self.now
         stored = self.saves.finish(number)
         if stored > self.log.stored:
             self.log.stored = stored
@@ -346,12 +364,11 @@ class Node:
     def applied(self, index: int) -> None:
         """Record that the state machine has applied everything up to `index`."""
         assert index <= self.applying_index, f"entry {index} was not returned in Ready.committed"
-        log, config = self.log, self.config
-        if index <= log.applied:
+        if index <= self.log.applied:
             return
-        if log.committed - log.applied > config.max_backlog_entries:
+        if self.lag.is_behind:
             self.tick_at = self.now  # Catching up may bring the election deadline forward.
-        log.applied = index
+        self.log.applied = index
 
     def apply_again(self, *, after: int) -> None:
         """Make `ready` return committed entries again, because the state machine was replaced.
@@ -388,6 +405,28 @@ class Node:
         """
         self.installing = self.to_install = None
         self.has_ready = True
+
+    def check_fitness(self, now: int, *, is_busy: bool = False) -> None:
+        """Update `impairment`. The caller must call this method periodically.
+
+        `is_busy` means that the caller is using the disk for other work. A disk can hang in that
+        work while there is nothing to save, so a busy node tests its disk with probes.
+        """
+        self.now = now = max(self.now, now)
+        config, disk, saves = self.config, self.disk, self.saves
+        others_ms = self.role.others_disk_ms
+        if self.lag.has_begun or self.leader != NO_NODE:  # Only a leader knows what is due.
+            self.lag.check(now, applied=self.log.applied, due=self.role.due_index)
+        disk.check(now, saving_ms=saves.age_ms(now), others_ms=others_ms, is_busy=is_busy)
+        # If the leader's disk is slow, the leader needs a current figure to compare it with.
+        leader_ms = 0 if isinstance(self.role, Leader) else others_ms or 0
+        saw_slow_save = max(disk.last_ms, leader_ms) >= config.slow_save_ms
+        needs_probe = is_busy or disk.is_slow or saw_slow_save
+        is_idle = saves.pending_save <= saves.done
+        if needs_probe and is_idle and now - disk.saved_at >= config.probe_interval_ms:
+            saves.probe()
+            self.has_ready = True
+        self.tick_at = min(self.tick_at, self.role.wake_at())  # A fit node campaigns sooner.
 
     def limit_memory(self) -> None:
         """Limit the memory used by the log. The caller must call this method periodically.
@@ -567,21 +606,33 @@ class Node:
         has the latest entries, no other node can win the election (thesis 4.2.2).
         """
         voter = any(m.is_voter(self.id) for m in self.history.since(self.log.committed))
-        able = self.installing is None and not self.disk_is_stalled
+        able = self.installing is None and not self._disk_hangs
         return voter and able and not self.removed and (self.is_needed or not self.is_stuck)
 
     @property
-    def is_behind(self) -> bool:
-        """Whether this node is unfit to lead: shutting down, lagging or unable to apply entries."""
-        if self.is_leaving or self.awaits_file or self.is_stuck:
-            return True
-        return self.log.committed - self.log.applied > self.config.max_backlog_entries
+    def impairment(self) -> Impairment:
+        """The reason why this node can't serve clients now, which is false if it can."""
+        if self.is_stuck:
+            return Impairment.STUCK
+        if self._disk_hangs:
+            return Impairment.HUNG_DISK
+        if self.is_vacuuming:
+            return Impairment.VACUUM
+        if self.disk.is_slow:
+            return Impairment.SLOW_DISK
+        is_late = self.lag.is_behind and self.log.applied < self.role.due_index
+        if is_late or self.awaits_file or self.installing is not None:
+            return Impairment.BEHIND
+        return Impairment.STOPPING if self.is_leaving else Impairment.NONE
 
     @property
-    def disk_is_stalled(self) -> bool:
-        """Whether a save has been in flight for longer than `Config.disk_timeout_ms`."""
-        begun_at = self.saves.begun_at
-        return begun_at is not None and self.now - begun_at > self.config.disk_timeout_ms
+    def disk_ms(self) -> int:
+        """The time that this node's disk currently takes for a save."""
+        return max(self.disk.last_ms, self.saves.age_ms(self.now))
+
+    @property
+    def _disk_hangs(self) -> bool:
+        return self.saves.age_ms(self.now) > self.config.hung_save_ms
 
     # Vote requests, which are handled the same way in every role.
 

@@ -21,6 +21,7 @@ from typing import ClassVar
 from msgspec import Struct, field
 
 from raftsql.raft.config import Config
+from raftsql.raft.messages import Impairment
 
 
 class StateProbe(Struct):
@@ -83,8 +84,8 @@ class Progress(Struct):
     append was in flight.
     """
     state: StateProbe | StateReplicate | StateSnapshot = field(default_factory=StateProbe)
-    is_behind: bool = False
-    is_stuck: bool = False
+    impairment: Impairment = Impairment.NONE
+    disk_ms: int = 0
     low_on_disk: bool = False
     has_readers: bool = False
     is_spare: bool = False
@@ -92,6 +93,10 @@ class Progress(Struct):
     has_batch: bool = False
     """Whether the peer, as a spare, was sent the whole log in the current `spare_interval_ms`."""
     catch_up: CatchUp | None = None
+
+    @property
+    def is_stuck(self) -> bool:
+        return self.impairment is Impairment.STUCK
 
     @property
     def is_deferred(self) -> bool:
@@ -146,7 +151,7 @@ class Progress(Struct):
 
         If the learner finished its round too slowly, start another round that ends at `last`.
         """
-        if isinstance(self.state, StateSnapshot) or self.match == 0 or self.is_behind:
+        if isinstance(self.state, StateSnapshot) or self.match == 0 or self.impairment:
             return False
         catch_up = self.catch_up
         if catch_up is None:

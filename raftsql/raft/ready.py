@@ -14,6 +14,8 @@ long as `node.has_ready` is set. It processes each `Ready` in this order:
 The caller may take the next `Ready` before this work has finished. Any input that creates work sets
 `has_ready`. `ready()` clears it unless work remains, for example because the caller passed
 `take_save=False` or `take_committed=False`.
+
+The caller also calls `check_fitness` and `limit_memory` about ten times per second.
 """
 
 from __future__ import annotations
@@ -25,7 +27,15 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from raftsql.raft.membership import Membership
-from raftsql.raft.messages import Entry, Envelope, HardState, NodeId, Position, SnapshotMeta
+from raftsql.raft.messages import (
+    Entry,
+    Envelope,
+    HardState,
+    Impairment,
+    NodeId,
+    Position,
+    SnapshotMeta,
+)
 
 
 class Save(Struct, frozen=True):
@@ -33,6 +43,8 @@ class Save(Struct, frozen=True):
 
     If `reset` is set, the caller first empties the journal and makes `reset` the journal's base.
     The entries replace any stored entries at or after the first entry's index.
+
+    A save that contains nothing is a probe. The caller writes and syncs anything, to time the disk.
     """
 
     number: int
@@ -104,7 +116,7 @@ class DropReason(StrEnum):
     CHANGE_PENDING = "another membership change is not committed yet"
     TERM_NOT_COMMITTED = "the leader has not committed an entry of its own term yet"
     TOO_FEW_VOTERS = "too few of the remaining voters are reachable to elect a leader"
-    NO_DATA = "none of the remaining voters has caught up; try again later"
+    NO_DATA = "none of the remaining voters can serve yet; try again later"
     NOT_A_VOTER = "the target is not a voter of this cluster"
     STUCK = "the target is waiting for a repair"
     NO_LEADER = "no leader is known"
@@ -124,8 +136,11 @@ class PeerStatus(NamedTuple):
     next_index: int
     state: str
     last_contact_ms: int
-    is_behind: bool
-    is_stuck: bool
+    impairment: Impairment
+
+    @property
+    def is_stuck(self) -> bool:
+        return self.impairment is Impairment.STUCK
 
 
 class Status(Struct, frozen=True):

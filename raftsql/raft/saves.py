@@ -54,6 +54,10 @@ class PendingSaves:
     def state_changed(self) -> None:
         self.state_in = self.pending_save = self.issued + 1
 
+    def probe(self) -> None:
+        """Request a save, even if there is nothing to save."""
+        self.pending_save = self.issued + 1
+
     def truncated(self, first: int) -> None:
         """Record that the entries from index `first` on were truncated.
 
@@ -107,10 +111,9 @@ class PendingSaves:
         """Whether the journal has been durably reset to the latest installed snapshot."""
         return self._reset_in <= self.done
 
-    @property
-    def begun_at(self) -> int | None:
-        """The start time of the oldest save in flight, or None."""
-        return self._begun[0][1] if self._begun else None
+    def age_ms(self, now: int) -> int:
+        """Return the age of the oldest save in flight, or 0."""
+        return now - self._begun[0][1] if self._begun else 0
 
 
 class MessageQueue:

@@ -20,6 +20,8 @@ VALUES = {
         ("term", "match", "read_sequence", "prev_index", "commit", "round", "index", "applied"),
         NUMBERS,
     ),
+    "disk_ms": NUMBERS,
+    "impairment": st.sampled_from(m.Impairment),
     **dict.fromkeys(("hint", "last"), POSITIONS),
     **dict.fromkeys(
         (
@@ -27,9 +29,7 @@ VALUES = {
             "forced",
             "granted",
             "lease",
-            "is_behind",
             "low_on_disk",
-            "is_stuck",
             "has_readers",
         ),
         st.booleans(),

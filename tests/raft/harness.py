@@ -32,6 +32,8 @@ from tests.raft.state_machine import Machine
 CLUSTER = 7
 MAX_ROUNDS = 2000
 """Maximum number of delivery rounds or ticks before a helper gives up."""
+CHECK_MS = 100
+"""The interval at which a node checks whether it can serve, as in production."""
 
 
 def voters(*nodes: NodeId, learners: Iterable[NodeId] = (), **priority: int) -> Membership:
@@ -177,6 +179,8 @@ class Cluster:
             for replica in self.replicas.values():
                 replica.now += step
             for replica in awake:
+                if replica.node and self.now // CHECK_MS > (self.now - step) // CHECK_MS:
+                    self.do(replica.id, lambda raft, r=replica: raft.check_fitness(r.now))  # type: ignore[misc]
                 if replica.node and replica.now >= replica.node.tick_at:
                     self.do(replica.id, lambda raft, r=replica: raft.tick(r.now))  # type: ignore[misc]
 

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from raftsql.raft.membership import Membership
-from raftsql.raft.messages import Entry, EntryKind, Message, Position, VoteRequest
+from raftsql.raft.messages import Entry, EntryKind, Impairment, Message, Position, VoteRequest
+from raftsql.raft.node import Node
 from tests.raft.harness import Cluster
 from tests.raft.network import Pattern
 
@@ -61,3 +64,8 @@ def leading(*nodes: int) -> Cluster:
 def vote_request(term: int, index: int, last_term: int) -> VoteRequest:
     """Return a vote request from a candidate whose log ends at (`index`, `last_term`)."""
     return VoteRequest(term, Position(index, last_term), pre=False, forced=False)
+
+
+def behind_if(condition: Callable[[Node], bool]) -> property:
+    """Return a replacement for `Node.impairment` under which the matching nodes are behind."""
+    return property(lambda node: Impairment.BEHIND if condition(node) else Impairment.NONE)

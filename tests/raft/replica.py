@@ -144,7 +144,8 @@ class Replica:
 
     def sync(self, node: Node) -> None:
         """Complete the oldest pending write."""
-        self._send(node.saved(self.disk.sync()))
+        duration_ms = node.saves.age_ms(self.now)
+        self._send(node.saved(self.disk.sync(), duration_ms))
 
     def sync_all(self, node: Node) -> None:
         """Complete all pending writes."""

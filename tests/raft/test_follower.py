@@ -19,7 +19,15 @@ from raftsql.raft.messages import (
 from raftsql.raft.node import Node
 from raftsql.raft.ready import RoleName
 from tests.raft.harness import Cluster, voters
-from tests.raft.helpers import bootstrapped, commands, follower, leading, responses, vote_request
+from tests.raft.helpers import (
+    behind_if,
+    bootstrapped,
+    commands,
+    follower,
+    leading,
+    responses,
+    vote_request,
+)
 
 
 def deadline(cluster: Cluster, node: int) -> int:
@@ -43,7 +51,7 @@ def test_learner_priority_is_ignored() -> None:
 
 
 def test_lagging_follower_delays_campaign(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Node, "is_behind", property(lambda node: node.id == 2))
+    monkeypatch.setattr(Node, "impairment", behind_if(lambda node: node.id == 2))
     cluster = bootstrapped(voters(1, 2, 3))
     assert [deadline(cluster, node) for node in (1, 2, 3)] == [
         750 + 50,
@@ -65,7 +73,7 @@ def test_campaign_delay_ends_after_catching_up(
     A follower must campaign as soon as it has caught up.
     """
     behind = {2, 3}
-    monkeypatch.setattr(Node, "is_behind", property(lambda node: node.id in behind))
+    monkeypatch.setattr(Node, "impairment", behind_if(lambda node: node.id in behind))
     cluster = leading(1, 2, 3)
     cluster.crash(1)
     for node in (2, 3):

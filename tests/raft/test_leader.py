@@ -22,7 +22,7 @@ from raftsql.raft.messages import (
 from raftsql.raft.node import Node
 from raftsql.raft.ready import DropReason, ProposalDropped, Proposed, RoleName
 from tests.raft.harness import CLUSTER, Cluster, voters
-from tests.raft.helpers import leading, responses
+from tests.raft.helpers import behind_if, leading, responses
 from tests.raft.network import Pattern
 
 
@@ -360,7 +360,7 @@ def test_rejects_removing_last_caught_up_voter() -> None:
     cluster.advance(heartbeat_interval_ms, stabilize=True)
     cluster.do(1, lambda node: node.change(RemoveMember(2)))
     cluster.advance(heartbeat_interval_ms, stabilize=True)
-    with pytest.raises(ProposalDropped, match="caught up"):
+    with pytest.raises(ProposalDropped, match="can serve"):
         cluster[1].change(RemoveMember(1))
     cluster[3].awaits_file = False
     cluster.advance(heartbeat_interval_ms, stabilize=True)
@@ -376,7 +376,7 @@ def test_lagging_node_is_neither_promoted_nor_made_leader(
     cluster = leading(1, 2)
     cluster.start(3, log=())
     with monkeypatch.context() as patched:
-        patched.setattr(Node, "is_behind", property(lambda node: node.id != 1))
+        patched.setattr(Node, "impairment", behind_if(lambda node: node.id != 1))
         cluster.do(1, lambda node: node.change(AddMember(3, "n3:1", "d3")))
         cluster.advance(5000, stabilize=True)
         cluster.do(1, lambda node: node.transfer_leadership(2))
@@ -398,7 +398,7 @@ def test_transfer_continues_when_target_catches_up(
     """
     cluster = leading(1, 2, 3)
     behind = {2}
-    monkeypatch.setattr(Node, "is_behind", property(lambda node: node.id in behind))
+    monkeypatch.setattr(Node, "impairment", behind_if(lambda node: node.id in behind))
     cluster.advance(2 * cluster[1].config.heartbeat_interval_ms, stabilize=True)
     cluster.do(1, lambda node: node.transfer_leadership(2))
     cluster.advance(2 * cluster[1].config.heartbeat_interval_ms, stabilize=True)

@@ -18,6 +18,7 @@ from raftsql.raft.messages import (
     HardState,
     Heartbeat,
     HeartbeatResponse,
+    Impairment,
     InstallSnapshot,
     Message,
     Position,
@@ -159,18 +160,20 @@ def test_heartbeat_response_does_not_wait_for_entries() -> None:
 
 
 def test_heartbeat_response_reports_apply_backlog() -> None:
-    raft = make_node(1, max_backlog_entries=2)
+    raft = make_node(1)
     ready = receive(
         raft, Append(1, Position(1, 1), commands((2, 1), (3, 1), (4, 1)), 4, read_sequence=0)
     )
-    behind = HeartbeatResponse(1, 9, is_behind=True)
+    raft.check_fitness(raft.now)
+    raft.check_fitness(raft.now + raft.config.max_lag_ms + 1)
+    behind = HeartbeatResponse(1, 9, impairment=Impairment.BEHIND, disk_ms=401)
     assert behind in messages(receive(raft, Heartbeat(1, 4, read_sequence=9)))
     assert ready.save
     raft.saved(ready.save.number)
     raft.ready()
-    raft.applied(2)
+    raft.applied(4)
     assert messages(receive(raft, Heartbeat(1, 4, read_sequence=10))) == [
-        HeartbeatResponse(1, 10, applied=2)
+        HeartbeatResponse(1, 10, applied=4)
     ]
 
 

@@ -102,15 +102,15 @@ def test_next_save_resets_journal_after_snapshot() -> None:
 
 def test_tracks_start_time_of_oldest_save() -> None:
     harness = Harness()
-    assert harness.saves.begun_at is None
+    assert harness.saves.age_ms(500) == 0
     for now, index in ((100, 1), (200, 2)):
         harness.append(1, index)
         harness.taken(now=now)
-    assert harness.saves.begun_at == 100
+    assert harness.saves.age_ms(500) == 400
     harness.saves.finish(1)
-    assert harness.saves.begun_at == 200
+    assert harness.saves.age_ms(500) == 300
     harness.saves.finish(2)
-    assert harness.saves.begun_at is None
+    assert harness.saves.age_ms(500) == 0
 
 
 def test_rejects_finishing_unissued_save() -> None:

@@ -1,0 +1,99 @@
+"""Whether a node can serve clients: its disk responds, and it is not far behind in time.
+
+A log position doesn't answer that question. One entry can take a minute to apply, and a leader
+whose disk hangs still commits entries and sends heartbeats. Each node therefore measures times, and
+derives one verdict from them, `Node.impairment`, which it reports in its heartbeat responses.
+
+The verdict decides who leads (`Leader.successors`), when a node campaigns, whether a follower
+forwards reads, and whether the node is ready. Safety never depends on it.
+
+A disk is slow only in comparison, because a handover gains nothing if all disks are slow. A
+follower compares its saves with the leader's. A leader compares its saves with those of the
+majority that would commit entries without it.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftsql.raft.config import Config
+
+SLOW_DISK_RATIO: Final = 4
+"""The factor by which a slow disk's saves take longer than the other nodes' saves."""
+
+
+class LagMonitor:
+    """Measures how long committed entries take to be applied.
+
+    A round begins with a look at the commit index, and ends when that index is applied. A node that
+    was restarted counts as behind until it has finished a round in time.
+    """
+
+    __slots__ = ("is_behind", "has_begun", "_max_ms", "_target", "_since")
+
+    def __init__(self, config: Config, *, is_restarted: bool) -> None:
+        self.is_behind = is_restarted
+        """Whether the current round, or the previous one, has taken too long."""
+        self.has_begun = not is_restarted
+        self._max_ms = config.max_lag_ms
+        self._target = 0
+        self._since = 0
+
+    def check(self, now: int, *, applied: int, due: int) -> None:
+        """Update the verdict. `due` is the index that the node must apply before it can serve."""
+        is_late = not self.has_begun or now - self._since > self._max_ms
+        if applied >= min(self._target, due):
+            if applied >= due or not is_late:
+                self.is_behind = False
+            self._target, self._since, self.has_begun = due, now, True
+        elif is_late:
+            self.is_behind = True
+
+
+class DiskMonitor:
+    """Decides whether this node's disk is slow, from the durations of its saves."""
+
+    __slots__ = (
+        "is_slow", "last_ms", "saved_at", "_config", "_others_ms", "_slow_ms", "_normal_ms", "_now",
+    )  # fmt: skip
+
+    def __init__(self, config: Config, now: int) -> None:
+        self.is_slow = False
+        self.last_ms = 0
+        """The duration of the latest finished save."""
+        self.saved_at = now
+        self._config = config
+        self._others_ms = 0
+        """The other nodes' figure. It falls gradually, because disks that stall together don't
+        recover in the same instant."""
+        self._slow_ms = self._normal_ms = 0
+        """The time for which the saves have been slow, or normal, without interruption."""
+        self._now = now
+
+    def check(self, now: int, *, saving_ms: int, others_ms: int | None, is_busy: bool) -> None:
+        """Update the verdict.
+
+        Args:
+            saving_ms: The age of the save in flight, or 0.
+            others_ms: The duration of the other nodes' saves, or None if that is unknown.
+            is_busy: Whether the node's own work, such as a backup, may be slowing its disk.
+        """
+        config, elapsed, self._now = self._config, now - self._now, now
+        very_slow_ms = max(config.very_slow_save_ms, config.election_timeout_ms)
+        own_ms = max(self.last_ms, saving_ms)
+        if elapsed > very_slow_ms // 2:
+            return  # The whole process was paused, which says nothing about the disk.
+        if others_ms is None and own_ms >= config.slow_save_ms:
+            return
+        self._others_ms = max(others_ms or 0, min(self._others_ms, very_slow_ms) - elapsed)
+        limit_ms = max(config.slow_save_ms, SLOW_DISK_RATIO * self._others_ms)
+        if saving_ms >= max(very_slow_ms, limit_ms):
+            self.is_slow = True
+        if own_ms < limit_ms:
+            self._slow_ms, self._normal_ms = 0, self._normal_ms + elapsed
+            if self._normal_ms >= config.disk_recovery_ms:
+                self.is_slow = False
+        else:
+            self._slow_ms, self._normal_ms = self._slow_ms + (0 if is_busy else elapsed), 0
+            if self._slow_ms >= config.slow_disk_window_ms:
+                self.is_slow = True

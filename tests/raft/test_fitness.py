@@ -1,0 +1,145 @@
+"""A node that can't serve leaves the leadership to one that can, without flapping."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftsql.raft.config import Config
+from raftsql.raft.fitness import DiskMonitor, LagMonitor
+from raftsql.raft.messages import Impairment, NodeId
+from raftsql.raft.ready import ProposalDropped
+from tests.raft.harness import Cluster, voters
+from tests.raft.helpers import bootstrapped, leading
+
+STEP_MS = 25
+HUNG_MS = 10**9
+CONFIG = Config(node=1, cluster=7)
+
+
+def run(cluster: Cluster, ms: int, disks: dict[NodeId, int], *, writes: bool = True) -> None:
+    """Let time pass while a client writes. `disks` has the duration of each slow disk's saves."""
+    for node in cluster.replicas:
+        (cluster.pause_disk if node in disks else cluster.resume_disk)(node)
+    for _ in range(ms // STEP_MS):
+        leader = cluster.leader and cluster[cluster.leader]
+        if writes and leader and leader.log.applied == leader.log.last.index:
+            try:
+                cluster.propose(leader.id, "x")
+            except ProposalDropped:
+                assert leader.status().transferring_to
+        cluster.advance(STEP_MS, stabilize=True)
+        for node, duration_ms in disks.items():
+            replica = cluster.replicas[node]
+            if replica.disk.writing and cluster[node].saves.age_ms(replica.now) >= duration_ms:
+                cluster.do(node, replica.sync_all)
+
+
+@pytest.mark.parametrize(("disk_ms", "within_ms"), [(HUNG_MS, 1_500), (1_000, 4_000), (200, 4_000)])
+def test_leader_with_sick_disk_hands_over(disk_ms: int, within_ms: int) -> None:
+    cluster = leading(1, 2, 3)
+    run(cluster, within_ms, {1: disk_ms})
+    assert cluster.leader in (2, 3)
+    assert cluster[1].impairment is Impairment.SLOW_DISK
+
+
+@pytest.mark.parametrize("disk_ms", [200, 1_000, 3_000])
+def test_leader_stays_if_all_disks_are_slow(disk_ms: int) -> None:
+    cluster = leading(1, 2, 3)
+    term = cluster[1].term
+    run(cluster, 8_000, dict.fromkeys((1, 2, 3), disk_ms))
+    run(cluster, 2_000, {})
+    assert (cluster.leader, cluster[1].term) == (1, term)
+
+
+def test_leader_stays_if_every_majority_needs_a_slow_disk() -> None:
+    cluster = leading(1, 2, 3)
+    run(cluster, 6_000, {1: 500, 2: 500})
+    assert cluster.leader == 1
+
+
+@pytest.mark.parametrize(("hung", "hands_over"), [([1], True), ([1, 2, 3], False)])
+def test_busy_leader_finds_hang_with_a_probe(hung: list[NodeId], hands_over: bool) -> None:
+    """The followers have nothing to save either, so their figures need probes too."""
+    cluster = leading(1, 2, 3)
+    disks = dict.fromkeys(hung, HUNG_MS)
+    run(cluster, 2_000, disks, writes=False)
+    assert cluster.leader == 1
+    cluster.do(1, lambda node: node.check_fitness(node.now, is_busy=True))
+    run(cluster, 1_500, disks, writes=False)
+    assert (cluster.leader != 1) == hands_over
+
+
+@pytest.mark.slow
+def test_preferred_node_leads_again_only_after_its_disk_has_recovered() -> None:
+    cluster = bootstrapped(voters(1, 2, 3, n1=5))
+    cluster.elect(1)
+    term = cluster[1].term
+    run(cluster, 5_000, {1: 200})
+    run(cluster, 3 * CONFIG.disk_recovery_ms, {1: 200}, writes=False)
+    assert cluster[1].term == term + 1
+    run(cluster, CONFIG.disk_recovery_ms + 1_000, {}, writes=False)
+    assert (cluster.leader, cluster[1].term) == (1, term + 2)
+
+
+def test_follower_with_hung_disk_cannot_serve_or_take_over() -> None:
+    cluster = leading(1, 2, 3)
+    run(cluster, 700, {3: HUNG_MS})
+    assert cluster[3].impairment is Impairment.BEHIND
+    assert cluster[1].successors(applied=0) == [2]
+    run(cluster, 5_000, {3: HUNG_MS})
+    assert cluster[3].impairment is Impairment.HUNG_DISK
+
+
+def test_transfer_waits_until_successor_has_applied_the_log() -> None:
+    """A follower reports a long replay only after `max_lag_ms`."""
+    cluster = leading(1, 2, 3)
+    cluster.replicas[2].apply_paused = True
+    cluster.propose(1, "slow")
+    cluster.stabilize()
+    cluster.do(1, lambda node: node.transfer_leadership(2, applied=node.log.last.index))
+    cluster.advance(2_000, stabilize=True)
+    assert cluster.leader == 1
+
+
+def test_node_that_reduces_a_long_backlog_stays_behind() -> None:
+    lag = LagMonitor(CONFIG, is_restarted=False)
+    verdicts = []
+    for now, applied, due in (0, 0, 90), (500, 50, 95), (900, 90, 99), (1_000, 99, 100):
+        lag.check(now, applied=applied, due=due)
+        verdicts.append(lag.is_behind)
+    assert verdicts == [False, True, True, False]
+
+
+def test_node_that_starts_with_a_backlog_is_behind_at_once() -> None:
+    lag = LagMonitor(CONFIG, is_restarted=True)
+    lag.check(0, applied=2, due=52)
+    assert lag.is_behind
+    lag.check(100, applied=52, due=53)
+    assert not lag.is_behind
+
+
+def check_disk(disk: DiskMonitor, times: range, **measurements: int | bool) -> None:
+    for now in times:
+        disk.check(now, **{"saving_ms": 0, "others_ms": 1, "is_busy": False, **measurements})
+
+
+def test_own_heavy_work_does_not_make_disk_slow() -> None:
+    disk = DiskMonitor(CONFIG, now=0)
+    disk.last_ms = 500
+    check_disk(disk, range(0, 60_000, 100), is_busy=True)
+    assert not disk.is_slow
+    check_disk(disk, range(60_000, 63_000, 100))
+    assert disk.is_slow
+
+
+def test_pause_of_the_process_does_not_make_disk_slow() -> None:
+    disk = DiskMonitor(CONFIG, now=0)
+    check_disk(disk, range(5_000, 5_001), saving_ms=5_000)
+    assert not disk.is_slow
+
+
+def test_disk_may_recover_a_little_later_than_the_others() -> None:
+    disk = DiskMonitor(CONFIG, now=0)
+    check_disk(disk, range(100, 101), saving_ms=2_000, others_ms=2_000)
+    check_disk(disk, range(200, 500, 100), saving_ms=2_400)
+    assert not disk.is_slow
