@@ -63,7 +63,8 @@ class Applier:
 
         Otherwise return None, and pass the results to `Replica.applied` later.
         """
-        short = self._replica.io.machine.uncommitted.applies_plainly(entries)
+        is_plain = self._replica.io.machine.uncommitted.applies_plainly(entries)
+        short = is_plain and not self._checkpoints.next_commit_syncs
         job, done = partial(self._apply, entries), partial(self._applied, entries)
         results = self._database.submit(job, done, short=short)
         self._running = _Running(entries[-1].index, time.monotonic()) if results is None else None

@@ -10,14 +10,20 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from queue import SimpleQueue
+from queue import Empty, SimpleQueue
+from threading import Lock
 from typing import Any, NoReturn, TypeVar
 
 from raftsql.util.threads import start_daemon
 
 T = TypeVar("T")
 
-Job = tuple[Callable[[], Any], Callable[[Any], None]]
+Job = tuple[Callable[[], Any], Callable[[Any], None], "Lock | None"]
+"""A job, its callback, and a lock if the event loop waits for the result.
+
+If the thread acquires that lock, it hands the result over directly. If the event loop acquires the
+lock first, it has stopped waiting.
+"""
 
 
 class SerialExecutor:
@@ -45,6 +51,7 @@ class SerialExecutor:
 
     def _start(self) -> None:
         self._jobs: SimpleQueue[Job | None] = SimpleQueue()
+        self._awaited_results: SimpleQueue[Any] = SimpleQueue()
         self._queued = 0
         self._cancelled = False
         self._thread = start_daemon(self._name, self._work, self._stack_bytes)
@@ -75,13 +82,34 @@ class SerialExecutor:
                 self._report(error)
                 return None
         self._queued += 1
-        self._jobs.put((job, done))
+        self._jobs.put((job, done, None))
         return None
+
+    def submit_and_wait(
+        self, job: Callable[[], T], done: Callable[[T], None], seconds: float
+    ) -> T | None:
+        """Run `job` in the thread, and block for up to `seconds` to return its result.
+
+        If the job takes longer, return None, and pass the result to `done` later.
+        """
+        if self._queued or self._cancelled:
+            return self.submit(job, done, short=False)
+        claim = Lock()
+        self._jobs.put((job, done, claim))
+        result: T
+        try:
+            result = self._awaited_results.get(timeout=seconds)
+        except Empty:
+            if claim.acquire(blocking=False):
+                self._queued += 1
+                return None
+            result = self._awaited_results.get()
+        return result
 
     def _report(self, error: BaseException) -> None:
         """Report the failure of an immediate job in the same way as all others, via the thread."""
         self._queued += 1
-        self._jobs.put((partial(_raise, error), lambda _: None))
+        self._jobs.put((partial(_raise, error), lambda _: None, None))
 
     async def run(self, job: Callable[[], T]) -> T:
         """Run a job in the thread and return its result.
@@ -99,13 +127,16 @@ class SerialExecutor:
 
     def _work(self) -> None:
         while (item := self._jobs.get()) is not None and not self._cancelled:
-            job, done = item
+            job, done, claim = item
             try:
                 result = job()
             except BaseException as error:
                 self._loop.call_soon_threadsafe(self._fail, error)
                 return
-            self._loop.call_soon_threadsafe(self._finish, done, result)
+            if claim is not None and claim.acquire(blocking=False):
+                self._awaited_results.put(result)
+            else:
+                self._loop.call_soon_threadsafe(self._finish, done, result)
 
     def _finish(self, done: Callable[[Any], None], result: Any) -> None:
         self._queued -= 1

@@ -1,8 +1,8 @@
 """Writes the Raft core's entries and hard state to the journal.
 
-Handing a save to a thread costs more than a small save takes, so small saves run in the event loop.
-A save runs in the thread if it is large, if the disk was recently slow, or if this node is a leader
-with followers. The leader's event loop must be free to replicate the entries while its disk writes.
+Every save runs in the journal thread, so that a sick disk never stops the event loop. Waking the
+event loop again costs more than a small save takes, so the event loop waits a moment for a small
+save. A leader with followers doesn't wait, because it must replicate the entries meanwhile.
 See docs/decisions/0012-event-loop.md.
 """
 
@@ -19,53 +19,60 @@ from raftsql.replica.files.stores import Stores
 from raftsql.replica.metrics import NodeMetrics
 
 SMALL_ENTRIES = 256
-"""Maximum number of entries in a save that runs in the event loop."""
+"""Maximum number of entries in a save that the event loop waits for."""
 
 SMALL_BYTES = 64 << 10
-"""Maximum payload size in bytes of a save that runs in the event loop."""
+"""Maximum payload size in bytes of a save that the event loop waits for."""
 
-SLOW_SAVE_SECONDS = 0.05
-"""Duration of a journal write, in seconds, above which the disk is marked as slow."""
-
-SLOW_DISK_SECONDS = 60.0
-"""Time in seconds for which saves run in the thread after the disk was marked as slow."""
+MAX_WAIT_SECONDS = 0.01
+"""Maximum time for which the event loop waits for a save."""
 
 
 class JournalWriter:
     def __init__(
-        self, stores: Stores, node: Node, executor: SerialExecutor, metrics: NodeMetrics
+        self,
+        stores: Stores,
+        node: Node,
+        executor: SerialExecutor,
+        metrics: NodeMetrics,
+        saved: Callable[[Save, int], None],
     ) -> None:
+        """`saved` receives a save that has finished later, and its duration in milliseconds."""
         self._journal = stores.journal
         self._datadir = stores.datadir
         self._node = node
         self._executor = executor
         self._metrics = metrics
-        self._slow_until = 0.0
+        self._saved = saved
 
-    def save(self, save: Save, saved: Callable[[Save], None], *, leads: bool) -> bool:
+    def save(self, save: Save, *, leads: bool) -> bool:
         """Write `save` to the journal, and return True if the write finished immediately.
 
         Otherwise return False, and call `saved` once the write is durable.
         """
         if leads and save.entries:
             self._metrics.proposed(save.entries[-1].index)
-        replicates = leads and len(self._node.membership.members) > 1
-        short = not replicates and time.monotonic() > self._slow_until and _is_small(save)
-        return self._executor.submit(partial(self._write, save), saved, short=short) is not None
+        job, done = partial(self._write, save), partial(self._saved, save)
+        if (leads and len(self._node.membership.members) > 1) or not _is_small(save):
+            self._executor.submit(job, done, short=False)
+            return False
+        return self._executor.submit_and_wait(job, done, MAX_WAIT_SECONDS) is not None
 
-    def _write(self, save: Save) -> Save:
+    def _write(self, save: Save) -> int:
+        """Make a save durable, and return how many milliseconds that took."""
         began = time.perf_counter()
         if save.reset is not None:
             self._journal.reset(save.reset, save.state)
             self._datadir.remove_install_marker(save.reset)
         if save.state is not None or save.entries:
             self._journal.save(save.state, save.entries)
+        elif save.reset is None:
+            self._datadir.probe_disk()
+            return int((time.perf_counter() - began) * 1000)
         seconds = time.perf_counter() - began
         self._metrics.save.add(seconds)
         self._metrics.sync.add(self._journal.sync_seconds)
-        if seconds > SLOW_SAVE_SECONDS:
-            self._slow_until = time.monotonic() + SLOW_DISK_SECONDS
-        return save
+        return int(seconds * 1000)
 
 
 def _is_small(save: Save) -> bool:

@@ -9,6 +9,7 @@ first, atomically, and a directory without that file is never opened.
     address         the node's last advertised address
     lease           the node's last `lease_ms`, which the next process must still honor
     lock            the lock file, which contains the PID of the process that holds it
+    probe           a few bytes that the node overwrites and syncs in order to time its disk
     journal/        the Raft journal
     restores/       database files uploaded for a restore
     snapshots/      snapshots being sent to or received from other nodes
@@ -24,7 +25,7 @@ first, atomically, and a directory without that file is never opened.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 import msgspec
@@ -113,6 +114,15 @@ class DataDir:
                     " --node-id, or use --data-dir to choose a different directory"
                 )
             return cls(directory, files, identity, lock)
+
+    def probe_disk(self) -> None:
+        """Write and sync a small file. An error is ignored, because it is a response too."""
+        path = self.directory / "probe"
+        with suppress(OSError):
+            file = self._files.open(path) if self._files.exists(path) else self._files.create(path)
+            with closing(file):
+                file.write(0, b"probe\n")
+                file.sync()
 
     def write_install_marker(self, position: Position) -> None:
         """Durably record that a snapshot at `position` is about to replace the database.

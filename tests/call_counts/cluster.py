@@ -33,6 +33,7 @@ from raftsql.raft.config import Config
 from raftsql.raft.membership import Member, Membership
 from raftsql.raft.messages import Envelope, NodeId
 from raftsql.replica.database import Database
+from raftsql.replica.executor import Job
 from raftsql.replica.reads.worker_pool import WorkerPool
 from raftsql.session.client_service import ClientService
 from raftsql.storage.datadir import DataDir, Identity
@@ -96,8 +97,12 @@ class JobQueue:
         self._finished: SimpleQueue[None] = SimpleQueue()
         self._is_working = False
 
-    def put(self, job: object) -> None:
-        self._node.inputs.append(partial(self._run, job))
+    def put(self, job: Job | None) -> None:
+        if job is None or job[2] is None:
+            self._node.inputs.append(partial(self._run, job))
+        else:  # The event loop is about to wait for the result, and the disk takes no time.
+            self._jobs.put(job)
+            self._finished.get(timeout=JOB_SECONDS)
 
     def _run(self, job: object) -> None:
         self._jobs.put(job)

@@ -183,6 +183,13 @@ class Checkpoints:
         """The number of WAL restarts that a read view has prevented."""
         self.blocked_at = CheckpointProgress()
         """The progress of the checkpoint before the last blocked restart."""
+        self.next_commit_syncs = True
+        """Whether the next commit may begin a new WAL, and wait for the disk to sync its header."""
+
+    @property
+    def is_copying_much(self) -> bool:
+        """Whether a checkpoint of a large write is in progress."""
+        return self._busy and self._stores.machine.wal_bytes > MAX_WAL_FILE_BYTES
 
     def stop(self) -> None:
         self._thread.shutdown(wait=True)
@@ -207,7 +214,7 @@ class Checkpoints:
         The result is the last durable position, or None if the database is being replaced or SQLite
         is out of memory.
         """
-        future = self._in_thread(Compactor.compact)
+        future = self._in_thread(self._compact)
         return asyncio.shield(future)  # Cancelling the caller must not hide a disk error.
 
     def _in_thread(self, work: Callable[[Compactor], T]) -> asyncio.Future[T | None]:
@@ -218,6 +225,11 @@ class Checkpoints:
     def _with_compactor(self, work: Callable[[Compactor], T]) -> T | None:
         with self._lock:
             return None if self._compactor is None else work(self._compactor)
+
+    def _compact(self, compactor: Compactor) -> Position | None:
+        durable = compactor.compact()
+        self.next_commit_syncs |= compactor.progress.is_complete
+        return durable
 
     def _check_error(self, done: asyncio.Future[Any]) -> None:
         if not done.cancelled() and (error := done.exception()) is not None:
@@ -232,7 +244,7 @@ class Checkpoints:
         is_due = size > MAX_WAL_BYTES or self._has_rolled_back_pages()
         if is_due and self._loop.time() >= self._held_until:
             self._busy = True
-            self._in_thread(Compactor.compact).add_done_callback(self._checkpointed)
+            self._in_thread(self._compact).add_done_callback(self._checkpointed)
         elif size - self._synced > SYNC_BYTES:
             self._busy, self._synced = True, size
             self._in_thread(Compactor.sync).add_done_callback(self._idle)
@@ -259,9 +271,15 @@ class Checkpoints:
 
         The restart is queued directly behind the apply job, because no transaction is open then.
         """
+        self.next_commit_syncs = False
         if self._awaits_apply:
             self._awaits_apply = False
             self._database.submit(self._restart_wal, short=False)
+
+    def empty_wal(self) -> None:
+        """Checkpoint the whole WAL, if the read views allow it. Call this in the writer thread."""
+        self._with_compactor(self._compact)
+        self._restart_wal()
 
     def _restart_wal(self) -> None:
         self._held_until = self._loop.time() + HELD_SECONDS
@@ -276,7 +294,7 @@ class Checkpoints:
                 return
             if self._compactor.restart_wal():
                 machine.wal_bytes = self._synced = 0
-                self._held_until = 0.0
+                self._held_until, self.next_commit_syncs = 0.0, True
             else:
                 self.blocked_at = self._compactor.progress
                 self.blocked_restarts += 1
