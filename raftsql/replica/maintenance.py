@@ -39,21 +39,33 @@ class WriteSessionExpiry:
 
     The command contains the time elapsed on the leader's monotonic clock, so all replicas expire
     the same sessions regardless of their wall clocks.
+
+    That clock stands still while a command waits for the write lock. No client can use its session
+    meanwhile, so a long transaction would otherwise expire all of them, including its own.
     """
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._proposed_ms: int | None = None
-        """The time at which this leader last proposed an expiry command, or None if never."""
+        self._since_ms: int | None = None
+        """The time from which this leader counts, or None if it has proposed no command yet."""
+        self._is_pending = False
 
     def check(self, now_ms: int) -> None:
         if not self._replica.leads:
-            self._proposed_ms = None
-        elif self._proposed_ms is None:
-            self._propose(now_ms, passed_ms=0)
-        elif now_ms - self._proposed_ms > EXPIRY_INTERVAL_MS:
-            self._propose(now_ms, passed_ms=now_ms - self._proposed_ms)
+            self._since_ms, self._is_pending = None, False
+        elif self._since_ms is None:
+            self._propose(passed_ms=0)
+        elif not self._is_pending and now_ms - self._since_ms > EXPIRY_INTERVAL_MS:
+            self._propose(passed_ms=now_ms - self._since_ms)
 
-    def _propose(self, now_ms: int, *, passed_ms: int) -> None:
-        self._proposed_ms = now_ms
-        self._replica.write(Write(CommandKind.EXPIRE_SESSIONS, encode(passed_ms), CommandReply()))
+    def postpone(self) -> None:
+        """Don't count the time since the latest command."""
+        self._since_ms = self._replica.node.now
+
+    def _propose(self, *, passed_ms: int) -> None:
+        self._since_ms, self._is_pending = self._replica.node.now, True
+        reply = CommandReply(self._finished, self._finished)
+        self._replica.write(Write(CommandKind.EXPIRE_SESSIONS, encode(passed_ms), reply))
+
+    def _finished(self, *_: object) -> None:
+        self._since_ms, self._is_pending = self._replica.node.now, False

@@ -20,6 +20,7 @@ from raftsql.engine.transactions.read_set import ReadSet
 from raftsql.raft.messages import Entry, NodeId, Position
 from raftsql.raft.node import Node
 from raftsql.raft.ready import Proposed, ReadGranted
+from raftsql.replica.write_queue.lock import WriteLock
 from raftsql.sql.commands import (
     ZERO_COUNTERS,
     Batch,
@@ -191,8 +192,7 @@ class Read(Struct, eq=False):
     """For a transaction's first read, a callback that takes ownership of the new read view."""
     observer: RequestObserver | None = None
     is_forwardable: bool = False
-    """Whether the read may be sent to the leader instead of waiting for a long replay on this
-    node."""
+    """Whether the read comes from a client, which repeats it if this node can't serve."""
     detour: str = ""
     """The reason why the read ran in a worker, for operators."""
     started_ms: int = 0
@@ -257,13 +257,6 @@ def not_leader(leader: NodeId) -> str:
     if leader:
         return f"node {leader} is the leader"
     return "no leader is known; an election may be in progress"
-
-
-WRITE_LOCK_AVAILABLE: Final = "the write lock was available: database is locked"
-"""The end of the error message for a lock timeout, following the words "expired before".
-
-The text includes SQLite's "database is locked", which applications check for before retrying.
-"""
 
 
 def out_of_time(before: str, *, cancelled: bool) -> tuple[ErrorCode, str]:
@@ -398,14 +391,14 @@ class PendingWrites:
         for index in [index for index in self._by_index if index <= upto]:
             self._unknown(self._by_index.pop(index), "a snapshot replaced the write's log entry")
 
-    def expire(self, now_ms: int, *, committed: int) -> None:
+    def expire(self, now_ms: int, *, committed: int, lock: WriteLock) -> None:
         """Fail the writes that timed out or were cancelled. `committed` is the commit index."""
         if any(is_abandoned(write, now_ms) for write in self.queued):
             kept = [w for w in self.queued if not is_abandoned(w, now_ms)]
             for write in self.queued:
                 if is_abandoned(write, now_ms):
                     write.reply.rejected(
-                        *out_of_time(WRITE_LOCK_AVAILABLE, cancelled=write.cancelled)
+                        *out_of_time(lock.describe_wait(now_ms), cancelled=write.cancelled)
                     )
             self.queued = deque(kept)
             self._queued_bytes = sum(len(write.body) for write in kept)
@@ -630,12 +623,19 @@ class PendingReads:
             else:
                 self.waiting.append(read)
 
-    def reject_forwardable(self) -> None:
-        """Reject the waiting reads that can be forwarded. Their retries will go to the leader."""
+    def would_wait(self, read: Read) -> bool:
+        """Return whether a new read may have to wait for entries to be applied."""
+        if read.consistency is Consistency.STALE:
+            age_ms = self.age_ms() if read.max_staleness_ms else 0
+            return age_ms is None or age_ms > read.max_staleness_ms
+        return read.consistency is not Consistency.SESSION or read.token > self._node.log.applied
+
+    def reject_forwardable(self, reason: str) -> None:
+        """Reject the clients' waiting reads. Their retries will go to the leader."""
         rejected = [read for read in self.waiting if read.is_forwardable]
         self.waiting = [read for read in self.waiting if not read.is_forwardable]
         for read in rejected:
-            read.reply.rejected(ErrorCode.OVERLOADED, "this node is replaying a long write")
+            read.reply.rejected(ErrorCode.OVERLOADED, reason)
 
     def _drop_late(self, reads: list[Read], now_ms: int) -> None:
         late = [read for read in reads if is_abandoned(read, now_ms)]

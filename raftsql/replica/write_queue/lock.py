@@ -10,6 +10,8 @@ The lock has at most one holder, and one queue. There are three kinds of turns:
   so the next batch doesn't overtake the requests that are ahead of it. A trial on the plain path
   leaves nothing behind, so it needs no turn at all while the lock is free.
 
+The only voter of a cluster also holds the lock while it runs VACUUM.
+
 `request` and `release` only change the state of the lock. The replica's loop calls `grant`, so one
 writer's call never runs another writer's code.
 """
@@ -18,7 +20,7 @@ from __future__ import annotations
 
 from collections import deque
 from enum import Enum, auto
-from typing import Protocol
+from typing import Final, Protocol
 
 MAX_WAITING_TRANSACTIONS = 4_096
 """Maximum number of transactions that wait for the write lock. Further ones are rejected."""
@@ -30,6 +32,15 @@ class Turn(Enum):
     BATCH = auto()
     TRANSACTION = auto()
     REQUEST = auto()
+    VACUUM = auto()
+
+
+_HOLDERS: Final = {
+    Turn.BATCH: "another client's statement",
+    Turn.TRANSACTION: "a transaction",
+    Turn.REQUEST: "a concurrent transaction",
+    Turn.VACUUM: "VACUUM",
+}
 
 
 class Contender(Protocol):
@@ -53,6 +64,7 @@ class WriteLock:
 
     def __init__(self) -> None:
         self.holder: Contender | None = None
+        self._granted_ms = 0
         self._queue: deque[Contender] = deque()
         self._next_batch: Contender | None = None
         """The place of the autocommit writes in the queue, or None if they have no place."""
@@ -70,6 +82,22 @@ class WriteLock:
     def is_full(self) -> bool:
         """Whether the queue has no room for another transaction."""
         return self.waiting_transactions >= MAX_WAITING_TRANSACTIONS
+
+    def held_ms(self, now_ms: int) -> int:
+        """Return for how long the holder has had the lock, or 0 if the lock is free."""
+        return 0 if self.holder is None else now_ms - self._granted_ms
+
+    def describe_wait(self, now_ms: int) -> str:
+        """Return what a writer was waiting for, as the end of "timed out before ...".
+
+        The text names no SQL and no user, because any writer may see it. It includes SQLite's
+        "database is locked", which applications check for before retrying.
+        """
+        cause = "by earlier writes that are not committed yet"
+        if self.holder is not None:
+            seconds = self.held_ms(now_ms) / 1000
+            cause = f"by {_HOLDERS[self.holder.turn]}, which has held the lock for {seconds:.1f} s"
+        return f"the write lock was available: database is locked {cause}"
 
     def request(self, contender: Contender) -> None:
         """Add a writer to the end of the queue."""
@@ -101,10 +129,11 @@ class WriteLock:
         """Report that a writer which could not execute before may be able to now."""
         self.is_due = self.holder is None and bool(self._queue)
 
-    def grant(self) -> None:
+    def grant(self, now_ms: int) -> None:
         """Grant the lock to the queued writers in order, until one keeps it or has to wait."""
         while self.holder is None and self._queue and self._queue[0].can_execute:
             contender = self.holder = self._queue.popleft()
+            self._granted_ms = now_ms
             if contender is self._next_batch:
                 self._next_batch = None
             contender.lock_granted()

@@ -92,16 +92,9 @@ class TransactionScheduler:
         return sum(transaction.mode is Mode.CONCURRENT for transaction in self.transactions)
 
     @property
-    def is_busy(self) -> bool:
-        """Whether a transaction has returned a result to its client, and is not applied yet."""
-        return self._commits.has_transaction or any(
-            transaction.has_responded for transaction in self.transactions
-        )
-
-    @property
-    def is_closed(self) -> bool:
-        """Whether a leadership transfer is pending."""
-        return self._lock.is_closed
+    def is_committing(self) -> bool:
+        """Whether a transaction's COMMIT is proposed, and is not applied yet."""
+        return self._commits.has_transaction
 
     def close(self) -> None:
         """Stop starting transactions, so that leadership can be transferred without aborting one.
@@ -139,6 +132,8 @@ class TransactionScheduler:
         self.transactions[transaction] = None
         if reason := self._unavailable():
             transaction.end(ErrorCode.SHUTTING_DOWN, reason)
+        elif self._lock.is_closed:
+            transaction.end(ErrorCode.NOT_LEADER, TRANSFERRING)
         return transaction
 
     def _remove(self, transaction: ClientTransaction) -> None:

@@ -50,7 +50,6 @@ from raftsql.raft.messages import Entry
 from raftsql.raft.node import Node
 from raftsql.replica.requests import (
     NO_LIMITS,
-    WRITE_LOCK_AVAILABLE,
     Read,
     Reply,
     RequestObserver,
@@ -100,6 +99,10 @@ After a slower request, the transaction keeps the write lock, so that the work i
 """
 
 NOTHING_DONE = encode(Done(0, 0))
+
+SESSION_EXPIRED = Failed(
+    ErrorCode.SESSION_UNKNOWN, 0, "unknown or expired session; the transaction is still open"
+)
 
 TRANSFERRING = "leadership is being transferred"
 
@@ -667,6 +670,9 @@ class ClientTransaction:
 
     def _start_commit(self, write: Write) -> None:
         assert self._open is not None, "the transaction must hold the write lock"
+        if write.session and self._io.machine.owner(write.session) is None:
+            self._prepared(write, SESSION_EXPIRED)  # The client can commit without the session.
+            return
         # Even a transaction without writes needs a command: it may have read a commit that is still
         # in flight, and only a majority can confirm that this node was the leader.
         open_, clock_ms = self._open, self._proposer.next_clock()
@@ -749,9 +755,9 @@ class ClientTransaction:
         request = next((queued for queued in self._requests if is_abandoned(queued, now_ms)), None)
         if request is not None:
             self._requests.remove(request)
-            self._abandon(request, WRITE_LOCK_AVAILABLE)
+            self._abandon(request, self._lock.describe_wait(now_ms))
         elif self._commit is not None and is_abandoned(self._commit, now_ms):
-            self._abandon_commit(self._commit, WRITE_LOCK_AVAILABLE)
+            self._abandon_commit(self._commit, self._lock.describe_wait(now_ms))
 
 
 def _is_conflict(result: object) -> TypeGuard[Failed]:

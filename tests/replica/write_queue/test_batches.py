@@ -159,7 +159,7 @@ def test_executing_write_is_suspected_of_causing_an_election(
     leader.pump()
     queued = leader.write(INSERT, 2, session=session, sequence=2)
     if is_transfer:
-        leader.replica.scheduler.close()
+        leader.node.transfer_leadership(2)
     leader.lose_leadership()
     leader.io.finish_jobs()
     assert (executing.error_code, queued.error_code) == (expected, ErrorCode.NOT_LEADER)
