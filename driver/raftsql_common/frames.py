@@ -478,6 +478,9 @@ class ErrorCode(IntEnum):
     """The node is shutting down. Retry at another node."""
     TRANSACTION_TIMEOUT = 44
     """The transaction exceeded a timeout, and was rolled back. Don't retry it automatically."""
+    IN_PROGRESS = 45
+    """A VACUUM is still running, and the message says how far it is. Retry at once with the same
+    sequence number."""
 
 
 class Column(msgspec.Struct, array_like=True, frozen=True):

@@ -42,6 +42,8 @@ from raftsql.replica.database import (
     RaftSnapshot,
     RepairStatus,
     Report,
+    VacuumState,
+    VacuumStatus,
 )
 from raftsql.sql.commands import Restore
 from raftsql.util.threads import JobThread
@@ -68,7 +70,7 @@ would leave no room for its length prefix, so protobuf would copy the chunk to a
 MIN_CHUNK_BYTES: Final = 16 << 10
 
 STATUS_SECONDS: Final = 2.0
-"""Timeout for one RepairStatus call. The caller retries."""
+"""Timeout for one RepairStatus or Vacuum call. The caller retries."""
 
 MAX_REPORT_ATTEMPTS: Final = 30
 """Maximum number of attempts to notify a node of a divergence."""
@@ -193,6 +195,25 @@ class FileTransfer:
             node, response.applied, Health(response.health), response.unchecked, response.kept,
             response.committed, response.reason, response.statement, list(response.discarded),
         )  # fmt: skip
+
+    async def vacuum(
+        self, node: NodeId, index: int, term: int, *, start: bool
+    ) -> VacuumStatus | None:
+        """Return how far a node is with a VACUUM, or None if the node doesn't respond.
+
+        If `start` is true, the node begins its turn.
+        """
+        request = wire.VacuumRequest(
+            hello=self._me.hello(node), term=term, index=index, start=start
+        )
+        try:
+            address = self._address_of(node)
+            response = await self.dialer.call(address, "Vacuum", request, STATUS_SECONDS)
+        except Unreachable:
+            return None
+        if response.problem:
+            return None
+        return VacuumStatus(VacuumState(response.state), response.reason, response.code)
 
     def report_later(self, node: NodeId, report: Report) -> None:
         """Send `report` to `node` in the background."""
@@ -379,6 +400,10 @@ class FileTransfer:
         fields: dict[str, Any] = status._asdict() | {"health": status.health.value}
         del fields["node"]
         return wire.RepairStatusResponse(**fields)
+
+    async def Vacuum(self, request: wire.VacuumRequest, context: Context) -> wire.VacuumResponse:
+        status = self._database.vacuums.respond(request.index, request.term, start=request.start)
+        return wire.VacuumResponse(state=status.state.value, reason=status.reason, code=status.code)
 
     async def Repair(self, request: wire.ComparisonReport, context: Context) -> wire.TaskResponse:
         """Handle the result of a comparison of the replicas, which may start a repair."""

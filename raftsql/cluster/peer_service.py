@@ -174,6 +174,7 @@ class PeerService:
     Checksum = _checked("Checksum", wire.ChecksumResponse)
     RepairStatus = _checked("RepairStatus", wire.RepairStatusResponse)
     Repair = _checked("Repair", wire.TaskResponse)
+    Vacuum = _checked("Vacuum", wire.VacuumResponse)
     Prefetch = _checked("Prefetch", wire.TaskResponse)
     Snapshot = _checked("Snapshot", wire.SnapshotResponse)
     InstallSnapshot = _checked("InstallSnapshot", wire.TaskResponse)

@@ -11,7 +11,7 @@ in one of two ways:
 A large write arrives as several entries, and takes effect at the last one (`chunks`).
 
 All other commands, such as those for sessions and users, are logged first and then applied in a
-transaction of their own. VACUUM is also logged first, but runs outside any transaction (`vacuum`).
+transaction of their own.
 
 An error that may be specific to this node stops the state machine. So does a KEEP_DATA entry that
 names another node (see `replica/repair/rules.py`).
@@ -38,7 +38,7 @@ from raftsql.engine.errors import (
     is_repairable,
 )
 from raftsql.engine.files.snapshot import check_all_pages, check_last_page
-from raftsql.engine.files.vacuum import remove_copy, vacuum
+from raftsql.engine.files.vacuum import remove_copy, request_vacuum
 from raftsql.engine.sqlite import system_tables
 from raftsql.engine.statements.headers import (
     COMMAND,
@@ -368,16 +368,15 @@ class StateMachine(Writer):
     def _apply_command(self, entry: Entry) -> bytes:
         """Apply a command other than WRITE in its own transaction, and return its packed result."""
         header = header_of(entry.payload)
-        # The result of VACUUM can differ between nodes, so it must not be stored in the session. A
-        # retry just runs VACUUM again.
-        session = header.session if header.kind == CommandKind.QUERY_OUTCOME else 0
+        has_session = header.kind in (CommandKind.QUERY_OUTCOME, CommandKind.VACUUM)
+        session = header.session if has_session else 0
         numbers = session, header.sequence, header.acknowledged
         result = self.sessions.lookup(*numbers) if session else None
         is_new = result is None
-        if header.kind == CommandKind.VACUUM:
+        if is_new and header.kind == CommandKind.VACUUM:
             self.use_settings(header.settings)
             with self.authorizer.disabled():
-                result = encode(vacuum(self, user_of(header.settings)))
+                result = encode(request_vacuum(self, entry.index, user_of(header.settings)))
         self.begin()
         self.advance_clock(header.clock_ms)
         if result is None:

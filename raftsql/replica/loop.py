@@ -25,6 +25,7 @@ from typing import Final
 
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.errors import Interrupted
+from raftsql.engine.files.vacuum import vacuum
 from raftsql.raft.config import Config
 from raftsql.raft.membership import Membership
 from raftsql.raft.messages import (
@@ -32,6 +33,7 @@ from raftsql.raft.messages import (
     Envelope,
     Heartbeat,
     HeartbeatResponse,
+    Impairment,
     Message,
     NodeId,
     SnapshotMeta,
@@ -55,7 +57,7 @@ from raftsql.replica.replica import Replica
 from raftsql.replica.transport import Transport
 from raftsql.replica.write_queue.watchdog import Watchdog
 from raftsql.replica.write_queue.writer_executor import WriterExecutor
-from raftsql.sql.commands import Restore
+from raftsql.sql.commands import Failed, Restore
 from raftsql.sql.timeouts import TimeoutPolicy
 from raftsql.util.time_slices import TimeSlices
 from raftsql_common import platform
@@ -101,7 +103,6 @@ class ReplicaLoop:
         seeds = random.Random(random.SystemRandom().getrandbits(64))
         node = self.node = open_node(config, stores, now=now_ms(), random_below=seeds.randrange)
         self._journal = SerialExecutor("journal", self.fail, self.wake_if_due)
-        self._journal_writer = JournalWriter(stores, node, self._journal, self.node_metrics)
         # Always wake after a database job: its callback may create work that Raft doesn't know of.
         database = self.database = WriterExecutor(
             self._database_failed,
@@ -130,6 +131,9 @@ class ReplicaLoop:
 
         self.replica: Replica = Replica(node, self)
         replica = self.replica
+        self._journal_writer = JournalWriter(
+            stores, node, self._journal, self.node_metrics, replica.saved
+        )
         self.watches = Watches(stores, replica, slices, self.read_failed)
         self.checkpoints = Checkpoints(stores, database, self.fail)
         self.log_compaction = LogCompaction(node, stores.journal, self._journal, self.checkpoints)
@@ -152,7 +156,7 @@ class ReplicaLoop:
             self.repair, replica, stores, database, self.installer, transport, wake=self.wake
         )
         self._watchdog = Watchdog(round(SWEEP_SECONDS * 1000))
-        self._session_expiry = WriteSessionExpiry(replica)
+        self.session_expiry = WriteSessionExpiry(replica)
         self.sweep = Periodic(SWEEP_SECONDS, self._sweep)
         self.maintenance = Periodic(MAINTENANCE_SECONDS, self._maintain)
 
@@ -167,6 +171,7 @@ class ReplicaLoop:
         """Set when the process has to exit or restart."""
         self._memberships = Membership(), Membership()
         """The current and committed memberships that were last reported to the transport."""
+        self._disk_was_sick = False
         self._awake = False
         self._after_turn: list[Callable[[], None]] | None = None
         self._tick_timer: asyncio.TimerHandle | None = None
@@ -286,7 +291,7 @@ class ReplicaLoop:
         return await self.transport.files.fetch(restore, index)
 
     def save(self, save: Save) -> bool:
-        return self._journal_writer.save(save, self.replica.saved, leads=self.replica.leads)
+        return self._journal_writer.save(save, leads=self.replica.leads)
 
     def apply(self, entries: Sequence[Entry]) -> list[bytes | None] | None:
         return self.applier.apply(entries)
@@ -294,6 +299,11 @@ class ReplicaLoop:
     def install(self, snapshot: SnapshotMeta) -> None:
         # The node may have diverged while it was fetching the snapshot.
         self.applier.install(snapshot, keep_data=self.repair.rejects_snapshots)
+
+    def vacuum(self) -> Failed | None:
+        if (failed := vacuum(self.machine)) is None:
+            self.checkpoints.empty_wal()  # The file shrinks only now.
+        return failed
 
     def role_changed(self, change: RoleChange) -> None:
         self.node_metrics.role_changed(change)
@@ -306,7 +316,9 @@ class ReplicaLoop:
 
     def _sweep(self) -> None:
         self.disk_space.refresh()
-        self.replica.expire()
+        is_idle = self.database.is_idle and self.installer.jobs.is_idle
+        self.replica.expire(is_busy=not is_idle or self.checkpoints.is_copying_much)
+        self._log_disk_state()
         self.repair.read_ahead()
         self.read_executor.expire()
         self.watches.expire(self.node.now)
@@ -318,10 +330,21 @@ class ReplicaLoop:
             self._request_restart()
         self.wake()
 
+    def _log_disk_state(self) -> None:
+        is_sick = self.node.disk.is_slow or self.node.impairment is Impairment.HUNG_DISK
+        if is_sick and not self._disk_was_sick:
+            log.warning(
+                "the disk has taken %d ms for a save, so this node can't serve. If it is the"
+                " leader, it hands over as soon as another voter can serve", self.node.disk_ms,
+            )  # fmt: skip
+        elif self._disk_was_sick and not is_sick:
+            log.warning("the disk has recovered")
+        self._disk_was_sick = is_sick
+
     def _maintain(self) -> None:
         # The leader refreshes too, so that it knows the age of its data after losing leadership.
         self.replica.reads.refresh_commit_index()
-        self._session_expiry.check(now_ms())
+        self.session_expiry.check(now_ms())
         self.installer.remove_unused_files(leads=self.replica.leads)
         self.log_compaction.check()
         self.wake()

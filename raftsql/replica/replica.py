@@ -28,6 +28,7 @@ from raftsql.replica.requests import (
     Write,
     not_leader,
 )
+from raftsql.replica.vacuum import LocalVacuum
 from raftsql.replica.write_queue.batches import WriteBatcher
 from raftsql.replica.write_queue.commits import PendingCommits
 from raftsql.replica.write_queue.io import WriterIO
@@ -35,7 +36,7 @@ from raftsql.replica.write_queue.lock import WriteLock
 from raftsql.replica.write_queue.proposer import Proposer
 from raftsql.replica.write_queue.scheduler import TransactionScheduler
 from raftsql.replica.write_queue.transactions import TransactionContext
-from raftsql.sql.commands import CommandKind, ErrorCode
+from raftsql.sql.commands import CommandKind, ErrorCode, Failed
 
 REMOVED = "this node was removed from the cluster"
 
@@ -50,13 +51,6 @@ READER_APPLY_MS = 10
 
 FOLLOWER_APPLY_ENTRIES = 256
 """Number of committed entries at which a follower applies them without further delay."""
-
-LONG_REPLAY_MS = 200
-"""Time in milliseconds after which a follower considers the batch that it is applying slow.
-
-While it applies a slow batch, the follower forwards its clients' reads to the leader.
-"""
-
 
 LEADERSHIP_LOST = RequestError(
     ErrorCode.OUTCOME_UNKNOWN, "the node lost leadership while the change was in flight"
@@ -92,6 +86,9 @@ class ReplicaIO(WriterIO, Protocol):
 
     def send_snapshot(self, peer: NodeId) -> None: ...
 
+    def vacuum(self) -> Failed | None:
+        """Compact the database file, or return why that was skipped. This is a database job."""
+
     def query(self, reads: list[Read]) -> None:
         """Run reads on the applied state, now or later, and respond to their clients."""
 
@@ -115,6 +112,7 @@ class Replica:
             node, io, lock, proposer, commits, ConcurrencyStats(), self.read, io.query
         )
         self.scheduler = TransactionScheduler(context, self.writes, self._unavailable)
+        self.vacuum = LocalVacuum(node, io, lock, proposer, io.vacuum)
         self._saving = False
         self._applying = False
         self._applied_at = 0
@@ -137,15 +135,9 @@ class Replica:
         return self.leads and self.node.committed_in_term
 
     @property
-    def is_in_long_replay(self) -> bool:
-        """Whether this node is a follower that has spent over LONG_REPLAY_MS applying one batch.
-
-        A linearizable read on this node would have to wait for the batch, even if the read uses
-        unrelated tables.
-        """
-        if self.leads or not self._applying or self.suspended or self.known_leader == NO_NODE:
-            return False
-        return self.node.now - self._applied_at >= LONG_REPLAY_MS
+    def defers_to_leader(self) -> bool:
+        """Whether this node can't serve, and knows another node that leads."""
+        return not self.leads and self.known_leader != NO_NODE and bool(self.node.impairment)
 
     @property
     def has_work(self) -> bool:
@@ -220,7 +212,7 @@ class Replica:
         if self.leads:
             if self.writes.queued:
                 self.batcher.take_place()
-            self.lock.grant()
+            self.lock.grant(self.node.now)
             if self.lock.holder is None:
                 self.commits.flush()
         else:
@@ -289,10 +281,10 @@ class Replica:
 
     # I/O callbacks.
 
-    def saved(self, save: Save) -> None:
+    def saved(self, save: Save, duration_ms: int = 0) -> None:
         """Record that a save is durable, and send the messages that were waiting for it."""
         self._saving = False
-        released = self.node.saved(save.number)
+        released = self.node.saved(save.number, duration_ms)
         if released:
             self.io.send(released)
 
@@ -335,12 +327,13 @@ class Replica:
     def _role_changed(self, change: RoleChange) -> None:
         was_leader = self.leads
         is_new_term = self.leads_term != change.term
+        is_deposed = self.leads_term != self.node.handed_over_term
         self.known_leader, self.leads_term = change.leader, change.term
         self.leads = change.leader == self.node.id
         self.proposer.term = change.term if self.leads else 0
         if was_leader and (is_new_term or not self.leads):
             self.proposer.reset_clock()
-            is_deposed = not self.scheduler.is_closed  # The next call reopens the scheduler.
+            self.vacuum.leadership_lost()
             self.scheduler.leadership_lost(is_deposed=is_deposed)
             self.batcher.abort(
                 ErrorCode.NOT_LEADER, not_leader(change.leader), is_deposed=is_deposed
@@ -363,15 +356,17 @@ class Replica:
             self.changes.remove(change)
             change[2](LEADERSHIP_LOST)
 
-    def expire(self) -> None:
+    def expire(self, *, is_busy: bool = False) -> None:
+        """Enforce the deadlines and limits. For `is_busy`, see `Node.check_fitness`."""
+        self.node.check_fitness(self.io.now_ms(), is_busy=is_busy)
         now = self.node.now
         self.node.limit_memory()
-        self.writes.expire(now, committed=self.node.log.committed)
+        self.writes.expire(now, committed=self.node.log.committed, lock=self.lock)
         self.reads.expire(now)
-        if self.is_in_long_replay:
-            self.reads.reject_forwardable()
-        elif self.suspended:
+        if self.suspended:
             self.reads.stop(self.suspended)
+        elif self.reads.waiting and self.defers_to_leader:
+            self.reads.reject_forwardable(f"this node {self.node.impairment.description}")
         self.scheduler.expire(now)
         self._recheck_lock()
 
@@ -382,6 +377,7 @@ class Replica:
         """
         self.suspended, self.health, self._applying = reason, health, True
         self.node.is_stuck = health is not Health.REOPENING
+        self.vacuum.abort()
         self.scheduler.reset(reason)
         self.batcher.abort(ErrorCode.NOT_LEADER, not_leader(NO_NODE))
         self.writes.leadership_lost(NO_NODE)

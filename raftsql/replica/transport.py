@@ -12,6 +12,7 @@ from raftsql.raft.messages import Envelope, NodeId
 from raftsql.raft.ready import RoleChange
 from raftsql.replica.files.install import FetchedSnapshot
 from raftsql.replica.health import RepairStatus
+from raftsql.replica.vacuum import VacuumStatus
 from raftsql.sql.commands import Restore
 
 
@@ -33,6 +34,11 @@ class PeerFiles(Protocol):
 
     async def repair_status(self, node: NodeId) -> RepairStatus | None:
         """Return the state of a node's database, or None if the node is unreachable."""
+
+    async def vacuum(
+        self, node: NodeId, index: int, term: int, *, start: bool
+    ) -> VacuumStatus | None:
+        """Return how far a node is with a VACUUM, or None if the node is unreachable."""
 
 
 class Release(NamedTuple):

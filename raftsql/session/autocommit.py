@@ -2,8 +2,8 @@
 
 Each admitted frame becomes a `Read` or a `Write` for the replica. A follower forwards writes to the
 leader. A follower serves a read locally, unless it is being repaired, or the read would have to
-wait for a long write. PRAGMAs that set an option of the connection are neither reads nor writes.
-The client keeps those options and sends them with every request.
+wait while the node can't serve. PRAGMAs that set an option of the connection are neither reads nor
+writes. The client keeps those options and sends them with every request.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from raftsql.session.forwarding import Forwardable
 from raftsql.session.identity import StreamIdentity
 from raftsql.session.metrics import READ, WRITE, Kind
 from raftsql.session.open_requests import OpenRequests, Responder
+from raftsql.session.vacuum import VacuumResponder
 from raftsql.sql.admission import InvalidValue
 from raftsql.sql.classify import FixedSetting, StatementKind
 from raftsql.sql.commands import (
@@ -52,9 +53,6 @@ NOTHING = Done(0, 0)
 """The result of a statement that has no effect."""
 
 _CONSISTENCIES = {consistency.value: consistency for consistency in Consistency}
-
-_FORWARDABLE = Consistency.LINEARIZABLE, Consistency.QUORUM
-"""The consistency levels of the reads that a follower may pass to the leader."""
 
 _CASE_SENSITIVE_LIKE = Settings.CASE_SENSITIVE_LIKE.value
 
@@ -109,7 +107,6 @@ class Autocommit:
 
     def _read(self, run: frames.Run, admitted: AdmittedRequest) -> None:
         read = read_of(run, admitted, self._identity, self._requests)
-        read.is_forwardable = read.consistency in _FORWARDABLE
         if self._database.should_forward_read(read) and self._forward(run):
             return
         self._requests.track(run.id, read, READ)
@@ -120,12 +117,21 @@ class Autocommit:
         key = run.session, run.user, run.settings, run.timeouts, run.max_term
         if (terms := self.terms.get(key)) is None:
             terms = self.terms[key] = self._terms_of(run)
-        reply = Responder(requests, run.id)
+        kind, reply = _command_kind(admitted), Responder(requests, run.id)
         if not terms.owns_session:
             reply.result(UNKNOWN, 0)
             return
-        if terms.is_fenced or self._database.state.has_result(run.session, run.sequence):
-            self._repeat_result(run)
+        stored = self._database.state.stored_result(run.session, run.sequence)
+        if kind is CommandKind.VACUUM:
+            reply = VacuumResponder(
+                requests, run.id, database=self._database, timeout_ms=run.timeout_ms
+            )
+            if stored is not None:  # A poll avoids the log, which a single node's VACUUM blocks.
+                requests.track(run.id, None, WRITE)
+                reply.result(stored, 0)
+                return
+        if terms.is_fenced or stored is not None:
+            self._repeat_result(run, reply)
             return
         if terms.disk_full is not None and not admitted.frees_space:
             requests.respond(run.id, terms.disk_full)
@@ -133,7 +139,6 @@ class Autocommit:
         if terms.denial:
             reply.rejected(ErrorCode.PERMISSION_DENIED, terms.denial)
             return
-        kind = _command_kind(admitted)
         body = b"" if kind is CommandKind.VACUUM else admitted.body
         write = Write(
             kind, body, reply, terms.settings, run.session, run.sequence, run.acknowledged,
@@ -155,7 +160,7 @@ class Autocommit:
         timeout_ms = identity.timeouts(run).statement_ms
         return _Terms(True, denial, is_fenced, database.disk_rejection(), settings, timeout_ms)
 
-    def _repeat_result(self, run: frames.Run) -> None:
+    def _repeat_result(self, run: frames.Run, reply: Responder) -> None:
         """Respond to a retried write with the result of its first attempt.
 
         The original result is returned even if the write would now be rejected. The result is
@@ -164,7 +169,7 @@ class Autocommit:
         later.
         """
         query = Write(
-            CommandKind.QUERY_OUTCOME, b"", Responder(self._requests, run.id), session=run.session,
+            CommandKind.QUERY_OUTCOME, b"", reply, session=run.session,
             sequence=run.sequence, acknowledged=run.acknowledged,
             deadline_ms=self._requests.deadline_ms(run.timeout_ms),
         )  # fmt: skip
@@ -224,6 +229,7 @@ def read_of(
         requests.deadline_ms(run.timeout_ms),
         identity.timeouts(run).statement_ms,
         case_sensitive_like=bool(run.settings & _CASE_SENSITIVE_LIKE),
+        is_forwardable=True,
     )
 
 

@@ -290,7 +290,7 @@ _REMOVE: Final = "remove it, or run it without a value to read the setting"
 
 _READ_ONLY: Final = "run it without a value"
 
-_VACUUM: Final = "use VACUUM, which is replicated"
+_VACUUM: Final = "use VACUUM, which runs on every node"
 
 REJECTED_PRAGMAS: Final = {"TEMP_STORE_DIRECTORY": Explanation(_NODE, "remove it")}
 """PRAGMAs that are rejected with or without a value."""

@@ -151,7 +151,7 @@ class StatementKind(Enum):
     SETTING = "setting"
     """A PRAGMA that reads or changes a setting of the connection, or that has no effect."""
     MAINTENANCE = "maintenance"
-    """VACUUM, ANALYZE or REINDEX. The statement is replicated."""
+    """VACUUM, ANALYZE or REINDEX. The statement runs on every node."""
     REJECTED = "rejected"
     EMPTY = "empty"
     """Only whitespace and comments."""

@@ -45,7 +45,7 @@ class CommandKind(IntEnum):
     WRITE = 1
     """A write or transaction that the leader has executed. The body is a `WriteBody`."""
     VACUUM = 2
-    """Runs VACUUM, the only statement that is logged before it is executed. It has no body."""
+    """Identifies a VACUUM, which the nodes then run in turns. The command has no body."""
     OPEN_SESSION = 3
     """Opens a session and returns its ID. The body is an `OpenWriteSession`."""
     EXPIRE_SESSIONS = 4
@@ -120,7 +120,6 @@ _VISIBLE: Final = frozenset(
     {
         CommandKind.WRITE,
         CommandKind.CHUNKED_WRITE,
-        CommandKind.VACUUM,
         CommandKind.RESTORE,
         CommandKind.KEEP_DATA,
     }

@@ -6,6 +6,7 @@ of their input.
 
 from __future__ import annotations
 
+import logging
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -128,6 +129,19 @@ class Client:
         return self.connection.execute(sql, values).fetchall()
 
 
+@contextmanager
+def _showing_progress(stream: TextIO) -> Iterator[None]:
+    """Print the progress that the driver reports during a `with` block, as it does for VACUUM."""
+    logger, handler = logging.getLogger("raftsql.progress"), logging.StreamHandler(stream)
+    if not logger.isEnabledFor(logging.INFO):
+        logger.setLevel(logging.INFO)
+    logger.addHandler(handler)
+    try:
+        yield
+    finally:
+        logger.removeHandler(handler)
+
+
 class Shell:
     """Runs input through a client, and holds the settings that dot-commands change."""
 
@@ -222,7 +236,7 @@ class Shell:
         """Run SQL and show its rows, or the number of changed rows."""
         self.last_statement = self.unconfirmed = sql
         self.last_seconds, count = 0.0, 0
-        with self._timed():
+        with self._timed(), _showing_progress(self.notes):
             cursor = self.client.execute(sql)
         changed, names = cursor.rowcount, [column[0] for column in cursor.description or ()]
 

@@ -259,7 +259,7 @@ def test_vacuum_runs_in_middle_of_batch(harness: Any) -> None:
         log.sql("  -- tidy\n vacuum"),
         log.sql("INSERT INTO t VALUES (2)"),
     )
-    assert results[2] == Done(-1, 0)
+    assert results[2] == Done(-1, 0, rows=[[3]])
     assert harness.rows("SELECT a FROM t") == [(1,), (2,)]
     assert harness.machine.applied.index == 4
 

@@ -201,7 +201,7 @@ class Comparison:
         statement = admitted.statements[0]
         is_vacuum = isinstance(request, Execute) and leading_word(statement.sql) == "VACUUM"
         if is_vacuum:
-            actual = self._replicas.command(CommandKind.VACUUM, statement, settings=self._settings)
+            actual = self._replicas.vacuum(self._settings)
         else:
             actual = self._replicas.write(admitted, self._settings, seed, checks)
         if not self._count(request, actual, is_undone=True):

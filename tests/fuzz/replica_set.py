@@ -19,6 +19,7 @@ from unittest.mock import patch
 
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.errors import Detour
+from raftsql.engine.files.vacuum import vacuum
 from raftsql.engine.queries.reader import Page
 from raftsql.engine.statements.interrupt import Check
 from raftsql.engine.transactions.large_results import LargeResult
@@ -133,13 +134,14 @@ class ReplicaSet:
             command = general
         return self._append(command)
 
-    def command(self, kind: CommandKind, body: object, **header: object) -> Done | Failed:
-        """Log and apply a command that is not executed first, such as VACUUM."""
+    def vacuum(self, settings: Settings) -> Done | Failed:
+        """Log a VACUUM, and run it only on the leader, so that the replicas' files differ."""
         self.replicate()
-        (packed,) = self.leader.machine.apply([self.log.append(kind, body, **header)])
+        entry = self.log.append(CommandKind.VACUUM, b"", settings=settings)
+        (packed,) = self.leader.machine.apply([entry])
         assert packed is not None
         result = self._results[self.leader.applied] = _decoded(packed)
-        return result
+        return result if isinstance(result, Failed) else vacuum(self.leader.machine) or Done(-1, 0)
 
     def begin(self, settings: Settings) -> None:
         """Begin a transaction, on top of the uncommitted ones if the scheduler would allow it."""

@@ -102,8 +102,9 @@ def test_node_without_space_skips_vacuum(small_disk: Path) -> None:
         stats = os.statvfs(small_disk)
         free_bytes = stats.f_bavail * stats.f_frsize
         (small_disk / "other-data").write_bytes(bytes(free_bytes - (12 << 20)))
-        error = error_message(connection, "VACUUM")
-        assert not error or "skipped" in error, "only node 3 may report an error, if it leads"
+        ((node, reason),) = connection.execute("VACUUM").fetchall()
+        assert node == 3
+        assert "free disk space" in reason
         connection.execute("INSERT INTO item SELECT max(rowid) FROM item")
         nodes.wait_until_caught_up(3)
         assert "VACUUM was skipped" in nodes.log(3)

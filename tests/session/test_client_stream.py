@@ -17,7 +17,6 @@ from raftsql.engine.writes import reservations, sessions, uncommitted
 from raftsql.raft.log import Log
 from raftsql.raft.messages import Position
 from raftsql.replica.database import Database
-from raftsql.replica.replica import LONG_REPLAY_MS
 from raftsql.replica.requests import RequestError
 from raftsql.session import client_stream, cursors, responses
 from raftsql.session.forwarding import ForwardingNode
@@ -74,7 +73,9 @@ def test_write_then_read(harness: StreamHarness) -> None:
 
 def test_vacuum_may_use_disk_reserve(harness: StreamHarness) -> None:
     harness.service.replica_loop.disk_space.cluster_is_low = True
-    assert harness.execute("VACUUM") == Done(-1, 0)
+    harness.stream.receive([harness.run("VACUUM")])
+    assert len(harness.stage.replica.writes) == 1
+    harness.stage.replica.writes.queued.clear()
     rejected = harness.execute("REINDEX")
     assert isinstance(rejected, Failed)
     assert rejected.code == apsw.SQLITE_FULL
@@ -413,7 +414,7 @@ def test_follower_forwards_writes_and_transactions(follower: StreamHarness) -> N
     assert [f.id for f in follower.service.forwarded] == [write.id, begin.id, inside.id]
 
 
-def test_follower_forwards_default_reads_during_a_long_replay(follower: StreamHarness) -> None:
+def test_follower_forwards_waiting_reads_during_a_long_replay(follower: StreamHarness) -> None:
     stage, forwarded = follower.stage, follower.service.forwarded
     index = stage.node.log.last.index + 1
     stage.io.database_paused = True
@@ -425,20 +426,24 @@ def test_follower_forwards_default_reads_during_a_long_replay(follower: StreamHa
     reply_to_reads(stage, index)
     assert (follower.received(), forwarded) == ([], [])
 
-    stage.advance(LONG_REPLAY_MS)
+    stage.advance(stage.node.config.max_lag_ms + 1)
     assert [(item.id, item.error_code) for item in follower.received()] == [
-        (waiting.id, ErrorCode.OVERLOADED)
+        (session.id, ErrorCode.OVERLOADED),
+        (waiting.id, ErrorCode.OVERLOADED),
     ]
-    retry = follower.run("SELECT 1")
-    follower.send(retry)
-    assert forwarded == [retry]
+    retries = [
+        follower.run("SELECT 1"),
+        follower.run("SELECT 2", consistency=Consistency.SESSION, token=index),
+    ]
+    follower.send(*retries)
+    assert forwarded == retries
+    assert follower.execute("SELECT 2", consistency=Consistency.SESSION) == [[2]]
     assert follower.execute("SELECT 3", consistency=Consistency.STALE) == [[3]]
 
     stage.io.database_paused = False
     stage.settle()
-    assert [decode_response(item) for item in follower.received()] == [[[2]]]
     follower.send(follower.run("SELECT 1"))
-    assert forwarded == [retry]
+    assert forwarded == retries
 
 
 def test_does_not_forward_request_twice(follower: StreamHarness) -> None:

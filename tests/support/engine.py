@@ -16,6 +16,7 @@ import apsw
 
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.errors import Detour
+from raftsql.engine.files.vacuum import index_in, vacuum
 from raftsql.engine.sqlite import system_tables
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.engine.statements.compiler import NULL_BINDINGS
@@ -212,7 +213,10 @@ class Harness:
         self.machine = StateMachine.open(path, **settings)
 
     def apply(self, entry: Entry) -> Any:
+        """Apply an entry. After a VACUUM's entry, this node takes its turn at once."""
         (packed,) = self.machine.apply([entry])
+        if packed and entry.payload[1] == CommandKind.VACUUM and index_in(packed):
+            return vacuum(self.machine) or commands.Done(-1, 0)
         return None if packed is None else commands.decode_result(packed)
 
     def write(self, body: object, **header: Any) -> Any:

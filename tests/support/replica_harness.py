@@ -15,6 +15,7 @@ from typing import Any
 
 from raftsql.engine.apply import StateMachine
 from raftsql.engine.errors import Detour
+from raftsql.engine.files.vacuum import vacuum
 from raftsql.engine.queries.reader import Page, ServerCursor
 from raftsql.engine.statements.interrupt import DiskCheck
 from raftsql.raft.config import Config
@@ -184,6 +185,9 @@ class FakeIO:
         while self._jobs and count != 0:
             self._jobs.popleft()()
             count = None if count is None else count - 1
+
+    def vacuum(self) -> Failed | None:
+        return vacuum(self.machine)
 
     def install(self, snapshot: SnapshotMeta) -> None:
         self.installs.append(snapshot)
@@ -376,10 +380,10 @@ class ReplicaHarness:
         self.replica.reads.begin()
         return reply
 
-    def session(self) -> int:
+    def session(self, keep_ms: int = 60_000) -> int:
         """Open a session, and return its ID."""
         reply = RecordingReply()
-        body = encode(OpenWriteSession(b"nonce%d" % self.node.log.last.index, 60_000))
+        body = encode(OpenWriteSession(b"nonce%d" % self.node.log.last.index, keep_ms))
         self.replica.write(Write(CommandKind.OPEN_SESSION, body, reply))
         self.settle()
         (result,) = reply.results

@@ -308,7 +308,8 @@ class Executor:
                 yield from self.complete(traits, steps)
             else:
                 yield from self._control(cursor, traits, sql, deadline)
-            if traits.control is Control.SETTING and traits.argument in TIMEOUT_PRAGMAS:
+            sets_timeout = traits.control is Control.SETTING and traits.argument in TIMEOUT_PRAGMAS
+            if sets_timeout or traits.keyword == "VACUUM":  # VACUUM may have passed the deadline.
                 deadline = state.deadline(timeout)
         yield from self._execute_batch(batch, deadline)
         cursor._reset_result()

@@ -11,10 +11,12 @@ rules:
 3. A read is idempotent, so it is always retried.
 4. In a transaction, only the first statement and COMMIT are retried. See `transaction`.
 5. A statement that may have crashed a leader is not executed again. See `LostLeaders`.
+6. A VACUUM is repeated for as long as the cluster reports progress, even beyond the deadline.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import count
@@ -50,6 +52,12 @@ from raftsql_driver.errors import (
 )
 from raftsql_driver.failover.session import KEEP_MS, Routes, WriteSession
 from raftsql_driver.steps import Lost, Pause, Request, Steps, Wait
+
+progress_log: Final = logging.getLogger("raftsql.progress")
+"""Receives the progress of a VACUUM at the INFO level."""
+
+PROGRESS_TIMEOUT_S: Final = 60.0
+"""Minimum time in seconds that a VACUUM waits for the next report of its progress."""
 
 PAUSE_S: Final = 0.005
 """The delay before the first retry, in seconds. The delay doubles with each further retry."""
@@ -147,6 +155,8 @@ class Retries:
     def next_pause(self, request: Request, outcome: Lost | ErrorResponse) -> Pause:
         """Return the pause before the next attempt, or raise an error if the request can't be
         retried."""
+        if type(outcome) is ErrorResponse and outcome.error_code == ErrorCode.IN_PROGRESS:
+            return self._keep_waiting(outcome.message)
         pause = min(MAX_PAUSE_S, PAUSE_S * 2 ** min(self.attempts, 10))
         self.attempts += 1
         now = self.state.clock()
@@ -168,6 +178,13 @@ class Retries:
             raise self.final(_timeout_error(request, outcome, self.previous_failure))
         self.previous_failure = _describe_failure(request, outcome)
         return Pause(pause)
+
+    def _keep_waiting(self, progress: str) -> Pause:
+        if progress != self.previous_failure:
+            progress_log.info("%s", progress)
+        self.attempts, self.previous_failure = 0, progress
+        self.deadline = max(self.deadline, self.state.clock() + PROGRESS_TIMEOUT_S)
+        return Pause(0.0)
 
     def final(self, error: Error) -> Error:
         """Return the exception to raise when a request is no longer retried.

@@ -1,10 +1,8 @@
 """Runs VACUUM without changing anything that a write can observe.
 
-VACUUM can't run in a transaction, so it is logged before any node has run it, and it may fail on
-some nodes or on all of them. SQLite's own VACUUM renumbers rows, reorders sqlite_schema and may
-drop sqlite_sequence, so a node on which it failed would differ from the others. This module
-preserves all of those. A node that can't vacuum its file therefore just keeps the larger file. The
-command has no body, so no node ever runs a client's text that the leader hasn't run.
+Each node runs VACUUM at its own time, and may skip it. SQLite's own VACUUM renumbers rows, reorders
+sqlite_schema and may drop sqlite_sequence, so the nodes would then differ. This module preserves
+all of those. A node that can't vacuum its file therefore just keeps the larger file.
 
 1. VACUUM INTO, which preserves rowids, writes a compact copy next to the database.
 2. The copy gets the tables that SQLite has left out, and the original rows of sqlite_schema.
@@ -13,7 +11,6 @@ command has no body, so no node ever runs a client's text that the leader hasn't
 
 from __future__ import annotations
 
-import logging
 import shutil
 from contextlib import closing
 from pathlib import Path
@@ -31,9 +28,8 @@ from raftsql.engine.statements.interrupt import PROGRESS_STEPS
 from raftsql.engine.writes.writer import Writer
 from raftsql.sql.access import CHANGES_SCHEMA
 from raftsql.sql.commands import Done, ErrorCode, Failed
+from raftsql_common.frames import decode_result
 from raftsql_common.tokens import quoted
-
-log = logging.getLogger("raftsql.engine")
 
 SPARE_BYTES: Final = 16 << 20
 """The disk space that VACUUM leaves free for the Raft log."""
@@ -42,21 +38,32 @@ _PLAIN_VFS: Final = "unix"
 """A VFS that ignores page checksums, which VACUUM INTO doesn't write."""
 
 
-def vacuum(writer: Writer, user: int) -> Done | Failed:
-    """Run a client's VACUUM outside of any transaction, and return the outcome on this node."""
+def request_vacuum(writer: Writer, index: int, user: int) -> Done | Failed:
+    """Apply the VACUUM entry at `index`, which only checks that `user` may run it."""
     try:
         writer.statements.compiler.check_permissions(
             CompiledStatement(uses=frozenset({(CHANGES_SCHEMA, "")})), user
         )
     except StatementFailure as denied:
         return writer.statements.failure(denied, "VACUUM")
-    try:
-        failed = _lack_of_space(writer) or _write_copy(writer) or _install_copy(writer)
-    finally:
-        remove_copy(writer.path)
-    if failed is not None:
-        log.warning("%s", failed.message)
-    return failed or Done(-1, 0)
+    return Done(-1, 0, rows=[[index]])
+
+
+def index_in(result: bytes) -> int:
+    """Return the index in an encoded result of `request_vacuum`, or 0 for an error."""
+    match decode_result(result):
+        case Done(columns=None, rows=[[int(index)]]):
+            return index
+    return 0
+
+
+def vacuum(writer: Writer) -> Failed | None:
+    """Compact the database file, or return why that was skipped. No transaction may be open."""
+    with writer.guard, writer.authorizer.disabled():
+        try:
+            return _lack_of_space(writer) or _write_copy(writer) or _install_copy(writer)
+        finally:
+            remove_copy(writer.path)
 
 
 def remove_copy(database: Path) -> None:
@@ -70,8 +77,7 @@ def _copy_of(database: Path) -> Path:
 
 
 def _skipped(code: int, problem: object) -> Failed:
-    message = f"VACUUM was skipped on this node: {problem}. The data is unchanged"
-    return Failed(ErrorCode.SQL, code, message)
+    return Failed(ErrorCode.SQL, code, str(problem))
 
 
 def _lack_of_space(writer: Writer) -> Failed | None:

@@ -257,11 +257,11 @@ class WriteSessions:
             else None
         )
 
-    def has_result(self, session: int, sequence: int) -> bool:
-        """Return whether the result of a write is committed. Any thread may call this."""
+    def stored_result(self, session: int, sequence: int) -> bytes | None:
+        """Return the committed result of a write, or None. Any thread may call this."""
         client = self.clients.get(session)
         record = None if client is None else client.results.get(sequence)
-        return record is not None and record[0] <= self._newest
+        return record[5] if record is not None and record[0] <= self._newest else None
 
     def has_nonce(self, nonce: bytes) -> bool:
         """Return whether an open session has this nonce. Any thread may call this."""

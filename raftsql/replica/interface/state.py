@@ -68,9 +68,9 @@ class AppliedState:
         """Return whether the session that was opened with `nonce` is still open."""
         return self._loop.machine.sessions.has_nonce(nonce)
 
-    def has_result(self, session: int, sequence: int) -> bool:
-        """Return whether a session has stored the result of the write with this number."""
-        return self._loop.machine.sessions.has_result(session, sequence)
+    def stored_result(self, session: int, sequence: int) -> bytes | None:
+        """Return the committed result of a session's write with this number, if there is one."""
+        return self._loop.machine.sessions.stored_result(session, sequence)
 
 
 @lru_cache(maxsize=1)

@@ -12,7 +12,8 @@ import pytest
 
 from raftsql.engine.errors import with_code
 from raftsql.engine.files.checksum import checksum_file
-from raftsql.sql.commands import Done, Failed
+from raftsql.engine.files.vacuum import index_in
+from raftsql.sql.commands import CommandKind, Done, Failed
 from tests.engine.faulty_disk import FaultyDisk
 from tests.support.engine import Harness
 
@@ -106,12 +107,18 @@ def test_node_without_space_skips_vacuum_and_stays_identical(
 
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=1 << 20))
     full = Harness(tmp_path / "full.db")
-    *_, skipped, _, _ = full.batch(*harness.log.entries)
+    *_, skipped, _, _ = map(full.apply, harness.log.entries)
     full.machine.close()
     assert isinstance(skipped, Failed)
     assert skipped.code == apsw.SQLITE_FULL
     assert free_pages(full) > free_pages(harness)
     assert checksum_file(full.path, cluster=True) == checksum_file(harness.path, cluster=True)
+
+
+def test_retry_gets_index_of_first_attempt(harness: Harness) -> None:
+    numbers = {"session": harness.apply(harness.log.open_session(b"client")).session, "sequence": 1}
+    first, retry = (harness.log.append(CommandKind.VACUUM, b"", **numbers) for _ in range(2))
+    assert [index_in(each) for each in harness.machine.apply([first, retry])] == [first.index] * 2
 
 
 def test_skips_vacuum_if_another_database_takes_the_space(

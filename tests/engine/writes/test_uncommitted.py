@@ -240,9 +240,9 @@ def test_retry_of_uncommitted_write_is_not_executed_again(cluster: Cluster) -> N
         cluster.write("INSERT INTO u VALUES (1)", session=SESSION, sequence=1) for _ in range(2)
     ]
     assert results == [Done(1, 1)] * 2
-    assert not cluster.leader.machine.sessions.has_result(SESSION, 1)
+    assert not cluster.leader.machine.sessions.stored_result(SESSION, 1)
     assert cluster.rows("SELECT a FROM u") == [1]
-    assert cluster.leader.machine.sessions.has_result(SESSION, 1)
+    assert cluster.leader.machine.sessions.stored_result(SESSION, 1)
 
 
 @pytest.mark.parametrize("is_first", [True, False], ids=["first", "second"])

@@ -1,0 +1,45 @@
+"""Responds to a client's VACUUM. `replica/interface/vacuum.py` describes the protocol."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from raftsql.engine.files.vacuum import index_in
+from raftsql.replica.database import Database, RequestError
+from raftsql.session.open_requests import Responder
+from raftsql.sql.commands import ErrorCode, encode
+from raftsql_common import frames
+
+POLL_SECONDS: Final = 0.5
+"""Time after which the client is told how far its VACUUM is."""
+
+_polls: Final[set[asyncio.Task[None]]] = set()
+"""The running polls. The event loop keeps only weak references to tasks."""
+
+
+class VacuumResponder(Responder, kw_only=True):
+    """Receives the result of a VACUUM's log entry, and responds with the nodes' progress."""
+
+    database: Database
+    timeout_ms: int
+
+    def result(self, result: bytes, index: int) -> None:
+        if vacuum_index := index_in(result):
+            task = asyncio.create_task(self._poll(vacuum_index))
+            _polls.add(task)
+            task.add_done_callback(_polls.discard)
+        else:
+            Responder.result(self, result, index)
+
+    async def _poll(self, index: int) -> None:
+        seconds = min(POLL_SECONDS, self.timeout_ms / 2000) if self.timeout_ms else POLL_SECONDS
+        try:
+            Responder.result(self, encode(await self.database.vacuums.poll(index, seconds)), index)
+        except RequestError as error:
+            if error.error_code is not ErrorCode.IN_PROGRESS:
+                self.rejected(error.error_code, str(error))
+                return
+            self.requests.untrack(self.request)  # The statistics don't count a poll as an error.
+            response = frames.ErrorResponse(self.request, error.error_code, str(error))
+            self.requests.responses.put(response)
