@@ -43,6 +43,11 @@ groups:
         expr: increase(raftsql_write_lock_blocked_seconds_total[5m]) > 15
         labels: {severity: warning}
         annotations: {summary: "[{{ $labels.database }}] Writes were blocked for more than 15 seconds in 5 minutes. Run raftsql status to see who holds the write lock"}
+      - alert: RaftsqlSickDisk
+        expr: raftsql_impaired{reason=~"slow_disk|hung_disk"} == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations: {summary: "[{{ $labels.database }}] {{ $labels.instance }} cannot serve, because its disk hangs or is much slower than the other nodes' disks"}
       - alert: RaftsqlSlowDisk
         expr: histogram_quantile(0.99, rate(raftsql_journal_sync_duration_seconds_bucket[5m])) > 0.1
         for: 5m

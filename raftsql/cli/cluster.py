@@ -187,7 +187,7 @@ def _transfer(admin: AdminClient, options: argparse.Namespace) -> Output:
     if status is not None and status["role"] != "leader":
         leader = status["leader"]
     else:
-        leader = admin.call("Transfer", node=options.node)["leader"]
+        leader = admin.transfer(options.node)
     return {"leader": leader}, f"node {leader} is the leader" if leader else "no leader is known"
 
 

@@ -25,17 +25,21 @@ from raftsql.cluster.peer_links import PeerLinks
 from raftsql.cluster.settings import ClusterSettings
 from raftsql.net.dialer import UntrustedPeer
 from raftsql.raft.membership import AddMember, Member, Membership, UpdateMember
-from raftsql.raft.messages import Envelope, NodeId, Removed
+from raftsql.raft.messages import NO_NODE, Envelope, NodeId, Removed
 from raftsql.raft.ready import ProposalDropped, RoleChange, RoleName
-from raftsql.replica.database import Database, Release, RequestError
+from raftsql.replica.database import (
+    MAX_HAND_OVER_SECONDS,
+    Database,
+    Release,
+    RequestError,
+    TransferFailed,
+)
 from raftsql.util.clock import wall_ms
 from raftsql_proto import peers_pb2 as wire
 
 log = logging.getLogger("raftsql.cluster")
 
 T = TypeVar("T")
-
-TRANSFER_SECONDS = 2.0
 
 REPORT_SECONDS = 1.0
 """The delay before a node retries reporting its new address or priority."""
@@ -161,15 +165,20 @@ class Peers:
         self._update_links()
 
     async def hand_over(self) -> None:
-        """Transfer leadership to another voter, if a suitable one exists."""
-        if target := self._group.best_successor():
-            # The other nodes may be stopping too. Give up once no quorum is left.
-            quorum_lost = self._spawn(wait_until_no_quorum(self._group, self._me.dialer))
-            with suppress(ProposalDropped):
-                await self._group.transfer_leadership(
-                    target, seconds=TRANSFER_SECONDS, give_up=quorum_lost.done
-                )
-            quorum_lost.cancel()
+        """Transfer leadership as soon as another voter can serve, up to a limit."""
+        group = self._group
+        if group.membership.voters == [self._me.node]:
+            return
+        # The other nodes may be stopping too. Give up once no quorum is left.
+        quorum_lost = self._spawn(wait_until_no_quorum(group, self._me.dialer))
+        try:
+            await group.transfer_leadership(
+                NO_NODE, seconds=MAX_HAND_OVER_SECONDS, give_up=quorum_lost.done
+            )
+        except (ProposalDropped, TransferFailed) as error:
+            if group.leads and not quorum_lost.done():
+                log.warning("stopping without a successor: %s", error)
+        quorum_lost.cancel()
 
     # Addresses.
 

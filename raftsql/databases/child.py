@@ -167,9 +167,7 @@ class ChildServer(NodeServer):
                     self.reload(settings)
                 case Request():
                     self._spawn(self._respond(channel, message))
-        for server in self._grpc_servers:
-            server.remove_sockets()
-        os._exit(FAILED)
+        self.exit_at_once(FAILED)
 
     async def _respond(self, channel: Channel, request: Request) -> None:
         if isinstance(request.work, control.Metrics):

@@ -37,7 +37,13 @@ from raftsql.net.dialer import Dialer, Unreachable
 from raftsql.raft.membership import AddMember, RemoveMember
 from raftsql.raft.messages import NO_NODE, NodeId
 from raftsql.raft.ready import ProposalDropped
-from raftsql.replica.database import Database, Preemption, RequestError, bootstrap_branch
+from raftsql.replica.database import (
+    Database,
+    Preemption,
+    RequestError,
+    TransferFailed,
+    bootstrap_branch,
+)
 from raftsql.sql.access import Inherit
 from raftsql.sql.commands import CommandKind, encode
 from raftsql.storage.datadir import DataDir, Identity
@@ -201,9 +207,11 @@ class Reconciler:
     async def _transfer(self, target: NodeId) -> None:
         # A member that has stored the log can't serve until it has also applied the log.
         now_ms = self._database.now_ms
-        if target in self._group.lagging_peers() or now_ms() < self._next_transfer_ms:
+        if target in self._group.impaired_peers() or now_ms() < self._next_transfer_ms:
             return
-        if not await self._group.transfer_leadership(target, seconds=TRANSFER_SECONDS):
+        try:
+            await self._group.transfer_leadership(target, seconds=TRANSFER_SECONDS)
+        except TransferFailed:
             self._next_transfer_ms = now_ms() + TRANSFER_PAUSE_MS
 
     def _should_read(self, hint: Plan, caught_up: set[NodeId]) -> bool:

@@ -36,7 +36,7 @@ from raftsql.databases.tunnels import BY_ID
 from raftsql.limits.budget import LEDGER_BYTES
 from raftsql.net.socket_directory import remove_leaked_directories
 from raftsql.raft.messages import NodeId
-from raftsql.replica.database import Database, RequestError
+from raftsql.replica.database import MAX_HAND_OVER_SECONDS, Database, RequestError
 from raftsql.server.logs import NEEDS_REPLACEMENT
 from raftsql.server.settings import ServeSettings, group_id
 from raftsql.storage.files import Files
@@ -251,7 +251,7 @@ class Child:
     async def _stop_when_asked(self, popen: subprocess.Popen[bytes]) -> None:
         await self._stopping.wait()
         popen.terminate()
-        await asyncio.sleep(STOP_SECONDS)
+        await asyncio.sleep(MAX_HAND_OVER_SECONDS + STOP_SECONDS)
         popen.kill()
 
     async def _kill_when_hung(self, popen: subprocess.Popen[bytes]) -> None:

@@ -14,6 +14,7 @@ results and errors that the interface uses.
 | `files`     | Copy the database, and store the files that will replace it         |
 | `snapshots` | Create, send and install Raft snapshots                             |
 | `repair`    | Compute checksums, and start or decide a repair                     |
+| `vacuums`   | Run VACUUM on one node after another                                |
 
 The replica reaches other nodes through the `Transport` that its owner provides. Call every method
 in the event loop, unless the method's documentation says otherwise.
@@ -45,7 +46,12 @@ from raftsql.replica.files.stores import bootstrap_branch, bootstrap_cluster, op
 from raftsql.replica.health import Health, RepairStatus
 from raftsql.replica.interface import status
 from raftsql.replica.interface.files import DatabaseFiles, RaftSnapshot, Snapshots
-from raftsql.replica.interface.group import PeerInput, RaftGroup
+from raftsql.replica.interface.group import (
+    MAX_HAND_OVER_SECONDS,
+    PeerInput,
+    RaftGroup,
+    TransferFailed,
+)
 from raftsql.replica.interface.log import ReplicatedLog
 from raftsql.replica.interface.offline import StoppedDatabase
 from raftsql.replica.interface.proposals import Preemption, Proposals
@@ -57,6 +63,7 @@ from raftsql.replica.interface.status import (
     WriteLockHolder,
     activity_id,
 )
+from raftsql.replica.interface.vacuum import Vacuums
 from raftsql.replica.local_reads import LocalReads
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.replica.reads.watches import MAX_POLL_MS, Poll
@@ -70,6 +77,7 @@ from raftsql.replica.requests import (
     Write,
 )
 from raftsql.replica.transport import Release, Transport
+from raftsql.replica.vacuum import VacuumState, VacuumStatus
 from raftsql.replica.write_queue.spool_cursor import SpoolCursor
 from raftsql.replica.write_queue.transactions import ClientTransaction, Mode, TransactionRequest
 from raftsql.sql.commands import CommandKind, Failed, Settings
@@ -79,14 +87,14 @@ from raftsql.storage.files import Files
 from raftsql.util.clock import until
 
 __all__ = [
-    "CLOCK_TOLERANCE_MS", "MAX_POLL_MS", "SPARE_BYTES",
+    "CLOCK_TOLERANCE_MS", "MAX_HAND_OVER_SECONDS", "MAX_POLL_MS", "SPARE_BYTES",
     "ClientTransaction", "CommandReply", "Database",
     "DatabaseStatus", "FetchedSnapshot", "FileMissing", "FileStore", "Health", "IncrementalSync",
     "JobCancelled", "Limits", "LocalReadAccess", "LogLimits", "MemberStatus", "Mode", "NoChecksum",
     "PartialFile", "Poll", "Preemption", "RaftGroup", "Read", "Release", "RepairStatus", "Report",
     "RequestError", "RequestStage", "RaftSnapshot", "StatementLimits", "StoppedDatabase",
-    "TransactionRequest", "Transport", "Write", "WriteLockHolder", "activity_id",
-    "bootstrap_branch", "free", "shrink",
+    "TransactionRequest", "TransferFailed", "Transport", "VacuumState", "VacuumStatus", "Write",
+    "WriteLockHolder", "activity_id", "bootstrap_branch", "free", "shrink",
 ]  # fmt: skip
 
 
@@ -131,6 +139,7 @@ class Database:
         self.files = DatabaseFiles(loop)
         self.snapshots = Snapshots(loop)
         self.repair = Repairs(loop, self._proposals)
+        self.vacuums = Vacuums(loop, self.group)
 
         # These methods are bound directly, because wrappers would slow every request.
         self.read = replica.read
@@ -234,13 +243,16 @@ class Database:
         self._loop.watches.stop()
 
     def should_forward_read(self, read: Read) -> bool:
-        """Return whether this node's database is unusable, or is too busy to serve `read` soon."""
+        """Return whether this node's database is unusable, or `read` would wait for long."""
         replica = self._replica
-        return bool(replica.suspended) or (read.is_forwardable and replica.is_in_long_replay)
+        return bool(replica.suspended) or (
+            replica.defers_to_leader and replica.reads.would_wait(read)
+        )
 
     def should_forward_watch(self, since: str | None) -> bool:
-        """Return whether only the leader can serve a poll that starts after position `since`."""
-        return not self._replica.leads and self._loop.watches.needs_leader(since)
+        """Return whether the leader should serve a poll that starts after position `since`."""
+        replica, watches = self._replica, self._loop.watches
+        return replica.defers_to_leader or (not replica.leads and watches.needs_leader(since))
 
     def disk_rejection(self) -> Failed | None:
         """Return an error if the cluster has too little disk space for a write that frees none."""
@@ -305,7 +317,7 @@ class Database:
     # Monitoring. None of these methods runs SQL or needs a leader.
 
     def status(self) -> DatabaseStatus:
-        return status.describe(self._loop)
+        return status.describe(self._loop, self.group.awaited)
 
     def write_lock_holder(self) -> WriteLockHolder | None:
         """Return the transaction that holds the write lock. This is much cheaper than `status`."""
@@ -319,6 +331,6 @@ class Database:
         """Return the measurements that the status lacks, by the names of their metrics."""
         return status.measure(self._loop)
 
-    def unready_reason(self, max_lag_entries: int) -> str:
+    def unready_reason(self) -> str:
         """Return the reason why clients should prefer another node, or an empty string."""
-        return status.unready_reason(self._loop, max_lag_entries)
+        return status.unready_reason(self._loop, self.group.awaited)

@@ -42,6 +42,13 @@ class Spec(NamedTuple):
 METRICS: Final = (
     Spec("up", GAUGE, "1 if the node belongs to a cluster and has not failed"),
     Spec("ready", GAUGE, "1 if /readyz reports that the node is ready"),
+    Spec(
+        "impaired",
+        GAUGE,
+        "1 for the reason why the node cannot serve: stuck, hung_disk, vacuum, slow_disk, behind or"
+        " stopping. All are 0 if it can",
+        ("reason",),
+    ),
     Spec("start_time_seconds", GAUGE, "Start time of the node, in seconds since the Unix epoch"),
     Spec("raft_term", GAUGE, "Current Raft term"),
     Spec("raft_role", GAUGE, "1 for the node's current role, 0 for the other roles", ("role",)),

@@ -10,13 +10,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import time
 from collections.abc import Coroutine
 from datetime import datetime
 from functools import partial
 from operator import attrgetter
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import grpc
 import msgspec
@@ -380,8 +381,8 @@ class NodeServer:
     def unready_reason(self) -> str:
         """Return the reason why the node is not ready (/readyz), or an empty string.
 
-        A node is ready if it belongs to a cluster with a known leader, its database is nearly up to
-        date and is not waiting for a file, and it is not shutting down.
+        A node is ready if it belongs to a cluster with a known leader, and can serve clients (see
+        `raft/fitness.py`).
         """
         if self.database is None:
             waiting_for = self.bootstrap.waiting_for
@@ -389,7 +390,7 @@ class NodeServer:
         return (
             self.failure()
             or self.peer_service.foreign_cluster_warning
-            or self.database.unready_reason(self.settings.max_ready_lag_entries)
+            or self.database.unready_reason()
         )
 
     def console_url(self) -> str:
@@ -482,6 +483,12 @@ class NodeServer:
         database.group.announce_shutdown()
         if database.group.leads and database.failure is None:
             await self.peers.hand_over()
+
+    def exit_at_once(self, code: int) -> NoReturn:
+        """End the process without waiting. The next start recovers as after a crash."""
+        for grpc_server in self._grpc_servers:
+            grpc_server.remove_sockets()
+        os._exit(code)
 
     async def drain_clients(self, seconds: float) -> None:
         """Give clients up to `seconds` to finish their work, and redirect them to other nodes."""

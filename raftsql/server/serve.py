@@ -1,8 +1,8 @@
 """`raftsql serve`: the life cycle of a node process, including signals and systemd notifications.
 
-On SIGTERM or SIGINT, the node transfers leadership, drains its clients and exits. On SIGHUP, it
-reloads its configuration, applies the reloadable settings, and logs any changes that need a
-restart. An invalid configuration changes nothing.
+On SIGTERM or SIGINT, the node transfers leadership, drains its clients and exits. A second signal
+ends it at once. On SIGHUP, the node reloads its configuration, applies the reloadable settings, and
+logs any changes that need a restart. An invalid configuration changes nothing.
 """
 
 from __future__ import annotations
@@ -41,6 +41,8 @@ T = TypeVar("T")
 
 GRACE_SECONDS = 2.0
 """The grace period in seconds for each shutdown phase: draining clients, then gRPC calls."""
+
+STOP_SIGNALS: Final = signal.SIGTERM, signal.SIGINT
 
 STARTUP_ERRORS = (JoinError, StorageError, StateMachineStopped, DatabaseBehind, OSError)
 
@@ -106,8 +108,7 @@ async def _serve(
         server.clients.tracing = tracing.create_tracing(spans, lambda: bootstrap.me.node)
     server.reload(settings)
     loop = asyncio.get_running_loop()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stop.set)
+    _handle_stop_signals(server, stop)
     if read is not None:
         loop.add_signal_handler(signal.SIGHUP, lambda: reload(server.settings, read, server.reload))
     health_service = health.aio.HealthServicer()
@@ -150,6 +151,22 @@ async def _serve(
         if spans is not None:
             tracing.close(spans)
     return Restart() if restarts and not stop.is_set() else 0
+
+
+def _handle_stop_signals(server: NodeServer, stop: asyncio.Event) -> None:
+    def exit_at_once(*_: object) -> None:
+        log.warning("stopping at once after a second signal")
+        server.exit_at_once(0)
+
+    def begin_to_stop() -> None:
+        stop.set()
+        # A database's process gets one signal from its host, and may get another from systemd.
+        if server.has_ports:
+            for number in STOP_SIGNALS:  # A hung disk can block the event loop during shutdown.
+                signal.signal(number, exit_at_once)
+
+    for number in STOP_SIGNALS:
+        asyncio.get_running_loop().add_signal_handler(number, begin_to_stop)
 
 
 async def _open_data_dir(bootstrap: Bootstrap, lease_ms: int) -> DataDir:

@@ -302,9 +302,6 @@ class ServeSettings:
         quantity(units.SECONDS, minimum=0),
         "Interval between comparisons of all nodes' checksums, or 0 to disable them",
     )
-    max_ready_lag_entries: int = _reloadable(
-        1_000, ENTRIES, "Maximum number of committed but unapplied entries before /readyz fails"
-    )
     tls_cert: str = _setting(
         "", FILE, "TLS certificate file of this node, including intermediate certificates"
     )
@@ -394,7 +391,7 @@ _GROUPS: Final = {
     "Common settings": (
         "data_dir", "listen", "advertise", "join", "bootstrap_expect", "secret_file", "insecure",
     ),
-    "HTTP and the console": ("http*", "console*", "monitoring_http", "max_ready_lag_entries"),
+    "HTTP and the console": ("http*", "console*", "monitoring_http"),
     "Security": ("tls_*", "peer_port_offset", "auth", "local_reads_group", "audit_log"),
     "Point-in-time recovery": ("archive_*",),
     "Logging and tracing": ("log_level", "log_format", "slow_statement_ms", "tracing"),

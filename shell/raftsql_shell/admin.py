@@ -49,6 +49,8 @@ STATUS_SECONDS: Final = 2.0
 ELECTION_SECONDS: Final = 10.0
 """Maximum time to wait for a leader before a call is sent. A node waits equally long."""
 POLL_SECONDS: Final = 0.1
+TRANSFER_SECONDS: Final = 80.0
+"""The leader waits for up to a minute until a successor can serve."""
 VERIFY_SECONDS: Final = 600.0
 SNAPSHOT_SECONDS: Final = 600.0
 """Timeout for a snapshot, which may have to write a gigabyte of changes to disk."""
@@ -221,6 +223,10 @@ class AdminClient:
             f"cannot reach node {node} at {address}; if the node is running, add a reachable "
             "address for it to the URL"
         )
+
+    def transfer(self, node: int) -> int:
+        """Transfer leadership to a node, or to any voter if `node` is 0. Return the new leader."""
+        return int(self.call("Transfer", seconds=TRANSFER_SECONDS, node=node)["leader"])
 
     def verify(self, seconds: float = VERIFY_SECONDS) -> dict[str, Any]:
         """Compare the data on all nodes, waiting at most `seconds` for the slowest node."""

@@ -1,14 +1,12 @@
 """`python -m tests.cli.patient_node serve ...`: a node that waits longer when it is stopped.
 
-A stopping node normally gives its clients and its successor a few seconds, which a busy machine can
-exceed.
+A stopping node normally gives its clients a few seconds, which a busy machine can exceed.
 """
 
 import sys
 from unittest.mock import patch
 
 from raftsql.cli.main import main
-from raftsql.cluster import peers
 from raftsql.replica.interface import group
 from raftsql.server import serve
 
@@ -18,7 +16,7 @@ SECONDS = 20.0
 if __name__ == "__main__":
     with (
         patch.object(group, "MAX_DRAIN_SECONDS", SECONDS),
-        patch.object(peers, "TRANSFER_SECONDS", SECONDS),
+        patch.object(group, "GRACE_SECONDS", SECONDS),
         patch.object(serve, "GRACE_SECONDS", SECONDS),
     ):
         sys.exit(main(sys.argv[1:]))

@@ -11,6 +11,7 @@ from raftsql.databases.control import HostState
 from raftsql.databases.group import Reconciler
 from raftsql.databases.plan import Plan
 from raftsql.raft.membership import Member, Membership
+from raftsql.replica.database import TransferFailed
 from raftsql.sql.access import NO_USERS
 
 
@@ -20,8 +21,8 @@ def database() -> Mock:
     database = Mock(log=Mock(committed_index=5), state=Mock(access=NO_USERS))
     database.group.leader = 1
     database.group.membership = Membership({n: Member("", f"{n}-a") for n in (1, 2)})
-    database.group.lagging_peers.return_value = set()
-    database.group.transfer_leadership = AsyncMock(return_value=False)
+    database.group.impaired_peers.return_value = set()
+    database.group.transfer_leadership = AsyncMock(side_effect=TransferFailed("too late"))
     members = [Mock(node_id=n, match_index=5, stuck=False, last_contact_ms=0) for n in (1, 2)]
     database.status.return_value = Mock(members=members, pending_writes=0, write_lock_holder=None)
     database.now_ms.return_value = 0
@@ -36,7 +37,7 @@ def preferring_node_2(database: Mock) -> Reconciler:
 def test_transfer_waits_until_member_has_applied_the_log(database: Mock) -> None:
     reconciler = preferring_node_2(database)
     for lagging, transfers in (({2}, 0), (set(), 1)):
-        database.group.lagging_peers.return_value = lagging
+        database.group.impaired_peers.return_value = lagging
         asyncio.run(reconciler.step())
         assert database.group.transfer_leadership.call_count == transfers
 

@@ -203,9 +203,9 @@ async def test_stopping_node_declines_leadership(tmp_path: Path) -> None:
     """A stopping node with a high priority must not regain leadership while it drains its
     clients."""
     async with running(tmp_path) as server:
-        assert not loop_of(server).node.is_behind
+        assert not loop_of(server).node.impairment
         await server.transfer_leadership()
-        assert loop_of(server).node.is_behind
+        assert loop_of(server).node.impairment
 
 
 async def test_reconfigure_updates_compaction_and_archiver(tmp_path: Path) -> None:

@@ -19,7 +19,6 @@ from raftsql.raft.ready import RoleChange, RoleName
 from raftsql.server import web
 from raftsql.server.metrics import METRICS
 from raftsql.server.node import NodeServer
-from raftsql.server.settings import merge_reloaded
 from raftsql.server.web import HttpServer
 from raftsql.sql.commands import CommandKind
 from raftsql_proto import admin_pb2
@@ -30,7 +29,6 @@ from tests.support.server import (
     create_server,
     join_request,
     loop_of,
-    parse_settings,
     running,
     wait_until_leader,
 )
@@ -99,19 +97,17 @@ async def test_readiness_does_not_quote_sql(
         assert "confidential" in host.unready_reason()
 
 
-async def test_not_ready_while_leaderless_lagging_or_stopping(tmp_path: Path) -> None:
+async def test_not_ready_while_leaderless_impaired_or_stopping(tmp_path: Path) -> None:
     async with running(tmp_path) as host:
         if not loop_of(host).replica.leads:
             assert host.unready_reason() == "no leader is known"
         await wait_until_leader(host)
         assert host.unready_reason() == host.failure() == ""
         node = loop_of(host).node
-        node.log.committed += 5
-        host.settings, _, _ = merge_reloaded(
-            host.settings, parse_settings("--max-ready-lag-entries", "4")
-        )
-        assert "5 entries behind" in host.unready_reason()
-        node.log.committed -= 5
+        node.disk.is_slow = True
+        assert "disk that is much slower" in host.unready_reason()
+        assert 'raftsql_impaired{reason="slow_disk"} 1.0' in host.metrics()
+        node.disk.is_slow = False
         await host.transfer_leadership()
         assert host.unready_reason() == "the node is stopping"
 

@@ -29,9 +29,8 @@ from raftsql.cluster.leader_proxy import (
 from raftsql.net.calls import CALL, Context
 from raftsql.net.messages import to_message
 from raftsql.raft.membership import Change, DemoteMember, MemberChange, PromoteMember, RemoveMember
-from raftsql.raft.messages import NO_NODE
 from raftsql.raft.ready import ProposalDropped
-from raftsql.replica.database import Database, RequestError
+from raftsql.replica.database import MAX_HAND_OVER_SECONDS, Database, RequestError, TransferFailed
 from raftsql.session.activity import ActivityMonitor, State
 from raftsql.session.client_service import ClientService
 from raftsql.sql.access import Role
@@ -46,7 +45,8 @@ MAX_MEMBER_SECONDS = 25.0
 RESPONSE_SECONDS = 3.0
 """The time for the leader's response to arrive after a request's own timeout has expired."""
 
-MAX_TRANSFER_SECONDS = 5.0
+MAX_TRANSFER_SECONDS = MAX_HAND_OVER_SECONDS + 10.0
+"""Maximum time to find the leader, to wait for a successor, and to transfer leadership."""
 
 MAX_REPAIR_SECONDS = 25.0
 """Maximum time to elect a leader and to commit an operator's choice."""
@@ -183,22 +183,16 @@ class AdminService(LeaderService):
                 await self._change(change)
         return self._members()
 
-    @on_leader(repeatable=False)  # A repeated call would transfer leadership twice.
+    @on_leader(MAX_TRANSFER_SECONDS, repeatable=False)  # A repeated call would transfer twice.
     async def Transfer(self, request: admin_pb2.TransferRequest) -> admin_pb2.TransferResponse:
-        group = self.running.group
-        target = request.node or group.best_successor()
-        if target == NO_NODE:
-            raise CallRejected("cannot transfer leadership: no other voter is available")
+        group, target = self.running.group, request.node
         if target == group.node_id:
             return admin_pb2.TransferResponse(leader=target)
+        problem = "cannot transfer leadership" + (f" to node {target}" if target else "")
         try:
-            done = await group.transfer_leadership(target, seconds=MAX_TRANSFER_SECONDS)
-        except ProposalDropped as dropped:
-            raise CallRejected(
-                f"cannot transfer leadership to node {target}: {dropped}"
-            ) from dropped
-        if not done:
-            raise CallRejected(f"leadership transfer to node {target} timed out")
+            await group.transfer_leadership(target, seconds=MAX_HAND_OVER_SECONDS)
+        except (ProposalDropped, TransferFailed) as error:
+            raise CallRejected(f"{problem}: {error}") from error
         return admin_pb2.TransferResponse(leader=group.leader)
 
     async def Statements(self, request: object, context: Context) -> admin_pb2.StatementsResponse:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable, Mapping
 from typing import Final
 
 from raftsql.raft.membership import Change, Membership
-from raftsql.raft.messages import NO_NODE, NodeId
+from raftsql.raft.messages import NO_NODE, Impairment, NodeId
 from raftsql.raft.ready import DropReason, ProposalDropped
 from raftsql.replica.interface.proposals import Proposals
 from raftsql.replica.loop import ReplicaLoop
@@ -16,11 +17,23 @@ from raftsql.replica.transport import Release
 from raftsql.sql.commands import CommandKind, ErrorCode, encode
 from raftsql.util.clock import until
 
+log = logging.getLogger("raftsql.replica")
+
 MAX_CHANGE_SECONDS = 10.0
 """Maximum time to commit a change of the membership or the clock."""
 
-MAX_DRAIN_SECONDS: Final = 2.0
-"""Maximum time that a leadership transfer waits for open transactions before rolling them back."""
+MAX_HAND_OVER_SECONDS: Final = 60.0
+"""Maximum time that a planned stop or transfer waits for a voter that can serve."""
+
+GRACE_SECONDS: Final = 3.0
+"""Maximum time that a transfer waits for the open transactions, while new ones may still begin."""
+
+MAX_DRAIN_SECONDS: Final = 1.0
+"""Maximum time for which a transfer then holds back new transactions, to let those finish too."""
+
+
+class TransferFailed(Exception):
+    """No other voter has taken over the leadership. The message says why."""
 
 
 class RaftGroup:
@@ -33,6 +46,9 @@ class RaftGroup:
         self._node = loop.node
         self.node_id = loop.node.id
         self.cluster_id = f"{loop.node.config.cluster:016x}"
+        self._transferring = asyncio.Lock()
+        self.awaited = ""
+        """What a planned transfer is waiting for, or an empty string."""
 
     # Leadership.
 
@@ -60,42 +76,106 @@ class RaftGroup:
         """Whether this node is the leader and has committed an entry of its term."""
         return self._replica.is_confirmed_leader
 
-    def best_successor(self) -> NodeId:
-        """Return the responsive voter that is best suited to become the leader, or NO_NODE.
-
-        Voters are ranked by whether they have caught up, then by priority, then by log length.
-        """
-        status, timeout_ms = self._node.status(), self._node.config.election_timeout_ms
-        voters = [
-            (not peer.is_behind, status.membership.members[node].priority, peer.match, node)
-            for node, peer in status.peers.items()
-            if status.membership.is_voter(node)
-            and peer.last_contact_ms < timeout_ms
-            and not peer.is_stuck
-        ]
-        return max(voters, default=(False, 0, 0, NO_NODE))[3]
-
     async def transfer_leadership(
         self, target: NodeId, *, seconds: float, give_up: Callable[[], bool] = lambda: False
-    ) -> bool:
-        """Transfer leadership, and return whether another node became the leader within `seconds`.
+    ) -> None:
+        """Transfer leadership to `target`, or to the best voter if `target` is NO_NODE.
 
-        Stop waiting early if `give_up` returns True. Raises ProposalDropped.
+        This node keeps serving until the successor can serve, and short transactions may finish.
+
+        Raises:
+            ProposalDropped: This node doesn't lead, or `target` can't.
+            TransferFailed: No voter took over within `seconds`, or `give_up` returned True.
         """
-        replica, node = self._replica, self._node
-        if not node.membership.is_voter(target):
+        node = self._node
+        if not self.leads:
+            raise ProposalDropped(DropReason.NOT_LEADER, self.leader)
+        if target != NO_NODE and not node.membership.is_voter(target):
             raise ProposalDropped(DropReason.NOT_A_VOTER, node.id)
-        replica.scheduler.close()
+        deadline_ms = self._loop.now_ms() + seconds * 1000
+        obstacle = "the transfer was canceled"
+
+        def is_over() -> bool:
+            return not self.leads or give_up()
+
+        async with self._transferring:
+            try:
+                while not is_over() and self._loop.now_ms() < deadline_ms:
+                    if successor := await self._find_successor(target, is_over):
+                        await self._transfer_to(successor, give_up)
+                        obstacle = f"node {successor} did not take over in time"
+                    elif not is_over():
+                        obstacle, may_recover = self._describe_voters(target)
+                        # A leader that can't serve helps no client by waiting.
+                        if node.is_stuck or not may_recover:
+                            break
+                        self._wait_for(f"a successor: {obstacle}")
+            finally:
+                self.awaited = ""
+        await until(lambda: self.leader != NO_NODE or give_up(), self._election_seconds)
+        if self.leader in (NO_NODE, node.id):
+            raise TransferFailed(obstacle)
+
+    @property
+    def _election_seconds(self) -> float:
+        return 3 * self._node.config.election_timeout_ms / 1000
+
+    async def _find_successor(self, target: NodeId, is_over: Callable[[], bool]) -> NodeId:
+        """Return a voter that applies the committed entries without delay, or NO_NODE.
+
+        A voter that has just begun a long replay doesn't report an impairment yet.
+        """
+        node, committed = self._node, self._node.log.committed
+
+        def best() -> NodeId:
+            fit = (peer for peer in node.successors(applied=committed) if target in (NO_NODE, peer))
+            return next(fit, NO_NODE)
+
+        seconds = (node.config.max_lag_ms + 2 * node.config.heartbeat_interval_ms) / 1000
+        await until(lambda: bool(best()) or is_over(), seconds)
+        return best()
+
+    def _describe_voters(self, target: NodeId) -> tuple[str, bool]:
+        """Return why no voter can take over, and whether that may change soon."""
+        node, reasons, may_recover = self._node, [], False
+        for peer, status in sorted(node.status().peers.items()):
+            if not node.membership.is_voter(peer) or target not in (NO_NODE, peer):
+                continue
+            if status.last_contact_ms >= node.config.election_timeout_ms:
+                reasons.append(f"node {peer} is not responding")
+            else:
+                impairment = status.impairment or Impairment.BEHIND
+                reasons.append(f"node {peer} {impairment.description}")
+                may_recover |= impairment.is_temporary
+        return ", and ".join(reasons) or "there is no other voter", may_recover
+
+    def _wait_for(self, what: str) -> None:
+        if what != self.awaited:
+            self.awaited = what
+            log.info("the leadership transfer is waiting for %s", what)
+
+    async def _transfer_to(self, successor: NodeId, give_up: Callable[[], bool]) -> None:
+        """Let the open transactions finish, and make one attempt to transfer leadership."""
+        node, scheduler = self._node, self._replica.scheduler
+        transactions = scheduler.transactions.keys()
+        earlier = set(transactions)
+        if earlier:
+            self._wait_for("open transactions")
+        await until(lambda: transactions.isdisjoint(earlier) or give_up(), GRACE_SECONDS)
+        if not self.leads or give_up():
+            return
+        scheduler.close()
         try:
             await until(
-                lambda: not (replica.leads and replica.scheduler.is_busy), MAX_DRAIN_SECONDS
+                lambda: (transactions <= earlier and not scheduler.is_committing) or give_up(),
+                MAX_DRAIN_SECONDS,
             )
-            node.transfer_leadership(target)
-            self._loop.wake()
-            await until(lambda: self._has_transfer_ended() or give_up(), seconds)
-            return self.leader not in (NO_NODE, node.id)
+            if self.leads and not give_up():
+                node.transfer_leadership(successor, applied=node.log.last.index)
+                self._loop.wake()
+                await until(lambda: self._has_transfer_ended() or give_up(), self._election_seconds)
         finally:
-            replica.scheduler.reopen()
+            scheduler.reopen()
             self._loop.wake()
 
     def _has_transfer_ended(self) -> bool:
@@ -130,9 +210,9 @@ class RaftGroup:
         peers = self._node.status().peers
         return {node for node, peer in peers.items() if peer.last_contact_ms >= limit_ms}
 
-    def lagging_peers(self) -> set[NodeId]:
-        """On the leader, return the peers that have reported that they are unfit to lead."""
-        return {node for node, peer in self._node.status().peers.items() if peer.is_behind}
+    def impaired_peers(self) -> set[NodeId]:
+        """On the leader, return the peers that have reported that they can't serve."""
+        return {node for node, peer in self._node.status().peers.items() if peer.impairment}
 
     async def change_membership(self, change: Change) -> None:
         """Commit and apply a membership change on the leader. Raises RequestError."""

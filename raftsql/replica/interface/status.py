@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from raftsql.raft.messages import NO_NODE
+from raftsql.raft.messages import NO_NODE, Impairment
 from raftsql.raft.ready import RoleName, Status
 from raftsql.replica.loop import ReplicaLoop
 from raftsql.sql.commands import USER_SHIFT
@@ -82,7 +82,8 @@ class DatabaseStatus(Struct, kw_only=True):
     cluster_version: int = 0
 
 
-def describe(loop: ReplicaLoop) -> DatabaseStatus:
+def describe(loop: ReplicaLoop, awaited: str) -> DatabaseStatus:
+    """Return the status. `awaited` is what a planned transfer is waiting for, if anything."""
     status, replica, stores = loop.node.status(), loop.replica, loop.stores
     leader = status.membership.members.get(status.leader)
     return DatabaseStatus(
@@ -111,7 +112,7 @@ def describe(loop: ReplicaLoop) -> DatabaseStatus:
         journal_bytes=sum(_size(path) for path in stores.datadir.journal.iterdir()),
         sessions=len(stores.machine.sessions.clients),
         compactions=loop.log_compaction.compactions,
-        waiting_for=loop.installer.waiting_for or None,
+        waiting_for=loop.installer.waiting_for or awaited or None,
         repair_reason=loop.repair.reason or None,
         failure=str(loop.failure) if loop.failure else None,
         members=_members(loop, status),
@@ -182,7 +183,9 @@ def _size(path: Path) -> int:
 
 def measure(loop: ReplicaLoop) -> dict[str, Any]:
     node_metrics, scheduler = loop.node_metrics, loop.replica.scheduler
+    impairment = loop.node.impairment
     return {
+        "impaired": {each.name.lower(): each is impairment for each in Impairment if each},
         "raft_log_compactions": loop.log_compaction.compactions,
         "read_workers": loop.read_executor.pool.workers,
         "read_worker_failures": loop.read_executor.pool.kills,
@@ -210,21 +213,21 @@ def measure(loop: ReplicaLoop) -> dict[str, Any]:
     }
 
 
-def unready_reason(loop: ReplicaLoop, max_lag_entries: int) -> str:
-    node = loop.node
+def unready_reason(loop: ReplicaLoop, awaited: str) -> str:
+    """Return why the node can't serve, with the details that an operator needs, or ""."""
+    node, impairment = loop.node, loop.node.impairment
     if node.is_leaving:
-        return "the node is stopping"
+        return "the node is stopping" + (f", and is waiting for {awaited}" if awaited else "")
     if node.removed:
         return "the node was removed from the cluster"
     if loop.repair.reason:
         return loop.repair.reason
+    if impairment in (Impairment.HUNG_DISK, Impairment.SLOW_DISK):
+        return f"the node {impairment.description}; its latest save took {node.disk_ms} ms"
     if node.leader == NO_NODE:
         return "no leader is known"
-    lag = node.log.committed - node.log.applied
-    if lag > max_lag_entries:
-        return f"the database is {lag} entries behind the commit index"
     if node.installing is not None:
         return "a snapshot is being installed"
     if loop.installer.waiting_for:
         return f"the database is waiting for {loop.installer.waiting_for}"
-    return ""
+    return f"the node {impairment.description}" if impairment else ""
