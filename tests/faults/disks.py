@@ -1,4 +1,4 @@
-"""Disk faults inside a node process: slow syncs, failed syncs, a full disk and power loss.
+"""Disk faults inside a node process: slow or failed syncs, hangs, a full disk and power loss.
 
 This module wraps both paths to the disk: the files of `raftsql.storage` and SQLite's VFS. Before
 each write, the wrapper appends the old contents to an undo log. The undo log survives SIGKILL,
@@ -22,7 +22,7 @@ from typing import Any, Final
 import apsw
 
 from raftsql_common import routing
-from tests.faults.knobs import Knobs
+from tests.faults.knobs import Hang, Knobs
 
 SECTOR: Final = 512
 RECORD: Final = struct.Struct("<QQQI")
@@ -130,10 +130,31 @@ def install(knobs: Knobs, undo_path: Path) -> None:
     _install_files(knobs, undo)
     _registered.append(_FaultyVFS(knobs, undo))
     _install_syncs(knobs, undo)
+    _install_wal_restarts(knobs)
+
+
+def _install_wal_restarts(knobs: Knobs) -> None:
+    from raftsql.replica.files.compaction import Compactor
+
+    restart_wal = Compactor.restart_wal
+
+    def hanging_restart_wal(self: Compactor) -> bool:
+        if knobs.hang is Hang.AT_WAL_RESTART:
+            knobs.hang = Hang.NOW
+        _wait_while_hung(knobs)
+        return restart_wal(self)
+
+    Compactor.restart_wal = hanging_restart_wal  # type: ignore[method-assign]
+
+
+def _wait_while_hung(knobs: Knobs) -> None:
+    while knobs.hang is Hang.NOW:
+        time.sleep(0.02)
 
 
 def _inject_sync_faults(knobs: Knobs) -> None:
     """Delay or fail a sync according to the fault settings in `knobs`."""
+    _wait_while_hung(knobs)
     if knobs.slow_ms:
         time.sleep(knobs.slow_ms / 1000)
     if knobs.sync_fails:
@@ -151,6 +172,7 @@ def _install_files(knobs: Knobs, undo: UndoLog) -> None:
     preallocate, sync = File.preallocate, File.sync
 
     def faulty_write(self: Any, offset: int, data: bytes) -> None:
+        _wait_while_hung(knobs)
         if knobs.full:
             raise _disk_full_error()
         undo.before(self._descriptor, offset, len(data))
@@ -229,6 +251,7 @@ class _FaultyFile(apsw.VFSFile):
         self._read_descriptor = _read_descriptor_for(filename) if filename else -1
 
     def xWrite(self, data: bytes, offset: int) -> None:
+        _wait_while_hung(self._knobs)
         if self._knobs.full:
             raise apsw.FullError("No space left on device (injected)")
         if self._read_descriptor >= 0:
@@ -244,6 +267,7 @@ class _FaultyFile(apsw.VFSFile):
     def xSync(self, flags: int) -> None:
         inode = os.fstat(self._read_descriptor).st_ino if self._read_descriptor >= 0 else -1
         marker = self._undo.marker(inode)
+        _wait_while_hung(self._knobs)
         if self._knobs.slow_ms:
             time.sleep(self._knobs.slow_ms / 1000)
         if self._knobs.sync_fails:

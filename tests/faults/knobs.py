@@ -9,15 +9,27 @@ from __future__ import annotations
 
 import mmap
 import struct
+from enum import IntEnum
 from pathlib import Path
 from typing import Final
 
-LAYOUT: Final = struct.Struct("<BBHqq")
+LAYOUT: Final = struct.Struct("<BBHqqB")
 """The binary layout of the settings.
 
 The fields are: whether syncs fail, whether the disk is full, the added sync latency in
-milliseconds, the wall-clock offset in milliseconds, and the monotonic clock drift in ppm.
+milliseconds, the wall-clock offset in milliseconds, the monotonic clock drift in ppm, and the
+state of a hang.
 """
+
+
+class Hang(IntEnum):
+    """Whether the disk responds."""
+
+    NO = 0
+    NOW = 1
+    """Every write and sync blocks."""
+    AT_WAL_RESTART = 2
+    """The state changes to NOW when the writer thread next restarts the WAL."""
 
 
 class Knobs:
@@ -79,3 +91,11 @@ class Knobs:
     @monotonic_ppm.setter
     def monotonic_ppm(self, ppm: int) -> None:
         self._set(4, ppm)
+
+    @property
+    def hang(self) -> Hang:
+        return Hang(self._field(5))
+
+    @hang.setter
+    def hang(self, hang: Hang) -> None:
+        self._set(5, hang)

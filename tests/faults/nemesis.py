@@ -10,15 +10,18 @@ from __future__ import annotations
 import os
 import random
 import signal
+import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+import raftsql
 from raftsql_common.routing import DIRECTORY, MAIN
 from raftsql_proto import admin_pb2
 from raftsql_shell.output import CommandError
+from tests.faults.knobs import Hang
 from tests.faults.network import Link, bridge, halves, one_way, ring
 from tests.faults.nodes import FaultyNodes
 from tests.support.nodes import call_admin
@@ -263,9 +266,14 @@ def _heal_nodes(context: FaultContext) -> None:
 
 @fault("disks", "one disk syncs slowly", _heal_nodes)
 def slow_disk(context: FaultContext) -> None:
-    number, slow = context.choose_victim(), context.rng.choice((20, 100, 400))
+    number, slow = context.choose_victim(), context.rng.choice((20, 100, 400, 1500))
     context.note += f", {slow} ms per sync"
     context.nodes.knobs[number].slow_ms = slow
+
+
+@fault("disks", "one disk stops responding", _heal_nodes, weight=3)
+def hung_disk(context: FaultContext) -> None:
+    context.nodes.knobs[context.choose_victim()].hang = Hang.NOW
 
 
 @fault("disks", "one disk is full, which stops its node", _heal_nodes)
@@ -366,6 +374,19 @@ def _admin(context: FaultContext, method: str, request: Any, database: str = MAI
 def transfer(context: FaultContext) -> None:
     done = _admin(context, "Transfer", admin_pb2.TransferRequest())
     context.note = "" if done else "rejected"
+
+
+@fault("maintenance", "a client runs VACUUM", _nothing, weight=3)
+def vacuum(context: FaultContext) -> None:
+    """Start a VACUUM in the background. A fault may make it fail, or make it skip nodes."""
+    database = context.note = context.rng.choice(context.nodes.databases)
+    url = context.nodes.url + database
+
+    def run() -> None:
+        with suppress(raftsql.OperationalError), closing(raftsql.connect(url)) as connection:
+            connection.execute("VACUUM")
+
+    threading.Thread(target=run, daemon=True).start()
 
 
 def _remove(context: FaultContext) -> None:

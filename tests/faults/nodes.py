@@ -15,7 +15,7 @@ from raftsql_common.routing import DIRECTORY, MAIN
 from raftsql_proto import admin_pb2, databases_pb2
 from raftsql_shell.output import CommandError
 from tests.faults import disks
-from tests.faults.knobs import Knobs
+from tests.faults.knobs import Hang, Knobs
 from tests.faults.lifecycle import Event, EventKind, EventLog
 from tests.faults.network import Link, Network
 from tests.faults.node import EVENTS_PREFIX, LOCK_FILE, PATHS_FILE
@@ -186,6 +186,7 @@ class FaultyNodes(Nodes):
             self._had_disk_errors.add(number)
         knobs.sync_fails = knobs.full = False
         knobs.slow_ms = knobs.wall_ms = knobs.monotonic_ppm = 0
+        knobs.hang = Hang.NO
 
     def restart_after_disk_errors(self) -> None:
         """Restart the nodes that were still shutting down when their disk was healed."""

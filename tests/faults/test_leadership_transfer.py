@@ -28,7 +28,7 @@ def test_transfer_to_paused_node_does_not_block_writes() -> None:
         nodes.processes[target].send_signal(signal.SIGSTOP)
         request, address = admin_pb2.TransferRequest(node=target), nodes.addresses[leader - 1]
         try:
-            with pytest.raises(CommandError, match="leadership transfer"):
+            with pytest.raises(CommandError, match="is not responding"):
                 call_admin(address, "Transfer", request, WAIT_TIMEOUT_SECONDS)
             connection.execute("INSERT INTO t VALUES (1)")
         finally:

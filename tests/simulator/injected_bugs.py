@@ -272,9 +272,9 @@ def leader_counts_unsynced_entries() -> list[Patch]:
 
 @injected_bug("a completed save marks entries that replaced the saved ones as durable (ABA)")
 def stale_save_covers_new_entries() -> list[Patch]:
-    def saved(self: Node, number: int) -> list[Envelope]:
+    def saved(self: Node, number: int, duration_ms: int) -> list[Envelope]:
         original_ends = list(self.saves.ends)
-        released = original(self, number)
+        released = original(self, number, duration_ms)
         done = [last for saved_number, last in original_ends if saved_number <= number]
         if done:
             self.log.stored = max(self.log.stored, min(done[-1], self.log.last.index))
@@ -380,11 +380,17 @@ def no_backtracking() -> list[Patch]:
     return [(Leader, "_on_rejected", on_rejected)]
 
 
+@injected_bug("a leader whose disk hangs keeps leading")
+def hung_leader_stays() -> list[Patch]:
+    return [(Leader, "_hand_over", lambda self: None)]
+
+
 @injected_bug("the leader waits forever for a lost snapshot")
 def lost_snapshot_stalls() -> list[Patch]:
     def check_peers(self: Leader) -> None:
         self._promote_learners()
-        self._prefer_priority()
+        if self.transfer is None:
+            self._hand_over() if self.node.impairment else self._prefer_priority()
 
     return [
         (Leader, "_check_peers", check_peers),

@@ -23,7 +23,7 @@ from raftsql.raft.ready import ProposalDropped
 from tests.simulator.clients import ReadOperation, submit_read
 from tests.simulator.disk import Disk
 from tests.simulator.network import Link, one_way, two_way
-from tests.simulator.process import Process
+from tests.simulator.process import HUNG_DISK_US, Process
 from tests.simulator.timeline import MS
 
 if TYPE_CHECKING:
@@ -246,8 +246,16 @@ class Nemesis:
                 self._random_delay(20, 500), self._crash, victim, self._random_delay(1, 2000)
             )
 
+    def hung_disk(self) -> None:
+        """Make a node's disk stop responding for a random time."""
+        victim = self._choose_victim()
+        if victim is not None:
+            victim.set_disk_speed(HUNG_DISK_US)
+            self.sim.timeline.after(self._random_delay(300, 6000), self._restore_disk_speed, victim)
+
     def _restore_disk_speed(self, victim: Process) -> None:
-        victim.set_disk_speed(self.settings.disk_us)
+        if self.running:
+            victim.set_disk_speed(self.settings.disk_us)
 
     def challenge_lease(self) -> None:
         """Make the followers elect a new leader as early as possible while the old leader serves

@@ -59,6 +59,13 @@ class ReadWaiter(Protocol):
     def rejected(self, leader: NodeId) -> None: ...
 
 
+HUNG_DISK_US = 10**15
+"""The duration of a save on a disk that hangs."""
+
+CHECK_US = 100_000
+"""The interval at which a node checks whether it can serve."""
+
+
 @dataclass(slots=True)
 class Seen:
     """The state of the node when the invariants were last checked.
@@ -110,6 +117,7 @@ class Process:
         self._timer = 0
         self._disk_busy = False
         self._disk_generation = 0
+        self._disk_started_us = 0
         self._work: deque[tuple[Callable[..., None], tuple[Any, ...]]] = deque()
         self._working = False
         self._requests: list[WriteWaiter] = []
@@ -160,6 +168,7 @@ class Process:
         self.seen = Seen(self.node.term, self.node.vote, log.committed, log.applied)
         self.granted_votes.clear()
         self.sim.record("start", self.id)
+        self._later(CHECK_US, self._check_fitness)
         self._schedule_pump()
 
     def crash(self) -> None:
@@ -289,6 +298,11 @@ class Process:
         assert self.node is not None
         self.node.tick(self.clock.now())
 
+    def _check_fitness(self) -> None:
+        assert self.node is not None
+        self._later(CHECK_US, self._check_fitness)
+        self.node.check_fitness(self.clock.now(), is_busy=self._working)
+
     def _timer_fired(self, timer: int) -> None:
         if timer == self._timer:
             self._timer_at = None
@@ -365,12 +379,13 @@ class Process:
         """
         self.disk_us = disk_us
         if self._disk_busy:
-            self._disk_busy = False
+            self._disk_busy, started_us = False, self._disk_started_us
             self._start_disk()
+            self._disk_started_us = started_us
 
     def _start_disk(self) -> None:
         if not self._disk_busy and self.disk.pending:
-            self._disk_busy = True
+            self._disk_busy, self._disk_started_us = True, self.timeline.now
             self._disk_generation += 1
             delay = 20 + int(self.rng.expovariate(1.0) * self.disk_us)
             self.timeline.after(delay, self._disk_done, self.incarnation, self._disk_generation)
@@ -387,12 +402,13 @@ class Process:
         number = self.disk.finish()
         while self.disk.pending and self.rng.random() < 0.4:
             number = self.disk.finish()  # One sync covers several saves.
+        duration_ms = (self.timeline.now - self._disk_started_us) // 1000
         self._start_disk()
-        self.post(incarnation, self._saved, number)
+        self.post(incarnation, self._saved, number, duration_ms)
 
-    def _saved(self, number: int) -> None:
+    def _saved(self, number: int, duration_ms: int) -> None:
         assert self.node is not None
-        released = self.node.saved(number)
+        released = self.node.saved(number, duration_ms)
         self.sim.invariants.after_step(self, released, None)
         for envelope in released:
             self.sim.send(self, envelope)

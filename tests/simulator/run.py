@@ -9,9 +9,10 @@ from raftsql.raft.membership import RemoveMember
 from tests.simulator.clients import Client, ReadOperation, WriteOperation, submit_read
 from tests.simulator.cluster import Cluster
 from tests.simulator.nemesis import Nemesis
-from tests.simulator.process import Process
+from tests.simulator.process import HUNG_DISK_US, Process
 from tests.simulator.state_machine import Write
 
+MAX_PAUSE_MS = 2_000
 MAX_RECOVERY_MS = 15_000
 """Time limit in milliseconds for the liveness phase.
 
@@ -87,6 +88,26 @@ class Recovery:
         # A transfer to a node with a higher priority may have added an entry in the meantime.
         self._wait(self._converged, "equal logs at the end")
         self._check_end()
+        self._survive_hung_disk()
+
+    def _survive_hung_disk(self) -> None:
+        """Check that writes resume within two seconds after the leader's disk has stopped."""
+        leader = self._leader()
+        assert leader.node is not None
+        if len(leader.node.membership.voters) < 3:
+            return
+        self.remaining_ms = MAX_RECOVERY_MS
+
+        def all_can_serve() -> bool:
+            nodes = [process.node for process in self._members(self._leader())]
+            return all(node is not None and not node.impairment for node in nodes)
+
+        self._wait(lambda: self._converged() and all_can_serve(), "all nodes to recover")
+        leader = self._leader()
+        leader.set_disk_speed(HUNG_DISK_US)
+        # A clock that runs slow stretches the timeouts.
+        self.remaining_ms = round(MAX_PAUSE_MS / (1 - self.sim.settings.drift))
+        self._write("a write after the leader's disk has hung")
 
     def _wait(self, done: object, description: str) -> None:
         assert callable(done)
@@ -151,7 +172,7 @@ class Recovery:
             for p in self._members(leader)
         )
 
-    def _write(self) -> None:
+    def _write(self, description: str = "a new write") -> None:
         """Wait until the leader acknowledges a new write."""
         client = Client(self.sim, 999)
         values: list[int] = []
@@ -171,7 +192,7 @@ class Recovery:
                 operation.begin_at(leader)
             return False
 
-        self._wait(acknowledged, "a new write")
+        self._wait(acknowledged, description)
 
     def _read_everywhere(self) -> None:
         """Check that every member serves a quorum read and a lease read."""

@@ -55,7 +55,10 @@ def test_guarantees_hold_and_clients_make_progress_for_many_seeds() -> None:
     # In a few simulations, nodes crash too often for any write to succeed.
     assert sum(outcome.counts > 0 for outcome in outcomes) >= 0.8 * len(outcomes)
     assert min(sum(o.transactions for o in outcomes), sum(o.reads for o in outcomes)) > 500
-    assert {turn for outcome in outcomes for turn in outcome.mixed_commits} == set(Turn)
+    assert {turn for outcome in outcomes for turn in outcome.mixed_commits} == {*Turn} - {
+        Turn.VACUUM
+    }
+    assert sum(outcome.vacuums for outcome in outcomes) > 5
     endings = sum((outcome.concurrent_commits for outcome in outcomes), Counter[str]())
     assert set(endings) == {
         "succeeded",

@@ -27,6 +27,7 @@ QUICK_BUGS = [
     "change_before_first_commit",
     "commits_old_terms_by_counting",
     "half_counts_as_majority",
+    "hung_leader_stays",
     "leader_counts_unsynced_entries",
     "lost_snapshot_stalls",
     "no_pre_vote",
@@ -56,7 +57,7 @@ def test_elects_leader_when_all_nodes_have_apply_backlog(monkeypatch: pytest.Mon
     If all nodes have a backlog, one node must still win the election.
     """
     original = settings._random_limits
-    no_backlog = {"max_backlog_entries": 0}
+    no_backlog = {"max_lag_ms": -1}
     monkeypatch.setattr(settings, "_random_limits", lambda rng: original(rng) | no_backlog)
     outcomes = [simulate(seed) for seed in range(1, 1 + SEEDS_PER_TEST)]
     assert [f"seed {o.seed}: {o.failure}" for o in outcomes if o.failure] == []

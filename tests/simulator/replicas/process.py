@@ -22,6 +22,7 @@ from raftsql.engine.errors import Detour, Diverged
 from raftsql.engine.files.checksum import Checksum, checksum_file
 from raftsql.engine.files.restore import finish_install, install
 from raftsql.engine.files.snapshot import Disk
+from raftsql.engine.files.vacuum import vacuum
 from raftsql.engine.sqlite.connection import ConnectionKind, open_connection
 from raftsql.engine.statements.interrupt import DiskCheck
 from raftsql.engine.writes.chunks import is_chunk
@@ -50,6 +51,7 @@ if TYPE_CHECKING:
     from tests.simulator.replicas.simulation import ReplicaSimulation
 
 SWEEP_US = 100 * MS
+SLOW_DISK_US = 200 * MS
 FETCH_RETRY_US = 50 * MS
 SEGMENT_BYTES = 64 << 10
 CHUNK_POWER_LOSS_PROBABILITY = 0.02
@@ -79,6 +81,8 @@ class Process:
         """The simulated build for the next start, or None for the real build."""
         self.incarnation = 0
         self.paused = False
+        self.disk_delay_us = self.disk_sick_until = 0
+        """The added duration of each save, and the time at which the disk recovers."""
         self._job_ms: Iterator[int] = repeat(0)
         self._inbox: list[Callable[[], None]] = []
         self.waiting: dict[Any, None] = {}
@@ -212,7 +216,7 @@ class Process:
     def _sweep(self) -> None:
         assert self.replica is not None
         self._later(SWEEP_US, self._sweep)
-        self.replica.expire()
+        self.replica.expire(is_busy=self._working)
         self.repair.read_ahead()
         if not self.replica.leads and self.rng.random() < 0.2:
             self.replica.reads.refresh_commit_index()
@@ -248,10 +252,19 @@ class Process:
 
     def save(self, save: Save) -> bool:
         """Schedule a save, which may be interrupted by a power loss."""
-        self._later(self.sim.disk_us(), lambda: self._save(save))
+        duration_us = self.sim.disk_us() + self._sickness_us()
+        self._later(duration_us, lambda: self._save(save, duration_us // MS))
         return False
 
-    def _save(self, save: Save) -> None:
+    def _sickness_us(self) -> int:
+        """Return the time by which a sick disk delays an operation that starts now."""
+        return max(0, min(self.disk_delay_us, self.disk_sick_until - self.sim.timeline.now))
+
+    def vacuum(self) -> Failed | None:
+        self.sim.vacuums += 1
+        return vacuum(self.machine)
+
+    def _save(self, save: Save, duration_ms: int) -> None:
         has_chunks = self.sim.workload_running and any(map(is_chunk, save.entries))
         if self.rng.random() < (
             CHUNK_POWER_LOSS_PROBABILITY if has_chunks else self.sim.power_loss_probability
@@ -265,7 +278,7 @@ class Process:
             self.journal.save(save.state, save.entries)
         self.files.forget_faults()
         assert self.replica is not None
-        self.replica.saved(save)
+        self.replica.saved(save, duration_ms)
 
     def apply(self, entries: Sequence[Entry]) -> list[bytes | None] | None:
         """Apply entries in order with the other database jobs."""
@@ -336,7 +349,8 @@ class Process:
     def _start_work(self) -> None:
         if self._jobs and not self._working:
             self._working = True
-            self._later(self.sim.apply_us(), self._work)
+            is_delayed = self.disk_delay_us > SLOW_DISK_US  # Only a hang affects every job.
+            self._later(self.sim.apply_us() + is_delayed * self._sickness_us(), self._work)
 
     def _work(self) -> None:
         if not self._jobs:

@@ -39,7 +39,7 @@ from tests.simulator.network import Network, NetworkConditions, one_way, two_way
 from tests.simulator.replicas import random_sql
 from tests.simulator.replicas.builds import BUILDS, CREATE_COMPUTED, EQUIVALENT_BUILDS
 from tests.simulator.replicas.clients import ACCOUNTS, INITIAL_BALANCE, UPDATE_BALLAST, Client
-from tests.simulator.replicas.process import Process, database_checksum
+from tests.simulator.replicas.process import SLOW_DISK_US, Process, database_checksum
 from tests.simulator.replicas.repairs import Operator, Verifier
 from tests.simulator.timeline import MS, Clock, Timeline
 
@@ -49,6 +49,7 @@ FAULTS_MS = 6_000
 RECOVERY_MS = 20_000
 REPAIR_RECOVERY_MS = 240_000
 """A recovery from corruption or different builds can take several repairs, with backoff."""
+FAULTS = ("crash", "crash", "leader", "cut", "pause", "transfer", "heal", "disk", "vacuum")
 MAX_STEPS = 400_000
 TINY_CHUNK_BYTES = (24, 64, 160)
 NEW_BUILD_PROBABILITY = 0.4
@@ -107,6 +108,7 @@ class Outcome:
     """Number of times that an operator chose whose data to keep."""
     mixed_commits: Counter[Turn] = field(default_factory=Counter)
     """Number of batches that ran on top of a transaction, and the reverse, by kind of turn."""
+    vacuums: int = 0
 
 
 class ReplicaSimulation:
@@ -116,7 +118,7 @@ class ReplicaSimulation:
         self, seed: int, directory: Path, *, trace: bool, corrupt: bool, mixed: bool
     ) -> None:
         self.rng = Random(seed)
-        self.repairs = self.forced_replays = self.interventions = 0
+        self.repairs = self.forced_replays = self.interventions = self.vacuums = 0
         self.mixes_builds = mixed
         """Whether nodes may restart with a different build."""
         self.builds = BUILDS if seed % 4 else EQUIVALENT_BUILDS
@@ -149,6 +151,8 @@ class ReplicaSimulation:
             "max_apply_entries": pick([1, 3, 1000]),
             "max_tail_entries": pick([0, 5, 1000]),
             "reader_memory_ms": (0, 100, 5000)[seed % 3],
+            "slow_disk_window_ms": 400,
+            "disk_recovery_ms": 500,
         }
         self.oracle = Oracle()
         self._results: dict[int, bytes] = {}
@@ -293,7 +297,7 @@ class ReplicaSimulation:
         if self.mixes_builds and self.rng.random() < FULL_UPGRADE_PROBABILITY:
             self._upgrade_all()
             return
-        fault = self.rng.choice(["crash", "crash", "leader", "cut", "pause", "transfer", "heal"])
+        fault = self.rng.choice(FAULTS)
         up = [p for p in self.processes.values() if p.replica is not None]
         if self.corrupt_node:
             corrupted = self.processes[self.corrupt_node]
@@ -315,6 +319,14 @@ class ReplicaSimulation:
         elif fault == "transfer" and leader is not None:
             target = self.rng.choice(list(self.processes))
             leader.post(leader.incarnation, lambda: _transfer(leader, target))
+        elif fault == "disk" and up:
+            victim = leader if leader and self.rng.random() < 0.6 else self.rng.choice(up)
+            sick_us = self.rng.randrange(300, 2500) * MS
+            victim.disk_delay_us = self.rng.choice([SLOW_DISK_US, sick_us])
+            victim.disk_sick_until = self.timeline.now + sick_us
+        elif fault == "vacuum" and up:
+            victim = self.rng.choice(up)
+            victim.post(victim.incarnation, lambda: _vacuum(victim))
 
     def depose_leader(self) -> None:
         """Crash or isolate the leader, or make it transfer leadership."""
@@ -489,6 +501,11 @@ def _report_snapshot_sent(sender: Process, peer: NodeId) -> None:
     sender.node.report_snapshot(peer)
 
 
+def _vacuum(process: Process) -> None:
+    assert process.replica is not None
+    process.replica.vacuum.start(process.replica.node.log.applied, leads=process.leads)
+
+
 def _transfer(leader: Process, target: NodeId) -> None:
     assert leader.node is not None
     with suppress(ProposalDropped):
@@ -541,5 +558,5 @@ def _simulate(seed: int, *, trace: bool, corrupt: bool, mixed: bool) -> Outcome:
         seed, failure, sim.digest, sum(sim.oracle.acknowledged.values()), sim.transactions,
         sim.reads, sum(p.snapshots_installed for p in sim.processes.values()), sim.crashes,
         details, sim.repairs, sim.forced_replays, sim.concurrent_commits,
-        sim.interventions, Counter(sim.mixed_commits.values()),
+        sim.interventions, Counter(sim.mixed_commits.values()), sim.vacuums,
     )  # fmt: skip
