@@ -79,6 +79,7 @@ nav:
       - Example applications: examples.md
   - Concepts:
       - Consistency levels: concepts/consistency.md
+      - Availability: concepts/availability.md
       - Transactions and retries: concepts/transactions.md
       - Reliability: concepts/reliability.md
       - Security model: concepts/security.md
