@@ -10,7 +10,7 @@ themselves.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import cached_property
 from typing import Any, Final
@@ -33,7 +33,7 @@ from raftsql_driver.conninfo import ConsistencyLevel, IsolationLevel
 from raftsql_driver.django.barrier import current_block
 from raftsql_driver.django.creation import DatabaseCreation
 from raftsql_driver.django.features import DatabaseFeatures
-from raftsql_driver.django.schema import DatabaseSchemaEditor
+from raftsql_driver.django.schema.editor import DatabaseSchemaEditor
 from raftsql_driver.django.transactions import ManagedTransactions
 from raftsql_driver.errors import OutcomeUnknown, TooStale
 from raftsql_driver.sql.statements import statement_traits
@@ -93,6 +93,27 @@ class Connection(Database.Connection):
     def has_written(self) -> bool:
         """Whether the open transaction has written."""
         return self._transactions.has_written
+
+    @contextmanager
+    def observed(self, observer: Callable[[str], None]) -> Iterator[Callable[[], bool]]:
+        """Pass each statement of this block to `observer`, as well as to the trace callback.
+
+        Yields a function that returns False if the application has replaced the trace callback
+        since, which ends the observation.
+        """
+        previous = self._state.trace
+
+        def trace(sql: str) -> None:
+            observer(sql)
+            if previous is not None:
+                previous(sql)
+
+        self._state.trace = trace
+        try:
+            yield lambda: self._state.trace is trace
+        finally:
+            if self._state.trace is trace:
+                self._state.trace = previous
 
     def level_after_barrier(self, sql: str) -> ConsistencyLevel | None:
         """Return "session" for a query that a `read_barrier()` block covers, or else None.
@@ -230,6 +251,8 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
 
     connection: Connection
     _isolation_level: IsolationLevel | None = None
+    migrate_output: Any = None
+    """The output stream of the `migrate` command that is running, unless it is silent."""
     counted_writes = 0
     """The writes that `kept_changes` may lack: committed write transactions, writes with an unknown
     outcome, and the rows that closed connections changed."""

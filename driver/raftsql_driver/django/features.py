@@ -66,6 +66,12 @@ class DatabaseFeatures(SQLiteFeatures):
     can_return_rows_from_bulk_insert = True
     supports_aggregate_order_by_clause = True
     supports_uuid7_function = False
+    django_test_expected_failures = SQLiteFeatures.django_test_expected_failures | {
+        # The default of an added column stays in the schema.
+        "schema.tests.SchemaTests.test_add_field_default_dropped",
+        "schema.tests.SchemaTests.test_add_field_default_nullable",
+        "schema.tests.SchemaTests.test_add_textfield_default_nullable",
+    }
 
     @cached_property
     def django_test_skips(self) -> dict[str, set[str]]:
