@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from io import StringIO
 from pathlib import Path
 
 import pytest
@@ -13,8 +14,9 @@ from alembic import command
 from alembic.autogenerate import compare_metadata
 from alembic.config import Config
 from alembic.migration import MigrationContext
+from alembic.operations import Operations
 from sqlalchemy import Column, Connection, Engine, Integer, MetaData, String, Table, inspect, text
-from sqlalchemy.exc import DBAPIError
+from sqlalchemy.exc import DBAPIError, IntegrityError
 
 from raftsql_common.frames import TIMEOUT_PRAGMAS
 from raftsql_driver.timeouts import MIGRATION_MS
@@ -183,3 +185,43 @@ def test_migrations_raise_timeouts_until_connection_is_returned(engine: Engine) 
             assert max(current(connection)) < MIGRATION_MS
             MigrationContext.configure(connection, opts={"fn": migrate}).run_migrations()
     assert during == [[MIGRATION_MS] * 3] * 2
+
+
+def test_changes_nullability_and_checks_without_batch_mode(engine: Engine) -> None:
+    with engine.execution_options(isolation_level="AUTOCOMMIT").connect() as connection:
+        op = Operations(MigrationContext.configure(connection))
+        op.create_table("item", Column("price", Integer))
+        op.execute("INSERT INTO item VALUES (5)")
+        with pytest.raises(IntegrityError):
+            op.create_check_constraint("cheap", "item", "price < 5")
+        op.alter_column("item", "price", nullable=False)
+        op.create_check_constraint("positive", "item", "price > 0")
+        op.create_check_constraint("small", "item", "price < 9")
+        with op.batch_alter_table("item", recreate="always"):
+            pass  # A later rebuild must keep the constraints.
+        inserts = [f"INSERT INTO item VALUES ({price})" for price in ("NULL", 0, 9)]
+        for insert in inserts:
+            with pytest.raises(IntegrityError):
+                op.execute(insert)
+        op.alter_column("item", "price", nullable=True)
+        op.drop_constraint("positive", "item", type_="check")
+        op.drop_constraint("small", "item")
+        for insert in inserts:
+            op.execute(insert)
+        with pytest.raises(NotImplementedError, match="batch mode"):
+            op.create_unique_constraint("once", "item", ["price"])
+
+
+def test_only_raftsql_dialects_add_checks_with_alter_table() -> None:
+    def offline_sql(url: str) -> str:
+        output = StringIO()
+        context = MigrationContext.configure(
+            url=url, opts={"as_sql": True, "output_buffer": output}
+        )
+        Operations(context).create_check_constraint("positive", "item", "price > 0")
+        return output.getvalue()
+
+    for url in ("raftsql://", "raftsql+aio://", "sqlite+raftsql://"):
+        assert "ADD CONSTRAINT positive" in offline_sql(url)
+    with pytest.raises(NotImplementedError):
+        offline_sql("sqlite://")

@@ -33,6 +33,7 @@ from raftsql_driver.errors import (
 from raftsql_driver.sqlalchemy.drop_table import must_keep_child_rows
 from raftsql_driver.sqlalchemy.migrations import (
     VERSION_COLUMN,
+    extend_alembic,
     raise_timeouts_for_alembic,
     restore_timeouts,
 )
@@ -132,6 +133,10 @@ class RaftsqlDialect(SQLiteDialect):
     statement_compiler = RaftsqlCompiler
     execution_ctx_cls = RaftsqlExecutionContext
 
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        extend_alembic()  # Alembic's offline mode has no engine.
+
     @classmethod
     def import_dbapi(cls) -> Any:
         return raftsql_driver
@@ -154,6 +159,7 @@ class RaftsqlDialect(SQLiteDialect):
         event.listen(engine, "checkout", bookmark.on_checkout)
         event.listen(engine, "checkin", bookmark.on_checkin)
         event.listen(engine, "checkin", restore_timeouts)
+        event.listen(engine, "checkout", extend_alembic)
 
     def create_connect_args(self, url: URL) -> Any:
         """Return the arguments for `connect`. If the URL has no host, RAFTSQL_URL is used."""

@@ -1,4 +1,4 @@
-"""Increases a connection's timeouts while Alembic runs migrations on it.
+"""Loads `alembic_impl`, and increases a connection's timeouts while Alembic uses it.
 
 Alembic has no hook for a dialect whose name is `sqlite`, so this module detects Alembic from the
 statements that it runs. Before any migration, Alembic reads or creates its version table. That
@@ -8,6 +8,8 @@ connection keeps the longer timeouts until it returns to the pool.
 
 from __future__ import annotations
 
+import sys
+from importlib import import_module
 from typing import Any, Final
 
 from sqlalchemy.engine import Connection
@@ -18,6 +20,12 @@ VERSION_COLUMN: Final = "version_num"
 
 _RESTORE: Final = "raftsql_restore_timeouts"
 """The key in `Connection.info` for the function that restores the previous timeouts."""
+
+
+def extend_alembic(*_: Any) -> None:
+    """Load `alembic_impl` if the program has imported Alembic, which is slow to import."""
+    if "alembic.migration" in sys.modules:
+        import_module("raftsql_driver.sqlalchemy.alembic_impl")
 
 
 def raise_timeouts_for_alembic(statement: object, connection: Connection) -> None:
