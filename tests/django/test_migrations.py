@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from io import StringIO
 from pathlib import Path
 from typing import Any
@@ -21,6 +22,7 @@ from django.core.management import call_command  # isort: skip
 from django.db import DatabaseError, IntegrityError, OperationalError, models  # isort: skip
 from django.db import migrations as ops  # isort: skip
 from django.db.models.functions import Now  # isort: skip
+from django.db.transaction import TransactionManagementError  # isort: skip
 from django.test.utils import CaptureQueriesContext  # isort: skip
 
 pytestmark = pytest.mark.e2e
@@ -139,6 +141,7 @@ def test_operation_that_reads_all_rows_does_not_rebuild(shop: Project, name: str
     assert describe(shop.connection) != before
 
 
+@pytest.mark.smoke
 def test_old_rows_keep_the_default_with_which_their_column_was_added(shop: Project) -> None:
     shop.migrate(ops.AddField("Order", "state", models.IntegerField(default=1)))
     for field in models.IntegerField(default=2), models.BigIntegerField(db_default=3):
@@ -288,6 +291,21 @@ def test_violation_is_named_and_migration_can_run_again(shop: Project, message: 
     assert snapshot(shop) == before
     shop.query("DELETE FROM shop_order")
     shop.migrate(*operations)
+
+
+def test_migration_fails_if_it_has_ignored_an_error(shop: Project) -> None:
+    def ignore_error(apps: Any, editor: Any) -> None:
+        with suppress(IntegrityError):
+            apps.get_model("shop.Order").objects.create(buyer_id=1, cents=0)
+
+    with pytest.raises(TransactionManagementError):
+        shop.migrate(ops.RunPython(ignore_error))
+
+
+def test_checks_foreign_keys_of_non_atomic_migration(shop: Project) -> None:
+    with pytest.raises(IntegrityError), shop.connection.schema_editor(atomic=False) as editor:
+        editor.execute(ORPHAN)
+    assert shop.query("PRAGMA foreign_keys") == [(1,)]
 
 
 def test_check_that_would_reject_every_write_is_rejected(shop: Project) -> None:

@@ -86,21 +86,25 @@ class DatabaseSchemaEditor(sqlite.DatabaseSchemaEditor):
     @contextmanager
     def _checking_foreign_keys(self, changes: Changes) -> Iterator[None]:
         """Record the block's statements. If it succeeds, check them and run the deferred SQL."""
-        with self.connection.connection.observed(changes.record) as is_observing:
+        driver = self.connection.connection
+        with driver.observed(changes.record) as is_observing:
             yield
-            changes.is_complete &= is_observing()
+            changes.is_complete &= is_observing() and self.connection.connection is driver
+        self.connection.validate_no_broken_transaction()  # `atomic` would roll back silently.
         if not self.collect_sql:
             for table in changes.tables_to_check():
-                self._notices.before_scan(table)
+                if self.atomic_migration:  # Otherwise the check is a read, and holds no lock.
+                    self._notices.before_scan(table)
                 self.connection.check_constraints([table])
         for sql in self.deferred_sql:  # Django reads this list afterward.
             self.execute(sql, None)
 
     def _query(self, sql: str, parameters: tuple[Any, ...] = ()) -> list[Any]:
         """Run one of the editor's own queries, which Django's query log doesn't show."""
+        self.connection.ensure_connection()
         with self.connection.wrap_database_errors:
-            rows: list[Any] = self.connection.connection.execute(sql, parameters).fetchall()
-        return rows
+            cursor = self.connection.connection.execute(sql, parameters, consistency="linearizable")
+            return list(cursor)
 
     def execute(self, sql: Any, params: Any = ()) -> None:
         sql = str(sql)
@@ -218,7 +222,7 @@ class DatabaseSchemaEditor(sqlite.DatabaseSchemaEditor):
             parameters["type"], [], model, field, parameters, include_default=False
         )
         return [
-            _LENGTH.sub("", declared).removesuffix("(None)"),
+            _LENGTH.sub("", declared),
             [clause for clause in clauses if clause not in _ALTERABLE],
             field.db_type_suffix(self.connection),
             (parameters["check"] or "").replace(self.quote_name(field.column), "?"),
