@@ -15,6 +15,7 @@ from functools import partial
 
 from benchmarks import plan
 from benchmarks.availability.application import TABLE, Application
+from benchmarks.availability.migrations import MIGRATIONS
 from benchmarks.availability.operators import LONG_SECONDS, Operator
 from benchmarks.results import RAFTSQL, RQLITE, Cell
 from benchmarks.systems.base import wait_for
@@ -185,6 +186,8 @@ EVENTS = [
     Event("stop", "The leader is stopped after `CREATE INDEX`", _stop_after_long_write,
           (RAFTSQL, RQLITE)),
     Event("vacuum", "`VACUUM`, or etcd's `defrag`", _routine(lambda site: site.operator.vacuum())),
+    *(Event(f"django-{each.name}", f"Django: {each.title}", each.run, (RAFTSQL,))
+      for each in MIGRATIONS),
     # This event must be the last, because it leaves four nodes.
     Event("join", "Adding a node", _routine(lambda site: site.operator.add_node())),
 ]  # fmt: skip
