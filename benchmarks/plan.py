@@ -73,7 +73,7 @@ def comparisons(shrink: int = 1) -> list[Scenario]:
         Scenario("bulk-load", "Bulk load, 1 client", BulkLoad(), REPLICATED),
         Scenario("django", "Django page, 1 client", Page(), (RAFTSQL, LOCAL, POSTGRESQL, SQLITE)),
         Scenario("django-checkout", "Django checkout, 4 processes", checkout,
-                 (results.LOGIN, POSTGRESQL), 4),
+                 (results.LOGIN, results.LOGIN_CONCURRENT, POSTGRESQL), 4),
         Scenario("tpc-b", "TPC-B (derived), 16 processes", tpc_b, TRANSACTIONAL, 16),
         Scenario("tpc-c", "TPC-C (derived), 8 processes", tpc_c, TRANSACTIONAL, 8, time_factor=3),
         Scenario("order", "ORM order, 16 processes", Order(10_000 // shrink), TRANSACTIONAL, 16),

@@ -20,6 +20,8 @@ from benchmarks.results import (
     DELAYED,
     ETCD,
     LOCAL,
+    LOGIN,
+    LOGIN_CONCURRENT,
     LOOPBACK,
     POSTGRESQL,
     RAFTSQL,
@@ -53,7 +55,8 @@ SUMMARY = [
     "insert-1", "insert-processes", "insert-tasks", "read-1", "read-processes", "tpc-b", *FAILOVERS,
 ]  # fmt: skip
 """The scenarios in the README. They must include workloads in which raftsql loses."""
-TRANSACTIONS = [each.name for each in plan.comparisons() if CONCURRENT in each.systems]
+SERIALIZABLE_BASELINES = {CONCURRENT: RAFTSQL, LOGIN_CONCURRENT: LOGIN}
+"""For each system with concurrent transactions, the one that differs only in its mode."""
 LARGE_OPERATIONS = {"backup": "Backup", "restore": "Restoring a backup", "join": "Joining a node"}
 
 
@@ -195,15 +198,16 @@ def transactions(results: Results) -> str:
     rows = [
         [
             f"{TITLES[scenario]} ({cell.unit})", network,
-            _median(results.find(scenario, network, RAFTSQL)), _median(cell),
+            _median(results.find(scenario, network, baseline)), _median(cell),
             "" if cell.error else f"{cell.retried:.1%}",
             _median(results.find(scenario, network, POSTGRESQL)),
         ]
-        for scenario in TRANSACTIONS
+        for scenario in TITLES
+        for system, baseline in SERIALIZABLE_BASELINES.items()
         for network in NETWORKS
-        if (cell := results.find(scenario, network, CONCURRENT))
+        if (cell := results.find(scenario, network, system))
     ]  # fmt: skip
-    header = ["Workload", "Network", "Default mode", "`CONCURRENT`", "Retried", POSTGRESQL]
+    header = ["Workload", "Network", "Serializable", "Concurrent", "Retried", POSTGRESQL]
     return table(header, rows, labels=2)
 
 

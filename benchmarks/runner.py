@@ -164,7 +164,7 @@ class Runner:
                 outcome = f"{cell.disruption}, elections={cell.elections}"
             print(
                 f"{minutes:2}:{seconds:02}  {cell.scenario:19} {cell.network:9}"
-                f"{cell.system:23} {outcome}",
+                f"{cell.system:33} {outcome}",
                 flush=True,
             )
 

@@ -87,7 +87,7 @@ class Client(base.Client):
     def __init__(
         self, endpoint: Endpoint, database: str = "", user: str = "", **options: Any
     ) -> None:
-        self._url = url_of(*endpoint.ports, user=user) + database
+        self._url, self._options = url_of(*endpoint.ports, user=user) + database, options
         self.connection = raftsql.connect(self._url, autocommit=True, **options)
 
     def close(self) -> None:
@@ -116,7 +116,7 @@ class Client(base.Client):
             self.connection.execute("ROLLBACK")
 
     def django_settings(self) -> dict[str, Any]:
-        return {"ENGINE": "raftsql.django", "NAME": self._url}
+        return {"ENGINE": "raftsql.django", "NAME": self._url, "OPTIONS": self._options}
 
 
 class LocalClient(Client):
@@ -156,5 +156,11 @@ SYSTEMS = [
     System(results.CONCURRENT, Cluster, Client, options={"isolation_level": "CONCURRENT"}),
     System(results.QUORUM, Cluster, Client, options={"consistency": "quorum"}),
     System(results.LOGIN, LoginCluster, Client, options={"user": "app"}),
+    System(
+        results.LOGIN_CONCURRENT,
+        LoginCluster,
+        Client,
+        options={"user": "app", "isolation_level": "CONCURRENT"},
+    ),
     System(results.LOCAL, LocalCluster, LocalClient),
 ]

@@ -1,4 +1,4 @@
-"""A shop's checkout in Django's ORM, with the default options of each database backend.
+"""A shop's checkout in Django's ORM.
 
 The transaction has the statements that ordinary applications send: `get_or_create()`, inserts with
 foreign keys, updates, IN lists, a savepoint, and `bulk_create()` with and without an upsert.

@@ -8,6 +8,8 @@ from benchmarks import report
 from benchmarks.results import (
     DELAYED,
     ETCD,
+    LOGIN,
+    LOGIN_CONCURRENT,
     LOOPBACK,
     PUBLISHED,
     RAFTSQL,
@@ -50,6 +52,13 @@ def test_target_uses_faster_rqlite_client(rate: int, outcome: str) -> None:
     rates = {RAFTSQL: 150, RQLITE: 10, RQLITE_RAW: rate}
     cells = [cell("insert-processes", system, value) for system, value in rates.items()]
     assert outcome in report.targets(Results(RUNS, cells))
+
+
+def test_transactions_table_shows_checkout_once_both_modes_are_measured() -> None:
+    cells = [cell("django-checkout", LOGIN, 70)]
+    assert report.transactions(Results(RUNS, cells)) == report.NOT_MEASURED
+    cells.append(cell("django-checkout", LOGIN_CONCURRENT, 90))
+    assert "| loopback | 70 | 90 | 0.0% |" in report.transactions(Results(RUNS, cells))
 
 
 def test_rerun_replaces_only_its_own_cells() -> None:

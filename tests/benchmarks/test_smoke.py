@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.results import CONCURRENT, LOGIN, LOOPBACK, RAFTSQL, ROOT, Results
+from benchmarks.results import CONCURRENT, LOGIN, LOGIN_CONCURRENT, LOOPBACK, RAFTSQL, ROOT, Results
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.nightly]
 
@@ -28,6 +28,7 @@ def test_smoke_run_saves_results_and_removes_data(tmp_path: Path) -> None:
     assert results.median("insert-tasks", LOOPBACK, RAFTSQL) is not None
     assert results.median("tpc-c", LOOPBACK, CONCURRENT) is not None
     assert results.median("django-checkout", LOOPBACK, LOGIN) is not None
+    assert results.median("django-checkout", LOOPBACK, LOGIN_CONCURRENT) is not None
     (conditions,) = results.runs.values()
     assert platform.python_version() in conditions["Interpreter"]
     assert list(tmp_path.iterdir()) == [output]

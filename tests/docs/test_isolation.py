@@ -154,10 +154,19 @@ SCENARIOS: dict[tuple[str, str], Callable[[Target], None]] = {
     ("Driver", "`SAVEPOINT`"): partial(driver, begin="SAVEPOINT s"),
     ("Driver", "`with connection.transaction():`"): driver_block,
     ("Driver", '`isolation_level="SERIALIZABLE"`'): partial(driver, isolation_level="SERIALIZABLE"),
+    ("Driver", '`isolation_level="SERIALIZABLE IMMEDIATE"`'): partial(
+        driver, isolation_level="SERIALIZABLE IMMEDIATE"
+    ),
     ("Driver", '`isolation_level="CONCURRENT"`'): partial(driver, isolation_level="CONCURRENT"),
     ("SQLAlchemy", "The default"): sqlalchemy,
     ("SQLAlchemy", '`isolation_level="SERIALIZABLE"`'): partial(
         sqlalchemy, isolation_level="SERIALIZABLE"
+    ),
+    ("SQLAlchemy", '`isolation_level="IMMEDIATE"`'): partial(
+        sqlalchemy, isolation_level="IMMEDIATE"
+    ),
+    ("SQLAlchemy", '`isolation_level="CONCURRENT"`'): partial(
+        sqlalchemy, isolation_level="CONCURRENT"
     ),
     ("SQLAlchemy", '`connect_args={"autocommit": False}`'): partial(
         sqlalchemy, connect_args={"autocommit": False}
@@ -166,6 +175,9 @@ SCENARIOS: dict[tuple[str, str], Callable[[Target], None]] = {
     ("Django", "`atomic()`"): django,
     ("Django", '`atomic()` with `"transaction_mode": "IMMEDIATE"`'): partial(
         django, transaction_mode="IMMEDIATE"
+    ),
+    ("Django", '`atomic()` with `"isolation_level": "CONCURRENT"`'): partial(
+        django, isolation_level="CONCURRENT"
     ),
     ("Django", '`atomic()` with `"isolation_level": "READ COMMITTED"`'): partial(
         django, isolation_level="READ COMMITTED"
