@@ -444,6 +444,8 @@ class AsyncConnection(BaseConnection["AsyncCursor[RowT]"], AsyncCallbackMethods,
     ) -> AsyncWatch:
         """Return an async iterator over the committed changes to tables.
 
+        Change feeds are experimental, and may be redesigned or removed in a minor release.
+
         Args:
             *tables: The tables to watch. The default is all tables that the user may read.
             since: The position to resume from, taken from `Changes.position`. By default, the watch

@@ -437,6 +437,8 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
     ) -> Watch:
         """Return an iterator over the committed changes to tables.
 
+        Change feeds are experimental, and may be redesigned or removed in a minor release.
+
         Args:
             *tables: The tables to watch. The default is all tables that the user may read.
             since: The position to resume from, taken from `Changes.position`. By default, the watch
