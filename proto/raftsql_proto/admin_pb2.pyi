@@ -76,8 +76,10 @@ ACTIVITY_STATE_OPEN: ActivityState
 ACTIVITY_STATE_LOCKING: ActivityState
 
 class StatusRequest(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("member",)
+    MEMBER_FIELD_NUMBER: _ClassVar[int]
+    member: str
+    def __init__(self, member: _Optional[str] = ...) -> None: ...
 
 class StatusResponse(_message.Message):
     __slots__ = ("node_id", "address", "cluster", "version", "fingerprint", "pid", "role", "term", "leader", "leader_address", "first_index", "last_index", "stored_index", "commit_index", "applied_index", "applying_seconds", "lease_valid", "transferring_to", "age_ms", "pending_writes", "pending_reads", "transactions_open", "transactions_waiting", "write_lock_holder", "blocked_writes", "database_bytes", "wal_bytes", "journal_bytes", "sessions", "compactions", "waiting_for", "repair_reason", "failure", "members", "removed", "alive", "ready", "unready_reason", "uptime_seconds", "http", "console", "memory_bytes", "statements", "certificates_valid_until", "archive", "last_verify", "cluster_version", "passwords_to_reencrypt", "database", "databases")
@@ -323,10 +325,12 @@ class MetricsResponse(_message.Message):
     def __init__(self, text: _Optional[str] = ...) -> None: ...
 
 class BackupRequest(_message.Message):
-    __slots__ = ("stale",)
+    __slots__ = ("stale", "member")
     STALE_FIELD_NUMBER: _ClassVar[int]
+    MEMBER_FIELD_NUMBER: _ClassVar[int]
     stale: bool
-    def __init__(self, stale: bool = ...) -> None: ...
+    member: str
+    def __init__(self, stale: bool = ..., member: _Optional[str] = ...) -> None: ...
 
 class BackupPart(_message.Message):
     __slots__ = ("data", "size_bytes", "digest", "index", "copied_percent", "node_id")
@@ -345,8 +349,10 @@ class BackupPart(_message.Message):
     def __init__(self, data: _Optional[bytes] = ..., size_bytes: _Optional[int] = ..., digest: _Optional[bytes] = ..., index: _Optional[int] = ..., copied_percent: _Optional[int] = ..., node_id: _Optional[int] = ...) -> None: ...
 
 class CompactRequest(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("member",)
+    MEMBER_FIELD_NUMBER: _ClassVar[int]
+    member: str
+    def __init__(self, member: _Optional[str] = ...) -> None: ...
 
 class CompactResponse(_message.Message):
     __slots__ = ("compacted_index", "durable_index")

@@ -26,7 +26,8 @@ if _version_not_supported:
 
 
 class AdminStub(object):
-    """The node that receives one of the following calls serves it.
+    """The node that receives one of the following calls serves it, unless the request names another
+    `member`.
     """
 
     def __init__(self, channel):
@@ -118,7 +119,8 @@ class AdminStub(object):
 
 
 class AdminServicer(object):
-    """The node that receives one of the following calls serves it.
+    """The node that receives one of the following calls serves it, unless the request names another
+    `member`.
     """
 
     def Status(self, request, context):

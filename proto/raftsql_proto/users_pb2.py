@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19raftsql_proto/users.proto\x12\nraftsql.v1\" \n\x10\x43hallengeRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\"M\n\x11\x43hallengeResponse\x12\x0c\n\x04salt\x18\x01 \x01(\x0c\x12\x0c\n\x04\x63ost\x18\x02 \x01(\r\x12\r\n\x05\x62lock\x18\x03 \x01(\r\x12\r\n\x05nonce\x18\x04 \x01(\x0c\"P\n\x0cLoginRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\r\n\x05nonce\x18\x02 \x01(\x0c\x12\x14\n\x0c\x63lient_nonce\x18\x03 \x01(\x0c\x12\r\n\x05proof\x18\x04 \x01(\x0c\"B\n\rLoginResponse\x12\r\n\x05token\x18\x01 \x01(\t\x12\x0f\n\x07seconds\x18\x02 \x01(\r\x12\x11\n\tsignature\x18\x03 \x01(\x0c\"\xcf\x01\n\rChangeRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\"\n\x03\x61\x64\x64\x18\x02 \x01(\x0b\x32\x13.raftsql.v1.AddUserH\x00\x12\x12\n\x08password\x18\x03 \x01(\tH\x00\x12\x10\n\x06remove\x18\x04 \x01(\x08H\x00\x12,\n\x05grant\x18\x05 \x01(\x0b\x32\x1b.raftsql.v1.GrantPermissionH\x00\x12.\n\x06revoke\x18\x06 \x01(\x0b\x32\x1c.raftsql.v1.RevokePermissionH\x00\x42\x08\n\x06\x61\x63tion\";\n\x07\x41\x64\x64User\x12\x10\n\x08password\x18\x01 \x01(\t\x12\x1e\n\x04role\x18\x02 \x01(\x0e\x32\x10.raftsql.v1.Role\"@\n\x0fGrantPermission\x12\x1e\n\x04role\x18\x01 \x01(\x0e\x32\x10.raftsql.v1.Role\x12\r\n\x05table\x18\x02 \x01(\t\"!\n\x10RevokePermission\x12\r\n\x05table\x18\x01 \x01(\t\"\x1f\n\x0e\x43hangeResponse\x12\r\n\x05index\x18\x01 \x01(\x04\"\r\n\x0bListRequest\":\n\x0cListResponse\x12*\n\x05users\x18\x01 \x03(\x0b\x32\x1b.raftsql.v1.UserPermissions\"\xb9\x01\n\x0fUserPermissions\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x1e\n\x04role\x18\x02 \x01(\x0e\x32\x10.raftsql.v1.Role\x12\x37\n\x06tables\x18\x03 \x03(\x0b\x32\'.raftsql.v1.UserPermissions.TablesEntry\x1a?\n\x0bTablesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x1f\n\x05value\x18\x02 \x01(\x0e\x32\x10.raftsql.v1.Role:\x02\x38\x01\"#\n\x12\x45xportUsersRequest\x12\r\n\x05stale\x18\x01 \x01(\x08\"<\n\x13\x45xportUsersResponse\x12%\n\x08\x61\x63\x63ounts\x18\x01 \x03(\x0b\x32\x13.raftsql.v1.Account\";\n\x12ImportUsersRequest\x12%\n\x08\x61\x63\x63ounts\x18\x01 \x03(\x0b\x32\x13.raftsql.v1.Account\"\xbb\x01\n\x07\x41\x63\x63ount\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08verifier\x18\x02 \x01(\x0c\x12\x1e\n\x04role\x18\x03 \x01(\x0e\x32\x10.raftsql.v1.Role\x12/\n\x06tables\x18\x04 \x03(\x0b\x32\x1f.raftsql.v1.Account.TablesEntry\x1a?\n\x0bTablesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x1f\n\x05value\x18\x02 \x01(\x0e\x32\x10.raftsql.v1.Role:\x02\x38\x01*D\n\x04Role\x12\r\n\tROLE_NONE\x10\x00\x12\r\n\tROLE_READ\x10\x01\x12\x0e\n\nROLE_WRITE\x10\x02\x12\x0e\n\nROLE_ADMIN\x10\x03\x32\xa6\x03\n\x05Users\x12H\n\tChallenge\x12\x1c.raftsql.v1.ChallengeRequest\x1a\x1d.raftsql.v1.ChallengeResponse\x12<\n\x05Login\x12\x18.raftsql.v1.LoginRequest\x1a\x19.raftsql.v1.LoginResponse\x12?\n\x06\x43hange\x12\x19.raftsql.v1.ChangeRequest\x1a\x1a.raftsql.v1.ChangeResponse\x12\x39\n\x04List\x12\x17.raftsql.v1.ListRequest\x1a\x18.raftsql.v1.ListResponse\x12N\n\x0b\x45xportUsers\x12\x1e.raftsql.v1.ExportUsersRequest\x1a\x1f.raftsql.v1.ExportUsersResponse\x12I\n\x0bImportUsers\x12\x1e.raftsql.v1.ImportUsersRequest\x1a\x1a.raftsql.v1.ChangeResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19raftsql_proto/users.proto\x12\nraftsql.v1\" \n\x10\x43hallengeRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\"M\n\x11\x43hallengeResponse\x12\x0c\n\x04salt\x18\x01 \x01(\x0c\x12\x0c\n\x04\x63ost\x18\x02 \x01(\r\x12\r\n\x05\x62lock\x18\x03 \x01(\r\x12\r\n\x05nonce\x18\x04 \x01(\x0c\"P\n\x0cLoginRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\r\n\x05nonce\x18\x02 \x01(\x0c\x12\x14\n\x0c\x63lient_nonce\x18\x03 \x01(\x0c\x12\r\n\x05proof\x18\x04 \x01(\x0c\"B\n\rLoginResponse\x12\r\n\x05token\x18\x01 \x01(\t\x12\x0f\n\x07seconds\x18\x02 \x01(\r\x12\x11\n\tsignature\x18\x03 \x01(\x0c\"\xcf\x01\n\rChangeRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\"\n\x03\x61\x64\x64\x18\x02 \x01(\x0b\x32\x13.raftsql.v1.AddUserH\x00\x12\x12\n\x08password\x18\x03 \x01(\tH\x00\x12\x10\n\x06remove\x18\x04 \x01(\x08H\x00\x12,\n\x05grant\x18\x05 \x01(\x0b\x32\x1b.raftsql.v1.GrantPermissionH\x00\x12.\n\x06revoke\x18\x06 \x01(\x0b\x32\x1c.raftsql.v1.RevokePermissionH\x00\x42\x08\n\x06\x61\x63tion\";\n\x07\x41\x64\x64User\x12\x10\n\x08password\x18\x01 \x01(\t\x12\x1e\n\x04role\x18\x02 \x01(\x0e\x32\x10.raftsql.v1.Role\"@\n\x0fGrantPermission\x12\x1e\n\x04role\x18\x01 \x01(\x0e\x32\x10.raftsql.v1.Role\x12\r\n\x05table\x18\x02 \x01(\t\"!\n\x10RevokePermission\x12\r\n\x05table\x18\x01 \x01(\t\"\x1f\n\x0e\x43hangeResponse\x12\r\n\x05index\x18\x01 \x01(\x04\"\r\n\x0bListRequest\":\n\x0cListResponse\x12*\n\x05users\x18\x01 \x03(\x0b\x32\x1b.raftsql.v1.UserPermissions\"\xb9\x01\n\x0fUserPermissions\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x1e\n\x04role\x18\x02 \x01(\x0e\x32\x10.raftsql.v1.Role\x12\x37\n\x06tables\x18\x03 \x03(\x0b\x32\'.raftsql.v1.UserPermissions.TablesEntry\x1a?\n\x0bTablesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x1f\n\x05value\x18\x02 \x01(\x0e\x32\x10.raftsql.v1.Role:\x02\x38\x01\"3\n\x12\x45xportUsersRequest\x12\r\n\x05stale\x18\x01 \x01(\x08\x12\x0e\n\x06member\x18\x02 \x01(\t\"<\n\x13\x45xportUsersResponse\x12%\n\x08\x61\x63\x63ounts\x18\x01 \x03(\x0b\x32\x13.raftsql.v1.Account\";\n\x12ImportUsersRequest\x12%\n\x08\x61\x63\x63ounts\x18\x01 \x03(\x0b\x32\x13.raftsql.v1.Account\"\xbb\x01\n\x07\x41\x63\x63ount\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08verifier\x18\x02 \x01(\x0c\x12\x1e\n\x04role\x18\x03 \x01(\x0e\x32\x10.raftsql.v1.Role\x12/\n\x06tables\x18\x04 \x03(\x0b\x32\x1f.raftsql.v1.Account.TablesEntry\x1a?\n\x0bTablesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x1f\n\x05value\x18\x02 \x01(\x0e\x32\x10.raftsql.v1.Role:\x02\x38\x01*D\n\x04Role\x12\r\n\tROLE_NONE\x10\x00\x12\r\n\tROLE_READ\x10\x01\x12\x0e\n\nROLE_WRITE\x10\x02\x12\x0e\n\nROLE_ADMIN\x10\x03\x32\xa6\x03\n\x05Users\x12H\n\tChallenge\x12\x1c.raftsql.v1.ChallengeRequest\x1a\x1d.raftsql.v1.ChallengeResponse\x12<\n\x05Login\x12\x18.raftsql.v1.LoginRequest\x1a\x19.raftsql.v1.LoginResponse\x12?\n\x06\x43hange\x12\x19.raftsql.v1.ChangeRequest\x1a\x1a.raftsql.v1.ChangeResponse\x12\x39\n\x04List\x12\x17.raftsql.v1.ListRequest\x1a\x18.raftsql.v1.ListResponse\x12N\n\x0b\x45xportUsers\x12\x1e.raftsql.v1.ExportUsersRequest\x1a\x1f.raftsql.v1.ExportUsersResponse\x12I\n\x0bImportUsers\x12\x1e.raftsql.v1.ImportUsersRequest\x1a\x1a.raftsql.v1.ChangeResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -35,8 +35,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_USERPERMISSIONS_TABLESENTRY']._serialized_options = b'8\001'
   _globals['_ACCOUNT_TABLESENTRY']._loaded_options = None
   _globals['_ACCOUNT_TABLESENTRY']._serialized_options = b'8\001'
-  _globals['_ROLE']._serialized_start=1322
-  _globals['_ROLE']._serialized_end=1390
+  _globals['_ROLE']._serialized_start=1338
+  _globals['_ROLE']._serialized_end=1406
   _globals['_CHALLENGEREQUEST']._serialized_start=41
   _globals['_CHALLENGEREQUEST']._serialized_end=73
   _globals['_CHALLENGERESPONSE']._serialized_start=75
@@ -64,15 +64,15 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_USERPERMISSIONS_TABLESENTRY']._serialized_start=907
   _globals['_USERPERMISSIONS_TABLESENTRY']._serialized_end=970
   _globals['_EXPORTUSERSREQUEST']._serialized_start=972
-  _globals['_EXPORTUSERSREQUEST']._serialized_end=1007
-  _globals['_EXPORTUSERSRESPONSE']._serialized_start=1009
-  _globals['_EXPORTUSERSRESPONSE']._serialized_end=1069
-  _globals['_IMPORTUSERSREQUEST']._serialized_start=1071
-  _globals['_IMPORTUSERSREQUEST']._serialized_end=1130
-  _globals['_ACCOUNT']._serialized_start=1133
-  _globals['_ACCOUNT']._serialized_end=1320
+  _globals['_EXPORTUSERSREQUEST']._serialized_end=1023
+  _globals['_EXPORTUSERSRESPONSE']._serialized_start=1025
+  _globals['_EXPORTUSERSRESPONSE']._serialized_end=1085
+  _globals['_IMPORTUSERSREQUEST']._serialized_start=1087
+  _globals['_IMPORTUSERSREQUEST']._serialized_end=1146
+  _globals['_ACCOUNT']._serialized_start=1149
+  _globals['_ACCOUNT']._serialized_end=1336
   _globals['_ACCOUNT_TABLESENTRY']._serialized_start=907
   _globals['_ACCOUNT_TABLESENTRY']._serialized_end=970
-  _globals['_USERS']._serialized_start=1393
-  _globals['_USERS']._serialized_end=1815
+  _globals['_USERS']._serialized_start=1409
+  _globals['_USERS']._serialized_end=1831
 # @@protoc_insertion_point(module_scope)

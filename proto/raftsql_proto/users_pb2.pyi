@@ -130,10 +130,12 @@ class UserPermissions(_message.Message):
     def __init__(self, user: _Optional[str] = ..., role: _Optional[_Union[Role, str]] = ..., tables: _Optional[_Mapping[str, Role]] = ...) -> None: ...
 
 class ExportUsersRequest(_message.Message):
-    __slots__ = ("stale",)
+    __slots__ = ("stale", "member")
     STALE_FIELD_NUMBER: _ClassVar[int]
+    MEMBER_FIELD_NUMBER: _ClassVar[int]
     stale: bool
-    def __init__(self, stale: bool = ...) -> None: ...
+    member: str
+    def __init__(self, stale: bool = ..., member: _Optional[str] = ...) -> None: ...
 
 class ExportUsersResponse(_message.Message):
     __slots__ = ("accounts",)

@@ -93,7 +93,7 @@ def _save(
                     write_backup(copy, out, options)
         else:
             received = download(admin, node, target, options)
-        accounts = admin.call("ExportUsers", node, stale=bool(node))["accounts"]
+        accounts = admin.call("ExportUsers", member=node, stale=bool(node))["accounts"]
     except CommandError as error:
         raise type(error)(f"{problem}: {error}") from error
     except OSError as error:

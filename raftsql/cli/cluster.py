@@ -12,6 +12,7 @@ import getpass
 import json
 import sys
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from typing import Any, Final, TypeAlias
 
 import raftsql
@@ -125,7 +126,9 @@ def _status(admin: AdminClient, options: argparse.Namespace) -> Output:
     responses = admin.statuses()
     closest = admin.closest_to_leader(responses)
     if any(node.timed_out for node in responses):  # The leader's view is seconds old by now.
-        closest.state = admin.status(closest.address).state or closest.state
+        with suppress(CommandError):
+            member = closest.state["address"]
+            closest.state = admin.call("Status", seconds=STATUS_SECONDS, member=member)
     view = closest.state
     by_node = {node.state["node_id"]: node.state for node in responses if node.state}
     lines = summarize(status, view, by_node)
@@ -242,7 +245,7 @@ def _snapshot(admin: AdminClient, options: argparse.Namespace) -> Output:
     node = admin.first_node()
 
     def run(database: AdminClient) -> Output:
-        index = database.snapshot(node.address)["compacted_index"]
+        index = database.snapshot(node.state["address"])["compacted_index"]
         return {"compacted_index": index}, f"the log is compacted up to entry {index}"
 
     return _on_each_database(admin, [each["name"] for each in node.state["databases"]], run)

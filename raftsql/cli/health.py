@@ -1,7 +1,7 @@
 """The summary that `raftsql status` prints: a verdict, the problems, and a few facts.
 
-A member that this machine can't reach may still be working, for example behind a forwarded port.
-The leader's view of that member decides.
+A member that doesn't respond to the command may still be working, for example if it is busy. The
+leader's view of that member decides.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Helpers for operations that must run on the leader.
+"""Helpers for operations that must run on the leader, or on another member.
 
 `call_leader` runs an administrative call locally or forwards it to the leader, and waits for a new
 leader during an election.
@@ -7,8 +7,9 @@ leader during an election.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from functools import partial
 from typing import Any, Final, TypeVar
 
 import grpc
@@ -61,6 +62,8 @@ class LeaderService:
 
     _database: Database | None = None
     _dialer: Dialer
+    _address = ""
+    """The address that this node advertises."""
     _stub: Callable[[Channel], Any]
     """The generated client class for this service."""
 
@@ -124,6 +127,38 @@ class LeaderService:
         return await call_leader(
             database.group, self._dialer, authorized_local, remote, seconds, repeatable=repeatable
         )
+
+    def is_for_other_member(self, request: Any) -> bool:
+        """Return whether a client's request names a `member` other than this node."""
+        return request.member not in ("", self._address) and not CALL.get().is_forwarded
+
+    async def relay(
+        self, context: Context, method: str, request: Any, _: type[Response]
+    ) -> Response:
+        """Call a unary method on the request's `member`. Raises CallRejected."""
+        async with self.member_method(context, method, request.member) as invoke:
+            response: Response = await invoke(request)
+        return response
+
+    @asynccontextmanager
+    async def member_method(
+        self, context: Context, method: str, address: str
+    ) -> AsyncIterator[Any]:
+        """Yield a callable for a member's method, which runs with the caller's permissions.
+
+        Raises CallRejected if no member has the address, or if the call fails.
+        """
+        if all(m.address != address for m in self.running.group.membership.members.values()):
+            raise CallRejected(f"no member has the address {address[:300]!r}")
+        metadata, seconds = CALL.get().forwarding_metadata(), context.time_remaining()
+        async with self._dialer.channel(address) as channel:
+            invoke = getattr(self._stub(channel), method)
+            try:
+                yield partial(invoke, metadata=metadata, timeout=seconds)
+            except grpc.aio.AioRpcError as error:
+                is_silent = error.code() in _NO_RESPONSE
+                problem = f"the member at {address} did not respond" if is_silent else None
+                raise CallRejected(problem or error.details() or "", error.code()) from error
 
     async def ask_all(
         self, method: str, request: Any, local: Callable[[], Awaitable[Response]]

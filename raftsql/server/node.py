@@ -28,7 +28,7 @@ from raftsql.api.frames.connection import FrameServer
 from raftsql.api.grpc.admin_service import AdminService
 from raftsql.api.grpc.database_service import DatabaseService
 from raftsql.api.grpc.server import CLIENT_OPTIONS, NODE_OPTIONS, GrpcServer
-from raftsql.api.grpc.users_service import UsersService
+from raftsql.api.grpc.users_service import CATCH_UP_SECONDS, UsersService
 from raftsql.api.status import NodeStatus, node_status, statement_counts
 from raftsql.auth.authenticator import Audit, Authenticator
 from raftsql.auth.secret import ClusterSecret
@@ -92,9 +92,6 @@ VERIFY_TIMEOUT_SECONDS = 86_400.0
 
 The timeout is long because the nodes throttle their checksums to a tenth of a core.
 """
-
-CATCH_UP_SECONDS = 1.0
-"""Maximum time in seconds to wait for recent user changes to be applied before a login fails."""
 
 USERS_POLL_SECONDS = 10.0
 """The interval at which a node without certificates checks whether the cluster has users."""
@@ -251,7 +248,7 @@ class NodeServer:
             lambda: database.state.has_joined,
         )
         self.clients.attach(database, me.dialer)
-        self.users.attach(database, me.dialer)
+        self.users.attach(database, me.dialer, me.address)
         database.start()
         self._spawn(self.sql_sessions.run())
         self._restart_archiver(database)

@@ -4,6 +4,10 @@ Every call opens its own connection, so no idle connection has to be kept alive 
 a key from a password takes about 0.1 s, so the client logs in only once and reuses the token. All
 nodes accept the same token.
 
+The client connects only to the addresses in its URL. Any of them may be a load balancer, so two
+connections may reach different nodes. A call for one particular node names that node's advertised
+address as its `member`, and the node that receives the call relays it.
+
 Importing this module loads grpcio. The shell imports the module only when it needs to make a call.
 """
 
@@ -11,7 +15,7 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
@@ -74,6 +78,7 @@ class NodeStatus:
     """The result of a status request to one node."""
 
     address: str
+    """The node's address in the URL, or its advertised address if the request was relayed."""
     state: dict[str, Any] = field(default_factory=dict)
     """The status that the node reported, or an empty dict if the request failed."""
     problem: str = ""
@@ -98,8 +103,7 @@ class UnknownDatabase(CommandError):
 class AdminClient:
     def __init__(self, address: ConnInfo) -> None:
         self._address = address
-        self._known = list(address.nodes)
-        """The addresses in the URL, and those of other members that have responded."""
+        self._nodes = list(address.nodes)
         self._lock = Lock()
         """A lock that is held during a login, so that concurrent calls share one token."""
         self._token = ""
@@ -135,37 +139,38 @@ class AdminClient:
 
     def statuses(self) -> list[NodeStatus]:
         """Return the status of the nodes in the URL and of all other cluster members."""
-        statuses = self._query_all(self._known)
-        clusters = {status.state["cluster"] for status in statuses if status.state}
-        while addresses := _remaining_members(statuses):
-            for status in self._query_all(addresses):
-                # Behind a forwarded port, an advertised address can lead to an unrelated node.
-                if status.state and status.state["cluster"] not in {*clusters, None}:
-                    status = NodeStatus(status.address, problem="belongs to another cluster")
-                elif status.state:
-                    self._known.append(status.address)
-                statuses.append(status)
-        # A member can appear twice: under its address in the URL and under its advertised address.
-        return list({s.state.get("node_id") or s.address: s for s in statuses}.values())
+        direct = self._query_all(self._nodes)
+        responded = {status.state["node_id"]: status for status in direct if status.state}
+        if not responded:
+            return direct
+        entry = self.closest_to_leader(direct)
+        others = [m["address"] for m in entry.state["members"] if m["node_id"] not in responded]
+        relayed = _in_parallel(lambda member: self.status(entry.address, member), others)
+        failed = [status for status in direct if not status.state and status.address not in others]
+        return [*responded.values(), *relayed, *failed]
 
     def _query_all(self, nodes: list[str]) -> list[NodeStatus]:
-        with ThreadPoolExecutor(len(nodes)) as threads:
-            return list(threads.map(self.status, nodes))
+        return _in_parallel(self.status, nodes)
 
-    def status(self, node: str, *, timeout: float = STATUS_SECONDS) -> NodeStatus:
-        """Return the status of one node. A failure is reported in `NodeStatus.problem`."""
-        status = NodeStatus(node)
+    def status(self, node: str, member: str = "", *, timeout: float = STATUS_SECONDS) -> NodeStatus:
+        """Return the status of `node`, or of another `member` through that node.
+
+        A failure is reported in `NodeStatus.problem`.
+        """
+        status = NodeStatus(member or node)
         try:
             with self._method(node, "Status", self._token_from(node)) as get_status:
                 started = time.perf_counter()
-                response = get_status(admin_pb2.StatusRequest(), timeout=timeout)
+                response = get_status(admin_pb2.StatusRequest(member=member), timeout=timeout)
                 status.latency_s = time.perf_counter() - started
             status.state = to_dict(response)
         except UnknownDatabase as error:
             status.problem = str(error)
         except grpc.RpcError as error:
             unresponsive = error.code() in _NO_RESPONSE
-            status.problem = f"no response from {node}" if unresponsive else _details(error)
+            status.problem = (
+                f"no response from {status.address}" if unresponsive else _details(error)
+            )
             status.timed_out = error.code() is grpc.StatusCode.DEADLINE_EXCEEDED
         return status
 
@@ -189,16 +194,16 @@ class AdminClient:
 
     def first_node(self) -> NodeStatus:
         """Return the status of the first node in the URL that responds."""
-        return NodeStatus(*self._call_any("Status", self._known, CALL_SECONDS, {}))
+        return NodeStatus(*self._call_any("Status", self._nodes, CALL_SECONDS, {}))
 
-    def other_databases(self, node: str = "") -> list[str]:
-        """Return the databases besides `main`, according to `node` or else the leader.
+    def other_databases(self, member: str = "") -> list[str]:
+        """Return the databases besides `main`, according to `member` or else the leader.
 
         A URL that names another database asks for only that one, so the list is then empty.
         """
         if self.database != routing.MAIN:
             return []
-        status = self.call("Status", node) if node else self.leader()
+        status = self.call("Status", member=member) if member else self.leader()
         return [database["name"] for database in status["databases"]]
 
     def roster(self) -> Roster:
@@ -208,11 +213,11 @@ class AdminClient:
         return Roster.of(self.closest_to_leader(statuses).state, states)
 
     def address_of(self, node: int) -> str:
-        """Return the address at which this client reaches a member."""
+        """Return the advertised address of a node, which selects it as the `member` of a call."""
         statuses = self.statuses()
         for status in statuses:
             if status.state.get("node_id") == node:
-                return status.address
+                return str(status.state["address"])
         members = {m["node_id"]: m for m in self.closest_to_leader(statuses).state["members"]}
         if node not in members:
             raise no_such_node(node, list(members.values()))
@@ -234,16 +239,16 @@ class AdminClient:
         # A node that forwards a call keeps a tenth of the call's time for itself.
         return self.call("Verify", seconds=1.2 * seconds + 5, timeout_ms=timeout_ms)
 
-    def snapshot(self, node: str = "") -> dict[str, Any]:
-        """Take a snapshot on a node, or on the first node that responds."""
-        return self.call("Compact", node, seconds=SNAPSHOT_SECONDS)
+    def snapshot(self, member: str = "") -> dict[str, Any]:
+        """Take a snapshot on a member, or on the first node that responds."""
+        return self.call("Compact", seconds=SNAPSHOT_SECONDS, member=member)
 
     def call(
         self, method: str, at: str = "", /, *, seconds: float = CALL_SECONDS, **fields: Any
     ) -> dict[str, Any]:
         """Call a unary RPC with `fields` as the request, and return the response as a dict.
 
-        `at` is the address of the node to call. If `at` is empty, the known nodes are tried in
+        `at` is the address of the node to call. If `at` is empty, the URL's nodes are tried in
         turn. Raises Unreachable if no node responds, and CommandError if a node rejects the call.
 
         Membership changes and Catalog calls go to `main`, and other calls to the URL's database.
@@ -255,7 +260,9 @@ class AdminClient:
         if method == "Unlock" and not fields.get("id"):  # It would roll back the next holder too.
             node = at or client.first_node().address
             return client._call_once(method, node, seconds, fields, check="status --activity")
-        return client._call_any(method, [at] if at else client._known, seconds, fields)[1]
+        if member := fields.get("member"):
+            at = at or client._route_to(member)
+        return client._call_any(method, [at] if at else client._nodes, seconds, fields)[1]
 
     def _call_once(
         self, method: str, node: str, seconds: float, fields: dict[str, Any], *, check: str
@@ -292,20 +299,20 @@ class AdminClient:
                     reason = f" within {seconds:g} s; the node may be overloaded or unreachable"
         raise Unreachable(f"no response from {', '.join(unresponsive)}{reason}")
 
-    def backup(self, node: str = "") -> Iterator[admin_pb2.BackupPart]:
+    def backup(self, member: str = "") -> Iterator[admin_pb2.BackupPart]:
         """Stream a backup that contains all acknowledged writes.
 
-        If `node` is given, back up that node's local data instead, which may be stale.
+        If `member` is given, back up that member's local data instead, which may be stale.
         """
-        source = node or self._entry_node()
+        source = self._route_to(member) if member else self._entry_node()
         try:
             with self._method(source, "Backup", self._token_from(source)) as backup:
-                yield from backup(admin_pb2.BackupRequest(stale=bool(node)))
+                yield from backup(admin_pb2.BackupRequest(stale=bool(member), member=member))
         except grpc.RpcError as error:
             if error.code() not in _NO_RESPONSE:
                 raise CommandError(_details(error)) from error
             raise Unreachable(
-                f"backup failed: the node at {source} is unreachable or shutting down"
+                f"backup failed: the node at {member or source} is unreachable or shutting down"
                 f" ({self._explain(error)}); try again"
             ) from error
 
@@ -333,6 +340,14 @@ class AdminClient:
                 raise Unreachable(f"{problem}: nothing was restored") from error
             raise CommandError(f"{problem}: {_MAYBE_RESTORED}") from error
 
+    def _route_to(self, member: str) -> str:
+        """Return the address in the URL to which to send a call for a member."""
+        if len(self._nodes) == 1:
+            return self._nodes[0]
+        statuses = self._query_all(self._nodes)
+        own = (status for status in statuses if status.state.get("address") == member)
+        return (next(own, None) or self.closest_to_leader(statuses)).address
+
     def _entry_node(self) -> str:
         """Return the node for a backup, a restore or a catalog change, preferring the leader.
 
@@ -342,7 +357,7 @@ class AdminClient:
         """
         deadline = time.monotonic() + ELECTION_SECONDS
         while True:
-            status = self.closest_to_leader(self._query_all(self._known))
+            status = self.closest_to_leader(self._query_all(self._nodes))
             if status.state["leader_address"]:
                 return status.address
             if time.monotonic() >= deadline:
@@ -360,13 +375,19 @@ class AdminClient:
         Leaving the `with` block cancels an unfinished call.
         """
         stub = _STUBS[_METHODS[name].containing_service.name]
-        metadata = [(routing.METADATA_KEY, self.database)]
-        if token:
-            metadata.append(("authorization", f"Bearer {token}"))
+        with self._channel(node) as channel:
+            yield partial(getattr(stub(channel), name), metadata=self._metadata(token))
+
+    def _metadata(self, token: str = "") -> list[tuple[str, str]]:
+        authorization = [("authorization", f"Bearer {token}")] if token else []
+        return [(routing.METADATA_KEY, self.database), *authorization]
+
+    @contextmanager
+    def _channel(self, node: str) -> Iterator[grpc.Channel]:
         timeout = self._address.connect_timeout
         with open_channel(node, self._credentials, timeout, self.database) as channel:
             try:
-                yield partial(getattr(stub(channel), name), metadata=metadata)
+                yield channel
             except grpc.RpcError as error:
                 if error.code() in _NO_RESPONSE and is_unknown_database(_details(error)):
                     raise UnknownDatabase(routing.unknown_database(self.database)) from error
@@ -398,26 +419,25 @@ class AdminClient:
         Raises grpc.RpcError if the login fails.
         """
         login = Login(self._address.user, self._address.password)
-        with self._method(node, "Challenge") as get_challenge:
-            challenge = get_challenge(
-                users_pb2.ChallengeRequest(user=login.user), timeout=LOGIN_SECONDS
+        metadata = self._metadata()
+        # A node accepts only its own challenges, so both calls must use one connection.
+        with self._channel(node) as channel:
+            users = UsersStub(channel)
+            challenge = users.Challenge(
+                users_pb2.ChallengeRequest(user=login.user), LOGIN_SECONDS, metadata
             )
-        proof = login.prove(challenge.salt, challenge.cost, challenge.block, challenge.nonce)
-        request = users_pb2.LoginRequest(
-            user=login.user, nonce=challenge.nonce, client_nonce=login.nonce, proof=proof
-        )
-        with self._method(node, "Login") as log_in:
-            response = log_in(request, timeout=LOGIN_SECONDS)
+            proof = login.prove(challenge.salt, challenge.cost, challenge.block, challenge.nonce)
+            request = users_pb2.LoginRequest(
+                user=login.user, nonce=challenge.nonce, client_nonce=login.nonce, proof=proof
+            )
+            response = users.Login(request, LOGIN_SECONDS, metadata)
         login.check(response.signature)
         return response
 
 
-def _remaining_members(statuses: list[NodeStatus]) -> list[str]:
-    """Return the advertised addresses of the members that have not been queried yet."""
-    queried = {status.address for status in statuses}
-    responded = {status.state["node_id"] for status in statuses if status.state}
-    members = (member for status in statuses for member in status.state.get("members", ()))
-    return sorted({m["address"] for m in members if m["node_id"] not in responded} - queried)
+def _in_parallel(query: Callable[[str], NodeStatus], addresses: list[str]) -> list[NodeStatus]:
+    with ThreadPoolExecutor(len(addresses) or 1) as threads:
+        return list(threads.map(query, addresses))
 
 
 class _Upload:

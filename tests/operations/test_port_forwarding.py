@@ -158,7 +158,7 @@ def test_other_commands(follower: int, run: Run, tmp_path: Path) -> None:
 
 def test_statuses_list_each_member_once(follower: int) -> None:
     statuses = AdminClient(parse(FORWARDED)).statuses()
-    assert [each.state.get("node_id") for each in statuses] == [follower, None, None]
+    assert sorted(each.state["node_id"] for each in statuses) == [1, 2, 3]
 
 
 def test_ignores_other_cluster_at_advertised_addresses(
@@ -173,8 +173,8 @@ def test_ignores_other_cluster_at_advertised_addresses(
     run("restore", make_database(tmp_path / "new.db"), "--yes")
     assert query(local.url, "SELECT name FROM sqlite_schema WHERE name = 'restored'") == []
     assert len(run("members")) == 3
-    with pytest.raises(Unreachable):
-        AdminClient(parse(FORWARDED)).address_of(leader)
+    client = AdminClient(parse(FORWARDED))
+    assert client.call("Status", member=client.address_of(leader))["node_id"] == leader
 
 
 def test_leader_failure_during_relayed_upload_restores_nothing(

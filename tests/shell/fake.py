@@ -72,17 +72,27 @@ class Admin(AdminServicer):
             if node.number not in self._server.removed
         ]
 
-    async def Status(self, _: Any, context: Any) -> Any:
-        server = self._server
-        is_leader = self._number == server.leader
+    async def _serving_node(self, request: Any, context: Any) -> fake.Node:
+        """Return the node that the request names as its `member`, or else this node."""
+        for node in self._server.nodes:
+            if request.member in (node.address, f"node{node.number}"):
+                if node.listener is None or not node.listener.is_serving():
+                    await context.abort(grpc.StatusCode.UNAVAILABLE, "the member did not respond")
+                return node
+        return self._server.nodes[self._number - 1]
+
+    async def Status(self, request: Any, context: Any) -> Any:
+        server, node = self._server, await self._serving_node(request, context)
+        is_leader = node.number == server.leader
         status = {
-            "node_id": self._number,
+            "node_id": node.number,
+            "address": node.address,
             "cluster": "c1",
             "role": "leader" if is_leader else "follower",
             "term": server.term,
             "leader": server.leader or None,
             "leader_address": server.leader_address or None,
-            "applied_index": 40 + server.extra_entries + self._number,
+            "applied_index": 40 + server.extra_entries + node.number,
             "commit_index": 43 + server.extra_entries,
             "write_lock_holder": server.lock_holder if is_leader else None,
             "members": self.members(),
@@ -176,8 +186,9 @@ class Admin(AdminServicer):
     async def Metrics(self, _: Any, context: Any) -> Any:
         return admin_pb2.MetricsResponse(text=METRICS)
 
-    async def Compact(self, _: Any, context: Any) -> Any:
-        return admin_pb2.CompactResponse(compacted_index=17, durable_index=40 + self._number)
+    async def Compact(self, request: Any, context: Any) -> Any:
+        node = await self._serving_node(request, context)
+        return admin_pb2.CompactResponse(compacted_index=17, durable_index=40 + node.number)
 
 
 class ShellConnection(fake.Connection):

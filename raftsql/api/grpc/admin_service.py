@@ -1,6 +1,7 @@
 """The `raftsql.v1.Admin` gRPC service: status, statistics, membership, backup and restore.
 
-Any node accepts every call. A follower forwards the calls that only the leader can serve.
+Any node accepts every call. A follower forwards the calls that only the leader can serve. A client
+may reach only one node, or a load balancer, so a node also relays the calls for another member.
 """
 
 from __future__ import annotations
@@ -110,6 +111,7 @@ class AdminService(LeaderService):
         self._database = database
         self._file_transfer = file_transfer
         self._dialer = file_transfer.dialer
+        self._address = self._describe().address
         self.backups = Backups(database)
         self._restores = Restores(database, file_transfer, mode)
 
@@ -140,9 +142,11 @@ class AdminService(LeaderService):
         return report
 
     async def Status(
-        self, _: admin_pb2.StatusRequest, context: Context
+        self, request: admin_pb2.StatusRequest, context: Context
     ) -> admin_pb2.StatusResponse:
-        """Return this node's status, which requires neither a leader nor a quorum."""
+        """Return a node's status, which requires neither a leader nor a quorum."""
+        if self.is_for_other_member(request):
+            return await self.relay(context, "Status", request, admin_pb2.StatusResponse)
         state = msgspec.to_builtins(self._describe())
         caller = CALL.get().caller
         if caller is not NODE and not self._authenticator.has_role(caller, Role.ADMIN):
@@ -265,7 +269,11 @@ class AdminService(LeaderService):
             await database.group.set_log_clock(now)
         return admin_pb2.ClockResponse(log_ms=database.state.clock_ms, now_ms=now)
 
-    async def Compact(self, _: object, context: Context) -> admin_pb2.CompactResponse:
+    async def Compact(
+        self, request: admin_pb2.CompactRequest, context: Context
+    ) -> admin_pb2.CompactResponse:
+        if self.is_for_other_member(request):
+            return await self.relay(context, "Compact", request, admin_pb2.CompactResponse)
         raft_log = self.running.log
         try:
             durable = await raft_log.compact()
@@ -305,7 +313,16 @@ class AdminService(LeaderService):
     def Backup(
         self, request: admin_pb2.BackupRequest, context: Context
     ) -> AsyncIterator[admin_pb2.BackupPart]:
+        if self.is_for_other_member(request):
+            return self._relay_backup(request, context)
         return self.attached(self.backups).stream(stale=request.stale)
+
+    async def _relay_backup(
+        self, request: admin_pb2.BackupRequest, context: Context
+    ) -> AsyncIterator[admin_pb2.BackupPart]:
+        async with self.member_method(context, "Backup", request.member) as backup:
+            async for part in backup(request):
+                yield part
 
     async def Restore(
         self, parts: AsyncIterator[admin_pb2.RestorePart], context: Context

@@ -50,6 +50,9 @@ log = logging.getLogger("raftsql.api")
 
 CHANGE_SECONDS: Final = 10.0
 
+CATCH_UP_SECONDS: Final = 1.0
+"""Maximum time to wait for recent changes to the users before a login fails or they are listed."""
+
 ABORT_AFTER_SECONDS: Final = 2.0
 """Maximum time that an open transaction may block a change to the users. The transaction is then
 rolled back, because it may belong to the user who is being removed."""
@@ -87,10 +90,11 @@ class UsersService(LeaderService):
         self.changing_users: Callable[[], AbstractAsyncContextManager[object]] = nullcontext
         """Returns the context in which the leader changes the users."""
 
-    def attach(self, database: Database, dialer: Dialer) -> None:
+    def attach(self, database: Database, dialer: Dialer, address: str) -> None:
         """Enable changes. Call this once the node has joined a cluster."""
         self._database = database
         self._dialer = dialer
+        self._address = address
 
     async def reencrypt_passwords(self) -> None:
         """While this node leads, encrypt all password verifiers with the current secret.
@@ -152,6 +156,8 @@ class UsersService(LeaderService):
         return await self.lead(context, "Change", request, change, CHANGE_SECONDS)
 
     async def List(self, _: users_pb2.ListRequest, context: Context) -> users_pb2.ListResponse:
+        if self._database is not None:  # The caller's last change may have gone to another node.
+            await self._database.refresh_access(CATCH_UP_SECONDS)
         users = [
             users_pb2.UserPermissions(
                 user=user.name,
@@ -165,6 +171,8 @@ class UsersService(LeaderService):
     async def ExportUsers(
         self, request: users_pb2.ExportUsersRequest, context: Context
     ) -> users_pb2.ExportUsersResponse:
+        if self.is_for_other_member(request):
+            return await self.relay(context, "ExportUsers", request, users_pb2.ExportUsersResponse)
         if not request.stale:
             try:
                 await self.running.catch_up(CHANGE_SECONDS)

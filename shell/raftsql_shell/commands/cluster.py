@@ -69,7 +69,7 @@ def status_rows(statuses: list[NodeStatus]) -> list[Row]:
         applied = state.get("applied_index") or 0
         lag, latency_ms = max(0, committed - applied), round(status.latency_s * 1000, 1)
         node, role, term = state.get("node_id"), state.get("role"), state.get("term")
-        rows.append((node, status.address, role, term, applied, lag, latency_ms))
+        rows.append((node, state["address"], role, term, applied, lag, latency_ms))
     return sorted(rows, key=lambda row: (row[0] is None, row[0] or 0, row[1]))
 
 
@@ -207,7 +207,10 @@ def snapshot(shell: Shell, node_id: str = "") -> None:
     `.backup`.
     """
     admin = shell.client.admin
-    node = admin.address_of(_parse_node_id(node_id)) if node_id else shell.client.node
+    if node_id:
+        node = admin.address_of(_parse_node_id(node_id))
+    else:
+        node = admin.call("Status", shell.client.node)["address"]
     response = admin.snapshot(node)
     row = (node, response["durable_index"], response["compacted_index"])
     shell.table(("node", "snapshot index", "compacted index"), [row])

@@ -84,7 +84,7 @@ class UsersNode:
 async def node(tmp_path: Path) -> AsyncIterator[UsersNode]:
     node = UsersNode(tmp_path / "data")
     async with node.solo:
-        node.users.attach(node.solo.database, DIALER)
+        node.users.attach(node.solo.database, DIALER, "127.0.0.1:1")
         yield node
         node.authenticator.close()
 
@@ -264,7 +264,7 @@ async def test_batched_writes_are_authorized_per_user(node: UsersNode) -> None:
 async def test_users_survive_restart_and_are_excluded_from_backup(tmp_path: Path) -> None:
     node = UsersNode(tmp_path / "data")
     async with node.solo:
-        node.users.attach(node.solo.database, DIALER)
+        node.users.attach(node.solo.database, DIALER, "127.0.0.1:1")
         await add_users(node)
         before = node.authenticator.access()
         database = node.solo.replica_loop.stores.database
