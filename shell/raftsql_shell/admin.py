@@ -140,7 +140,7 @@ class AdminClient:
     def statuses(self) -> list[NodeStatus]:
         """Return the status of the nodes in the URL and of all other cluster members."""
         direct = self._query_all(self._nodes)
-        responded = {status.state["node_id"]: status for status in direct if status.state}
+        responded = {s.state["node_id"] or s.address: s for s in direct if s.state}
         if not responded:
             return direct
         entry = self.closest_to_leader(direct)
@@ -190,7 +190,8 @@ class AdminClient:
             responded = [self.first_node()]
         leaders = [status for status in responded if status.state["role"] == "leader"]
         followers = [status for status in responded if status.state["leader_address"]]
-        return max(leaders or followers or responded[:1], key=lambda status: status.state["term"])
+        joined = [status for status in responded if status.state.get("members")] or responded
+        return max(leaders or followers or joined[:1], key=lambda status: status.state["term"])
 
     def first_node(self) -> NodeStatus:
         """Return the status of the first node in the URL that responds."""
