@@ -116,6 +116,8 @@ class Authenticator:
         """
         self.audit = audit
         self.secret = secret or new_secret()
+        self.expects_first_admin = False
+        """Whether the nodes create the first user, so that no client may do so."""
         self.always_required = always_required
         self.cluster = 0
         """The cluster's ID, or 0 until the node belongs to a cluster."""
@@ -217,7 +219,7 @@ class Authenticator:
             )
 
     def _login_hint(self) -> str:
-        if self.access().is_enabled:
+        if self.access().is_enabled or self.expects_first_admin:
             return "authentication required; provide a user name and a password"
         return (
             "this node accepts remote connections but has no users yet; create the first user on "

@@ -16,7 +16,7 @@ from dataclasses import replace
 from typing import Any
 
 import raftsql
-from raftsql.cluster.handshake import NodeInfo, introduce, join
+from raftsql.cluster.handshake import NodeInfo, introduce, join, unless_rejected
 from raftsql.cluster.settings import ClusterSettings
 from raftsql.net.dialer import Dialer, UntrustedPeer
 from raftsql.raft.membership import Member, Membership
@@ -94,7 +94,9 @@ class Bootstrap:
                 identity=datadir.identity.unique,
             )
             await self._check_not_copied(datadir)
-            return datadir
+            if not (settings.auto_replace and await self._was_removed()):
+                return datadir
+            self._move_aside(datadir)
         self._create_directory()
         check_free(settings.data_dir, self._files)
         return await self._first_start()
@@ -142,6 +144,34 @@ class Bootstrap:
                 " inspect old data, use `raftsql branch`, or restore a backup into a new cluster"
             )
         datadir.write_address(self.me.address)
+
+    async def _was_removed(self) -> bool:
+        """Ask the other nodes whether this node was removed. Its own log may end before that."""
+        requests = (introduce(address, self.me) for address in self.join_addresses)
+        peers = await asyncio.gather(*map(unless_rejected, requests))
+        return any(peer is not None and peer.caller_removed for peer in peers)
+
+    def _move_aside(self, datadir: DataDir) -> None:
+        """Give up the data directory and the identity of a removed node.
+
+        The data is kept, because after `raftsql recover` it may have writes that the cluster lacks.
+        """
+        directory, node = datadir.directory.absolute(), self.me.node
+        target = directory.with_name(f"{directory.name}.removed-{node}")
+        try:
+            directory.rename(target)
+        except OSError as error:
+            raise DataDirError(
+                f"node {node} was removed from the cluster, but {directory} cannot be renamed:"
+                f" {error.strerror}. Empty that directory, and start the node again"
+            ) from error
+        finally:
+            datadir.close()
+        log.warning(
+            "node %d was removed from the cluster, and joins again as a new node. Its old data is"
+            " in %s, which you can delete", node, target,
+        )  # fmt: skip
+        self.me = replace(self.me, cluster=0, node=0, identity=secrets.token_hex(16))
 
     def _create_directory(self) -> None:
         directory = self._settings.data_dir

@@ -8,15 +8,21 @@ directory. A node that doesn't belong to a cluster yet uses `introduce` and `joi
 
 from __future__ import annotations
 
+import logging
 import time
+from collections.abc import Awaitable
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, TypeVar
 
 from raftsql.net.dialer import Dialer, Unreachable, UntrustedPeer
 from raftsql.raft.membership import Membership
 from raftsql.raft.messages import NodeId
 from raftsql.sql.commands import MAX_CLUSTER_VERSION
 from raftsql_proto import peers_pb2 as wire
+
+log = logging.getLogger("raftsql.cluster")
+
+T = TypeVar("T")
 
 PROTOCOL = 1
 """The version of the peer protocol. Nodes with different versions reject each other."""
@@ -153,6 +159,15 @@ async def join(
     Raises UntrustedPeer."""
     request = wire.JoinRequest(hello=me.hello(0), learner=learner, priority=priority)
     return await _call(me, address, "Join", request, seconds)
+
+
+async def unless_rejected(call: Awaitable[T | None]) -> T | None:
+    """Return a node's response, or None if the node is unreachable or untrusted."""
+    try:
+        return await call
+    except UntrustedPeer as error:
+        log.warning("%s", error)
+        return None
 
 
 async def _call(

@@ -179,8 +179,13 @@ class PeerService:
     Snapshot = _checked("Snapshot", wire.SnapshotResponse)
     InstallSnapshot = _checked("InstallSnapshot", wire.TaskResponse)
 
-    async def Introduce(self, _: wire.PeerHello, context: Context) -> wire.Introduction:
-        return self._events.introduce()
+    async def Introduce(self, hello: wire.PeerHello, context: Context) -> wire.Introduction:
+        introduction = self._events.introduce()
+        introduction.caller_removed = (
+            hello.cluster == introduction.cluster
+            and hello.node in self._events.membership().removed
+        )
+        return introduction
 
     async def Join(self, request: wire.JoinRequest, context: Context) -> wire.JoinResponse:
         try:

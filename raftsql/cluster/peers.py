@@ -10,20 +10,19 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import msgspec
 
 from raftsql.cluster.bootstrap import Bootstrap
 from raftsql.cluster.file_transfer import FileTransfer
-from raftsql.cluster.handshake import introduce, join
+from raftsql.cluster.handshake import introduce, join, unless_rejected
 from raftsql.cluster.leader_proxy import wait_until_no_quorum
 from raftsql.cluster.peer_links import PeerLinks
 from raftsql.cluster.settings import ClusterSettings
-from raftsql.net.dialer import UntrustedPeer
 from raftsql.raft.membership import AddMember, Member, Membership, UpdateMember
 from raftsql.raft.messages import NO_NODE, Envelope, NodeId, Removed
 from raftsql.raft.ready import ProposalDropped, RoleChange, RoleName
@@ -39,13 +38,17 @@ from raftsql_proto import peers_pb2 as wire
 
 log = logging.getLogger("raftsql.cluster")
 
-T = TypeVar("T")
 
 REPORT_SECONDS = 1.0
 """The delay before a node retries reporting its new address or priority."""
 
 CLOCKS_SECONDS = 10.0
 """The interval at which a node compares its clock with the other voters' clocks."""
+
+NO_LEADER = (
+    "no leader is known. If a majority of the voters have lost their data, follow"
+    " docs/operations/runbooks/lost-quorum.md"
+)
 
 
 class ServerObserver(Protocol):
@@ -125,7 +128,7 @@ class Peers:
             membership = self._group.membership
             others = [node for node in membership.voters if node != self._me.node]
             requests = (introduce(membership.members[node].address, self._me) for node in others)
-            responses = await asyncio.gather(*map(_unless_rejected, requests))
+            responses = await asyncio.gather(*map(unless_rejected, requests))
             for node, peer in zip(others, responses, strict=True):
                 if peer is not None and peer.node == node:
                     self._database.peers.clock_read(node, peer.clock_ms)
@@ -238,9 +241,9 @@ class Peers:
         while not self._is_listed():
             await self._find_others()
             for address in [*self.other_addresses(), *settings.join]:
-                response = await _unless_rejected(request_join(address))
+                response = await unless_rejected(request_join(address))
                 if response is not None and response.leader and not response.accepted:
-                    response = await _unless_rejected(request_join(response.leader))
+                    response = await unless_rejected(request_join(response.leader))
                 if response is not None and response.accepted:
                     return
             if self._group.leads:
@@ -252,7 +255,7 @@ class Peers:
     async def _find_others(self) -> None:
         """Discover the members' addresses through --join, in case every address has changed."""
         requests = (introduce(address, self._me) for address in self._bootstrap.join_addresses)
-        for peer in await asyncio.gather(*map(_unless_rejected, requests)):
+        for peer in await asyncio.gather(*map(unless_rejected, requests)):
             if peer is not None and peer.cluster == self._me.cluster:
                 self._record_address(peer.node, Member(peer.address, peer.identity))
 
@@ -307,7 +310,7 @@ class Peers:
         """Add a node to the cluster or update its address. A follower redirects to the leader."""
         if not (self._is_started and self._group.leads):
             leader = self._leader_address()
-            return wire.JoinResponse(leader=leader, retry=True, reason="no leader is known")
+            return wire.JoinResponse(leader=leader, retry=True, reason=NO_LEADER)
         hello, cluster = request.hello, self._me.cluster
         if hello.cluster not in (0, cluster):
             reason = f"the node belongs to cluster {hello.cluster:x}, not to cluster {cluster:x}"
@@ -347,15 +350,6 @@ class Peers:
         except RequestError as problem:
             return wire.JoinResponse(reason=str(problem), retry=problem.is_transient)
         return wire.JoinResponse(accepted=True, cluster=self._me.cluster, node=change.node)
-
-
-async def _unless_rejected(call: Awaitable[T | None]) -> T | None:
-    """Return a node's response, or None if the node is unreachable or untrusted."""
-    try:
-        return await call
-    except UntrustedPeer as error:
-        log.warning("%s", error)
-        return None
 
 
 def membership_changes(before: Membership, after: Membership) -> list[str]:

@@ -29,6 +29,9 @@ class ClusterSettings(Protocol):
     def bootstrap_expect(self) -> int | None: ...
 
     @property
+    def auto_replace(self) -> bool: ...
+
+    @property
     def learner(self) -> bool: ...
 
     @property

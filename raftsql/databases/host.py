@@ -5,13 +5,16 @@ from __future__ import annotations
 import asyncio
 import socket
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import grpc
 
 from raftsql.api.status import NodeStatus
+from raftsql.auth.authenticator import password_error
 from raftsql.auth.secret import read_secret
 from raftsql.cluster.bootstrap import Bootstrap
+from raftsql.databases.replacement import HostPeers
 from raftsql.databases.service import CatalogService
 from raftsql.databases.supervisor import Supervisor
 from raftsql.databases.tunnels import Tunnel
@@ -19,7 +22,7 @@ from raftsql.engine.sqlite.fingerprint import fingerprint
 from raftsql.net.listener import Listener
 from raftsql.replica.database import Database
 from raftsql.server.node import NodeServer, load_tls
-from raftsql.server.settings import ServeSettings
+from raftsql.server.settings import ServeSettings, SettingsError
 from raftsql.storage.datadir import DataDir, is_data_dir
 from raftsql.storage.files import Files
 from raftsql_common.routing import Route
@@ -39,13 +42,20 @@ class HostServer(NodeServer):
 
     def __init__(self, settings: ServeSettings) -> None:
         files = Files()
+        self._admin_password = _read_admin_password(settings.admin_password_file)
         is_new = not is_data_dir(settings.data_dir, files)
         tls = load_tls(settings, read_secret(settings.secret_file, is_new=is_new))
         super().__init__(settings, Bootstrap(settings, files, fingerprint(), tls.dialer), tls)
         self.supervisor: Supervisor | None = None
         self._catalog = CatalogService(self)
+        self.authenticator.expects_first_admin = bool(self._admin_password)
         self.admin.changing_member = self._catalog.changing_member
         self.users.changing_users = self._catalog.changing_users
+
+    def _create_peers(self) -> HostPeers:
+        peers = HostPeers(self.settings, self.bootstrap, self.clients.role_changed, self._spawn)
+        peers.admin = self.admin
+        return peers
 
     def _add_admin_services(self, server: grpc.aio.Server) -> None:
         super()._add_admin_services(server)
@@ -76,6 +86,8 @@ class HostServer(NodeServer):
         self._catalog.attach(main, self.supervisor)
         self._spawn(self.supervisor.run())
         self._spawn(self._catalog.clean_up())
+        if self._admin_password:
+            self._spawn(self.users.create_first_admin(self._admin_password))
         return main
 
     def reconfigure(self, settings: ServeSettings) -> None:
@@ -94,8 +106,25 @@ class HostServer(NodeServer):
         """Also wait until the children have started, so that a rolling restart keeps a majority
         of every database. A later failure of one database doesn't take the others out of service.
         """
-        return super().unready_reason() or (self.supervisor.starting() if self.supervisor else "")
+        reason = super().unready_reason() or (self.supervisor.starting() if self.supervisor else "")
+        if self._admin_password and not self.authenticator.access().is_enabled:
+            return reason or "the first administrator has not been created yet"
+        return reason
 
     async def transfer_leadership(self) -> None:
         children = [self.supervisor.stop()] if self.supervisor else []
         await asyncio.gather(super().transfer_leadership(), *children)
+
+
+def _read_admin_password(file: str) -> str:
+    """Return the first line of a file, or "" if no file is named. Raises SettingsError."""
+    if not file:
+        return ""
+    try:
+        password = Path(file).read_text(encoding="utf-8").partition("\n")[0]
+    except (OSError, UnicodeDecodeError) as error:
+        reason = error.strerror if isinstance(error, OSError) else "it is not valid UTF-8"
+        raise SettingsError(f"admin_password_file: cannot read {file}: {reason}") from error
+    if problem := password_error(password):
+        raise SettingsError(f"admin_password_file: {file}: {problem}")
+    return password

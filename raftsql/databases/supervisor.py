@@ -303,6 +303,7 @@ def child_settings(host: ServeSettings, entry: Entry) -> ServeSettings:
         node_id=None,
         join=(),
         bootstrap_expect=None,
+        auto_replace=False,
         priority=0,
     )
 
@@ -389,10 +390,19 @@ class Supervisor:
         return sorted(ready, key=lambda child: child.entry.name)
 
     def starting(self) -> str:
-        """Name an unready database while the node is starting, or return ""."""
+        """Name an unready database while the node is starting, or return "".
+
+        A new node is starting until it votes, so that no other voter is stopped in the meantime.
+        """
+        group = self._main.group
+        own = group.committed_membership.members.get(group.node_id)
+        if own is None or (own.promote and not own.voter):
+            self._starts_until = time.monotonic() + START_SECONDS
+            return "the node is catching up, and doesn't vote yet"
         if time.monotonic() < self._starts_until:
             for child in self.ready_children():
-                if not child.report.summary.ready:  # Omit the problem, which can quote SQL.
+                summary = child.report.summary  # Omit its problem, which can quote SQL.
+                if not summary.ready or (own.voter and group.node_id not in summary.voters):
                     return f"database {child.entry.name} is starting"
             if self._main.state.has_joined and self._main.group.leader:
                 self._starts_until = 0.0

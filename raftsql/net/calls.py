@@ -180,6 +180,8 @@ class Call:
         The cluster must have no users, and the client must run on this machine.
         """
         authenticator = self._authenticator
+        if authenticator.expects_first_admin:
+            return False
         has_no_users = authenticator.knows_users() and not authenticator.access().is_enabled
         is_local = self.connection.is_local and not self.is_forwarded
         return self.method == CHANGE_USER and has_no_users and is_local

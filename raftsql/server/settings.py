@@ -221,6 +221,12 @@ class ServeSettings:
     bootstrap_expect: int | None = _setting(
         None, integer(), "Bootstrap a cluster once N nodes, including all in --join, are reachable"
     )
+    auto_replace: bool = _setting(
+        False,
+        SWITCH,
+        "Replace a member that returns at its address with an empty data directory. A removed node"
+        " that is restarted moves its data directory aside, and joins again",
+    )
     learner: bool = _setting(
         False, SWITCH, "Join as a learner that is not automatically promoted to a voter"
     )
@@ -334,6 +340,12 @@ class ServeSettings:
         "When clients must log in: on means always, and auto means if the cluster has users or the"
         " node listens on a non-loopback address without --insecure",
     )
+    admin_password_file: str = _setting(
+        "",
+        FILE,
+        "File with the password of the administrator root, who is created if the cluster has no"
+        " users. Clients must then always log in",
+    )
     local_reads_group: str = _setting(
         "",
         SettingType(string, "GROUP"),
@@ -392,11 +404,12 @@ _GROUPS: Final = {
         "data_dir", "listen", "advertise", "join", "bootstrap_expect", "secret_file", "insecure",
     ),
     "HTTP and the console": ("http*", "console*", "monitoring_http"),
-    "Security": ("tls_*", "peer_port_offset", "auth", "local_reads_group", "audit_log"),
+    "Security": ("tls_*", "peer_port_offset", "auth", "admin_*", "local_reads_group", "audit_log"),
     "Point-in-time recovery": ("archive_*",),
     "Logging and tracing": ("log_level", "log_format", "slow_statement_ms", "tracing"),
     "Membership and elections": (
-        "node_id", "learner", "priority", "heartbeat_*", "election_*", "lease_ms", "max_drift_ms",
+        "node_id", "auto_replace", "learner", "priority", "heartbeat_*", "election_*", "lease_ms",
+        "max_drift_ms",
     ),
     "Statements and transactions": ("mode", "*_timeout_ms", "max_read_*"),
     "Storage and replication": ("*",),
@@ -426,6 +439,11 @@ def check(settings: ServeSettings) -> None:
         raise SettingsError("max_drift_ms must be less than lease_ms")
     if settings.bootstrap_expect and settings.bootstrap_expect > 1 and not settings.join:
         raise SettingsError("--bootstrap-expect requires --join with the other nodes' addresses")
+    if settings.auto_replace and (settings.node_id or not settings.join):
+        raise SettingsError(
+            "auto_replace requires join, and can't be combined with node_id, because a replacement"
+            " joins with a new ID"
+        )
     if settings.archive_to:
         _check_archive(settings)
     if settings.local_reads_group:
@@ -532,7 +550,8 @@ def requires_login(settings: ServeSettings) -> bool:
     local = is_loopback(settings.listen)
     if settings.console or settings.http_sql:
         local = local and is_loopback(settings.http)
-    return settings.auth == "on" or not (local or settings.insecure)
+    is_forced = settings.auth == "on" or bool(settings.admin_password_file)
+    return is_forced or not (local or settings.insecure)
 
 
 ALL_INTERFACES: Final = ("0.0.0.0", "[::]", "::")

@@ -82,6 +82,14 @@ async def test_first_user_ends_anonymous_calls(tmp_path: Path, method: str) -> N
         call.authorize()
 
 
+async def test_no_client_creates_first_user_if_the_nodes_will(tmp_path: Path) -> None:
+    env = AuthEnv(tmp_path)
+    env.authenticator.always_required = True
+    assert await rejection(env, CHANGE_USER) is None
+    env.authenticator.expects_first_admin = True
+    assert await rejection(env, CHANGE_USER) is StatusCode.UNAUTHENTICATED
+
+
 async def test_audits_rejected_and_successful_admin_calls(env: AuthEnv) -> None:
     for credentials in ("", token_of(env, "ann"), token_of(env, "root")):
         await rejection(env, BACKUP, credentials)

@@ -60,6 +60,11 @@ rolled back, because it may belong to the user who is being removed."""
 REENCRYPT_POLL_SECONDS: Final = 1.0
 """Interval at which the leader looks for passwords to encrypt with a new cluster secret."""
 
+FIRST_ADMIN: Final = "root"
+"""The name of the administrator whose password is in `admin_password_file`."""
+
+FIRST_ADMIN_POLL_SECONDS: Final = 0.1
+
 MAX_SUGGESTION_TABLES: Final = 1000
 """Maximum number of table names that are searched for a spelling suggestion."""
 
@@ -95,6 +100,22 @@ class UsersService(LeaderService):
         self._database = database
         self._dialer = dialer
         self._address = address
+
+    async def create_first_admin(self, password: str) -> None:
+        """Wait until the cluster has users. If this node leads before then, add FIRST_ADMIN."""
+        database = self.running
+        while not self._authenticator.access().is_enabled:
+            if database.group.is_confirmed_leader:
+                with suppress(RequestError):
+                    await self._add_first_admin(password)
+            await asyncio.sleep(FIRST_ADMIN_POLL_SECONDS)
+
+    async def _add_first_admin(self, password: str) -> None:
+        change = AddUser(FIRST_ADMIN, await self._secret(FIRST_ADMIN, password), Role.ADMIN)
+        await self.running.catch_up(CHANGE_SECONDS)  # The log may have users that aren't applied.
+        if not self._authenticator.access().is_enabled:
+            await self.running.propose(CommandKind.ACCESS, encode(change), CHANGE_SECONDS)
+            log.info("created the administrator %s from admin_password_file", FIRST_ADMIN)
 
     async def reencrypt_passwords(self) -> None:
         """While this node leads, encrypt all password verifiers with the current secret.

@@ -1,0 +1,141 @@
+"""`auto_replace`: nodes that return without their data, or with the data of a removed member."""
+
+from __future__ import annotations
+
+import shutil
+from typing import Any
+
+import pytest
+
+import raftsql
+from raftsql_driver.conninfo import parse
+from raftsql_shell.admin import AdminClient
+from tests.support.nodes import STABLE_LEADER, Cluster, Node
+from tests.support.nodes import raftsql as run
+from tests.support.ports import free_port, free_ports
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.e2e
+
+
+@pytest.fixture
+def admin(cluster: Cluster) -> AdminClient:
+    """The client of three nodes, which have a row in the database `orders`."""
+    addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]
+    flags = ("--auto-replace", "--bootstrap-expect", "3", "--join", ",".join(addresses))
+    for address in addresses:
+        cluster.node(*STABLE_LEADER, *flags, address=address)
+    cluster.start()
+    admin = AdminClient(parse(cluster.url))
+    admin.call("CreateDatabase", seconds=60, name="orders")
+    query(cluster.url + "orders", "CREATE TABLE kept AS SELECT 42")
+    return admin
+
+
+def query(url: str, sql: str) -> list[Any]:
+    with raftsql.connect(url, autocommit=True) as connection:
+        return connection.execute(sql).fetchall()
+
+
+def member_ids(admin: AdminClient) -> list[int]:
+    return [member["node_id"] for member in admin.leader()["members"]]
+
+
+def lose_disk(node: Node) -> None:
+    node.stop()
+    shutil.rmtree(node.directory)
+
+
+def wait_for_refusal(node: Node, reason: str) -> None:
+    node.wait_for(lambda status: reason in (status["waiting_for"] or ""), f"the reason {reason!r}")
+
+
+def assert_has_rejoined(node: Node) -> None:
+    """Check that the node is a new voter of both databases as soon as it reports being ready."""
+    status = node.wait_for(lambda status: status["ready"], "the node to be ready")
+    assert status["node_id"] == 4
+    assert [member["voter"] for member in status["members"]] == [True] * 3
+    assert 4 in status["databases"][0]["voters"]
+    assert query(node.url + "orders", "SELECT * FROM kept") == [(42,)]
+
+
+def test_leader_with_empty_disk_replaces_itself(cluster: Cluster, admin: AdminClient) -> None:
+    node = cluster.leader()
+    old = node.status()["node_id"]
+    lose_disk(node)
+    assert_has_rejoined(node.start())
+    assert admin.leader()["removed"] == [old]
+    wait_until(lambda: not admin.roster().problems, "equal voters in both databases")
+
+
+def test_replacement_waits_for_every_database(cluster: Cluster, admin: AdminClient) -> None:
+    """The second node runs, but its copy of `orders` is unusable, so `orders` has no majority."""
+    lost, damaged = (node for node in cluster.nodes if not node.is_leader())
+    lose_disk(lost)
+    damaged.stop()
+    (identity,) = damaged.directory.glob("databases/*/identity")
+    content = identity.read_bytes()
+    identity.write_bytes(b"corrupted")
+    damaged.start()
+    wait_for_refusal(lost.start(), "database orders")
+    assert member_ids(admin) == [1, 2, 3]
+    damaged.stop()
+    identity.write_bytes(content)
+    damaged.start()
+    assert_has_rejoined(lost)
+
+
+def test_two_empty_nodes_wait_for_recovery(cluster: Cluster, admin: AdminClient) -> None:
+    survivor = cluster.leader()
+    me, lost = survivor.status()["node_id"], [n for n in cluster.nodes if n is not survivor]
+    for node in lost:
+        lose_disk(node)
+    for node in lost:
+        node.start()
+    for node in lost:
+        wait_for_refusal(node, "lost-quorum.md")
+    assert member_ids(admin) == [1, 2, 3]
+
+    survivor.stop()
+    for node in lost:
+        wait_for_refusal(node, "2 found")
+    members = f"{me}={survivor.address}"
+    result = run("recover", "--data-dir", str(survivor.directory), "--members", members, "--yes")
+    assert result.returncode == 0, result.stderr
+    survivor.start()
+    for node in lost:
+        node.wait_for(lambda status: status["ready"], "the node to join")
+        assert query(node.url + "orders", "SELECT * FROM kept") == [(42,)]
+
+
+def test_process_that_only_claims_address_replaces_nothing(
+    cluster: Cluster, admin: AdminClient
+) -> None:
+    member = next(node for node in cluster.nodes if not node.is_leader())
+    flags = (*member.flags, "--advertise", member.address)
+    impostor = cluster.node(*flags, address=f"127.0.0.1:{free_port()}").start()
+    wait_for_refusal(impostor, "does not lead to this process")
+    member.stop()
+
+    def silence_ms() -> int:
+        return max(each["last_contact_ms"] or 0 for each in admin.leader()["members"])
+
+    wait_until(lambda: silence_ms() > 5_000, "the member to count as silent")
+    assert member_ids(admin) == [1, 2, 3]
+    assert impostor.status()["node_id"] is None
+
+
+def test_removed_node_joins_again_after_restart(cluster: Cluster, admin: AdminClient) -> None:
+    node = next(node for node in cluster.nodes if not node.is_leader())
+    old = node.status()["node_id"]
+    node.stop()  # Its log ends before the removal.
+    admin.call("RemoveMember", seconds=30, node=old)
+    assert_has_rejoined(node.start())
+    assert (node.directory.with_suffix(f".removed-{old}") / "database.db").exists()
+
+
+@pytest.mark.parametrize("flags", [(), ("--join", "127.0.0.1:1", "--node-id", "2")])
+def test_rejects_settings_with_which_no_node_could_rejoin(flags: tuple[str, ...]) -> None:
+    result = run("serve", "--print-config", "--auto-replace", *flags)
+    assert result.returncode == 2
+    assert "auto_replace" in result.stderr
