@@ -87,7 +87,8 @@ nav:
       - Comparison: concepts/comparison.md
   - Operations:
       - Deployment: operations/deployment.md
-      - Docker and Kubernetes: operations/containers.md
+      - Docker: operations/containers.md
+      - Kubernetes: operations/kubernetes.md
       - Security: operations/security.md
       - Backup and restore: operations/backup.md
       - Encryption at rest: operations/encryption.md

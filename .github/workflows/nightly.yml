@@ -31,6 +31,16 @@ jobs:
             !build/django-*
           if-no-files-found: ignore
 
+  kubernetes:
+    name: The Helm chart on Kubernetes
+    runs-on: ubuntu-latest # Includes Docker, kind, kubectl and Helm.
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+      - run: docker build -f deploy/Dockerfile -t raftsql:nightly .
+      - run: kind create cluster --wait 5m && kind load docker-image raftsql:nightly
+      - run: python3 deploy/helm/acceptance.py raftsql:nightly
+
   flaky-tests:
     name: make test, ten times on a busy machine
     runs-on: ubuntu-latest

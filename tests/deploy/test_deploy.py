@@ -8,7 +8,6 @@ import json
 import re
 import shlex
 from pathlib import Path
-from typing import Any
 
 import pytest
 import yaml
@@ -17,7 +16,14 @@ from raftsql.cli import main
 from raftsql.net.dialer import host_and_port
 from raftsql.server.logs import NEEDS_REPLACEMENT
 from raftsql.server.metrics import HISTOGRAM, METRICS
-from raftsql.server.settings import OTHER_VARIABLES, SETTINGS, ServeSettings, add_flags, resolve
+from raftsql.server.settings import (
+    OTHER_VARIABLES,
+    SETTINGS,
+    ServeSettings,
+    add_flags,
+    requires_login,
+    resolve,
+)
 
 ROOT = Path(__file__).parent.parent.parent
 DEPLOY = ROOT / "deploy"
@@ -27,7 +33,7 @@ PROCESS = {"process_resident_memory_bytes", "process_cpu_seconds_total"}
 
 
 def files() -> list[Path]:
-    return sorted(path for path in DEPLOY.rglob("*") if path.is_file())
+    return sorted(path for path in DEPLOY.rglob("*") if path.is_file() and path.suffix != ".pyc")
 
 
 def parse_settings(environment: dict[str, str], *flags: str) -> ServeSettings:
@@ -67,8 +73,8 @@ def test_every_variable_is_a_setting(path: Path) -> None:
 
 
 def test_all_expected_files_exist() -> None:
-    assert {path.name for path in files()} == {
-        "Dockerfile", "Dockerfile.dockerignore", "docker-compose.yml", "raftsql.yaml",
+    assert {path.name for path in files() if DEPLOY / "helm" not in path.parents} == {
+        "Dockerfile", "Dockerfile.dockerignore", "docker-compose.yml", "docker-compose.admin.yml",
         "raftsql.service", "node.toml", "alerts.yml", "prometheus.yml", "raftsql.json",
         "smoke-test.sh",
     }  # fmt: skip
@@ -108,68 +114,16 @@ def test_compose_nodes_join_each_other() -> None:
     assert set(composed["volumes"]) == {*composed["services"], "secret"}
 
 
-# Kubernetes.
-
-
-def objects() -> dict[tuple[str, str], Any]:
-    documents = yaml.safe_load_all((DEPLOY / "kubernetes" / "raftsql.yaml").read_text())
-    return {(item["kind"], item["metadata"]["name"]): item for item in documents}
-
-
-def container() -> Any:
-    (matches,) = objects()["StatefulSet", "raftsql"]["spec"]["template"]["spec"]["containers"]
-    return matches
-
-
-def pod_settings() -> ServeSettings:
-    values = {item["name"]: item.get("value", "") for item in container()["env"]}
-    return parse_settings({k: v.replace("$(POD_NAME)", "raftsql-0") for k, v in values.items()})
-
-
-def test_pods_resolve_each_other_before_they_are_ready() -> None:
-    matches = objects()
-    peers, stateful = matches["Service", "raftsql-nodes"]["spec"], matches["StatefulSet", "raftsql"]
-    assert peers["clusterIP"] == "None"
-    assert peers["publishNotReadyAddresses"] is True
-    assert stateful["spec"]["serviceName"] == "raftsql-nodes"
-    assert stateful["spec"]["podManagementPolicy"] == "Parallel"
-    settings = pod_settings()
-    replicas = stateful["spec"]["replicas"]
-    assert settings.join == tuple(f"raftsql-{n}.raftsql-nodes:4001" for n in range(replicas))
-    assert settings.advertise in settings.join
-    assert settings.bootstrap_expect == replicas
-
-
-def test_probes_use_health_endpoints() -> None:
-    probes = {
-        name: container()[name]["httpGet"]["path"]
-        for name in ("startupProbe", "livenessProbe", "readinessProbe")
-    }
-    assert probes == {
-        "startupProbe": "/livez", "livenessProbe": "/livez", "readinessProbe": "/readyz",
-    }  # fmt: skip
-    assert container()["args"] == ["serve"]
-
-
-def test_probes_use_port_without_tls() -> None:
-    ports = {port["name"]: port["containerPort"] for port in container()["ports"]}
-    assert list(ports.values()) == ports_of(pod_settings())
-    for name in ("startupProbe", "livenessProbe", "readinessProbe"):
-        port = ports[container()[name]["httpGet"]["port"]]
-        assert pod_settings().monitoring_http == f"0.0.0.0:{port}"
-
-
-def test_pods_read_keys_from_documented_secret() -> None:
-    settings = pod_settings()
-    assert not settings.insecure
-    pod = objects()["StatefulSet", "raftsql"]["spec"]["template"]["spec"]
-    (volume,) = [item for item in pod["volumes"] if "secret" in item]
-    (mount,) = [item for item in container()["volumeMounts"] if item["name"] == volume["name"]]
-    assert [settings.secret_file, settings.tls_cert, settings.tls_key, settings.tls_ca] == [
-        f"{mount['mountPath']}/{name}" for name in ("secret", "node.crt", "node.key", "ca.crt")
-    ]
-    page = (ROOT / "docs/operations/containers.md").read_text()
-    assert f"kubectl create secret generic {volume['secret']['secretName']} " in page
+def test_compose_override_gives_every_node_the_password() -> None:
+    services = yaml.safe_load((DEPLOY / "docker-compose.yml").read_text())["services"]
+    override = yaml.safe_load((DEPLOY / "docker-compose.admin.yml").read_text())
+    (secret,) = override["secrets"]
+    for name, service in services.items():
+        added = override["services"][name]
+        settings = parse_settings(service["environment"] | added["environment"])
+        assert added["secrets"] == [secret]
+        assert settings.admin_password_file == f"/run/secrets/{secret}"
+        assert requires_login(settings)
 
 
 # systemd.

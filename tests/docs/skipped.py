@@ -25,7 +25,8 @@ SKIPPED: Final[dict[tuple[str, str], str]] = {
     (f"{OPERATIONS}/encryption.md", "age"): "age is not a dependency; covered by tests/operations",
     (f"{OPERATIONS}/encryption.md", "cryptsetup "): "needs root and a block device",
     (f"{OPERATIONS}/certificates.md", "scp "): "needs a server",
-    (f"{OPERATIONS}/containers.md", ""): "needs Docker or Kubernetes; see deploy/smoke-test.sh",
+    (f"{OPERATIONS}/containers.md", ""): "needs Docker; see deploy/smoke-test.sh",
+    (f"{OPERATIONS}/kubernetes.md", ""): "needs Kubernetes; see deploy/helm/acceptance.py",
     (f"{OPERATIONS}/deployment.md", ""): "needs three servers; tests/deploy checks the paths",
 }
 """The reason why each block is skipped.

@@ -1,0 +1,43 @@
+{{- /*
+Checks the user's Secrets, and generates the others once. They outlive the release, like the
+volumes, whose data is of no use without them. `lookup` finds nothing without a cluster.
+*/}}
+{{- $name := include "raftsql.name" . }}
+{{- $namespace := .Release.Namespace }}
+{{- $hasCluster := lookup "v1" "ServiceAccount" $namespace "default" }}
+{{- $keys := dict "tls" (list "tls.crt" "tls.key" "ca.crt") "cluster" (list "secret") "admin" (list "password") }}
+{{- if .Values.archive.to }}
+{{- $_ := set $keys "archive" (list "key") }}
+{{- end }}
+
+{{- range $kind, $required := $keys }}
+{{- $secret := include "raftsql.secret" (list $ $kind) }}
+{{- $data := (lookup "v1" "Secret" $namespace $secret).data }}
+{{- if get $.Values.secrets $kind }}
+  {{- range $key := $required }}
+    {{- if and $hasCluster (not (hasKey (default dict $data) $key)) }}
+      {{- fail (printf "secrets.%s: the namespace %s has no Secret %s with the key %s" $kind $namespace $secret $key) }}
+    {{- end }}
+  {{- end }}
+{{- else }}
+  {{- if and (not $data) (ne $kind "archive") (lookup "apps/v1" "StatefulSet" $namespace $name) }}
+    {{- fail (printf "the Secret %s is missing, and a new one would not match the running cluster; restore it, or set secrets.%s" $secret $kind) }}
+  {{- else if and (not $data) (eq $kind "tls") }}
+    {{- $service := printf "%s.%s" $name $namespace }}
+    {{- $hosts := list (printf "*.%s" (include "raftsql.domain" $)) $name $service (printf "%s.svc" $service) (printf "%s.svc.cluster.local" $service) "localhost" }}
+    {{- $authority := genCA (printf "%s CA" $name) 3650 }}
+    {{- $pair := genSignedCert $name (list "127.0.0.1") $hosts 3650 $authority }}
+    {{- $data = dict "tls.crt" (b64enc $pair.Cert) "tls.key" (b64enc $pair.Key) "ca.crt" (b64enc $authority.Cert) }}
+  {{- else if not $data }}
+    {{- $data = dict (first $required) (randAlphaNum 43 | b64enc) }}
+  {{- end }}
+---
+apiVersion: v1
+kind: Secret
+metadata:
+  {{- include "raftsql.metadata" (list $ (printf "-%s" $kind)) | nindent 2 }}
+  annotations: {helm.sh/resource-policy: keep}
+type: {{ ternary "kubernetes.io/tls" "Opaque" (eq $kind "tls") }}
+data: {{- toYaml $data | nindent 2 }}
+{{- end }}
+{{- end }}
