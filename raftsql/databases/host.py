@@ -39,6 +39,7 @@ class HostServer(NodeServer):
     """A node of `main` that also runs the other databases."""
 
     services = (*NodeServer.services, "raftsql.v1.Catalog")
+    peers: HostPeers
 
     def __init__(self, settings: ServeSettings) -> None:
         files = Files()
@@ -47,15 +48,13 @@ class HostServer(NodeServer):
         tls = load_tls(settings, read_secret(settings.secret_file, is_new=is_new))
         super().__init__(settings, Bootstrap(settings, files, fingerprint(), tls.dialer), tls)
         self.supervisor: Supervisor | None = None
-        self._catalog = CatalogService(self)
+        self._catalog = self.peers.catalog = CatalogService(self)
         self.authenticator.expects_first_admin = bool(self._admin_password)
         self.admin.changing_member = self._catalog.changing_member
         self.users.changing_users = self._catalog.changing_users
 
     def _create_peers(self) -> HostPeers:
-        peers = HostPeers(self.settings, self.bootstrap, self.clients.role_changed, self._spawn)
-        peers.admin = self.admin
-        return peers
+        return HostPeers(self.settings, self.bootstrap, self.clients.role_changed, self._spawn)
 
     def _add_admin_services(self, server: grpc.aio.Server) -> None:
         super()._add_admin_services(server)

@@ -10,10 +10,10 @@ from __future__ import annotations
 import logging
 from typing import Final
 
-from raftsql.api.grpc.admin_service import AdminService
 from raftsql.auth.authenticator import CallRejected
 from raftsql.cluster.handshake import introduce, unless_rejected
 from raftsql.cluster.peers import Peers
+from raftsql.databases.service import CatalogService
 from raftsql.raft.membership import RemoveMember, majority
 from raftsql.raft.messages import NodeId
 from raftsql.replica.database import RequestError
@@ -28,7 +28,7 @@ SILENT_TIMEOUTS: Final = 2
 class HostPeers(Peers):
     """The peers of `main`."""
 
-    admin: AdminService
+    catalog: CatalogService
 
     async def _add(self, request: wire.JoinRequest) -> wire.JoinResponse:
         hello, members = request.hello, self._group.committed_membership.members
@@ -37,7 +37,7 @@ class HostPeers(Peers):
             return await super()._add(request)
         try:
             await self._check_is_lost(previous, hello)
-            async with self.admin.changing_member(change := RemoveMember(previous), False):
+            async with self.catalog.changing_member(change := RemoveMember(previous), False):
                 await self._group.change_membership(change)
                 log.warning(
                     "removed node %d, because the node at %s has returned without its data",
