@@ -59,7 +59,7 @@ from raftsql.engine.statements.headers import COMMAND, HEADER_BYTES, header_of
 from raftsql.engine.statements.interrupt import MAX_MEMORY_BYTES
 from raftsql.raft.messages import Entry, EntryKind, Position
 from raftsql.replica.database import CLOCK_TOLERANCE_MS
-from raftsql.sql.commands import USER_SHIFT, CommandKind, texts_of
+from raftsql.sql.commands import CommandKind, texts_of, user_of
 from raftsql.storage.segment import KINDS
 from raftsql.util.clock import keep_utc
 from raftsql.util.threads import call_with_stack
@@ -697,7 +697,7 @@ def _segment_writes(archive: Archive, segment: Segment, table: str) -> Iterator[
         if entry.kind is not EntryKind.COMMAND:
             continue
         header = header_of(entry.payload)
-        number = header.settings >> USER_SHIFT
+        number = user_of(header.settings)
         user = content.users.get(number, f"user {number}") if number else "-"
         is_restore = header.kind == CommandKind.RESTORE
         texts = texts_of(header.kind, memoryview(entry.payload)[HEADER_BYTES:])

@@ -129,8 +129,8 @@ class Authorizer:
         self._functions = {ascii_upper(name) for name, *_ in listed}
         """The uppercase names of the functions that exist on the connection."""
         self.mode = AuthorizerMode.CLIENT
-        """Code that needs another mode sets it only around its own statements. SQL that nobody has
-        vouched for is therefore checked like a client's."""
+        """Code that needs another mode sets it only around its own statements. All other SQL
+        is therefore checked like a client's."""
         self.is_interrupted: Callable[[], bool] = lambda: False
         """A callback that returns whether the client's statement must stop."""
         self.schema = Schema()

@@ -170,8 +170,8 @@ class OpenTransaction:
                 raise Detour(Obstacle.TOO_LARGE)
             self._clock_ms, rowid = clock_ms, self.counters.last_insert_rowid
             # After a step has failed, its whole trial is repeated anyway.
-            protects = not is_step and bool(self.logged.size or uncommitted.executed)
-            done = plain.run(plan, statement, clock_ms, seed, rowid, protects=protects)
+            use_savepoint = not is_step and bool(self.logged.size or uncommitted.executed)
+            done = plain.run(plan, statement, clock_ms, seed, rowid, use_savepoint=use_savepoint)
             if not plan.effects.is_query:
                 self.logged.append(plain.logged(plan, body, clock_ms, seed))
             if plan.effects.changes_rows:

@@ -159,11 +159,11 @@ class PlainPath:
         seed: int,
         rowid: int,
         *,
-        protects: bool = False,
+        use_savepoint: bool = False,
     ) -> Done:
         """Run a statement within the budget. `rowid` is the client's last_insert_rowid().
 
-        If `protects` is set, a write runs inside a savepoint, so that an error such as a duplicate
+        With `use_savepoint`, a write runs inside a savepoint, so that an error such as a duplicate
         key doesn't unwind the work before it.
 
         Raises:
@@ -175,7 +175,7 @@ class PlainPath:
         connection, execute = writer.connection, self._statements.execute_internal
         if effects.moves_savepoints:
             self._statements.outer_savepoint.open()
-        if has_savepoint := protects and effects.changes_rows:
+        if has_savepoint := use_savepoint and effects.changes_rows:
             execute("SAVEPOINT raftsql")
         writer.pinned.set(clock_ms, seed)
         changed.reset()

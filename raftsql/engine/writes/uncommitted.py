@@ -90,7 +90,7 @@ class Executed(Struct, eq=False, frozen=True):
     command's payload."""
     is_plain: bool
     """Whether the plain path has run the statements of this command, and of those below it."""
-    is_last: bool
+    must_apply_first: bool
     """Whether the command must be applied before any further write executes."""
     total_bytes: int
     """The size of this command and of those below it, with their results."""
@@ -134,7 +134,7 @@ class UncommittedWork:
         if not self.executed:
             return True
         # An abandoned write has no command, but may also require the transaction to end.
-        return self.is_open and not (self.executed[-1].is_last or self.writer.must_commit)
+        return self.is_open and not (self.executed[-1].must_apply_first or self.writer.must_commit)
 
     def spent(self, seconds: float) -> None:
         """Record the duration of a job that has just used the writer connection."""
@@ -282,8 +282,8 @@ class UncommittedWork:
         if self.executed:
             size += self.executed[-1].total_bytes
             is_plain &= self.executed[-1].is_plain
-        is_last = chunks is not None or size > MAX_EXECUTED_BYTES or writer.must_commit
-        self.executed.append(Executed(payload, result, chunks, is_plain, is_last, size))
+        must_apply_first = chunks is not None or size > MAX_EXECUTED_BYTES or writer.must_commit
+        self.executed.append(Executed(payload, result, chunks, is_plain, must_apply_first, size))
         return self.executed[-1]
 
     def open(self, check: Check = no_limit) -> None:
@@ -378,7 +378,11 @@ class UncommittedWork:
 
         A read may force the leader to unwind and replay the commands, so that must be quick.
         """
-        return newest.is_plain and not newest.is_last and self._spent_seconds <= MAX_PLAIN_SECONDS
+        return (
+            newest.is_plain
+            and not newest.must_apply_first
+            and self._spent_seconds <= MAX_PLAIN_SECONDS
+        )
 
     @property
     def fits_event_loop(self) -> bool:

@@ -10,7 +10,7 @@ from msgspec import Struct
 from raftsql.raft.messages import NO_NODE, Impairment
 from raftsql.raft.ready import RoleName, Status
 from raftsql.replica.loop import ReplicaLoop
-from raftsql.sql.commands import USER_SHIFT
+from raftsql.sql.commands import user_of
 
 
 class MemberStatus(Struct):
@@ -160,7 +160,7 @@ def write_lock_holder(loop: ReplicaLoop) -> WriteLockHolder | None:
         return None
     transaction, hold = holder
     held_ms = loop.node.now - hold.since_ms
-    user = loop.machine.access.user_by_number(transaction.settings >> USER_SHIFT)
+    user = loop.machine.access.user_by_number(user_of(transaction.settings))
     return WriteLockHolder(
         transaction=activity_id(transaction, transaction.began_ms),
         user=user.name if user else None,

@@ -15,7 +15,7 @@ from raftsql.engine.statements.headers import COMMAND, HEADER_BYTES, header_of, 
 from raftsql.raft.log import Log
 from raftsql.raft.messages import Entry, NodeId
 from raftsql.sql.access import NO_USERS, Access, InvalidAccessChange, apply_change, decode_change
-from raftsql.sql.commands import USER_SHIFT, CommandKind, decode_number, texts_of
+from raftsql.sql.commands import CommandKind, decode_number, texts_of, user_of
 
 STEP_BYTES: Final = 1 << 20
 STEP_ENTRIES: Final = 4_096
@@ -72,7 +72,7 @@ class Lookahead:
         if kind is CommandKind.KEEP_DATA:
             self.choice, self.last_change = Choice(entry.index, decode_number(body)), entry.index
         elif kind is CommandKind.ACCESS:
-            user = header_of(entry.payload).settings >> USER_SHIFT
+            user = user_of(header_of(entry.payload).settings)
             with suppress(InvalidAccessChange, msgspec.MsgspecError):  # The change has no effect.
                 change = decode_change(body)
                 self.access = apply_change(self.access, change, by=user, index=entry.index)
