@@ -212,16 +212,30 @@ def test_changes_nullability_and_checks_without_batch_mode(engine: Engine) -> No
             op.create_unique_constraint("once", "item", ["price"])
 
 
-def test_only_raftsql_dialects_add_checks_with_alter_table() -> None:
-    def offline_sql(url: str) -> str:
-        output = StringIO()
-        context = MigrationContext.configure(
-            url=url, opts={"as_sql": True, "output_buffer": output}
-        )
-        Operations(context).create_check_constraint("positive", "item", "price > 0")
-        return output.getvalue()
+def offline_sql(url: str, check: str = "price > 0") -> str:
+    output = StringIO()
+    context = MigrationContext.configure(url=url, opts={"as_sql": True, "output_buffer": output})
+    Operations(context).create_check_constraint("valid", "item", check)
+    return output.getvalue()
 
+
+def test_only_raftsql_dialects_add_checks_with_alter_table() -> None:
     for url in ("raftsql://", "raftsql+aio://", "sqlite+raftsql://"):
-        assert "ADD CONSTRAINT positive" in offline_sql(url)
+        assert "ADD CONSTRAINT valid" in offline_sql(url)
     with pytest.raises(NotImplementedError):
         offline_sql("sqlite://")
+
+
+@pytest.mark.parametrize(
+    "value", ["date('now')", "date()", "UNIXEPOCH ( )", "strftime('%Y')", "CURRENT_DATE"]
+)
+def test_volatile_check_needs_batch_mode(value: str) -> None:
+    assert "ADD CONSTRAINT" in offline_sql("raftsql://", "date(a) <= strftime('%F', b)")
+    with pytest.raises(NotImplementedError, match="batch mode"):
+        offline_sql("raftsql://", f"a <= {value}")
+
+
+def test_check_needs_batch_mode_with_old_sqlalchemy(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sqlalchemy.__version__", "2.0.44")
+    with pytest.raises(NotImplementedError, match="batch mode"):
+        offline_sql("raftsql://")

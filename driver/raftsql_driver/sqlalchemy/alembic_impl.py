@@ -7,15 +7,22 @@ changes nothing for other drivers.
 
 from __future__ import annotations
 
-from typing import Any
+import re
+from typing import Any, Final
 
+import sqlalchemy
 from alembic.ddl.impl import DefaultImpl
 from sqlalchemy import CheckConstraint, Constraint
 from sqlalchemy.dialects.sqlite.base import SQLiteDialect
 
+from raftsql_driver.sql.checks import is_volatile
 from raftsql_driver.sqlalchemy.dialect import RaftsqlDialect
 
 _SQLiteImpl: Any = DefaultImpl.get_by_dialect(SQLiteDialect())
+
+_REFLECTS_ADDED_CHECKS: Final = (2, 0, 45)
+"""The first version of SQLAlchemy that can reflect a check that isn't on a line of its own.
+With an earlier one, a check from ALTER TABLE would break every later batch operation."""
 
 
 class RaftsqlImpl(_SQLiteImpl):  # type: ignore[misc]
@@ -24,7 +31,7 @@ class RaftsqlImpl(_SQLiteImpl):  # type: ignore[misc]
     __dialect__ = "sqlite"
 
     def add_constraint(self, const: Constraint, **options: Any) -> None:
-        if self._can_alter(const):
+        if self._can_alter(const) and self._can_add(const):
             DefaultImpl.add_constraint(self, const, **options)
         else:
             super().add_constraint(const, **options)
@@ -46,3 +53,12 @@ class RaftsqlImpl(_SQLiteImpl):  # type: ignore[misc]
             and (isinstance(constraint, CheckConstraint) or type(constraint) is Constraint)
             and constraint._create_rule is None
         )
+
+    def _can_add(self, constraint: Constraint) -> bool:
+        """Return whether later writes and migrations still work if ALTER TABLE adds a check."""
+        version = tuple(map(int, re.findall(r"\d+", sqlalchemy.__version__)))
+        if version < _REFLECTS_ADDED_CHECKS or not isinstance(constraint, CheckConstraint):
+            return False
+        options = {"literal_binds": True}
+        sql = constraint.sqltext.compile(dialect=self.dialect, compile_kwargs=options)
+        return not is_volatile(str(sql))

@@ -1,6 +1,6 @@
 """Loads `alembic_impl`, and increases a connection's timeouts while Alembic uses it.
 
-Alembic has no hook for a dialect whose name is `sqlite`, so this module detects Alembic from the
+Alembic doesn't tell the dialect when a migration starts, so this module detects Alembic from the
 statements that it runs. Before any migration, Alembic reads or creates its version table. That
 table is recognized by its only column, which has a distinctive name. After such a statement, the
 connection keeps the longer timeouts until it returns to the pool.
