@@ -21,6 +21,7 @@ from tests.support.admin_cluster import AdminCluster
 from django.core.management import call_command  # isort: skip
 from django.db import DatabaseError, IntegrityError, OperationalError, models  # isort: skip
 from django.db import migrations as ops  # isort: skip
+from django.db.migrations.executor import MigrationExecutor  # isort: skip
 from django.db.models.functions import Now  # isort: skip
 from django.db.transaction import TransactionManagementError  # isort: skip
 from django.test.utils import CaptureQueriesContext  # isort: skip
@@ -189,6 +190,11 @@ def untraced(connection: Any) -> None:
 ORPHAN = "INSERT INTO shop_order (buyer_id, cents) VALUES (9, 1)"
 PURGE = "CREATE TRIGGER purge AFTER INSERT ON shop_tag BEGIN DELETE FROM shop_customer; END"
 TAG = "INSERT INTO shop_tag VALUES (1)"
+REPLACE_PARENT = [
+    "ALTER TABLE shop_customer RENAME TO old",
+    "CREATE TABLE shop_customer (id INTEGER PRIMARY KEY)",
+    "DROP TABLE old",
+]
 CODES = [
     "CREATE TABLE code (a, b UNIQUE ON CONFLICT REPLACE, c AS (a + 1) UNIQUE)",
     "CREATE UNIQUE INDEX code_a ON code (a)",
@@ -244,6 +250,11 @@ BREAKING: dict[str, tuple[list[str], Any]] = {
         ],
     ),
     "renamed table": ([], [ORPHAN, "ALTER TABLE shop_order RENAME TO o"]),
+    "legacy rename": (
+        [],
+        ["PRAGMA legacy_alter_table = ON", *REPLACE_PARENT, "PRAGMA legacy_alter_table = OFF"],
+    ),
+    "earlier legacy pragma": (["PRAGMA legacy_alter_table = ON"], REPLACE_PARENT),
     "renamed column": (
         [],
         ["UPDATE shop_order SET buyer_id = 9", "ALTER TABLE shop_order RENAME buyer_id TO b"],
@@ -306,6 +317,57 @@ def test_checks_foreign_keys_of_non_atomic_migration(shop: Project) -> None:
     with pytest.raises(IntegrityError), shop.connection.schema_editor(atomic=False) as editor:
         editor.execute(ORPHAN)
     assert shop.query("PRAGMA foreign_keys") == [(1,)]
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        ops.AddField("Order", "payer", buyer(null=True)),
+        ops.AlterField("Order", "cents", models.BigIntegerField()),
+    ],
+    ids=["in place", "rebuild"],
+)
+def test_rejected_non_atomic_migration_is_not_recorded(shop: Project, operation: Any) -> None:
+    migration = ops.Migration("orphan", "shop")
+    migration.atomic, migration.operations = False, [operation, ops.RunSQL(ORPHAN)]
+    executor = MigrationExecutor(shop.connection)
+    executor.recorder.ensure_schema()
+    with pytest.raises(IntegrityError, match="foreign key"):
+        executor.apply_migration(shop.state.clone(), migration)
+    assert not executor.recorder.applied_migrations()
+
+
+def test_non_atomic_migration_finds_orphan_of_interrupted_run(shop: Project) -> None:
+    with suppress(KeyboardInterrupt), shop.connection.schema_editor(atomic=False) as editor:
+        editor.execute(ORPHAN)
+        raise KeyboardInterrupt
+    with pytest.raises(IntegrityError), shop.connection.schema_editor(atomic=False):
+        pass
+
+
+def test_renaming_model_to_freed_name_checks_nothing(shop: Project) -> None:
+    renames = ops.RenameModel("Tag", "Label"), ops.RenameModel("Customer", "Tag")
+    assert not run(shop, *renames)[1]
+
+
+@pytest.mark.parametrize("targets", [["customer"], ["customer", "client"]])
+def test_foreign_key_can_move_between_renamed_table_and_its_successor(
+    shop: Project, targets: list[str]
+) -> None:
+    create = "CREATE TABLE shop_customer (id INTEGER PRIMARY KEY)"
+    shop.migrate(
+        ops.RenameModel("Customer", "Client"),
+        ops.RunSQL(
+            [create, "INSERT INTO shop_customer VALUES (1)"],
+            state_operations=[ops.CreateModel("Customer", [ID])],
+        ),
+        *(
+            ops.AlterField("Order", "buyer", models.ForeignKey(f"shop.{name}", models.CASCADE))
+            for name in targets
+        ),
+    )
+    parents = shop.query("SELECT [table] FROM pragma_foreign_key_list('shop_order')")
+    assert parents == [(f"shop_{targets[-1]}",)]
 
 
 def test_check_that_would_reject_every_write_is_rejected(shop: Project) -> None:

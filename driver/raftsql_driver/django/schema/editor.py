@@ -4,7 +4,10 @@ The result equals that of Django's SQLite backend, except that:
 
 - A declared length, which SQLite ignores, is not updated.
 - The default of an added column stays in the schema, because the existing rows are read from it.
+- An altered column keeps its position, whereas a rebuild moves it to the end.
 - A unique constraint that is added to an existing table is a unique index.
+- An index keeps its name when its table or column is renamed.
+- Triggers and indexes from `RunSQL` remain, whereas a rebuild drops them.
 
 The choice between a rebuild and ALTER TABLE never depends on the rows, so that every copy of a
 project has the same schema.
@@ -18,7 +21,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from copy import copy
 from itertools import count
-from typing import Any, Final, Self
+from typing import Any, Final, NamedTuple, Self
 
 from django.db import IntegrityError, OperationalError
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor as StandardEditor
@@ -28,15 +31,14 @@ from django.db.models import CheckConstraint, Index, UniqueConstraint, Value
 
 from raftsql_driver.django.schema.foreign_keys import Changes
 from raftsql_driver.django.schema.notices import Notices
+from raftsql_driver.sql.checks import is_volatile
 
 _LENGTH: Final = re.compile(r"(?<=char)\(\d+\)", re.IGNORECASE)
 
 _ALTERABLE: Final = frozenset({"NULL", "NOT NULL", "UNIQUE"})
 """The parts of a column's definition that can change without a rebuild."""
 
-_VOLATILE: Final = re.compile(r"'(now|localtime|utc)'|\brand(om|omblob)?\(", re.IGNORECASE)
-"""Matches a check that depends on more than the row. ALTER TABLE doesn't evaluate it as an INSERT
-does, and could accept a check that makes every later write fail."""
+_TABLE_EXISTS_SQL: Final = "SELECT 1 FROM sqlite_schema WHERE name = ? COLLATE NOCASE"
 
 _NAME_IS_TAKEN_SQL: Final = """
 SELECT 1 FROM sqlite_schema WHERE type != 'trigger' AND name = ?1 COLLATE NOCASE AND (
@@ -46,10 +48,23 @@ SELECT 1 FROM sqlite_schema WHERE type != 'trigger' AND name = ?1 COLLATE NOCASE
 )"""
 
 
+class _Reference(NamedTuple):
+    """The parent key of a foreign key, and its ON DELETE action."""
+
+    table: str
+    column: str
+    on_delete: str | None
+
+
+class _AlwaysPending(list[Any]):
+    """A list of deferred SQL that is true even if it is empty."""
+
+    def __bool__(self) -> bool:
+        return True
+
+
 class DatabaseSchemaEditor(sqlite.DatabaseSchemaEditor):
     """Runs one migration, including its `RunPython` steps, with longer timeouts."""
-
-    deferred_sql: list[Any]
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -57,9 +72,22 @@ class DatabaseSchemaEditor(sqlite.DatabaseSchemaEditor):
         self._notices = Notices(self._query, output)
         self._renamed_tables: dict[str, str] = {}
         """The new name of each renamed table, unless another table has taken its old name."""
-        self._session: ExitStack | None = None
+        self._exit_stack: ExitStack | None = None
 
     # The beginning and the end of a migration.
+
+    @property
+    def deferred_sql(self) -> list[Any]:
+        """The statements that run at the end of the migration.
+
+        If this is false, Django records the migration before `__exit__` checks the foreign keys.
+        A non-atomic migration couldn't roll that record back, so its list is always true.
+        """
+        return self._deferred_sql
+
+    @deferred_sql.setter
+    def deferred_sql(self, statements: list[Any]) -> None:
+        self._deferred_sql = statements if self.atomic_migration else _AlwaysPending(statements)
 
     def __enter__(self) -> Self:
         self.connection.ensure_connection()
@@ -74,14 +102,16 @@ class DatabaseSchemaEditor(sqlite.DatabaseSchemaEditor):
             stack.callback(self.connection.enable_constraint_checking)
             if self.atomic_migration:
                 stack.push(self.atomic)
+            else:  # An interrupted run may have committed statements that this one won't repeat.
+                changes.is_complete = False
             stack.enter_context(self._checking_foreign_keys(changes))
-            self._session = stack.pop_all()
+            self._exit_stack = stack.pop_all()
         return self
 
     def __exit__(self, *exception: Any) -> None:
-        session, self._session = self._session, None
-        assert session is not None
-        session.__exit__(*exception)
+        stack, self._exit_stack = self._exit_stack, None
+        assert stack is not None
+        stack.__exit__(*exception)
 
     @contextmanager
     def _checking_foreign_keys(self, changes: Changes) -> Iterator[None]:
@@ -213,10 +243,12 @@ class DatabaseSchemaEditor(sqlite.DatabaseSchemaEditor):
         """
         if old.unique and not new.unique:
             return False
+        if self._current_reference(old) != _reference(new):
+            return False
         return self._fixed_parts(model, old) == self._fixed_parts(model, new)
 
     def _fixed_parts(self, model: Any, field: Any) -> list[Any]:
-        """Return the parts of a column's definition that only a rebuild can change."""
+        """Return the parts of a column, besides its reference, that only a rebuild can change."""
         parameters = field.db_parameters(self.connection)
         declared, *clauses = self._iter_column_sql(
             parameters["type"], [], model, field, parameters, include_default=False
@@ -226,19 +258,16 @@ class DatabaseSchemaEditor(sqlite.DatabaseSchemaEditor):
             [clause for clause in clauses if clause not in _ALTERABLE],
             field.db_type_suffix(self.connection),
             (parameters["check"] or "").replace(self.quote_name(field.column), "?"),
-            self._reference(field),
         ]
 
-    def _reference(self, field: Any) -> tuple[str, str, str | None] | None:
-        """Return the current parent table of a foreign key, its column and its ON DELETE action."""
-        if not (field.remote_field and field.db_constraint):
-            return None
-        parent = field.remote_field.model._meta
-        return (
-            self._renamed_tables.get(parent.db_table, parent.db_table),
-            parent.get_field(field.remote_field.field_name).column,
-            getattr(field.remote_field.on_delete, "operation", None),  # New in Django 6.1.
-        )
+    def _current_reference(self, old_field: Any) -> _Reference | None:
+        """Return an existing column's reference, which has followed a rename of its parent."""
+        reference = _reference(old_field)
+        if reference is None or reference.table not in self._renamed_tables:
+            return reference
+        if not self.collect_sql and self._query(_TABLE_EXISTS_SQL, (reference.table,)):
+            return reference  # `RunSQL` has given the old name to another table.
+        return reference._replace(table=self._renamed_tables[reference.table])
 
     def _set_not_null(self, model: Any, field: Any) -> None:
         table = model._meta.db_table
@@ -273,7 +302,7 @@ class DatabaseSchemaEditor(sqlite.DatabaseSchemaEditor):
             name: str = super()._create_index_name(
                 table_name, column_names, f"{suffix}_{number}" if number else suffix
             )
-            if self._session is None or not self._is_taken(name, table_name, column_names):
+            if self._exit_stack is None or not self._is_taken(name, table_name, column_names):
                 break
         return name
 
@@ -306,7 +335,7 @@ class DatabaseSchemaEditor(sqlite.DatabaseSchemaEditor):
 
     def _can_add_constraint(self, model: Any, constraint: Any) -> bool:
         if isinstance(constraint, CheckConstraint):
-            return not _VOLATILE.search(str(constraint.create_sql(model, self)))
+            return not is_volatile(str(constraint.create_sql(model, self)))
         if isinstance(constraint, UniqueConstraint):
             # Unlike the name of a constraint, that of an index must be unique in the database.
             columns = [model._meta.get_field(name).column for name in constraint.fields]
@@ -319,6 +348,18 @@ class DatabaseSchemaEditor(sqlite.DatabaseSchemaEditor):
             StandardEditor.remove_constraint(self, model, constraint)
         else:
             super().remove_constraint(model, constraint)
+
+
+def _reference(field: Any) -> _Reference | None:
+    """Return the reference that a field declares, if it has a foreign key constraint."""
+    if not (field.remote_field and field.db_constraint):
+        return None
+    parent = field.remote_field.model._meta
+    return _Reference(
+        parent.db_table,
+        parent.get_field(field.remote_field.field_name).column,
+        getattr(field.remote_field.on_delete, "operation", None),  # New in Django 6.1.
+    )
 
 
 def _through_keys(field: Any) -> list[Any]:

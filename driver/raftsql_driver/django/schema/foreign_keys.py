@@ -26,9 +26,7 @@ Query = Callable[..., list[Any]]
 _WRITES: Final = words("INSERT REPLACE UPDATE DELETE WITH")
 
 _HARMLESS: Final = words(
-    """
-    SELECT VALUES EXPLAIN PRAGMA ANALYZE REINDEX VACUUM BEGIN COMMIT END ROLLBACK SAVEPOINT RELEASE
-    """
+    "SELECT VALUES EXPLAIN ANALYZE REINDEX VACUUM BEGIN COMMIT END ROLLBACK SAVEPOINT RELEASE"
 )
 
 _ROWID: Final = words("ROWID OID _ROWID_")
@@ -74,6 +72,8 @@ class Changes:
         """The columns of each table that may have both gained and lost values."""
         self._triggered: defaultdict[str, set[str]] = defaultdict(set)
         """The tables to which the triggers of each table or view write."""
+        self._has_legacy_renames = bool(query("PRAGMA legacy_alter_table")[0][0])
+        """Whether foreign keys may keep referring to the old name of a renamed table."""
         for (sql,) in query(_TRIGGERS_SQL):
             self._add_trigger(tokenize(sql))
 
@@ -87,6 +87,9 @@ class Changes:
             self._record_write(tokens)
         elif first in ("CREATE", "ALTER", "DROP"):
             self._record_definition(tokens)
+        elif first == "PRAGMA":
+            names = {ascii_upper(token.key) for token in tokens}
+            self._has_legacy_renames |= "LEGACY_ALTER_TABLE" in names
         elif tokens and first not in _HARMLESS:
             self.is_complete = False
 
@@ -129,7 +132,7 @@ class Changes:
             self._updated[table].add(statements.name_at(rest, 2))
         elif verb == "ADD" and "REFERENCES" in keywords and keywords & {"DEFAULT", "AS"}:
             self._gained.add(table)
-        elif verb == "DROP" and word(rest, 0) != "CONSTRAINT":
+        elif statements.drops_column(verb, rest):
             self._updated[table].add(first)  # A new column may take its place as a parent key.
 
     def _rename_table(self, old: str, new: str) -> None:
@@ -138,6 +141,8 @@ class Changes:
                 names.add(new)
         self._updated[new] |= self._updated[old]
         self._triggered[new] |= self._triggered[old]
+        if self._has_legacy_renames:
+            self._lost.add(old)
 
     def tables_to_check(self) -> list[str]:
         """Return the child table of each foreign key that may be violated or invalid now."""

@@ -23,13 +23,17 @@ _TABLE_SQL: Final = (
 
 @receiver(pre_migrate)
 def _start_notices(using: str, verbosity: int, stdout: Any = None, **_: Any) -> None:
-    if hasattr(connections[using], "migrate_output"):
-        connections[using].migrate_output = stdout if verbosity else None
+    _set_output(using, stdout if verbosity else None)
 
 
 @receiver(post_migrate)
 def _stop_notices(using: str, **_: Any) -> None:
-    _start_notices(using, verbosity=0)
+    _set_output(using, None)
+
+
+def _set_output(alias: str, output: Any) -> None:
+    if hasattr(connections[alias], "migrate_output"):  # The alias may use another backend.
+        connections[alias].migrate_output = output
 
 
 class Notices:
@@ -99,7 +103,7 @@ def _fully_processed(sql: str) -> str:
             if (
                 (verb == "ADD" and "CHECK" in keywords)
                 or (verb == "ALTER" and "SET" in keywords)
-                or (verb == "DROP" and word(rest, 0) != "CONSTRAINT")
+                or statements.drops_column(verb, rest)
             ):
                 return table
     return ""

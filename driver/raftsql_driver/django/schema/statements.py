@@ -44,6 +44,11 @@ def alteration(tokens: list[Token]) -> tuple[str, str, list[Token]]:
     return name_at(tokens, 2), word(tokens, verb), tokens[rest:]
 
 
+def drops_column(verb: str, rest: list[Token]) -> bool:
+    """Return whether the verb and the rest of an `alteration` drop a column."""
+    return verb == "DROP" and word(rest, 0) != "CONSTRAINT"
+
+
 def written_tables(tokens: list[Token]) -> Iterator[tuple[str, str]]:
     """Yield the verb and the table of each INSERT, UPDATE and DELETE in a statement or a trigger.
 
