@@ -95,10 +95,9 @@ def test_forwarded_port_reaches_the_database(cluster: Databases, monkeypatch) ->
     connect, closed_port = dial.connect, free_port()
     with CorruptingProxy(int(follower.rpartition(":")[2]), offset=0, times=0) as proxy:
 
-        def connect_only_to_proxy(host: str, port: int, seconds: float) -> socket.socket:
-            return connect(
-                host, port if f"{host}:{port}" == proxy.address else closed_port, seconds
-            )
+        def connect_only_to_proxy(host: str, port: int, *limits: Any) -> socket.socket:
+            is_proxy = f"{host}:{port}" == proxy.address
+            return connect(host, port if is_proxy else closed_port, *limits)
 
         monkeypatch.setattr(dial, "connect", connect_only_to_proxy)
         url = cluster.url_of("shop", at=proxy.address)

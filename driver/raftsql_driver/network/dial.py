@@ -24,6 +24,9 @@ CONNECT_SECONDS: Final = 5.0
 """The TCP connect timeout in seconds. Without this timeout, connecting to a host that drops packets
 would take two minutes to fail."""
 
+FAILOVER_SECONDS: Final = 1.25
+"""The timeout for one address if the caller has other nodes to try. TCP resends after a second."""
+
 _NO_ADDRESS: Final = "the host name has no address"
 
 
@@ -37,7 +40,21 @@ def _numeric_addresses(host: str, port: int) -> Any:
         return None
 
 
-def connect(host: str, port: int, seconds: float = CONNECT_SECONDS) -> socket.socket:
+def _share(seconds: float, addresses: int, can_fail_over: bool) -> float:
+    """Return the timeout for the next of several addresses."""
+    share = seconds / addresses
+    return min(share, FAILOVER_SECONDS) if can_fail_over else share
+
+
+def _failure(error: OSError, can_fail_over: bool) -> OSError:
+    """Return the error to raise. A timeout here is shorter than the one that the caller reports."""
+    is_short_timeout = can_fail_over and isinstance(error, TimeoutError)
+    return ConnectionError("the host does not respond") if is_short_timeout else error
+
+
+def connect(
+    host: str, port: int, seconds: float = CONNECT_SECONDS, can_fail_over: bool = False
+) -> socket.socket:
     """Return a socket that is connected to the first address of `host` that responds."""
     deadline = monotonic() + min(seconds, CONNECT_SECONDS)
     resolved = _numeric_addresses(host, port)
@@ -48,7 +65,7 @@ def connect(host: str, port: int, seconds: float = CONNECT_SECONDS) -> socket.so
     for remaining, (family, address) in zip(range(len(addresses), 0, -1), addresses, strict=True):
         sock = socket.socket(family, socket.SOCK_STREAM)
         try:
-            sock.settimeout(max(0.001, (deadline - monotonic()) / remaining))
+            sock.settimeout(max(0.001, _share(deadline - monotonic(), remaining, can_fail_over)))
             sock.connect(address)
         except OSError as error:
             sock.close()
@@ -59,11 +76,15 @@ def connect(host: str, port: int, seconds: float = CONNECT_SECONDS) -> socket.so
         else:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             return sock
-    raise last_error
+    raise _failure(last_error, can_fail_over)
 
 
 async def connect_protocol(
-    protocol_factory: Callable[[], P], host: str, port: int, tls: ssl.SSLContext | None
+    protocol_factory: Callable[[], P],
+    host: str,
+    port: int,
+    tls: ssl.SSLContext | None,
+    can_fail_over: bool = False,
 ) -> P:
     """Return an asyncio protocol that is connected to the first address of `host` that responds."""
     import asyncio  # Imported here so that blocking applications don't load asyncio.
@@ -82,7 +103,7 @@ async def connect_protocol(
     last_error = OSError(_NO_ADDRESS)
     for remaining, address in zip(range(len(addresses), 0, -1), addresses, strict=True):
         try:
-            async with asyncio.timeout((deadline - loop.time()) / remaining):
+            async with asyncio.timeout(_share(deadline - loop.time(), remaining, can_fail_over)):
                 _, protocol = await loop.create_connection(
                     protocol_factory, *_host_and_port(address), **tls_options
                 )
@@ -91,7 +112,7 @@ async def connect_protocol(
             raise
         except OSError as error:
             last_error = error
-    raise last_error
+    raise _failure(last_error, can_fail_over)
 
 
 def _host_and_port(address: Any) -> tuple[str, int]:

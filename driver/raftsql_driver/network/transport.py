@@ -411,6 +411,7 @@ def open_stream(
     seconds: float,
     token: str = "",
     on_silence: Callable[[], None] = lambda: None,
+    can_fail_over: bool = False,
 ) -> Stream:
     """Connect to a node and log in. Raises Unavailable if the node can't be reached.
 
@@ -437,7 +438,8 @@ def open_stream(
         return data
 
     with handshake.translating_errors(seconds), ExitStack() as on_error:
-        opened = on_error.enter_context(dial.connect(host, int(port), max(0.001, seconds)))
+        opened = dial.connect(host, int(port), max(0.001, seconds), can_fail_over)
+        on_error.enter_context(opened)
         if not handshake.is_routed:
             opened.sendall(routing.request(address.database))
         while not handshake.is_routed:
@@ -575,10 +577,12 @@ class Cluster(BaseCluster):
 
         if token := self.valid_token():
             try:
-                return open_stream(node, self.address, seconds, token, abandon_if_deposed)
+                return open_stream(
+                    node, self.address, seconds, token, abandon_if_deposed, self.can_fail_over
+                )
             except AuthenticationFailed:
                 self.token = ""  # A password change revokes tokens, so try the password instead.
-        return open_stream(node, self.address, seconds, "", abandon_if_deposed)
+        return open_stream(node, self.address, seconds, "", abandon_if_deposed, self.can_fail_over)
 
     def ask_other_nodes(self, stream: Stream) -> None:
         stream.inquire = partial(self._inquire, stream, iter(self.nodes_to_ask()))

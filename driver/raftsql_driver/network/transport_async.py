@@ -246,7 +246,9 @@ class _Connection(asyncio.Protocol):
         await asyncio.shield(self._closed)
 
 
-async def open_stream(node: str, address: ConnInfo, seconds: float, token: str = "") -> AsyncStream:
+async def open_stream(
+    node: str, address: ConnInfo, seconds: float, token: str = "", can_fail_over: bool = False
+) -> AsyncStream:
     """Connect to a node and log in. Raises Unavailable if the node can't be reached."""
     host, _, port = node.rpartition(":")
     host = host.strip("[]")
@@ -254,7 +256,9 @@ async def open_stream(node: str, address: ConnInfo, seconds: float, token: str =
     tls = handshake.context if handshake.is_routed else None
     with handshake.translating_errors(seconds), ExitStack() as on_error:
         async with asyncio.timeout(seconds):
-            connection = await dial.connect_protocol(_Connection, host, int(port), tls)
+            connection = await dial.connect_protocol(
+                _Connection, host, int(port), tls, can_fail_over
+            )
             on_error.callback(connection.close)
             if not handshake.is_routed:
                 await connection.route(handshake, address.database, host)
@@ -377,10 +381,10 @@ class AsyncCluster(BaseCluster):
     async def _handshake(self, node: str, seconds: float) -> AsyncStream:
         if token := self.valid_token():
             try:
-                return await open_stream(node, self.address, seconds, token)
+                return await open_stream(node, self.address, seconds, token, self.can_fail_over)
             except AuthenticationFailed:
                 self.token = ""  # A password change revokes tokens, so try the password instead.
-        return await open_stream(node, self.address, seconds)
+        return await open_stream(node, self.address, seconds, "", self.can_fail_over)
 
     def ask_other_nodes(self, stream: AsyncStream) -> None:
         self._drop_deposed()

@@ -10,22 +10,27 @@ from typing import Any
 
 import pytest
 
+import raftsql_driver
+from raftsql_driver.connection.aio import AsyncConnection
 from raftsql_driver.network import dial
 
 
 @pytest.fixture
-def reachable(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[str, int]]:
-    """Give the host "name" two addresses, and yield the second address, which is reachable.
-
-    The first address neither accepts nor refuses connections, because its backlog is full.
-    """
+def full() -> Iterator[socket.socket]:
+    """A listener that neither accepts nor refuses connections, because its backlog is full."""
     with ExitStack() as stack:
-        full = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=0))
+        listener = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=0))
         for _ in range(3):
             waiting = stack.enter_context(socket.socket())
             waiting.setblocking(False)
-            waiting.connect_ex(full.getsockname())
-        working = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+            waiting.connect_ex(listener.getsockname())
+        yield listener
+
+
+@pytest.fixture
+def reachable(full: socket.socket, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[str, int]]:
+    """Give the host "name" two addresses, and yield the second one, which is reachable."""
+    with socket.create_server(("127.0.0.1", 0)) as working:
         resolve = socket.getaddrinfo
 
         def getaddrinfo(host: Any, *arguments: Any, **options: Any) -> Any:
@@ -55,3 +60,14 @@ def test_connect_protocol_skips_an_unresponsive_address(reachable: tuple[str, in
     with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:  # Uses getaddrinfo.
         runner.run(dial.connect_protocol(Recorder, "name", 1, None))
     assert peers == [reachable]
+
+
+async def test_drivers_give_up_a_vanished_host_early_if_there_are_other_nodes(
+    full: socket.socket, unused_tcp_port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dial, "FAILOVER_SECONDS", 0.05)
+    url = f"raftsql://127.0.0.1:{full.getsockname()[1]},127.0.0.1:{unused_tcp_port}"
+    with pytest.raises(raftsql_driver.Unavailable, match="the host does not respond"):
+        raftsql_driver.connect(url)
+    with pytest.raises(raftsql_driver.Unavailable, match="the host does not respond"):
+        await AsyncConnection.connect(url)
