@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks import plan
-from benchmarks.availability.events import EVENTS, Event
+from benchmarks.availability.events import EVENTS, MIGRATION_EVENTS, Event
 from benchmarks.results import (
     CONCURRENT,
     DELAYED,
@@ -55,6 +55,8 @@ SUMMARY = [
     "insert-1", "insert-processes", "insert-tasks", "read-1", "read-processes", "tpc-b", *FAILOVERS,
 ]  # fmt: skip
 """The scenarios in the README. They must include workloads in which raftsql loses."""
+SUMMARY_EVENTS = "leader-hang", "leader-1s", "restart", "vacuum"
+"""The availability events in the README."""
 SERIALIZABLE_BASELINES = {CONCURRENT: RAFTSQL, LOGIN_CONCURRENT: LOGIN}
 """For each system with concurrent transactions, the one that differs only in its mode."""
 LARGE_OPERATIONS = {"backup": "Backup", "restore": "Restoring a backup", "join": "Joining a node"}
@@ -268,14 +270,32 @@ def _pauses(cell: Cell | None) -> str:
     return f"{seen.read_pause:.1f} / {seen.write_pause:.1f} / {seen.errors}"
 
 
-def availability(results: Results) -> str:
-    """Return the pauses of reads and writes, and the number of errors, for each system."""
+def _pause_table(results: Results, events: Sequence[Event]) -> str:
     rows = [
         [event.title, *(_pauses(results.find(event.scenario, LOOPBACK, s)) for s in plan.FAILOVER)]
-        for event in EVENTS
+        for event in events
         if _cells(results, event.scenario)
     ]
     return table(["Event", *plan.FAILOVER], rows)
+
+
+def availability(results: Results) -> str:
+    """Return the pauses of reads and writes, and the number of errors, for each system."""
+    return _pause_table(results, [event for event in EVENTS if event not in MIGRATION_EVENTS])
+
+
+def pauses(results: Results) -> str:
+    """Return the rows of `availability` that the README shows."""
+    return _pause_table(results, [event for event in EVENTS if event.name in SUMMARY_EVENTS])
+
+
+def migrations(results: Results) -> str:
+    rows = [
+        [event.title, _pauses(cell), number(cell.baseline_seconds)]
+        for event in MIGRATION_EVENTS
+        for cell in _cells(results, event.scenario)
+    ]
+    return table(["Migration", RAFTSQL, "The same SQL on plain SQLite (s)"], rows)
 
 
 def disruptions(results: Results, events: Sequence[Event] = EVENTS) -> str:
@@ -373,7 +393,7 @@ def charted(results: Results) -> dict[str, str]:
 
 BLOCKS: dict[str, Callable[[Results], str]] = {
     **{f.__name__: f for f in (conditions, summary, targets, transactions, large, details, runs)},
-    **{f.__name__: f for f in (databases, isolation, availability, disruptions)},
+    **{f.__name__: f for f in (databases, isolation, availability, pauses, migrations, disruptions)},
     **{name: partial(scaling, dimension=each) for name, each in SCALING_NAMES.items()},
 }
 

@@ -170,6 +170,11 @@ _LEADER, _FOLLOWER, _ALL = slice(1), slice(1, 2), slice(None)
 _hang = partial(_delay_disks, calls=WRITES, seconds=LONG_SECONDS, turns=3)
 _slow = partial(_delay_disks, calls=SYNCS, seconds=1, turns=5)
 
+MIGRATION_EVENTS = [
+    Event(f"django-{each.name}", f"Django: {each.title}", each.run, (RAFTSQL,))
+    for each in MIGRATIONS
+]
+
 EVENTS = [
     Event("load", "Loading the data", _bulk_load),
     Event("kill", "The leader is killed", _kill),
@@ -186,8 +191,7 @@ EVENTS = [
     Event("stop", "The leader is stopped after `CREATE INDEX`", _stop_after_long_write,
           (RAFTSQL, RQLITE)),
     Event("vacuum", "`VACUUM`, or etcd's `defrag`", _routine(lambda site: site.operator.vacuum())),
-    *(Event(f"django-{each.name}", f"Django: {each.title}", each.run, (RAFTSQL,))
-      for each in MIGRATIONS),
+    *MIGRATION_EVENTS,
     # This event must be the last, because it leaves four nodes.
     Event("join", "Adding a node", _routine(lambda site: site.operator.add_node())),
 ]  # fmt: skip

@@ -70,7 +70,8 @@ class Operator(ABC):
 
     def _get(self, path: str, data: bytes | None = None) -> Any:
         url = f"http://{HOST}:{self.cluster.endpoint().ports[0]}{path}"
-        return urllib.request.urlopen(url, data, timeout=LONG_SECONDS)
+        request = urllib.request.Request(url, data, {"Content-Type": "application/json"})
+        return urllib.request.urlopen(request, timeout=LONG_SECONDS)
 
 
 class Raftsql(Operator):
@@ -92,6 +93,13 @@ class Raftsql(Operator):
 
 
 class Rqlite(Operator):
+    def vacuum(self) -> None:
+        """The client library would run the statement in a transaction."""
+        with self._get("/db/execute", b'["VACUUM"]') as response:
+            (result,) = json.load(response)["results"]
+        if "error" in result:
+            raise RuntimeError(result["error"])
+
     def back_up(self, path: Path) -> None:
         with self._get("/db/backup") as response, path.open("wb") as file:
             shutil.copyfileobj(response, file)
