@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import base64
 import json
+import re
 import runpy
 import shutil
 import subprocess
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock, patch
 
 import pytest
 import yaml
@@ -34,8 +36,8 @@ def needs_helm(test: Any) -> Any:
     return pytest.mark.e2e(skip(test))
 
 
-def helm_template(values: str) -> subprocess.CompletedProcess[str]:
-    command = ["helm", "template", "raftsql", str(CHART), "--namespace=ns", "--kube-version=1.34.0"]
+def helm_template(values: str, chart: Path = CHART) -> subprocess.CompletedProcess[str]:
+    command = ["helm", "template", "raftsql", str(chart), "--namespace=ns", "--kube-version=1.34.0"]
     options = ["--set=image.repository=raftsql", f"--set={values}"]
     return subprocess.run([*command, *options], capture_output=True, text=True, check=False)
 
@@ -134,6 +136,37 @@ def test_error_names_invalid_value(values: str, name: str) -> None:
     assert name in result.stderr
 
 
+CLAIMS = {"PersistentVolumeClaim": {"items": [{"metadata": {"name": "data-raftsql-1"}}]}}
+OWN_SECRETS = "secrets.tls=a,secrets.cluster=b,secrets.admin=c"
+
+
+@needs_helm
+@pytest.mark.parametrize(
+    ("found", "values", "missing"),
+    [
+        ({"PersistentVolumeClaim": {"items": [{"metadata": {"name": "backups"}}]}}, "", ""),
+        (CLAIMS, "", "raftsql-admin"),
+        (CLAIMS, OWN_SECRETS, "raftsql-archive"),
+        (CLAIMS | {"StatefulSet": {"spec": {"path": "archive-key"}}}, OWN_SECRETS, "-archive"),
+        (CLAIMS | {"StatefulSet": {"spec": {"path": "secret"}}}, OWN_SECRETS, ""),
+    ],
+)
+def test_secret_of_existing_data_is_not_generated_again(
+    found: dict[str, Any], values: str, missing: str, tmp_path: Path
+) -> None:
+    """`lookup` needs a cluster, so a copy of the chart reads the objects in `found` instead."""
+    chart = shutil.copytree(CHART, tmp_path / "chart")
+    template = chart / "templates/secrets.yaml"
+    text = re.sub(
+        r'lookup "\S+" "(\w+)" \$namespace [^\s)]+',
+        lambda call: f"fromJson `{json.dumps(found.get(call[1], {}))}`",
+        template.read_text(),
+    )
+    template.write_text(text)
+    result = helm_template(f"archive.to=s3://bucket,{values}", chart)
+    assert f"{missing} is missing" in result.stderr if missing else not result.returncode
+
+
 def test_schema_lists_every_setting_that_the_chart_leaves_open() -> None:
     reserved = {
         "data_dir", "listen", "advertise", "monitoring_http", "peer_port_offset", "node_id", "join",
@@ -169,3 +202,53 @@ def test_upgrade_replaces_only_a_pod_that_is_not_needed(pods: str, expected: int
     ]
     chosen = JOBS["next_to_replace"](listed)
     assert (chosen and chosen.name) == expected
+
+
+def run_job(name: str, **replacements: object) -> None:
+    with patch.dict(JOBS[name].__globals__, replacements):
+        JOBS[name]()
+
+
+@pytest.mark.parametrize(
+    ("state", "missing", "is_replaced"),
+    [("READY", [], True), ("READY", ["orders"], False), ("DOWN", ["orders"], True)],
+)
+def test_upgrade_evicts_ready_pod_only_if_every_database_works(
+    state: str, missing: list[str], is_replaced: bool
+) -> None:
+    stateful_set = {
+        "metadata": {"generation": 1},
+        "spec": {"replicas": 1},
+        "status": {"observedGeneration": 1, "updateRevision": "new"},
+    }
+    replace = Mock()
+    with pytest.raises(JOBS["NotYet"]):
+        run_job(
+            "roll_out",
+            addresses=lambda: ["a"],
+            read_stateful_set=lambda: stateful_set,
+            read_pods=lambda _: [JOBS["Pod"]("a", JOBS["State"][state], is_outdated=True)],
+            raftsql=lambda _: [{"address": "a", "voter": True, "missing_databases": missing}],
+            replace=replace,
+        )
+    assert replace.called == is_replaced
+
+
+def test_undoing_scale_up_waits_for_pods_that_may_join(monkeypatch: pytest.MonkeyPatch) -> None:
+    def prepare(remaining: int, reason: str, *removed: str) -> None:
+        status = {"containerStatuses": [{"state": {"waiting": {"reason": reason}}}]}
+        run_job(
+            "prepare",
+            addresses=lambda: ["a"] * remaining,
+            read_stateful_set=lambda: {"spec": {"replicas": 3}},
+            request=lambda *_: {"status": status},
+            reconcile_members=Mock(),
+            removed_pods={*removed},
+        )
+
+    monkeypatch.setenv("STATEFUL_SET", "raftsql")
+    with pytest.raises(JOBS["NotYet"], match="raftsql-2 may still join"):
+        prepare(1, "ContainerCreating", "raftsql-1")
+    prepare(1, "ContainerCreating", "raftsql-1", "raftsql-2")
+    prepare(1, "ImagePullBackOff")
+    prepare(2, "ContainerCreating")

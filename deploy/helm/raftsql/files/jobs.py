@@ -5,8 +5,8 @@
     backup DIRECTORY    Back up every database into a new subdirectory.
     restore DIRECTORY   Restore every database.
 
-The first two keep no state, so they can be interrupted and repeated. They wait instead of stopping
-a healthy pod while another is down.
+The first two can be interrupted and repeated. They wait instead of stopping a healthy pod while
+another is down.
 """
 
 from __future__ import annotations
@@ -31,6 +31,11 @@ ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 
 POLL_SECONDS = 1.0
 REQUEST_SECONDS = 30.0
+
+START_FAILURES = {"Unschedulable", "ImagePullBackOff", "CrashLoopBackOff"}
+
+removed_pods: set[str] = set()
+"""The pods whose members this job has removed. They don't join again unless they are restarted."""
 
 
 class NotYet(Exception):
@@ -119,6 +124,17 @@ def read_pod(name: str, revision: str) -> Pod:
     return Pod(name, state, is_outdated, metadata["uid"])
 
 
+def can_start(name: str) -> bool:
+    """Return whether a pod's node is running or on its way."""
+    pod = request("GET", "api/v1", f"pods/{name}")
+    if pod is None:
+        return False
+    status = pod["status"]
+    waiting = [each["state"].get("waiting", {}) for each in status.get("containerStatuses", ())]
+    reasons = {each.get("reason") for each in (*status.get("conditions", ()), *waiting)}
+    return not reasons & START_FAILURES
+
+
 def check_ready(pods: list[Pod]) -> None:
     if others := [f"{pod.name} is {pod.state.value}" for pod in pods if pod.state != State.READY]:
         raise NotYet(", ".join(others))
@@ -158,16 +174,22 @@ def raftsql(*arguments: str) -> Any:
     return json.loads(result.stdout)
 
 
-def match_members() -> None:
-    """Remove the members that have no pod, and check that every pod votes in every database."""
-    members = raftsql("members")
+def check_votes(members: list[Any]) -> None:
+    """Check that every pod is a working voter in every database. A ready pod may not be."""
     working = {m["address"] for m in members if m["voter"] and not m["missing_databases"]}
     if missing := [address for address in addresses() if address not in working]:
         raise NotYet(f"{', '.join(missing)} must vote in every database")
+
+
+def reconcile_members() -> None:
+    """Remove the members that have no pod, and check that every pod votes in every database."""
+    members = raftsql("members")
+    check_votes(members)
     for member in members:
         if member["address"] not in addresses():
             check_ready(read_pods())
             raftsql("remove", str(member["node_id"]), "--yes")
+            removed_pods.add(member["address"].partition(".")[0])
             print(f"removed node {member['node_id']} at {member['address']}")
     kept = {member["node_id"] for member in members if member["address"] in addresses()}
     for database in raftsql("status")["databases"]:
@@ -181,8 +203,15 @@ def match_members() -> None:
 def prepare() -> None:
     """Do nothing unless the cluster shrinks, so that an upgrade can repair a broken cluster."""
     stateful_set = read_stateful_set()
-    if stateful_set is not None and stateful_set["spec"]["replicas"] > len(addresses()):
-        match_members()
+    before, after = stateful_set["spec"]["replicas"] if stateful_set else 0, len(addresses())
+    if before <= after:
+        return
+    reconcile_members()
+    if 2 * after <= before:
+        # If the surplus pods joined now, deleting them would take the majority away.
+        for name in (f"{os.environ['STATEFUL_SET']}-{n}" for n in range(after, before)):
+            if name not in removed_pods and can_start(name):
+                raise NotYet(f"{name} may still join. If it was removed earlier, delete the pod")
 
 
 def roll_out() -> None:
@@ -193,10 +222,12 @@ def roll_out() -> None:
         raise NotYet("Kubernetes has not processed the StatefulSet")
     pods = read_pods(stateful_set["status"]["updateRevision"])
     if pod := next_to_replace(pods):
+        if pod.state is State.READY:
+            check_votes(raftsql("members"))
         replace(pod)
         raise NotYet(f"{pod.name} is being replaced")
     check_ready(pods)
-    match_members()
+    reconcile_members()
 
 
 def repeat(step: Callable[[], None]) -> None:

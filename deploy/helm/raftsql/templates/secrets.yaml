@@ -9,6 +9,13 @@ volumes, whose data is of no use without them. `lookup` finds nothing without a 
 {{- if .Values.archive.to }}
 {{- $_ := set $keys "archive" (list "key") }}
 {{- end }}
+{{- $statefulSet := lookup "apps/v1" "StatefulSet" $namespace $name }}
+{{- $hasData := not (empty $statefulSet) }}
+{{- range (lookup "v1" "PersistentVolumeClaim" $namespace "").items }}
+{{- $hasData = or $hasData (regexMatch (printf "^data-%s-[0-9]+$" $name) .metadata.name) }}
+{{- end }}
+{{- /* Without the StatefulSet, nothing shows that the old volumes had no archive. */}}
+{{- $addsArchive := and $statefulSet (not (contains "archive-key" (toJson $statefulSet.spec))) }}
 
 {{- range $kind, $required := $keys }}
 {{- $secret := include "raftsql.secret" (list $ $kind) }}
@@ -20,8 +27,8 @@ volumes, whose data is of no use without them. `lookup` finds nothing without a 
     {{- end }}
   {{- end }}
 {{- else }}
-  {{- if and (not $data) (ne $kind "archive") (lookup "apps/v1" "StatefulSet" $namespace $name) }}
-    {{- fail (printf "the Secret %s is missing, and a new one would not match the running cluster; restore it, or set secrets.%s" $secret $kind) }}
+  {{- if and (not $data) $hasData (not (and (eq $kind "archive") $addsArchive)) }}
+    {{- fail (printf "the Secret %s is missing, and a new one would not match the existing cluster or its volumes; restore it, or set secrets.%s" $secret $kind) }}
   {{- else if and (not $data) (eq $kind "tls") }}
     {{- $service := printf "%s.%s" $name $namespace }}
     {{- $hosts := list (printf "*.%s" (include "raftsql.domain" $)) $name $service (printf "%s.svc" $service) (printf "%s.svc.cluster.local" $service) "localhost" }}
