@@ -94,7 +94,7 @@ class Bootstrap:
                 identity=datadir.identity.unique,
             )
             await self._check_not_copied(datadir)
-            if not (settings.auto_replace and await self._was_removed()):
+            if not (settings.auto_replace and await self.was_removed()):
                 return datadir
             self._move_aside(datadir)
         self._create_directory()
@@ -145,7 +145,7 @@ class Bootstrap:
             )
         datadir.write_address(self.me.address)
 
-    async def _was_removed(self) -> bool:
+    async def was_removed(self) -> bool:
         """Ask the other nodes whether this node was removed. Its own log may end before that."""
         requests = (introduce(address, self.me) for address in self.join_addresses)
         peers = await asyncio.gather(*map(unless_rejected, requests))

@@ -84,6 +84,8 @@ class Peers:
         self._role_changed = role_changed
         self._spawn = spawn
         self._is_started = False
+        self.has_known_leader = False
+        """Whether this process has ever known a leader."""
         self.observers: list[ServerObserver] = []
         self.releases: dict[NodeId, Release] = {}
         """The release of this node, and of each other node as of its last handshake."""
@@ -141,6 +143,7 @@ class Peers:
         self.links.send(messages)
 
     def role_changed(self, change: RoleChange) -> None:
+        self.has_known_leader |= bool(change.leader)
         self._role_changed()
         for observer in self.observers:
             observer.role_changed(change)
@@ -310,7 +313,7 @@ class Peers:
         """Add a node to the cluster or update its address. A follower redirects to the leader."""
         if not (self._is_started and self._group.leads):
             leader = self._leader_address()
-            return wire.JoinResponse(leader=leader, retry=True, reason=NO_LEADER)
+            return wire.JoinResponse(leader=leader, retry=True, reason="" if leader else NO_LEADER)
         hello, cluster = request.hello, self._me.cluster
         if hello.cluster not in (0, cluster):
             reason = f"the node belongs to cluster {hello.cluster:x}, not to cluster {cluster:x}"

@@ -34,6 +34,8 @@ from raftsql_proto.databases_pb2_grpc import (
 if TYPE_CHECKING:
     from starlette.types import ASGIApp
 
+REMOVAL_POLL_SECONDS = 1.0
+
 
 class HostServer(NodeServer):
     """A node of `main` that also runs the other databases."""
@@ -87,7 +89,20 @@ class HostServer(NodeServer):
         self._spawn(self._catalog.clean_up())
         if self._admin_password:
             self._spawn(self.users.create_first_admin(self._admin_password))
+        if self.settings.auto_replace:
+            self._spawn(self._rejoin_if_removed())
         return main
+
+    async def _rejoin_if_removed(self) -> None:
+        """Keep asking whether this node was removed, in case nobody responded during its start.
+
+        A node that has known a leader was removed while it was running, so it must stay out.
+        """
+        while not self.peers.has_known_leader:
+            if await self.bootstrap.was_removed() and not self.peers.has_known_leader:
+                self.must_rejoin.set()
+                return
+            await asyncio.sleep(REMOVAL_POLL_SECONDS)
 
     def reconfigure(self, settings: ServeSettings) -> None:
         super().reconfigure(settings)
@@ -105,7 +120,9 @@ class HostServer(NodeServer):
         """Also wait until the children have started, so that a rolling restart keeps a majority
         of every database. A later failure of one database doesn't take the others out of service.
         """
-        reason = super().unready_reason() or (self.supervisor.starting() if self.supervisor else "")
+        reason = super().unready_reason()
+        if self.supervisor and not reason:
+            reason = self.supervisor.unready_reason()
         if self._admin_password and not self.authenticator.access().is_enabled:
             return reason or "the first administrator has not been created yet"
         return reason

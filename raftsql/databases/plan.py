@@ -13,7 +13,14 @@ from typing import Final, NamedTuple
 
 from msgspec import Struct
 
-from raftsql.raft.membership import Change, DemoteMember, Membership, PromoteMember, RemoveMember
+from raftsql.raft.membership import (
+    Change,
+    DemoteMember,
+    Membership,
+    PromoteMember,
+    RemoveMember,
+    majority,
+)
 from raftsql.raft.messages import NO_NODE, NodeId
 from raftsql.sql.access import Access, Role
 
@@ -63,7 +70,8 @@ def objection(
     """Return why `leaving` must keep its votes, or an empty string. `voters` are those of `main`.
 
     The operator sees what the change does to `main`. It must not do more to any other database, so
-    each voter that remains has to be a working voter in every database.
+    each voter that remains has to be a working voter in every database. A majority of them is
+    enough in a database that loses no vote, or two nodes without a vote would block each other.
     """
     remaining, problems = {*voters} - {leaving}, []
     for name, copies in databases.items():
@@ -74,7 +82,9 @@ def objection(
                 f"node {leaving} has the only copy of database {name}. Wait until `raftsql members`"
                 " shows that another node votes in that database, or drop the database"
             )
-        if lacking := sorted(n for n in remaining if n not in copies.voters or n in copies.unready):
+        lacking = sorted(n for n in remaining if n not in copies.voters or n in copies.unready)
+        has_majority = len(remaining) - len(lacking) >= majority(len(remaining))
+        if lacking and (leaving in copies.voters or not has_majority):
             nodes = ", ".join(f"node {node}" for node in lacking)
             problems.append(f"database {name} has no working voter on {nodes}")
     if force or not problems:

@@ -35,9 +35,10 @@ class HostPeers(Peers):
         previous = next((n for n, member in members.items() if member.address == hello.address), 0)
         if not (previous and self._settings.auto_replace) or hello.node:
             return await super()._add(request)
+        change = RemoveMember(previous)
         try:
             await self._check_is_lost(previous, hello)
-            async with self.catalog.changing_member(change := RemoveMember(previous), False):
+            async with self.catalog.changing_member(change, force=False):
                 await self._group.change_membership(change)
                 log.warning(
                     "removed node %d, because the node at %s has returned without its data",

@@ -341,7 +341,7 @@ class Supervisor:
         await asyncio.to_thread(remove_leaked_directories)
         while True:
             self.refresh()
-            self.starting()  # Notice the end of the start, even if nobody asks.
+            self.unready_reason()  # Notice the end of the start, even if nobody asks.
             await asyncio.sleep(POLL_SECONDS)
 
     def refresh(self) -> None:
@@ -389,7 +389,7 @@ class Supervisor:
         ready = (child for child in self.children.values() if child.entry.is_ready)
         return sorted(ready, key=lambda child: child.entry.name)
 
-    def starting(self) -> str:
+    def unready_reason(self) -> str:
         """Name an unready database while the node is starting, or return "".
 
         A new node is starting until it votes, so that no other voter is stopped in the meantime.

@@ -122,6 +122,8 @@ class NodeServer:
         self.tls = tls
         self.bootstrap = bootstrap
         self.database: Database | None = None
+        self.must_rejoin = asyncio.Event()
+        """Set if the node must restart in order to join as a new member."""
         self.file_transfer: FileTransfer | None = None
         self.audit = Audit(settings.audit_log)
         self.authenticator = Authenticator(

@@ -133,8 +133,8 @@ async def _serve(
         )  # fmt: skip
         for service in ("", *server.services):
             await health_service.set(service, health_pb2.HealthCheckResponse.SERVING)
-        await _unless_stopped(database.wait_until_stopped(), stop)
-        restarts = database.must_restart
+        await _unless_stopped(database.wait_until_stopped(), stop, server.must_rejoin)
+        restarts = database.must_restart or server.must_rejoin.is_set()
         if not restarts:
             systemd.notify("STOPPING=1")
         await health_service.enter_graceful_shutdown()
@@ -209,14 +209,14 @@ def _start_http_servers(server: NodeServer) -> list[HttpServer]:
     return http_servers
 
 
-async def _unless_stopped(work: Awaitable[T], stop: asyncio.Event) -> T | None:
-    """Await `work` and return its result, or return None if `stop` is set first."""
-    task, stopped = asyncio.ensure_future(work), asyncio.ensure_future(stop.wait())
+async def _unless_stopped(work: Awaitable[T], *stops: asyncio.Event) -> T | None:
+    """Await `work` and return its result, or return None if one of `stops` is set first."""
+    task, stopped = asyncio.ensure_future(work), [asyncio.ensure_future(s.wait()) for s in stops]
     try:
-        await asyncio.wait({task, stopped}, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait({task, *stopped}, return_when=asyncio.FIRST_COMPLETED)
         return task.result() if task.done() else None
     finally:
-        for future in (task, stopped):
+        for future in (task, *stopped):
             future.cancel()
             with contextlib.suppress(asyncio.CancelledError, *STARTUP_ERRORS):
                 await future

@@ -139,7 +139,7 @@ class AdminClient:
 
     def statuses(self) -> list[NodeStatus]:
         """Return the status of the nodes in the URL and of all other cluster members."""
-        direct = self._query_all(self._nodes)
+        direct = self._query_all()
         responded = {s.state["node_id"] or s.address: s for s in direct if s.state}
         if not responded:
             return direct
@@ -149,8 +149,8 @@ class AdminClient:
         failed = [status for status in direct if not status.state and status.address not in others]
         return [*responded.values(), *relayed, *failed]
 
-    def _query_all(self, nodes: list[str]) -> list[NodeStatus]:
-        return _in_parallel(self.status, nodes)
+    def _query_all(self) -> list[NodeStatus]:
+        return _in_parallel(self.status, self._nodes)
 
     def status(self, node: str, member: str = "", *, timeout: float = STATUS_SECONDS) -> NodeStatus:
         """Return the status of `node`, or of another `member` through that node.
@@ -345,7 +345,7 @@ class AdminClient:
         """Return the address in the URL to which to send a call for a member."""
         if len(self._nodes) == 1:
             return self._nodes[0]
-        statuses = self._query_all(self._nodes)
+        statuses = self._query_all()
         own = (status for status in statuses if status.state.get("address") == member)
         return (next(own, None) or self.closest_to_leader(statuses)).address
 
@@ -358,7 +358,7 @@ class AdminClient:
         """
         deadline = time.monotonic() + ELECTION_SECONDS
         while True:
-            status = self.closest_to_leader(self._query_all(self._nodes))
+            status = self.closest_to_leader(self._query_all())
             if status.state["leader_address"]:
                 return status.address
             if time.monotonic() >= deadline:

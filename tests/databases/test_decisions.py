@@ -101,6 +101,19 @@ def test_learner_of_main_may_leave_only_if_no_database_needs_its_vote(
     assert (not problem) if is_allowed else "orders" in problem
 
 
+@pytest.mark.parametrize(
+    ("copies", "is_allowed"),
+    [
+        pytest.param(Copies({1, 2, 3}, ()), True, id="healthy majority"),
+        pytest.param(Copies({1, 2, 3}, {3}), False, id="no majority"),
+        pytest.param(Copies({1, 2, 3, 4}, ()), False, id="loses a vote"),
+    ],
+)
+def test_two_nodes_without_vote_do_not_block_each_other(copies: Copies, is_allowed: bool) -> None:
+    problem = objection({"orders": copies}, [1, 2, 3, 4, 5], leaving=4, force=False)
+    assert (not problem) if is_allowed else "orders" in problem
+
+
 def test_node_ids_are_never_reused() -> None:
     assert unused_node_id(2, Membership()) == 2
     assert unused_node_id(2, Membership({1002: Member("", "")}, removed=(2,))) == 2002

@@ -19,7 +19,7 @@ def reason(summary: DatabaseSummary, own: Member = VOTER) -> str:
     supervisor = Supervisor(main, MagicMock(), lambda: True, Mock())
     child = Mock(entry=Entry("orders", "1", 1), report=Report(summary))
     with patch.object(supervisor, "ready_children", lambda: [child]):
-        return supervisor.starting()
+        return supervisor.unready_reason()
 
 
 def test_reason_names_database_without_quoting_its_problem() -> None:

@@ -134,6 +134,23 @@ def test_removed_node_joins_again_after_restart(cluster: Cluster, admin: AdminCl
     assert (node.directory.with_suffix(f".removed-{old}") / "database.db").exists()
 
 
+def test_removed_node_joins_again_if_nobody_responded_at_its_start(
+    cluster: Cluster, admin: AdminClient
+) -> None:
+    node = next(node for node in cluster.nodes if not node.is_leader())
+    others = [other for other in cluster.nodes if other is not node]
+    admin.call("RemoveMember", seconds=30, node=node.status()["node_id"])
+    node.wait_for(lambda status: status["role"] == "removed", "the removal")
+    node.stop()
+    assert "joins again" not in node.output()
+    for other in others:
+        other.pause()
+    node.start().wait_for(lambda status: status["members"], "the old data to be opened")
+    for other in others:
+        other.resume()
+    assert_has_rejoined(node)
+
+
 @pytest.mark.parametrize("flags", [(), ("--join", "127.0.0.1:1", "--node-id", "2")])
 def test_rejects_settings_with_which_no_node_could_rejoin(flags: tuple[str, ...]) -> None:
     result = run("serve", "--print-config", "--auto-replace", *flags)

@@ -92,8 +92,8 @@ def test_restore_waits_for_election(
 ) -> None:
     query_all = admin._query_all
 
-    def query_and_elect(nodes: list[str]) -> list[NodeStatus]:
-        statuses = query_all(nodes)
+    def query_and_elect() -> list[NodeStatus]:
+        statuses = query_all()
         cluster.leader = 2
         return statuses
 
