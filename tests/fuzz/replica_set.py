@@ -134,13 +134,17 @@ class ReplicaSet:
             command = general
         return self._append(command)
 
-    def vacuum(self, settings: Settings) -> Done | Failed:
-        """Log a VACUUM, and run it only on the leader, so that the replicas' files differ."""
+    def command(self, kind: CommandKind, body: object, **header: object) -> Done | Failed:
+        """Log and apply a command that is not executed first, such as VACUUM."""
         self.replicate()
-        entry = self.log.append(CommandKind.VACUUM, b"", settings=settings)
-        (packed,) = self.leader.machine.apply([entry])
+        (packed,) = self.leader.machine.apply([self.log.append(kind, body, **header)])
         assert packed is not None
         result = self._results[self.leader.applied] = _decoded(packed)
+        return result
+
+    def vacuum(self, settings: Settings) -> Done | Failed:
+        """Log a VACUUM, and run it only on the leader, so that the replicas' files differ."""
+        result = self.command(CommandKind.VACUUM, b"", settings=settings)
         return result if isinstance(result, Failed) else vacuum(self.leader.machine) or Done(-1, 0)
 
     def begin(self, settings: Settings) -> None:
