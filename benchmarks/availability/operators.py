@@ -109,8 +109,10 @@ class Rqlite(Operator):
             return int(json.load(response)["store"]["raft"]["term"])
 
     def _start_new_node(self, node: int) -> None:
-        command = [part for part in self.cluster.command(node) if "bootstrap-expect" not in part]
-        self.cluster.start_node(node, command)
+        program, *options = self.cluster.command(node)
+        kept = [each for each in options if not each.startswith(("-bootstrap-expect", "-join"))]
+        join = f"-join={HOST}:{self.cluster.peer_ports[0]}"
+        self.cluster.start_node(node, [program, join, *kept])
 
 
 class Etcd(Operator):
