@@ -47,5 +47,5 @@ def test_blocking_and_async_classes_have_same_members() -> None:
         (raftsql.ConnectionPool, raftsql.AsyncConnectionPool),
     ]:
         public = [{n for n in dir(kind) if not n.startswith("_")} for kind in (sync, aio)]
-        exceptions = {"connect", "set_isolation_level", "iterdump", "execute_fetchall"}
+        exceptions = {"connect", "set_isolation_level", "iterdump", "backup", "execute_fetchall"}
         assert public[0] ^ public[1] <= exceptions

@@ -274,7 +274,6 @@ class BaseConnection(Generic[CursorT]):
         """
         return self._state.raise_timeouts()
 
-    backup = _needs_local_file("backup", "run `raftsql backup FILE`")
     serialize = _needs_local_file("serialize", "run `raftsql backup FILE`")
     deserialize = _needs_local_file("deserialize", "run `raftsql restore FILE`")
     blobopen = _needs_local_file("blobopen", "read part of a value with substr()")

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import _sqlite3
+import sqlite3
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from types import CoroutineType
 from typing import Any, Final, Generic, Never, Self, TypeVar, Unpack, overload
 
@@ -17,6 +19,7 @@ from raftsql_driver.connection.executor import ExecuteArguments, ValidationResul
 from raftsql_driver.connection.watch import BaseWatch, Changes
 from raftsql_driver.conninfo import (
     AddressOptions,
+    ConnInfo,
     ConsistencyLevel,
     IsolationLevel,
     Options,
@@ -25,10 +28,16 @@ from raftsql_driver.conninfo import (
 )
 from raftsql_driver.errors import (
     Error,
+    InvalidType,
+    NotSupportedError,
     ProgrammingError,
     SerializationFailure,
+    describe_type,
+    from_sqlite,
     hide_frames,
+    sql_error,
 )
+from raftsql_driver.local.backup import copy_database
 from raftsql_driver.local.reads import LocalReads
 from raftsql_driver.network.transport import Cluster, connected, reattached, shared_cluster
 from raftsql_driver.rows import RowFactory, RowT
@@ -123,8 +132,10 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
     def __init__(
         self, url: str | None = None, **options: Unpack[Options[Cursor[Any], RowT]]
     ) -> None:
-        address = parse(url, options)
-        super().__init__(address, shared_cluster(address), Cursor, options)
+        self._connect_to(parse(url, options), options)
+
+    def _connect_to(self, address: ConnInfo, options: Options[Any, Any]) -> None:
+        BaseConnection.__init__(self, address, shared_cluster(address), Cursor, options)
         self._check_same_thread = address.check_same_thread
         self._lock = threading.RLock()
         """A reentrant lock, because the iterator passed to `executemany` may query this
@@ -352,6 +363,53 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
         options = {} if filter is None else {"filter": filter}
         statements = dump._iterdump(self, **options)  # type: ignore[attr-defined]
         return dumps.iterdump(statements, self._query_tuples)
+
+    def backup(
+        self,
+        target: sqlite3.Connection,
+        *,
+        pages: int = -1,
+        progress: Callable[[int, int, int], object] | None = None,
+        name: str = "main",
+        sleep: float = 0.25,
+    ) -> None:
+        """Replace a local SQLite database with a consistent copy of the cluster's database.
+
+        The rows are first collected in a temporary file, so the target stays unchanged if that
+        fails. Other clients can write meanwhile. The copy omits the statistics of ANALYZE.
+
+        Args:
+            target: A connection of the `sqlite3` module.
+            pages: The number of pages to write at a time, as in sqlite3.
+            progress: The function to call after each of these steps, as in sqlite3.
+            name: The database to copy, which must be `"main"`.
+            sleep: Seconds to wait if the target is locked.
+
+        Raises:
+            OperationalError: This connection has uncommitted writes.
+            NotSupportedError: The target is a cluster, or Python's SQLite rejects the schema.
+        """
+        self._state.check_open()
+        if isinstance(target, BaseConnection):
+            raise NotSupportedError(
+                "backup() cannot write to a cluster; run `raftsql restore FILE`"
+            )
+        if not isinstance(target, _sqlite3.Connection):
+            raise InvalidType(
+                f"backup() requires a sqlite3.Connection, not {describe_type(target)}"
+            )
+        if name != "main":
+            raise sql_error(f"unknown database {name}")
+        if (current := self._transactions.current) is not None and not current.reads_only:
+            message = "cannot back up during a write transaction; commit or roll back first"
+            raise from_sqlite(sqlite3.SQLITE_BUSY, message)
+        # Another connection has none of this one's converters, and no thread shares its snapshot.
+        source: Connection[Any] = Connection.__new__(Connection)
+        source._connect_to(self._state.address, {})
+        with closing(source), closing(sqlite3.connect("", isolation_level=None)) as local:
+            with source.transaction("DEFERRED"):
+                copy_database(source.execute, local)
+            local.backup(target, pages=pages, progress=progress, sleep=sleep)
 
     def _query_tuples(self, sql: str) -> Iterable[Any]:
         cursor = self.cursor()

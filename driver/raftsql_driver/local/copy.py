@@ -237,7 +237,8 @@ class Copy:
         if reads is not None and not has_expressions and stored == columns:
             needed = reads | {name for name, _ in indexed}
             copied = [column for column in stored if column.is_key or column.name in needed]
-        names = [*self._rowid_name(table, columns), *(quoted(column.name) for column in copied)]
+        names = rowid_name(self._database, table, [column.name for column in columns])
+        names += [quoted(column.name) for column in copied]
         values = dict.fromkeys(names or [quoted(stored[0].name)], "?")
         fetched = list(values)
         for column in stored:
@@ -248,16 +249,6 @@ class Copy:
     def _columns_of(self, table: str) -> list[_TableColumn]:
         sql = 'SELECT name, type, "notnull", pk, hidden FROM pragma_table_xinfo(?)'
         return list(map(_TableColumn._make, self._database.execute(sql, (table,))))
-
-    def _rowid_name(self, table: str, columns: list[_TableColumn]) -> list[str]:
-        """Return one name that refers to the table's rowid, or nothing if there is none."""
-        taken = {ascii_upper(column.name) for column in columns}
-        for name in _ROWID_NAMES:
-            if name not in taken:
-                with suppress(sqlite3.OperationalError):  # The table is WITHOUT ROWID.
-                    self._database.execute(f"SELECT {name} FROM {quoted(table)}")
-                    return [name]
-        return []
 
     # Step 3.
 
@@ -270,7 +261,7 @@ class Copy:
                 continue
             _, columns, insert = self._transfers[tag]
             values = map(itemgetter(slice(1, 1 + len(columns))), group)
-            self._database.executemany(insert, map(_protect, values) if _adapts() else values)
+            self._database.executemany(insert, without_adapters(values))
         self._database.execute("COMMIT")
 
     @property
@@ -348,6 +339,22 @@ class Copy:
             f"the query needs {self._query.need}, so it runs in this process, but {what} would"
             f" exceed {MAX_COPY_BYTES >> 20} MiB; {hint}"
         )
+
+
+def rowid_name(database: sqlite3.Connection, table: str, columns: list[str]) -> list[str]:
+    """Return one name that refers to a table's rowid, or nothing if there is none."""
+    taken = set(map(ascii_upper, columns))
+    for name in _ROWID_NAMES:
+        if name not in taken:
+            with suppress(sqlite3.OperationalError):  # The table is WITHOUT ROWID.
+                database.execute(f"SELECT {name} FROM {quoted(table)}")
+                return [name]
+    return []
+
+
+def without_adapters(rows: Iterable[Any]) -> Iterable[Any]:
+    """Return rows of parameters that sqlite3 stores unchanged, whichever adapters it has."""
+    return map(_protect, rows) if _adapts() else rows
 
 
 _NATIVE_ADAPTERS: Final = [(kind, sqlite3.PrepareProtocol) for kind in (int, float, str, bytes)]

@@ -240,7 +240,7 @@ def test_trace_callback_receives_each_statement(
 def test_in_process_features_raise_not_supported(
     connection: Connection,
 ) -> None:
-    for name in ("backup", "blobopen", "serialize", "deserialize"):
+    for name in ("blobopen", "serialize", "deserialize"):
         with pytest.raises(raftsql.NotSupportedError, match="not supported"):
             getattr(connection, name)("x", 1, len)
     connection.close()
