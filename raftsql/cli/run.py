@@ -19,13 +19,13 @@ import sys
 import tempfile
 from collections import Counter
 from collections.abc import Iterable
-from contextlib import closing, suppress
+from contextlib import suppress
 from typing import IO, Final
 
 from raftsql_common import platform
-from raftsql_driver.connection.blocking import connect
 from raftsql_driver.errors import Error, InvalidValue, ProgrammingError
 from raftsql_driver.redirect import hook, mapping
+from raftsql_driver.redirect.connection import has_tables
 
 CHECK_INTERVAL_SECONDS: Final = 0.25
 
@@ -35,10 +35,6 @@ MAX_LISTED_FILES: Final = 20
 CANNOT_EXECUTE: Final = 126
 NOT_FOUND: Final = 127
 """The exit codes that a shell uses if it can't start a command."""
-
-_ANY_TABLE: Final = (
-    "SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name NOT GLOB 'sqlite_*' LIMIT 1"
-)
 
 _FORWARDED: Final = ("SIGHUP", "SIGINT", "SIGQUIT", "SIGTERM", "SIGUSR1", "SIGUSR2")
 
@@ -85,9 +81,7 @@ def _prepare(path: str, url: str) -> None:
 
     Without the file, a program on a second host would look like a new installation to itself.
     """
-    with closing(connect(url, autocommit=True)) as connection:
-        has_tables = connection.execute(_ANY_TABLE).fetchall()
-    if has_tables:
+    if has_tables(url):
         with suppress(OSError):
             os.makedirs(os.path.dirname(hook.canonical(path)), exist_ok=True)
         hook.create_placeholder(path)
@@ -158,7 +152,7 @@ class Activity:
         self._incomplete_line = b""
         self._local_files: set[str] = set()
         paths = {hook.canonical(path) for path in redirected}
-        self._placeholders = Counter(filter(mapping.is_placeholder, paths))
+        self._placeholders = Counter(filter(hook.is_placeholder, paths))
         """How often each placeholder was created. A count is needed because the program may
         connect again right after a deletion."""
         self._deleted: set[str] = set()
@@ -174,7 +168,7 @@ class Activity:
                 else:
                     self._local_files.add(path)
         for path, created in self._placeholders.items():
-            if path not in self._deleted and (created > 1 or not mapping.is_placeholder(path)):
+            if path not in self._deleted and (created > 1 or not hook.is_placeholder(path)):
                 self._deleted.add(path)
                 _report(
                     f"warning: {path} was deleted or replaced, but its data is still on the"

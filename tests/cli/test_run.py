@@ -16,7 +16,7 @@ import pytest
 
 import raftsql
 from raftsql.cli.main import main
-from raftsql_driver.redirect.mapping import is_placeholder
+from raftsql_driver.redirect.hook import is_placeholder
 from tests.driver.fake import FakeServer
 from tests.support.nodes import Cluster
 from tests.support.ports import free_port

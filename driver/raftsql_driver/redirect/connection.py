@@ -40,6 +40,10 @@ _POSITIONAL: Final = (
 )
 """The parameters of `sqlite3.connect` that follow the database."""
 
+_ANY_TABLE: Final = (
+    "SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name NOT GLOB 'sqlite_*' LIMIT 1"
+)
+
 _CONFIG_PRAGMAS: Final = {1002: "foreign_keys", 1012: "legacy_alter_table"}
 """The `SQLITE_DBCONFIG_*` options that are equivalent to a PRAGMA. They are numbers here, because
 Python 3.11 has no names for them."""
@@ -81,6 +85,12 @@ def connect(target: Target, database: object, /, *args: Any, **kwargs: Any) -> R
     connection._target = target  # A subclass's constructor wouldn't pass it on.
     kind.__init__(connection, database, *args, **kwargs)
     return connection
+
+
+def has_tables(url: str) -> bool:
+    """Return whether a program has created any tables in the database at `url`."""
+    with closing(blocking.connect(url, autocommit=True)) as connection:
+        return bool(connection.execute(_ANY_TABLE).fetchall())
 
 
 def _by_name(args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:

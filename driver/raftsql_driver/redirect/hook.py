@@ -7,6 +7,10 @@ Programs also check that their file exists, or change its permissions, so a redi
 *placeholder* file. SQLite would accept an empty file as a new database. The placeholder therefore
 contains text, which makes any process that bypasses the redirect fail.
 
+The placeholder has no data, so the audit hook also rejects copies from or to it. A program that
+deletes it expects an empty database. The deletion is therefore recorded in a *marker* file, and
+connections are refused while the marker exists and the database has tables.
+
 Every Python child process loads this file when it starts, even if it belongs to an environment
 without raftsql. The file therefore needs only the standard library of Python 3.8, until the program
 opens a redirected path.
@@ -14,6 +18,7 @@ opens a redirected path.
 
 from __future__ import annotations
 
+import atexit
 import functools
 import json
 import os
@@ -44,10 +49,15 @@ PLACEHOLDER: Final = (
     b"copy or delete the data.\n"
 )
 
+MARKER_SUFFIX: Final = ".raftsql-deleted"
+
 _SPECIAL_METHODS: Final = ("__init__", "__iter__", "__next__")
 
 _reported: Final[set[str]] = set()
 """The local files that this process has reported."""
+
+_placeholders: Final[set[str]] = set()
+"""The paths at which this process has seen a placeholder, and has recorded no deletion since."""
 
 _urls: Final[dict[str, str]] = {}
 """The cluster URL for each absolute path."""
@@ -62,8 +72,10 @@ def install(urls: dict[str, str]) -> None:
             replacement = _forwarding(getattr(sqlite3, name))
             setattr(sqlite3, name, replacement)
             setattr(sqlite3.dbapi2, name, replacement)
-        sys.addaudithook(_check_local_file)
+        sys.addaudithook(_audit)
+        atexit.register(_record_deletions)
     _urls.update(urls)
+    _placeholders.update(filter(is_placeholder, map(canonical, urls)))
 
 
 def _redirecting(original: Any) -> Any:
@@ -82,12 +94,44 @@ def _redirecting(original: Any) -> Any:
                 " install raftsql in that Python environment"
             ) from error
         is_read_only = query.get("mode") == "ro" or query.get("immutable") in ("1", "true")
+        path = canonical(path)
+        if _was_deleted(path):
+            if connection.has_tables(url):
+                raise _deleted_error(path)
+            _placeholders.discard(path)
+            with suppress(OSError):
+                os.remove(path + MARKER_SUFFIX)
         opened = connection.connect(connection.Target(url, is_read_only), database, *args, **kwargs)
-        if not is_read_only and create_placeholder(canonical(path)):
-            _report(CREATED_PLACEHOLDER, canonical(path))
+        if not is_read_only and create_placeholder(path):
+            _report(CREATED_PLACEHOLDER, path)
+        if is_placeholder(path):
+            _placeholders.add(path)
         return opened
 
     return connect
+
+
+def _was_deleted(path: str) -> bool:
+    """Return whether a program has deleted or replaced a placeholder, and record that if needed."""
+    if path in _placeholders and not is_placeholder(path):
+        with suppress(OSError), open(path + MARKER_SUFFIX, "w", encoding="utf-8") as marker:
+            marker.write(f"{_deleted_error(path)}\n")
+            _placeholders.discard(path)
+        return True
+    return os.path.exists(path + MARKER_SUFFIX)
+
+
+def _record_deletions() -> None:
+    for path in _placeholders.copy():
+        _was_deleted(path)
+
+
+def _deleted_error(path: str) -> sqlite3.Error:
+    return sqlite3.NotSupportedError(
+        f"{path} was deleted or replaced, but its data is still on the raftsql cluster; to start"
+        " afresh, drop the tables, or drop and create the database with `raftsql database`; to"
+        f" keep the data, delete {path}{MARKER_SUFFIX} and restart the program"
+    )
 
 
 def _forwarding(base: Any) -> Any:
@@ -122,6 +166,19 @@ def _forwarding(base: Any) -> Any:
     members.update(__new__=create, __subclasshook__=classmethod(is_subclass), __module__="sqlite3")
     stand_in = ABCMeta(base.__name__, (base,), members)
     return stand_in
+
+
+def starts_with(path: str, content: bytes) -> bool:
+    try:
+        with open(path, "rb") as file:
+            return file.read(len(content)) == content
+    except OSError:
+        return False
+
+
+def is_placeholder(path: str) -> bool:
+    """Return whether a path contains the text that stands in for a redirected database."""
+    return starts_with(path, PLACEHOLDER)
 
 
 def create_placeholder(path: str) -> bool:
@@ -183,9 +240,31 @@ def _warn_if_similar(path: str) -> None:
             )
 
 
-def _check_local_file(event: str, arguments: tuple[Any, ...]) -> None:
+def _audit(event: str, arguments: tuple[Any, ...]) -> None:
+    if event == "sqlite3.connect":
+        _check_local_file(_parse(arguments[0])[0])
+    elif event == "shutil.copyfile":
+        for name in arguments:
+            if not isinstance(name, int) and _url_of(os.fsdecode(name)):
+                raise _copy_error(os.fsdecode(name))
+    elif event == "shutil.make_archive":
+        directory = canonical(os.path.join(*(os.fsdecode(name or ".") for name in arguments[2:])))
+        for path in map(canonical, _urls.copy()):
+            if os.path.join(path, "").startswith(os.path.join(directory, "")):
+                raise _copy_error(path)
+
+
+def _copy_error(path: str) -> sqlite3.Error:
+    return sqlite3.NotSupportedError(
+        f"cannot copy from or to {path}, because it is redirected to raftsql and doesn't contain"
+        " the data; turn off the program's own backups, and use `raftsql backup` and"
+        " `raftsql restore`"
+    )
+
+
+def _check_local_file(path: str) -> None:
     """Reject a redirected path that SQLite is about to open, and report any other file."""
-    if event != "sqlite3.connect" or not (path := _parse(arguments[0])[0]):
+    if not path:
         return
     if _url_of(path):
         raise sqlite3.NotSupportedError(

@@ -31,6 +31,7 @@ def redirect_sqlite3(mapping: Mapping[PathT, str], /) -> None:
     environment variables.
 
     The first connection creates a placeholder file at the path, which SQLite refuses to open.
+    Copying it with `shutil` raises an error, and so does connecting after its deletion.
 
     This function doesn't connect. It issues a `RuntimeWarning` if a path already contains a SQLite
     database, because that file is ignored. It issues another when the process exits, if something
@@ -89,22 +90,9 @@ def _absolute_path(name: object) -> str:
     return os.path.join(os.getcwd(), path)  # abspath() would misread `link/..`.
 
 
-def _starts_with(path: str, content: bytes) -> bool:
-    try:
-        with open(path, "rb") as file:
-            return file.read(len(content)) == content
-    except OSError:
-        return False
-
-
 def _is_sqlite_file(path: str) -> bool:
     """Return whether a path contains a SQLite database."""
-    return _starts_with(path, _SQLITE_HEADER)
-
-
-def is_placeholder(path: str) -> bool:
-    """Return whether a path contains the text that stands in for a redirected database."""
-    return _starts_with(path, hook.PLACEHOLDER)
+    return hook.starts_with(path, _SQLITE_HEADER)
 
 
 def ignored_files(urls: Mapping[str, str]) -> Iterator[str]:

@@ -14,17 +14,26 @@ from typing import Any
 import pytest
 
 import raftsql
-from raftsql_driver.redirect.mapping import is_placeholder, validate
+from raftsql_driver.redirect.hook import MARKER_SUFFIX, is_placeholder
+from raftsql_driver.redirect.mapping import validate
 from tests.driver.fake import FakeServer
 from tests.support.ports import free_port
 
 URL = "raftsql://ada:secret@127.0.0.1:1/"
 
+FAILS = """
+def fails(function, *args, expected=sqlite3.NotSupportedError, **kwargs):
+    try:
+        function(*args, **kwargs)
+    except expected:
+        return True
+"""
+
 
 def run_program(directory: Path, url: str, code: str, *options: str) -> str:
     """Run `code` after redirecting app.db, and return its standard error."""
     start = f"import raftsql, sqlite3\nraftsql.redirect_sqlite3({{'app.db': {url!r}}})\n"
-    command = [sys.executable, *options, "-c", start + dedent(code)]
+    command = [sys.executable, *options, "-c", start + FAILS + dedent(code)]
     result = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr
     return result.stderr
@@ -224,3 +233,40 @@ def test_redirects_libraries(server: FakeServer, table: Any, tmp_path: Path) -> 
     """
     assert run_program(tmp_path, server.url, code) == ""
     assert server.query("SELECT b FROM t") == [("aiosqlite",), ("sqlalchemy",), ("django",)]
+
+
+@pytest.mark.e2e
+def test_rejects_copies_of_placeholder(server: FakeServer, table: Any, tmp_path: Path) -> None:
+    code = """
+        import os, shutil
+        sqlite3.connect("app.db").backup(sqlite3.connect("backup.db"))
+        assert sqlite3.connect("backup.db").execute("SELECT * FROM t").fetchall() == []
+        os.mkdir("other")
+        shutil.copy("backup.db", "other")
+        shutil.make_archive("other", "tar", "other")
+        assert fails(shutil.copy, "app.db", "copy.db")
+        assert fails(shutil.copy2, "backup.db", "app.db")
+        assert fails(shutil.copytree, ".", "other/all", ignore=lambda *_: ["other"])
+        assert fails(shutil.make_archive, "other/all", "tar")
+    """
+    run_program(tmp_path, server.url, code)
+    assert not (tmp_path / "copy.db").exists()
+    assert is_placeholder(str(tmp_path / "app.db"))
+
+
+@pytest.mark.e2e
+def test_refuses_old_data_after_deletion(server: FakeServer, table: Any, tmp_path: Path) -> None:
+    run_program(tmp_path, server.url, "import os; sqlite3.connect('app.db'); os.remove('app.db')")
+    code = f"""
+        import os
+        assert fails(sqlite3.connect, "app.db"), "the previous process has deleted the file"
+        os.remove("app.db{MARKER_SUFFIX}")
+        old = sqlite3.connect("app.db")
+        os.rename("app.db", "app.old")
+        assert fails(sqlite3.connect, "app.db") and fails(sqlite3.connect, "app.db")
+        old.execute("DROP TABLE t")
+        sqlite3.connect("app.db").execute("CREATE TABLE new(a)")
+        sqlite3.connect("app.db")
+    """
+    run_program(tmp_path, server.url, code)
+    assert sorted(os.listdir(tmp_path)) == ["app.db", "app.old"]
