@@ -209,18 +209,28 @@ class RedirectedCursor(blocking.Cursor[Any], _sqlite3.Cursor):
         return RedirectedCursor
 
     def execute(self, sql: str, parameters: Any = (), /) -> Self:
+        self._resume()
         self._check(sql)
         return super().execute(sql, _adapted(sql, parameters))
 
     def executemany(self, sql: str, rows: Iterable[Any], /) -> Self:
+        self._resume()
         self._check(sql)
         return super().executemany(sql, (_adapted(sql, row) for row in rows))
 
     def executescript(self, script: str, /) -> Self:
+        self._resume()
         if self._connection._target.is_read_only:
             for sql in statements.split(script):
                 self._check(sql)
         return super().executescript(script)
+
+    def _resume(self) -> None:
+        """Let the next statement run, even if the transaction is lost."""
+        transactions = self._connection._transactions
+        if transactions.is_lost:
+            self._check_open()
+            self._connection._run(transactions.replace_if_lost())
 
     def _check(self, sql: str) -> None:
         """Reject a write if the program has opened the database read-only."""

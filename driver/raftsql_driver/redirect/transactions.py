@@ -3,6 +3,11 @@
 Once a program sets sqlite3's `autocommit` attribute, no statement begins a transaction implicitly,
 and `isolation_level` has no effect. If the value is False, `commit()` and `rollback()` begin the
 next transaction. That costs nothing here, because BEGIN is sent with the first statement.
+
+SQLite never loses a transaction, so many programs never call `rollback()`. If the cluster has
+rolled a transaction back, the following statements run in a *replacement* transaction, which can't
+be committed. The program thus reaches its `commit()`, which rolls the replacement back and raises
+the error. No part of the interrupted job is applied, and the next job starts afresh.
 """
 
 from __future__ import annotations
@@ -14,6 +19,9 @@ from raftsql_driver import conninfo
 from raftsql_driver.conninfo import IsolationLevel
 from raftsql_driver.constants import LEGACY_TRANSACTION_CONTROL, SQLITE_BUSY
 from raftsql_driver.errors import Error, TimedOut, Unavailable, from_sqlite, sql_error
+from raftsql_driver.failover import retries
+from raftsql_driver.failover.retries import StatementResult
+from raftsql_driver.sql.statements import StatementTraits
 from raftsql_driver.steps import Steps
 from raftsql_driver.transactions.control import TransactionControl
 from raftsql_driver.transactions.remote import SERIALIZABLE
@@ -32,6 +40,8 @@ class RedirectedTransactions(TransactionControl):
     """The value that the program has given to `autocommit`, or None in the legacy mode."""
     _failed_commit: tuple[Error, Run | None] | None = None
     """The error of a commit that ended a lost transaction, and the request that preceded it."""
+    _loss: Error | None = None
+    """If the open transaction is a replacement, the error that ended the original one."""
 
     @property
     def sqlite3_autocommit(self) -> int:
@@ -93,7 +103,14 @@ class RedirectedTransactions(TransactionControl):
 
         A program that lowers the busy timeout wants to learn that the database is locked, instead
         of waiting until the cluster rolls back the lock's holder. It still waits for a leader.
+
+        BEGIN also ends a replacement, because the program has evidently given up the lost job.
         """
+        if self._loss is not None and self.current is not None:
+            error, has_written = _not_committed(self._loss), not self.current.reads_only
+            yield from self.rollback()
+            if has_written:
+                raise error
         seconds = self._state.busy_timeout or 0.0
         if begin is Begin.IMMEDIATE and seconds < DEFAULT_BUSY_SECONDS:
             soon = min(deadline, self._state.deadline(max(seconds, MIN_BUSY_SECONDS)))
@@ -109,6 +126,29 @@ class RedirectedTransactions(TransactionControl):
         if self.current is None:
             self._new_transaction(SERIALIZABLE.get(self._isolation_level, Begin.DEFERRED))
 
+    def replace_if_lost(self) -> Steps[None]:
+        """Replace a lost transaction, so that the next statement can run.
+
+        Savepoints can't be replaced. A RELEASE that was meant to commit would seem to succeed.
+        """
+        current = self.current
+        if current is None or current.lost is None or current.savepoints or current.is_block:
+            return
+        yield from current.rollback()
+        self._loss = self._loss or current.lost
+        self._new_transaction(Begin.IMMEDIATE)
+
+    def send(
+        self, run: Run, traits: StatementTraits, deadline: float, *texts: str, alone: bool
+    ) -> Steps[StatementResult]:
+        """Send a request. A replacement begins at its first write, so that reads hold no lock."""
+        current = self.current
+        if self._loss is None or current is None or current.open or not traits.reads:
+            return super().send(run, traits, deadline, *texts, alone=alone)
+        for sql in texts:
+            self._state.trace_statement(sql)
+        return retries.read(self._state.cluster.state, run, deadline)
+
     def commit(self, deadline: float) -> Steps[None]:
         """Commit. If the transaction was lost, end it, because the program may never roll back.
 
@@ -118,13 +158,24 @@ class RedirectedTransactions(TransactionControl):
         if self._failed_commit is not None and self._failed_commit[1] is self._state.latest:
             raise self._failed_commit[0].with_traceback(None)
         try:
+            if self._loss is not None:
+                raise _not_committed(self._loss)
             yield from super().commit(deadline)
         except Error as error:
-            if self.is_lost:
+            if self.is_lost or self._loss is not None:
                 yield from self.rollback()
                 self._failed_commit = error, self._state.latest
             raise
 
     def rollback(self) -> Steps[None]:
-        self._failed_commit = None
+        self._failed_commit = self._loss = None
         return super().rollback()
+
+
+def _not_committed(loss: Error) -> Error:
+    error = type(loss)(
+        f"an earlier statement of the transaction has failed ({loss}), so all its changes were"
+        " rolled back, including those after the failure"
+    )
+    error.__cause__ = loss
+    return error

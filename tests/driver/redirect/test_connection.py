@@ -237,19 +237,63 @@ def test_explicit_autocommit_follows_rules_of_sqlite3(server: FakeServer, table:
 
 
 @pytest.mark.parametrize("options", [{}, {"autocommit": False}])
-def test_failed_commit_ends_lost_transaction(server: FakeServer, table: Any, options: Any) -> None:
+@pytest.mark.parametrize(
+    "later", [[], ["SELECT 1", "INSERT INTO t(a) VALUES (2)"], ["DROP TABLE t"]]
+)
+def test_failed_commit_ends_lost_transaction(
+    server: FakeServer, table: Any, options: Any, later: list[str]
+) -> None:
     with closing(redirected.connect(redirected.Target(server.url), "", **options)) as connection:
         connection.execute("INSERT INTO t(a) VALUES (1)")
         server.faults.break_before = 1
-        for _ in range(2):
-            with pytest.raises(raftsql.TransactionLost):
-                connection.execute("INSERT INTO t(a) VALUES (2)")
+        with pytest.raises(raftsql.TransactionLost):
+            connection.execute("INSERT INTO t(a) VALUES (2)")
+        for sql in later:
+            connection.execute(sql)
         for _ in range(2):  # A program that repeats the commit must not see it succeed.
             with pytest.raises(raftsql.TransactionLost):
                 connection.commit()
         connection.execute("INSERT INTO t(a) VALUES (3)")
         connection.commit()
     assert server.query("SELECT a FROM t") == [(3,)]
+
+
+@pytest.fixture
+def program(server: FakeServer, table: Any) -> Iterator[Any]:
+    """A redirected connection in autocommit mode, to a database with the table `t`."""
+    target = redirected.Target(server.url)
+    with closing(redirected.connect(target, "app.db", isolation_level=None)) as connection:
+        yield connection
+
+
+def lose_transaction(server: FakeServer, connection: Any, begin: str = "BEGIN") -> None:
+    connection.execute(begin)
+    connection.execute("INSERT INTO t(a) VALUES (1)")
+    server.faults.break_before = 1
+    with pytest.raises(raftsql.TransactionLost):
+        connection.execute("INSERT INTO t(a) VALUES (2)")
+
+
+def test_reads_after_lost_transaction_hold_no_lock(server: FakeServer, program: Any) -> None:
+    lose_transaction(server, program)
+    assert program.execute("SELECT a FROM t").fetchall() == []
+    assert server.database.writer is None
+
+
+def test_begin_ends_lost_transaction(server: FakeServer, program: Any) -> None:
+    lose_transaction(server, program)
+    lose_transaction(server, program)
+    program.execute("INSERT INTO t(a) VALUES (3)")
+    with pytest.raises(raftsql.TransactionLost):  # The program must learn that this row is lost.
+        program.execute("BEGIN")
+    program.executescript("BEGIN; INSERT INTO t(a) VALUES (4); COMMIT")
+    assert server.query("SELECT a FROM t") == [(4,)]
+
+
+def test_lost_transaction_with_savepoint_stays_failed(server: FakeServer, program: Any) -> None:
+    lose_transaction(server, program, "SAVEPOINT job")
+    with pytest.raises(raftsql.TransactionLost):
+        program.execute("SAVEPOINT job")
 
 
 @pytest.mark.e2e
