@@ -439,7 +439,7 @@ _ON: Final = "1 ON YES TRUE"
 
 NO_OP_PRAGMAS: Final = {
     "ANALYSIS_LIMIT": NoOpPragma("", 0),
-    "AUTOMATIC_INDEX": NoOpPragma(_ON),
+    "AUTOMATIC_INDEX": NoOpPragma(f"{_ON} {_OFF}"),
     "AUTO_VACUUM": NoOpPragma("0 1 2 NONE FULL INCREMENTAL"),
     "CACHE_SIZE": NoOpPragma(""),
     "CACHE_SPILL": NoOpPragma(f"{_ON} {_OFF}"),
@@ -451,22 +451,26 @@ NO_OP_PRAGMAS: Final = {
     "FULLFSYNC": NoOpPragma(f"{_ON} {_OFF}"),
     "FULL_COLUMN_NAMES": NoOpPragma(_OFF),
     "IGNORE_CHECK_CONSTRAINTS": NoOpPragma(_OFF),
-    "JOURNAL_MODE": NoOpPragma("WAL", "wal"),
+    "JOURNAL_MODE": NoOpPragma("DELETE TRUNCATE PERSIST MEMORY OFF WAL", "wal"),
     "JOURNAL_SIZE_LIMIT": NoOpPragma("", -1),
     "LOCKING_MODE": NoOpPragma("NORMAL", "normal"),
     "MMAP_SIZE": NoOpPragma("", 0),
     "PAGE_SIZE": NoOpPragma(""),
     "READ_UNCOMMITTED": NoOpPragma(f"{_ON} {_OFF}"),
     "REVERSE_UNORDERED_SELECTS": NoOpPragma(_OFF),
+    "SECURE_DELETE": NoOpPragma(_OFF, 0),
     "SHORT_COLUMN_NAMES": NoOpPragma(_ON),
     "SYNCHRONOUS": NoOpPragma("0 1 2 3 OFF NORMAL FULL EXTRA"),
     "TEMP_STORE": NoOpPragma("0 1 2 DEFAULT FILE MEMORY"),
     "THREADS": NoOpPragma("", 0),
+    "TRUSTED_SCHEMA": NoOpPragma(f"{_ON} {_OFF}"),
     "WAL_AUTOCHECKPOINT": NoOpPragma("", 0),
 }
 """PRAGMAs that applications commonly set after connecting. The listed values are accepted and
 ignored, because they match the node's behavior or only tune performance and storage. Any other
-value is rejected. SQLite also ignores `page_size` and `auto_vacuum` for an existing file."""
+value is rejected. SQLite also ignores `page_size` and `auto_vacuum` for an existing file, and
+answers `journal_mode` with the mode that stays in effect. `trusted_schema` protects an
+application's own functions, which a node never calls."""
 
 
 def no_op_pragma(name: str, value: str) -> NoOpPragma | None:

@@ -204,7 +204,7 @@ REJECTED = [
     Case("rejected", "VACUUM INTO 'copy'"),
     Case("rejected", "SELECT load_extension('x')"),
     Case("rejected", "CREATE VIRTUAL TABLE x USING dbstat"),
-    Case("rejected", "PRAGMA journal_mode = DELETE"),
+    Case("rejected", "PRAGMA locking_mode = EXCLUSIVE"),
     Case("rejected", "PRAGMA writable_schema = ON"),
     Case("rejected", "PRAGMA reverse_unordered_selects = ON"),
     Case("rejected", "INSERT INTO log(k) SELECT rootpage FROM sqlite_schema"),

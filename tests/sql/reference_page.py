@@ -139,8 +139,10 @@ PRAGMAS = """\
 The remaining PRAGMAs work as follows:
 
 - Without a value, a PRAGMA returns the setting of the node that runs it.
-- Many are accepted and ignored if the value matches the node's behavior, such as `journal_mode = WAL`, or only tunes
-  performance or storage, such as `cache_size`, `page_size` and `auto_vacuum`.
+- Many are accepted and ignored if the value matches the node's behavior, such as `encoding = 'UTF-8'`, or only tunes
+  performance or storage, such as `cache_size`, `page_size` and `auto_vacuum`. `journal_mode` accepts every mode, and
+  answers `wal`.
+- A [redirected connection](../guides/redirect.md#how-a-redirected-connection-behaves) implements `query_only`.
 - `wal_checkpoint`, `incremental_vacuum`, `shrink_memory` and `optimize` succeed and do nothing, because each node
   maintains its own file. `VACUUM` and `ANALYZE` do take effect, and are replicated.
 - In the Python driver, `PRAGMA busy_timeout = …` sets the connection's timeout.

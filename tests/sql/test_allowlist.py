@@ -64,6 +64,18 @@ def test_ignored_pragma_returns_same_columns_as_sqlite(text: str) -> None:
     assert list(info.setting.row) == columns
 
 
+@pytest.mark.parametrize("mode", ["DELETE", "truncate", "PERSIST", "MEMORY", "OFF", "WAL"])
+def test_journal_mode_answers_with_mode_in_effect(mode: str) -> None:
+    setting = statement_info(f"PRAGMA journal_mode = {mode}").setting
+    assert isinstance(setting, FixedSetting)
+    assert setting.row == {"journal_mode": "wal"}
+
+
+@pytest.mark.parametrize("name", ["automatic_index", "secure_delete", "trusted_schema"])
+def test_accepts_turning_off_harmless_setting(name: str) -> None:
+    assert isinstance(statement_info(f"PRAGMA {name} = OFF").setting, FixedSetting)
+
+
 @pytest.mark.parametrize(
     "text", ["auto_vacuum = 1", "auto_vacuum = incremental", "page_size = 8192", "fullfsync = on"]
 )
@@ -74,7 +86,7 @@ def test_ignores_pragma_that_only_tunes_storage(text: str) -> None:
 @pytest.mark.parametrize(
     "text",
     [
-        "journal_mode = delete",
+        "secure_delete = on",
         "reverse_unordered_selects = on",
         "query_only = on",
         "encoding = 'UTF-16'",

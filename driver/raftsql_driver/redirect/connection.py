@@ -17,12 +17,14 @@ from __future__ import annotations
 
 import _sqlite3
 import functools
+import re
 import sqlite3
 import time
 from collections.abc import Iterable, Mapping
 from contextlib import closing
 from typing import Any, Final, NamedTuple, Self
 
+from raftsql_common import tokens
 from raftsql_driver.connection import blocking
 from raftsql_driver.constants import LEGACY_TRANSACTION_CONTROL
 from raftsql_driver.errors import InvalidType, InvalidValue, NotSupportedError, from_sqlite
@@ -43,6 +45,11 @@ _POSITIONAL: Final = (
 _ANY_TABLE: Final = (
     "SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name NOT GLOB 'sqlite_*' LIMIT 1"
 )
+
+_MAY_TRANSLATE: Final = re.compile("query_only|data_version", re.IGNORECASE).search
+"""A quick test whose result is false if `RedirectedCursor._translate` would change nothing."""
+
+_LOCKING_MODES: Final = ("IMMEDIATE", "EXCLUSIVE")
 
 _CONFIG_PRAGMAS: Final = {1002: "foreign_keys", 1012: "legacy_alter_table"}
 """The `SQLITE_DBCONFIG_*` options that are equivalent to a PRAGMA. They are numbers here, because
@@ -118,6 +125,7 @@ class RedirectedConnection(blocking.Connection[Any], _sqlite3.Connection):
     _target: Target
     _transactions: RedirectedTransactions
     _transactions_type = RedirectedTransactions
+    _is_query_only = False
 
     def __init__(self, database: object, *args: Any, **kwargs: Any) -> None:
         options = _by_name(args, kwargs)
@@ -210,8 +218,7 @@ class RedirectedCursor(blocking.Cursor[Any], _sqlite3.Cursor):
 
     def execute(self, sql: str, parameters: Any = (), /) -> Self:
         self._resume()
-        self._check(sql)
-        return super().execute(sql, _adapted(sql, parameters))
+        return super().execute(self._translate(sql), _adapted(sql, parameters))
 
     def executemany(self, sql: str, rows: Iterable[Any], /) -> Self:
         self._resume()
@@ -220,9 +227,10 @@ class RedirectedCursor(blocking.Cursor[Any], _sqlite3.Cursor):
 
     def executescript(self, script: str, /) -> Self:
         self._resume()
-        if self._connection._target.is_read_only:
-            for sql in statements.split(script):
-                self._check(sql)
+        connection = self._connection
+        is_read_only = connection._target.is_read_only or connection._is_query_only
+        if isinstance(script, str) and (is_read_only or _MAY_TRANSLATE(script)):
+            script = "\n".join(map(self._translate, statements.split(script)))
         return super().executescript(script)
 
     def _resume(self) -> None:
@@ -232,11 +240,39 @@ class RedirectedCursor(blocking.Cursor[Any], _sqlite3.Cursor):
             self._check_open()
             self._connection._run(transactions.replace_if_lost())
 
+    def _translate(self, sql: str) -> str:
+        """Check a statement, and return the SQL that gives the result that SQLite would give."""
+        self._check(sql)
+        if not (isinstance(sql, str) and _MAY_TRANSLATE(sql)):
+            return sql
+        self._check_open()
+        if statements.statement_traits(sql).keyword == "PRAGMA":
+            return self._translate_pragma(sql)
+        return sql
+
+    def _translate_pragma(self, sql: str) -> str:
+        (statement,) = tokens.statements(tokens.iter_tokens(sql))
+        index, value = tokens.parse_pragma(statement)
+        name = statement[index].key.lower() if tokens.is_name(statement, index) else ""
+        if name == "data_version":
+            raise NotSupportedError(
+                "PRAGMA data_version is not supported, because a cluster doesn't track which"
+                " connection has committed; use Connection.watch() to learn about changes"
+            )
+        if name != "query_only":
+            return sql
+        if value is None:
+            return f"SELECT {self._connection._is_query_only:d} AS query_only;"
+        self._connection._is_query_only = statements.pragma_boolean(value.lower())
+        return ""
+
     def _check(self, sql: str) -> None:
-        """Reject a write if the program has opened the database read-only."""
-        if self._connection._target.is_read_only:
+        """Reject a write if the program has opened the database read-only, or set `query_only`."""
+        is_query_only = self._connection._is_query_only
+        if (is_query_only or self._connection._target.is_read_only) and isinstance(sql, str):
             traits = statements.statement_traits(sql)
-            if traits.is_passthrough and not traits.reads:
+            locks = traits.keyword == "BEGIN" and traits.argument.upper() in _LOCKING_MODES
+            if (traits.is_passthrough and not traits.reads) or (is_query_only and locks):
                 raise from_sqlite(sqlite3.SQLITE_READONLY, "attempt to write a readonly database")
 
 

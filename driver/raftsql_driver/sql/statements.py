@@ -246,17 +246,18 @@ def pragma_timeout(value: str) -> float:
     return int(number[1]) / 1000 if number else 0.0
 
 
-def with_setting(settings: int, name: str, value: str) -> int:
-    """Return `settings` updated by `PRAGMA name = value`.
+def pragma_boolean(value: str) -> bool:
+    """Parse a PRAGMA's lowercase value. As in SQLite, 0 and unrecognized words are false."""
+    number = _NUMBER.match(value)
+    return int(number[1]) != 0 if number else value in _ON
 
-    As in SQLite, a value of 0 or an unrecognized word turns the setting off.
-    """
+
+def with_setting(settings: int, name: str, value: str) -> int:
+    """Return `settings` updated by `PRAGMA name = value`."""
     bits = int(SETTINGS[name])
     if bits == Settings.FOREIGN_KEYS:
         bits |= Settings.EXPLICIT_FOREIGN_KEYS.value
-    number = _NUMBER.match(value)
-    is_on = int(number[1]) != 0 if number else value in _ON
-    return settings | bits if is_on else settings & ~bits
+    return settings | bits if pragma_boolean(value) else settings & ~bits
 
 
 def split(script: str) -> list[str]:

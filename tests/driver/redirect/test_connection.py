@@ -152,6 +152,26 @@ def test_read_only_connection_rejects_writes(server: FakeServer, table: Any) -> 
         assert connection.execute("SELECT * FROM t").fetchall() == []
 
 
+def test_query_only_rejects_writes_until_turned_off(connect: Connect) -> None:
+    connection = connect(isolation_level=None)
+    connection.executescript("CREATE TABLE t(a); PRAGMA query_only = ON")
+    assert connection.execute("pragma QUERY_ONLY;").fetchall() == [(1,)]
+    for sql in ("INSERT INTO t VALUES (1)", "DROP TABLE t", "BEGIN IMMEDIATE"):
+        for run in (connection.execute, connection.executescript):
+            with pytest.raises(sqlite3.OperationalError) as caught:
+                run(sql)
+            assert caught.value.sqlite_errorcode == sqlite3.SQLITE_READONLY
+    assert connection.execute("SELECT * FROM t").fetchall() == []
+    assert connection.execute("PRAGMA query_only(0)").fetchall() == []
+    connection.execute("INSERT INTO t VALUES ('query_only')")
+    assert connection.execute("PRAGMA query_only").fetchall() == [(0,)]
+
+
+def test_data_version_is_rejected(program: Any) -> None:
+    with pytest.raises(sqlite3.NotSupportedError):
+        program.execute("PRAGMA main.data_version")
+
+
 def test_setconfig_applies_ignores_or_rejects_an_option(server: FakeServer) -> None:
     foreign_keys, triggers, double_quotes = 1002, 1003, 1013
     with closing(redirected.connect(redirected.Target(server.url), "app.db")) as connection:
