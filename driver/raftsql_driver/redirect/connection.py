@@ -28,6 +28,7 @@ from raftsql_common import tokens
 from raftsql_driver.connection import blocking
 from raftsql_driver.constants import LEGACY_TRANSACTION_CONTROL
 from raftsql_driver.errors import InvalidType, InvalidValue, NotSupportedError, from_sqlite
+from raftsql_driver.redirect.schema_table import without_system_tables
 from raftsql_driver.redirect.transactions import DEFAULT_BUSY_SECONDS, RedirectedTransactions
 from raftsql_driver.sql import statements
 
@@ -46,7 +47,7 @@ _ANY_TABLE: Final = (
     "SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name NOT GLOB 'sqlite_*' LIMIT 1"
 )
 
-_MAY_TRANSLATE: Final = re.compile("query_only|data_version", re.IGNORECASE).search
+_MAY_TRANSLATE: Final = re.compile("query_only|data_version|sqlite_(master|schema)", re.I).search
 """A quick test whose result is false if `RedirectedCursor._translate` would change nothing."""
 
 _LOCKING_MODES: Final = ("IMMEDIATE", "EXCLUSIVE")
@@ -246,9 +247,10 @@ class RedirectedCursor(blocking.Cursor[Any], _sqlite3.Cursor):
         if not (isinstance(sql, str) and _MAY_TRANSLATE(sql)):
             return sql
         self._check_open()
-        if statements.statement_traits(sql).keyword == "PRAGMA":
+        traits = statements.statement_traits(sql)
+        if traits.keyword == "PRAGMA":
             return self._translate_pragma(sql)
-        return sql
+        return without_system_tables(sql) if traits.reads else sql
 
     def _translate_pragma(self, sql: str) -> str:
         (statement,) = tokens.statements(tokens.iter_tokens(sql))

@@ -18,7 +18,7 @@ import raftsql
 from raftsql_common.sqlite_config import DB_CONFIG
 from raftsql_driver.redirect import connection as redirected
 from tests.driver.fake import FakeServer
-from tests.support.nodes import Nodes
+from tests.support.nodes import Cluster, Nodes
 
 Connect = Callable[..., Any]
 
@@ -332,3 +332,27 @@ def test_short_busy_timeout_reports_locked_database(nodes: Nodes) -> None:
         holder.commit()
         waiter.execute("PRAGMA busy_timeout = 5000")
         waiter.execute("BEGIN IMMEDIATE")
+
+
+SCHEMA_QUERIES = [
+    "SELECT count(*) FROM sqlite_master",
+    "SELECT m.name FROM main.sqlite_schema AS m JOIN [sqlite_master] USING (name) ORDER BY 1",
+    "SELECT name FROM sqlite_master ORDER BY rowid;",
+    "/* first */ WITH RECURSIVE n(i) AS (SELECT count(*) FROM sqlite_master) SELECT * FROM n",
+    "WITH n AS (SELECT * FROM SQLITE_MASTER) SELECT type, name, 'main.sqlite_master' FROM n",
+    "SELECT * FROM sqlite_master WHERE type = 'view' ORDER BY rowid",
+]
+
+
+@pytest.mark.e2e
+def test_schema_table_omits_system_tables(cluster: Cluster) -> None:
+    target = redirected.Target(cluster.bootstrap().url)
+    with (
+        closing(redirected.connect(target, "app.db")) as ours,
+        closing(sqlite3.connect(":memory:")) as theirs,
+    ):
+        for script in ("", "CREATE TABLE t(a UNIQUE); CREATE VIEW a AS SELECT 1"):
+            ours.executescript(script)
+            theirs.executescript(script)
+            for sql in SCHEMA_QUERIES:
+                assert ours.execute(sql).fetchall() == theirs.execute(sql).fetchall(), sql
