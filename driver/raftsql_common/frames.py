@@ -216,6 +216,9 @@ class Timeouts(_Strict, frozen=True):
     statement_ms: Number = 0
     transaction_ms: Number = 0
     idle_ms: Number = 0
+    uncontended_ms: Number = 0
+    """How long a cursor, or a transaction that blocks no writer, may be idle. This value can only
+    extend the node's own limits."""
 
 
 TIMEOUT_PRAGMAS: Final = {

@@ -18,6 +18,9 @@ from raftsql_driver.errors import ProgrammingError
 MIGRATION_MS: Final = 3_600_000
 """The value in milliseconds to which Django and Alembic migrations increase the timeouts."""
 
+REDIRECT_UNCONTENDED_MS: Final = 3_600_000
+"""How long a redirected program may pause without blocking a writer, in milliseconds."""
+
 _MAX_DIGITS: Final = 12
 
 
@@ -40,6 +43,15 @@ def after_pragma(current: Timeouts | None, name: str, value: str) -> Timeouts | 
         )
     changed = structs.replace(current or Timeouts(), **{TIMEOUT_PRAGMAS[name]: int(value)})
     return None if changed == Timeouts() else changed
+
+
+def for_redirect(current: Timeouts | None) -> Timeouts:
+    """Return the timeouts for a program that was written for SQLite, which has none.
+
+    A node still releases everything when the program's connection closes or stops responding to
+    TCP keepalives, and the ordinary timeouts apply as soon as another writer waits.
+    """
+    return structs.replace(current or Timeouts(), uncontended_ms=REDIRECT_UNCONTENDED_MS)
 
 
 def for_migration(current: Timeouts | None) -> Timeouts:

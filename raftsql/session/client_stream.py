@@ -316,6 +316,8 @@ class ClientStream:
         size = REQUEST_BYTES + 2 * len(run.body) + VALUE_BYTES * admitted.values
         has_begun = run.transaction != 0 and run.transaction in self.transactions
         self.requests.admit(self._quota_of(run), size, has_begun=has_begun)
+        if run.timeouts is not None:
+            self.requests.cursor_idle_ms = self.identity.timeouts(run).uncontended_ms
         if run.transaction:
             self.transactions.run(run, admitted)
         else:
@@ -323,6 +325,7 @@ class ClientStream:
 
     def _fetch(self, fetch: frames.Fetch) -> None:
         self.transactions.touch(fetch.transaction)
+        self.requests.cursor_idle_ms = self.cursors.idle_ms(fetch.cursor)
         requests, cursor = self.requests, self.cursors.pop(fetch.cursor)
         if isinstance(cursor, RemoteCursor) and cursor.upstream.is_alive:
             requests.track(fetch.id, None, Kind.FORWARDED)

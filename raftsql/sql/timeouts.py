@@ -47,6 +47,7 @@ class TimeoutPolicy(NamedTuple):
             allowed(requested.statement_ms, self.defaults.statement_ms),
             allowed(requested.transaction_ms, self.defaults.transaction_ms),
             allowed(requested.idle_ms, self.defaults.idle_ms),
+            allowed(requested.uncontended_ms, self.defaults.uncontended_ms),
         )
 
 

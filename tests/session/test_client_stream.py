@@ -807,6 +807,34 @@ def test_raising_a_timeout_requires_schema_permission(
     assert result.rows == [[expected_ms]]
 
 
+PATIENT = frames.Timeouts(uncontended_ms=600_000)
+
+
+@pytest.mark.parametrize("user", [ANN, REA], ids=["writer", "reader"])
+def test_writer_can_extend_idle_timeout_of_cursor(harness: StreamHarness, user: User) -> None:
+    client = logged_in(user, harness.stage)
+    page = client.request(client.run(f"{NUMBERS} SELECT i FROM n", timeouts=PATIENT))
+    for _ in range(2 if user is ANN else 1):
+        harness.stage.advance(cursors.MAX_CURSOR_IDLE_MS + 1)
+        client.stream.cursors.expire(harness.stage.now)
+        page = client.request(Fetch(client.next_id(), page.cursor))
+        assert isinstance(page, frames.Page) == (user is ANN)
+
+
+@pytest.mark.parametrize("is_contended", [False, True])
+def test_extended_idle_timeout_applies_only_while_no_writer_waits(
+    harness: StreamHarness, is_contended: bool
+) -> None:
+    insert = "INSERT INTO t (y) VALUES (1)"
+    harness.execute(insert, transaction=1, begin=Begin.IMMEDIATE, timeouts=PATIENT)
+    harness.stage.advance(65_000)
+    if is_contended:
+        waiting = harness.stage.write(insert)
+        harness.stage.advance(DEFAULT_TIMEOUTS.idle_ms + 1)
+        assert waiting.done.changes == 1
+    assert isinstance(harness.execute("COMMIT", transaction=1), Done) != is_contended
+
+
 @pytest.mark.parametrize(
     ("timeouts", "survives"),
     [

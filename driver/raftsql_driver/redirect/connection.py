@@ -25,6 +25,7 @@ from contextlib import closing
 from typing import Any, Final, NamedTuple, Self
 
 from raftsql_common import tokens
+from raftsql_driver import timeouts
 from raftsql_driver.connection import blocking
 from raftsql_driver.constants import LEGACY_TRANSACTION_CONTROL
 from raftsql_driver.errors import InvalidType, InvalidValue, NotSupportedError, from_sqlite
@@ -142,6 +143,7 @@ class RedirectedConnection(blocking.Connection[Any], _sqlite3.Connection):
         self._state.busy_timeout = busy_timeout
         self._state.set_busy_timeout(busy_timeout)
         self._state.keeps_partial_work = True
+        self._state.timeouts = timeouts.for_redirect(self._state.timeouts)
         if time.timezone or time.altzone:
             self._state.features.use_time_zone()
         self._state.settings = statements.with_setting(self._state.settings, "foreign_keys", "off")

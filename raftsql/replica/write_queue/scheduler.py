@@ -175,7 +175,7 @@ class TransactionScheduler:
             for transaction in self.transactions
             if transaction.state in (State.READING, State.UNLOCKED) and transaction.has_responded
         ]:
-            limit_ms = max(reading.timeouts.idle_ms, UNCONTENDED_IDLE_MS)
+            limit_ms = _uncontended_idle_ms(reading)
             if reading.is_idle_unlocked(now_ms, limit_ms):
                 _time_out(reading, "idle_transaction_timeout", limit_ms, "the client was idle")
             elif now_ms - reading.began_ms > MAX_READ_VIEW_AGE_MS:
@@ -199,7 +199,7 @@ class TransactionScheduler:
             self.timed_out += 1
             problem = "the client was idle while other writers waited"
             _time_out(transaction, "idle_transaction_timeout", timeouts.idle_ms, problem)
-        elif idle_ms > (limit_ms := max(timeouts.idle_ms, UNCONTENDED_IDLE_MS)):
+        elif idle_ms > (limit_ms := _uncontended_idle_ms(transaction)):
             _time_out(transaction, "idle_transaction_timeout", limit_ms, "the client was idle")
 
     def reset(self, reason: str) -> None:
@@ -207,6 +207,11 @@ class TransactionScheduler:
         for transaction in list(self.transactions):
             transaction.abort(reason)
         self._commits.discard()
+
+
+def _uncontended_idle_ms(transaction: ClientTransaction) -> int:
+    timeouts = transaction.timeouts
+    return max(timeouts.idle_ms, timeouts.uncontended_ms, UNCONTENDED_IDLE_MS)
 
 
 def _time_out(transaction: ClientTransaction, name: str, timeout_ms: int, problem: str) -> None:

@@ -15,6 +15,7 @@ import apsw
 import pytest
 
 import raftsql
+from raftsql_common.frames import Timeouts
 from raftsql_common.sqlite_config import DB_CONFIG
 from raftsql_driver.redirect import connection as redirected
 from tests.driver.fake import FakeServer
@@ -165,6 +166,11 @@ def test_query_only_rejects_writes_until_turned_off(connect: Connect) -> None:
     assert connection.execute("PRAGMA query_only(0)").fetchall() == []
     connection.execute("INSERT INTO t VALUES ('query_only')")
     assert connection.execute("PRAGMA query_only").fetchall() == [(0,)]
+
+
+def test_extends_only_the_timeout_that_blocks_no_one(server: FakeServer, program: Any) -> None:
+    program.execute("SELECT 1")
+    assert server.frames[-1].timeouts == Timeouts(uncontended_ms=3_600_000)
 
 
 def test_data_version_is_rejected(program: Any) -> None:
