@@ -20,7 +20,7 @@ import functools
 import re
 import sqlite3
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing
 from typing import Any, Final, NamedTuple, Self
 
@@ -84,16 +84,28 @@ class Target(NamedTuple):
 
     url: str
     is_read_only: bool = False
+    touch: Callable[[], None] = lambda: None
+    """The function that updates the file's modification time."""
 
 
 def connect(target: Target, database: object, /, *args: Any, **kwargs: Any) -> RedirectedConnection:
     """Connect to `target`. The other arguments are those of `sqlite3.connect`."""
     factory = _by_name(args, kwargs).get("factory", _sqlite3.Connection)
+    connection = allocate(target, factory)
+    type(connection).__init__(connection, database, *args, **kwargs)
+    return connection
+
+
+def allocate(target: Target, factory: Any) -> RedirectedConnection:
+    """Return an uninitialized connection to `target` that is an instance of the class `factory`."""
     kind = _combined(factory, _sqlite3.Connection, RedirectedConnection)
     connection: RedirectedConnection = kind.__new__(kind)
     connection._target = target  # A subclass's constructor wouldn't pass it on.
-    kind.__init__(connection, database, *args, **kwargs)
     return connection
+
+
+def missing_file_error() -> sqlite3.Error:
+    return from_sqlite(sqlite3.SQLITE_CANTOPEN, "unable to open database file")
 
 
 def has_tables(url: str) -> bool:
@@ -128,6 +140,8 @@ class RedirectedConnection(blocking.Connection[Any], _sqlite3.Connection):
     _transactions: RedirectedTransactions
     _transactions_type = RedirectedTransactions
     _is_query_only = False
+    _has_written = False
+    """Whether a write has run since the placeholder was last touched."""
 
     def __init__(self, database: object, *args: Any, **kwargs: Any) -> None:
         options = _by_name(args, kwargs)
@@ -162,15 +176,24 @@ class RedirectedConnection(blocking.Connection[Any], _sqlite3.Connection):
 
     def commit(self) -> None:
         self._run(self._transactions.end(commits=True))
+        self._touch_placeholder()
 
     def rollback(self) -> None:
         self._run(self._transactions.end(commits=False))
 
     def __exit__(self, kind: object, error: object, trace: object) -> None:
         self._run(self._transactions.end_with_block(failed=error is not None))
+        self._touch_placeholder()
+
+    def _touch_placeholder(self) -> None:
+        """Update the file's modification time after a commit, for programs that watch the file."""
+        current = self._transactions.current
+        if self._has_written and (current is None or not current.open):
+            self._has_written = False
+            self._target.touch()
 
     def cursor(self, factory: Any = _sqlite3.Cursor) -> Any:
-        return super().cursor(self._cursor_class(factory))
+        return super().cursor(self._cursor_class(factory) if isinstance(factory, type) else factory)
 
     def getconfig(self, op: int, /) -> bool:
         if op in _CONFIG_PRAGMAS:
@@ -221,12 +244,14 @@ class RedirectedCursor(blocking.Cursor[Any], _sqlite3.Cursor):
 
     def execute(self, sql: str, parameters: Any = (), /) -> Self:
         self._resume()
-        return super().execute(self._translate(sql), _adapted(sql, parameters))
+        super().execute(self._translate(sql), _adapted(sql, parameters))
+        return self._finish(writes=_is_write(sql))
 
     def executemany(self, sql: str, rows: Iterable[Any], /) -> Self:
         self._resume()
         self._check(sql)
-        return super().executemany(sql, (_adapted(sql, row) for row in rows))
+        super().executemany(sql, (_adapted(sql, row) for row in rows))
+        return self._finish(writes=True)
 
     def executescript(self, script: str, /) -> Self:
         self._resume()
@@ -234,7 +259,13 @@ class RedirectedCursor(blocking.Cursor[Any], _sqlite3.Cursor):
         is_read_only = connection._target.is_read_only or connection._is_query_only
         if isinstance(script, str) and (is_read_only or _MAY_TRANSLATE(script)):
             script = "\n".join(map(self._translate, statements.split(script)))
-        return super().executescript(script)
+        super().executescript(script)
+        return self._finish(writes=not is_read_only)
+
+    def _finish(self, *, writes: bool) -> Self:
+        self._connection._has_written |= writes
+        self._connection._touch_placeholder()
+        return self
 
     def _resume(self) -> None:
         """Let the next statement run, even if the transaction is lost."""
@@ -276,8 +307,13 @@ class RedirectedCursor(blocking.Cursor[Any], _sqlite3.Cursor):
         if (is_query_only or self._connection._target.is_read_only) and isinstance(sql, str):
             traits = statements.statement_traits(sql)
             locks = traits.keyword == "BEGIN" and traits.argument.upper() in _LOCKING_MODES
-            if (traits.is_passthrough and not traits.reads) or (is_query_only and locks):
+            if _is_write(sql) or (is_query_only and locks):
                 raise from_sqlite(sqlite3.SQLITE_READONLY, "attempt to write a readonly database")
+
+
+def _is_write(sql: str) -> bool:
+    traits = statements.statement_traits(sql)
+    return traits.is_passthrough and not traits.reads
 
 
 def _adapted(sql: str, parameters: Any) -> Any:

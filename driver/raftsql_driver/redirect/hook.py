@@ -24,6 +24,7 @@ import json
 import os
 import sqlite3
 import sys
+import threading
 import warnings
 from abc import ABCMeta
 from contextlib import suppress
@@ -58,6 +59,10 @@ _reported: Final[set[str]] = set()
 
 _placeholders: Final[set[str]] = set()
 """The paths at which this process has seen a placeholder, and has recorded no deletion since."""
+
+_opening: Final = threading.local()
+"""While a program's factory function runs, `pending` holds the name of the database, and the
+function that creates a redirected connection of a given class."""
 
 _urls: Final[dict[str, str]] = {}
 """The cluster URL for each absolute path."""
@@ -101,7 +106,19 @@ def _redirecting(original: Any) -> Any:
             _placeholders.discard(path)
             with suppress(OSError):
                 os.remove(path + MARKER_SUFFIX)
-        opened = connection.connect(connection.Target(url, is_read_only), database, *args, **kwargs)
+        must_exist = query.get("mode") in ("ro", "rw")
+        if must_exist and not os.path.exists(path) and not connection.has_tables(url):
+            raise connection.missing_file_error()
+        target = connection.Target(url, is_read_only, functools.partial(_touch, path))
+        factory = kwargs.get("factory", args[4] if len(args) > 4 else sqlite3.Connection)
+        if isinstance(factory, type):
+            opened = connection.connect(target, database, *args, **kwargs)
+        else:
+            _opening.pending = database, functools.partial(connection.allocate, target)
+            try:
+                opened = factory(database, *args, **kwargs)
+            finally:
+                _opening.pending = None
         if not is_read_only and create_placeholder(path):
             _report(CREATED_PLACEHOLDER, path)
         if is_placeholder(path):
@@ -109,6 +126,12 @@ def _redirecting(original: Any) -> Any:
         return opened
 
     return connect
+
+
+def _touch(path: str) -> None:
+    if path in _placeholders:  # An old database at the path must stay unchanged.
+        with suppress(OSError):
+            os.utime(path)
 
 
 def _was_deleted(path: str) -> bool:
@@ -153,6 +176,10 @@ def _forwarding(base: Any) -> Any:
     def create(cls: Any, /, *args: Any, **kwargs: Any) -> Any:
         if args and base.__name__ == "Cursor" and hasattr(type(args[0]), "_cursor_class"):
             cls = args[0]._cursor_class(cls)
+        elif base.__name__ == "Connection" and (pending := getattr(_opening, "pending", None)):
+            database, allocate = pending
+            if database in (*args, *kwargs.values()):
+                return allocate(cls)
         return base.__new__(cls)
 
     def is_subclass(cls: type, other: type) -> Any:

@@ -270,3 +270,46 @@ def test_refuses_old_data_after_deletion(server: FakeServer, table: Any, tmp_pat
     """
     run_program(tmp_path, server.url, code)
     assert sorted(os.listdir(tmp_path)) == ["app.db", "app.old"]
+
+
+@pytest.mark.e2e
+def test_factories_may_be_functions(server: FakeServer, tmp_path: Path) -> None:
+    code = """
+        class Connection(sqlite3.Connection):
+            def __init__(self, label, *args, **kwargs):
+                super().__init__(*args, **kwargs)
+                self.label = label
+
+        def factory(*args, **kwargs):
+            sqlite3.Connection(":memory:").execute("CREATE TABLE t(local)")
+            return Connection("mine", *args, **kwargs)
+
+        connection = sqlite3.connect("app.db", factory=factory)
+        assert isinstance(connection, Connection) and connection.label == "mine"
+        connection.cursor(lambda owner: sqlite3.Cursor(owner)).execute("CREATE TABLE t(a)")
+    """
+    run_program(tmp_path, server.url, code)
+    assert server.query("SELECT a FROM t") == []
+
+
+@pytest.mark.e2e
+def test_placeholder_follows_creation_and_commits(server: FakeServer, tmp_path: Path) -> None:
+    code = """
+        import os
+        for uri in ("file:app.db?mode=rw", "file:app.db?mode=ro"):
+            assert fails(sqlite3.connect, uri, uri=True, expected=sqlite3.OperationalError)
+        connection = sqlite3.connect("app.db")
+        sqlite3.connect("file:app.db?mode=rw", uri=True)
+
+        def touches(function, *args):
+            os.utime("app.db", (0, 0))
+            function(*args)
+            return os.stat("app.db").st_mtime > 0
+
+        assert touches(connection.execute, "CREATE TABLE t(a)")
+        assert not touches(connection.execute, "SELECT * FROM t")
+        assert not touches(connection.execute, "INSERT INTO t VALUES (1)")
+        assert touches(connection.commit)
+        assert not touches(connection.commit)
+    """
+    run_program(tmp_path, server.url, code)
