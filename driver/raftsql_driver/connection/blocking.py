@@ -39,7 +39,13 @@ from raftsql_driver.errors import (
 )
 from raftsql_driver.local.backup import copy_database
 from raftsql_driver.local.reads import LocalReads
-from raftsql_driver.network.transport import Cluster, connected, reattached, shared_cluster
+from raftsql_driver.network.transport import (
+    Cluster,
+    close_unused_streams,
+    connected,
+    reattached,
+    shared_cluster,
+)
 from raftsql_driver.rows import RowFactory, RowT
 from raftsql_driver.sql import dumps
 from raftsql_driver.sql.conversion import Parameters
@@ -559,6 +565,7 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
                     self._run(self._transactions.rollback())
             finally:
                 self._close_now()
+            close_unused_streams()
 
     def __enter__(self) -> Self:
         self._state.check_open()

@@ -30,6 +30,7 @@ from raftsql_common.platform import monotonic
 from raftsql_driver.errors import AuthenticationFailed, Error, InterfaceError, Unavailable
 from raftsql_driver.network import dial
 from raftsql_driver.network.cluster import (
+    LINGER_S,
     BaseCluster,
     deposed_reason,
     stream_lost,
@@ -64,6 +65,9 @@ receive its own response in the meantime."""
 IDLE_S: Final = 1.0
 """Seconds of inactivity after which a stream is checked before use, because the node may have
 closed it."""
+
+MAX_UNUSED_CLUSTERS: Final = 8
+"""Maximum number of databases without a connection whose streams stay open for later ones."""
 
 RECEIVE_BYTES: Final = 64 << 10
 
@@ -493,6 +497,7 @@ class Cluster(BaseCluster):
             for stream in list(self.streams.values()):
                 stream.drain()  # A node may have closed its stream while it was idle.
             super().use()
+            _unused.pop(self, None)
 
     def _poll_streams(self) -> None:
         for stream in list(self.streams.values()):
@@ -501,6 +506,28 @@ class Cluster(BaseCluster):
     def release(self) -> None:
         with self._lock:
             super().release()
+            if not self._users:
+                _unused[self] = monotonic()
+
+    def close_if_unused(self, *, has_expired: bool) -> None:
+        """Close the streams that their nodes have closed, or all of them if `has_expired` is set.
+
+        The session and the login token are kept for later connections.
+        """
+        if not self._lock.acquire(blocking=False):  # Another thread is opening a connection.
+            return
+        try:
+            if self._users:
+                return
+            for stream in list(self.streams.values()):
+                if has_expired:
+                    stream.close()
+                else:
+                    stream.drain()
+            if not self.streams:
+                _unused.pop(self, None)
+        finally:
+            self._lock.release()
 
     def defer(self, call: Callable[[], None]) -> None:
         call()
@@ -657,6 +684,20 @@ _all_clusters: Final[WeakSet[Cluster]] = WeakSet()
 """All live `Cluster` objects, including replaced clusters that older connections still use."""
 
 
+_unused: Final[dict[Cluster, float]] = {}
+"""The clusters without connections, each with the time at which its last one closed, in order."""
+
+
+def close_unused_streams() -> None:
+    """Release the sockets to the databases that the process no longer uses.
+
+    The driver has no thread that could do this later, so opening or closing a connection does it.
+    """
+    for position, (cluster, since) in enumerate(reversed(_unused.copy().items())):
+        has_expired = position >= MAX_UNUSED_CLUSTERS or monotonic() - since > LINGER_S
+        cluster.close_if_unused(has_expired=has_expired)
+
+
 def shared_cluster(address: ConnInfo) -> Cluster:
     """Return the `Cluster` that all threads share for `address`, creating it if necessary."""
     cluster = _clusters.get(address.key)
@@ -675,6 +716,7 @@ def connected(address: ConnInfo) -> Cluster:
         cluster = shared_cluster(address)
         cluster.use()
         try:
+            close_unused_streams()
             if not cluster.streams:
                 cluster.connect()
             return cluster
@@ -702,6 +744,7 @@ def _after_fork_in_child() -> None:
     for cluster in _all_clusters:
         cluster.close_in_child()
     _clusters.clear()
+    _unused.clear()
 
 
 platform.register_at_fork(after_in_child=_after_fork_in_child)

@@ -20,6 +20,7 @@ from raftsql_driver.errors import AuthenticationFailed, Unavailable
 from raftsql_driver.failover.session import WriteSession
 from raftsql_driver.network import dial
 from raftsql_driver.network.cluster import (
+    LINGER_S,
     BaseCluster,
     deposed_reason,
     stream_lost,
@@ -59,9 +60,6 @@ POLLED_S: Final = 0.1
 
 The interval is shorter than the time that a node needs to restart.
 """
-
-LINGER_S: Final = 30.0
-"""Seconds for which streams stay open after the last connection closes."""
 
 
 class AsyncStream(BaseStream):
