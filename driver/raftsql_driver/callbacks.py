@@ -131,7 +131,8 @@ class ClientFeatures:
     """A quick test whose result is false if SQL can't need a feature, or None without features."""
     needs_schema = False
     """Whether `use_schema` must be called before `need`."""
-    _schema_version: int | None = None
+    schema_version: int | None = None
+    """The version of the schema at the last check."""
     _in_queries: Mapping[str, Need] = MappingProxyType({})
     """The features that reading a table or view needs, by its uppercase name."""
     _in_writes: Mapping[str, Need] = MappingProxyType({})
@@ -159,8 +160,8 @@ class ClientFeatures:
 
     def note_schema_version(self, version: int) -> None:
         """Require another call of `use_schema` if the schema has changed."""
-        if version != self._schema_version:
-            self._schema_version, self.needs_schema = version, True
+        if version != self.schema_version:
+            self.schema_version, self.needs_schema = version, True
             self._update_test()
 
     def use_schema(self, definitions: Iterable[Definition]) -> None:
@@ -204,6 +205,13 @@ class ClientFeatures:
         if tokens and tokens[0].key == "DROP":
             return None
         return _named(tokens, self._in_queries if is_query else self._in_writes)
+
+    def is_known_to_need_nothing(self, sql: str, parameters: Any) -> bool:
+        """Return whether a node can run a query, provided that the schema hasn't changed."""
+        if self.needs_schema or self.schema_version is None:
+            return False
+        may_need = self.may_need is not None and self.may_need(sql)
+        return not (may_need and self.need(sql, parameters, is_query=True))
 
     def reported_missing(self, message: str) -> Need | None:
         """Return the registered callback that a node's error reports as unknown, if any."""

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from typing import Any, Final
 
-from raftsql_common.frames import Column, Settings
+from raftsql_common.frames import Column, Page, Settings
 from raftsql_driver import errors
 from raftsql_driver.callbacks import Definition, Need, has_time_zone_modifier
 from raftsql_driver.connection.cursor_base import RemainingRows, decode_rows
@@ -22,7 +22,7 @@ from raftsql_driver.local.copy import Copy, Query
 from raftsql_driver.sql import conversion
 from raftsql_driver.sql.statements import StatementTraits, statement_traits
 from raftsql_driver.state import ConnectionState, rejection
-from raftsql_driver.steps import Compute, Steps
+from raftsql_driver.steps import Compute, Send, Steps, Wait
 from raftsql_driver.transactions.control import TransactionControl
 from raftsql_driver.transactions.remote import RemoteTransaction
 
@@ -56,6 +56,22 @@ class ClientQueries:
         ((version,),) = yield from self._read_aside(_SCHEMA_VERSION, deadline, consistency)
         self._state.features.note_schema_version(version)
         self._checked_in = current if current is not None and current.open else None
+
+    def ask_schema_version(self, deadline: float, consistency: str | None) -> Steps[Wait | None]:
+        """Send the query of `check_schema` without waiting. Return None if no stream is open."""
+        cluster, run = self._state.cluster, self._state.make_run(_SCHEMA_VERSION, consistency)
+        node = retries.next_attempt(cluster.state, run, deadline).node
+        if (stream := cluster.streams.get(node)) is None:
+            return None
+        return Wait((yield Send(node, run, stream.serial)), run, node, stream.serial, deadline)
+
+    def is_schema_unchanged(self, asked: Wait) -> Steps[bool]:
+        """Return whether the response to `ask_schema_version` confirms the known schema."""
+        page = yield asked
+        if type(page) is not Page:
+            return False
+        ((version,),) = decode_rows(page.rows)
+        return bool(version == self._state.features.schema_version)
 
     def need(
         self, sql: str, traits: StatementTraits, parameters: Any, deadline: float

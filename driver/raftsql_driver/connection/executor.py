@@ -14,6 +14,7 @@ from typing import Any, Literal, NamedTuple, TypeAlias, TypeVar, cast
 
 from raftsql_common.frames import (
     TIMEOUT_PRAGMAS,
+    Begin,
     Column,
     ErrorCode,
     Run,
@@ -22,7 +23,7 @@ from raftsql_common.frames import (
     Work,
     encode,
 )
-from raftsql_driver import timeouts
+from raftsql_driver import conninfo, timeouts
 from raftsql_driver.connection.client_queries import ClientQueries
 from raftsql_driver.connection.cursor_base import AnyCursor
 from raftsql_driver.errors import (
@@ -96,6 +97,10 @@ class Executor:
             body = conversion.pack(sql[: traits.end], values)
             alone = traits.reads and consistency is not None
             if state.features.overrides:
+                if state.features.is_known_to_need_nothing(sql, values) and (
+                    yield from self._try_query(cursor, sql, body, consistency, deadline)
+                ):
+                    return
                 yield from self._client.check_schema(deadline, consistency)
             if state.features.may_need and (
                 need := (yield from self._client.need(sql, traits, values, deadline))
@@ -115,6 +120,36 @@ class Executor:
             else:
                 run = state.make_run(body, consistency)
                 yield from self.submit(cursor, sql, traits, run, deadline, alone=alone)
+
+    def _try_query(
+        self, cursor: AnyCursor, sql: str, body: bytes, consistency: str | None, deadline: float
+    ) -> Steps[bool]:
+        """Run a query outside a transaction, and check the schema in the same round trip.
+
+        Return False if the statement is not such a query, or if the schema may have changed. The
+        outcome is then discarded, because the query may need an override after all.
+        """
+        state, transactions, traits = self.state, self.transactions, statement_traits(sql)
+        if not traits.reads or transactions.current is not None or transactions.queue is not None:
+            return False
+        if not transactions.autocommit and consistency is None:
+            level = conninfo.LEVELS[state.consistency]
+            if transactions.begins_before(traits, level) is not Begin.NO:
+                return False
+        if (asked := (yield from self._client.ask_schema_version(deadline, consistency))) is None:
+            return False
+        try:
+            run = state.make_run(body, consistency)
+            yield from self.submit(cursor, sql, traits, run, deadline, alone=True)
+        except Error as error:
+            is_from_sqlite = error._error_code == ErrorCode.SQL
+            if not is_from_sqlite or (yield from self._client.is_schema_unchanged(asked)):
+                raise
+        else:
+            if (yield from self._client.is_schema_unchanged(asked)):
+                return True
+        cursor._reset_result()
+        return False
 
     def start(
         self, cursor: AnyCursor, sql: str, traits: StatementTraits, deadline: float

@@ -21,6 +21,7 @@ from raftsql_driver.local import copy
 from raftsql_driver.redirect import connection as redirected
 from tests.driver.fake import FakeServer
 from tests.support.nodes import Nodes
+from tests.support.waiting import wait_until
 
 SCHEMA = """
     CREATE TABLE person(
@@ -244,6 +245,30 @@ def test_override_applies_to_definitions_that_another_client_adds(
         with pytest.raises(raftsql.NotSupportedError, match="lower"):
             call(write)
         server.query("DROP TRIGGER t")
+    server.query("CREATE VIEW late AS SELECT lower(name) FROM person WHERE id = 7")
+    assert people.execute("SELECT * FROM late").fetchall() == [("émilie",)]
+
+
+def test_query_that_uses_no_override_takes_one_round_trip(
+    server: FakeServer, people: Connection
+) -> None:
+    sql = "SELECT count(*) FROM town"
+    assert [people.execute(sql).fetchone() for _ in range(2)] == [(3,), (3,)]
+    server.faults.unresponsive.add(server.leader)
+    with pytest.raises(raftsql.TimedOut):
+        people.execute(sql, timeout=0.1)
+    wait_until(
+        lambda: any(sql.encode() in getattr(each, "body", b"") for each in server.ignored),
+        "the query to arrive without any earlier response",
+    )
+
+
+def test_query_is_repeated_if_its_view_has_begun_to_use_an_override(
+    server: FakeServer, people: Connection
+) -> None:
+    server.query("CREATE VIEW late AS SELECT name FROM person WHERE id = 7")
+    assert people.execute("SELECT * FROM late").fetchall() == [("ÉMILIE",)]
+    server.query("DROP VIEW late")
     server.query("CREATE VIEW late AS SELECT lower(name) FROM person WHERE id = 7")
     assert people.execute("SELECT * FROM late").fetchall() == [("émilie",)]
 
