@@ -10,6 +10,7 @@ import errno
 import json
 import logging
 import os
+import re
 import shutil
 import sys
 from collections.abc import Callable, Sequence
@@ -22,6 +23,9 @@ import apsw
 from raftsql.engine.errors import DatabaseCorrupted
 from raftsql.raft.follower import LogLost
 from raftsql.storage.errors import CorruptJournal, DatabaseBehind, JournalLost
+
+_CONTROL: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
+"""The control characters except tab and line feed. They could reconfigure a reader's terminal."""
 
 
 class LogContext(NamedTuple):
@@ -60,13 +64,19 @@ class LogFormatter(logging.Formatter):
                 **extra,
                 **({"trace": trace} if trace else {}),
             }
-            return json.dumps(entry, ensure_ascii=False, default=str)
+            return _escape_controls(json.dumps(entry, ensure_ascii=False, default=str))
         source = f"n{node}@{term}" if node else "-"
         # Indent continuation lines, so that SQL from a client cannot forge a log line.
         message = "\n    ".join(message.splitlines())
         line = f"{stamp} {record.levelname:<8} {source} {record.name}: {message}"
         fields = " ".join(f"{name}={value}" for name, value in extra.items())
-        return line + (f" ({fields})" if fields else "") + (f"\n{trace}" if trace else "")
+        line += (f" ({fields})" if fields else "") + (f"\n{trace}" if trace else "")
+        return _escape_controls(line)
+
+
+def _escape_controls(text: str) -> str:
+    """Replace control characters with their JSON escapes."""
+    return _CONTROL.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
 
 
 def configure(level: str, style: str, context: Callable[[], LogContext]) -> None:

@@ -97,6 +97,14 @@ def test_multiline_message_cannot_forge_log_lines() -> None:
     assert len(others) >= 2
 
 
+@pytest.mark.parametrize("style", ["text", "json"])
+def test_escapes_control_characters(style: str) -> None:
+    sql = "SELECT 1 /* \x1b[2J\x1b]0;title\x07\x9b\x7f */"
+    line = LogFormatter(style, LogContext).format(record(sql, about={"client": sql}))
+    assert line.isprintable()
+    assert line.count("\\u001b[2J") == 2
+
+
 def wrapped(cause: Exception, error: type[Exception]) -> Exception:
     try:
         raise error(f"failed: {cause}") from cause
