@@ -62,6 +62,11 @@ reconfigure the terminal, and bidirectional marks could reorder the cells of a r
 _VISIBLE_LINES: Final = {code: point for code, point in _VISIBLE.items() if code not in (9, 10)}
 
 
+def printable_lines(text: str) -> str:
+    """Replace the unsafe characters in a text, but keep its line breaks and tabs."""
+    return text.replace("\r\n", "\n").translate(_VISIBLE_LINES)
+
+
 def format_value(value: Any, null: str) -> str:
     """Format a value as a single line of printable text."""
     if value is None:

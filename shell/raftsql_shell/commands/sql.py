@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from raftsql_common.tokens import SEMICOLON, iter_tokens
 from raftsql_shell import config
 from raftsql_shell.commands.dispatch import command, words
-from raftsql_shell.formats import plan_tree
+from raftsql_shell.formats import plan_tree, printable_lines
 from raftsql_shell.output import CommandError, caret, did_you_mean, fold, indent
 from raftsql_shell.statements import literal, parse_value, terminated
 
@@ -204,7 +204,7 @@ def schema(shell: Shell, table: str = "") -> None:
     )
     if table and not rows:
         raise no_such_table(shell, table)
-    shell.text("".join(terminated(sql) for (sql,) in rows))
+    shell.text(printable_lines("".join(terminated(sql) for (sql,) in rows)))
 
 
 @command(".indexes [TABLE]")
