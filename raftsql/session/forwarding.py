@@ -95,7 +95,8 @@ class Forwarder:
             return False
         if self._upstream is None or self._upstream.address != address:
             self.close()
-            self._upstream = Upstream(address, self._lost, self._dialer, self._group.node_id)
+            cluster, node = self._group.cluster_id, self._group.node_id
+            self._upstream = Upstream(address, self._lost, self._dialer, cluster, node)
         self._upstream.forward(frame, client)
         return True
 
@@ -139,14 +140,16 @@ class Upstream:
         address: str,
         lost: Callable[[Upstream], None],
         dialer: Dialer,
+        cluster: str,
         node: NodeId = NO_NODE,
     ) -> None:
         """Create a connection from this node, whose ID is `node`, to the leader at `address`.
 
-        `lost` is called when the connection has closed.
+        `cluster` is the ID of this node's cluster. `lost` is called when the connection has closed.
         """
         self.address = address
         self._dialer = dialer
+        self._cluster = cluster
         self._node = node
         self._lost = lost
         self._waiting: list[Forwardable | frames.Release] = []
@@ -261,7 +264,7 @@ class Upstream:
     async def _exchange(self) -> None:
         """Connect to the leader and send requests. Raises OSError when the connection is lost."""
         connection = await self._dialer.connect(
-            self.address, lambda: _LeaderConnection(self._receive, self._ready.set)
+            self.address, lambda: _LeaderConnection(self._cluster, self._receive, self._ready.set)
         )
         try:
             proof = self._dialer.secret.proof
@@ -319,12 +322,16 @@ class _LeaderConnection(asyncio.Protocol):
     _transport: asyncio.Transport
 
     def __init__(
-        self, respond: Callable[[_Response | frames.Executing], None], changed: Callable[[], None]
+        self,
+        cluster: str,
+        respond: Callable[[_Response | frames.Executing], None],
+        changed: Callable[[], None],
     ) -> None:
         """Create the protocol. `respond` is called with each response from the leader, and
         `changed` is called when the connection becomes writable or fails."""
         self.failure = ""
         """The reason why the connection was closed, or an empty string while it is open."""
+        self._cluster = cluster
         self._respond = respond
         self._changed = changed
         self._reader = frames.MessageReader(frames.MAX_RESPONSE_BYTES)
@@ -383,6 +390,9 @@ class _LeaderConnection(asyncio.Protocol):
     def _handle(self, frame: frames.ServerFrame) -> None:
         if isinstance(frame, _Response | frames.Executing):
             self._respond(frame)
+        elif isinstance(frame, frames.Welcome) and frame.cluster != self._cluster:
+            # Clusters that share a secret accept each other's proof.
+            self.abort(f"the node belongs to cluster {frame.cluster}, not to {self._cluster}")
         elif isinstance(frame, frames.Welcome):
             self._is_welcomed = True
             self._changed()

@@ -113,7 +113,7 @@ async def start() -> AsyncIterator[Start]:
         server = await asyncio.get_running_loop().create_server(lambda: leader, "127.0.0.1", 0)
         servers.append((server, leader))
         port = server.sockets[0].getsockname()[1]
-        upstreams.append(Upstream(f"127.0.0.1:{port}", lambda _: None, DIALER))
+        upstreams.append(Upstream(f"127.0.0.1:{port}", lambda _: None, DIALER, "c1"))
         return leader, upstreams[-1]
 
     yield make
@@ -138,6 +138,15 @@ async def test_hello_identifies_forwarding_node(start: Start) -> None:
     leader, _ = await start()
     (hello,) = await leader.wait_for_frames(1)
     assert (hello.forwarded, hello.token) == (True, DIALER.secret.proof)
+
+
+async def test_sends_no_request_to_leader_of_another_cluster(start: Start) -> None:
+    (leader, upstream), client = await start(), FakeClient()
+    leader.greeting = msgspec.structs.replace(leader.greeting, cluster="c2")
+    upstream.forward(run(1), client)
+    await client.wait_for_responses(1)
+    await asyncio.wait_for(leader.disconnected.wait(), TIMEOUT_SECONDS)
+    assert [type(frame) for frame in leader.received] == [frames.Hello]
 
 
 async def test_multiplexes_clients_and_restores_their_request_ids(
@@ -310,7 +319,7 @@ async def test_requests_in_flight_have_unknown_outcome_after_disconnect(
 
 async def test_unreachable_leader_fails_requests_as_not_applied() -> None:
     lost = asyncio.Event()
-    upstream = Upstream("127.0.0.1:1", lambda _: lost.set(), DIALER)
+    upstream = Upstream("127.0.0.1:1", lambda _: lost.set(), DIALER, "c1")
     client = FakeClient()
     upstream.forward(run(1), client)  # type: ignore[arg-type]
     async with asyncio.timeout(TIMEOUT_SECONDS):
@@ -437,7 +446,7 @@ async def test_splits_queued_requests_at_message_size_limit(
 
 async def test_fails_requests_if_closed_before_connecting() -> None:
     """A leader change can close the connection before the task that connects has started."""
-    upstream, client = Upstream("127.0.0.1:1", lambda _: None, DIALER), FakeClient()
+    upstream, client = Upstream("127.0.0.1:1", lambda _: None, DIALER, "c1"), FakeClient()
     upstream.forward(run(7), client)  # type: ignore[arg-type]
     upstream.close()
     assert await client.wait_for_responses(1) == [(7, ErrorCode.NOT_LEADER)]
