@@ -31,7 +31,7 @@ from raftsql.databases.control import Copy, Founding, copy_database, summarize
 from raftsql.databases.plan import Copies, Plan, objection
 from raftsql.databases.supervisor import LOOKUP_SECONDS, Child, Supervisor
 from raftsql.databases.tunnels import TunnelDialer
-from raftsql.net.calls import Context
+from raftsql.net.calls import CALL, Context
 from raftsql.net.dialer import Probe, Unreachable
 from raftsql.net.messages import to_message
 from raftsql.raft.membership import MemberChange, PromoteMember
@@ -93,6 +93,7 @@ class CatalogService(LeaderService):
     ) -> wire.CreateDatabaseResponse:
         async def create() -> wire.CreateDatabaseResponse:
             async with self._creation:
+                CALL.get().authorize()  # The caller may have been removed while it waited.
                 database_id = await self._create(request.name, request.source)
             return wire.CreateDatabaseResponse(id=database_id)
 
