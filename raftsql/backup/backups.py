@@ -13,8 +13,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import AsyncIterator, Collection, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Mapping, Sequence
+from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple
 
@@ -44,6 +44,9 @@ MAX_BACKUPS: Final = 2
 """Maximum number of concurrent backups on a node. Each backup needs disk space for a copy of the
 database."""
 
+STALL_SECONDS: Final = 60.0
+"""Maximum time for a client to accept one part of a backup."""
+
 CATCH_UP_SECONDS: Final = 10.0
 """Maximum time for this node to catch up with the leader before a backup."""
 
@@ -68,7 +71,7 @@ class Backups:
 
     def __init__(self, database: Database) -> None:
         self._database = database
-        self._running = 0
+        self._running: set[_Job] = set()
         self._number = 0
         for leftover in database.files.directory.glob("backup-*.copy"):
             leftover.unlink(missing_ok=True)
@@ -76,31 +79,46 @@ class Backups:
     async def stream(self, *, stale: bool) -> AsyncIterator[admin_pb2.BackupPart]:
         """Copy the database and yield the copy in parts.
 
-        Closing the iterator cancels the backup. Raises BackupError.
+        Closing the iterator cancels the backup. So does a client that stops reading, because it
+        would otherwise keep other backups from starting. Raises BackupError.
         """
-        async with self._job(stale=stale) as job:
-            copying = asyncio.create_task(job.thread.run(job.open_copy))
-            try:
-                while not (await asyncio.wait([copying], timeout=PROGRESS_SECONDS))[0]:
-                    yield admin_pb2.BackupPart(copied_percent=job.percent)
-            finally:
-                copying.cancel()
-            file, size = copying.result()
-            digest = blake3()
+        loop = asyncio.get_running_loop()
+        async with self._job(stale=stale) as job, aclosing(self._parts(job)) as parts:
+            async for part in parts:
+                timer = loop.call_later(STALL_SECONDS, self._end, job)
+                try:
+                    yield part
+                finally:
+                    timer.cancel()
+                if job not in self._running:
+                    raise BackupError(
+                        f"the backup was canceled, because the client read nothing for"
+                        f" {STALL_SECONDS:g} s"
+                    )
 
-            def read() -> bytes:
-                data = file.read(MAX_CHUNK_BYTES)
-                digest.update(data)
-                return data
+    async def _parts(self, job: _Job) -> AsyncGenerator[admin_pb2.BackupPart, None]:
+        copying = asyncio.create_task(job.thread.run(job.open_copy))
+        try:
+            while not (await asyncio.wait([copying], timeout=PROGRESS_SECONDS))[0]:
+                yield admin_pb2.BackupPart(copied_percent=job.percent)
+        finally:
+            copying.cancel()
+        file, size = copying.result()
+        digest = blake3()
 
-            while data := await job.thread.run(read):
-                yield admin_pb2.BackupPart(data=data, size_bytes=size)
-            yield admin_pb2.BackupPart(
-                index=job.last_index,
-                size_bytes=size,
-                digest=digest.digest(),
-                node_id=self._database.group.node_id,
-            )
+        def read() -> bytes:
+            data = file.read(MAX_CHUNK_BYTES)
+            digest.update(data)
+            return data
+
+        while data := await job.thread.run(read):
+            yield admin_pb2.BackupPart(data=data, size_bytes=size)
+        yield admin_pb2.BackupPart(
+            index=job.last_index,
+            size_bytes=size,
+            digest=digest.digest(),
+            node_id=self._database.group.node_id,
+        )
 
     @asynccontextmanager
     async def temporary_copy(self) -> AsyncIterator[tuple[Path, int]]:
@@ -112,14 +130,14 @@ class Backups:
 
     @asynccontextmanager
     async def _job(self, *, stale: bool) -> AsyncIterator[_Job]:
-        if self._running >= MAX_BACKUPS:
+        if len(self._running) >= MAX_BACKUPS:
             raise BackupError(
                 f"too many backups in progress on this node (maximum {MAX_BACKUPS}); try again "
                 "later"
             )
-        self._running += 1
         self._number += 1
         job = _Job(self._database, self._number)
+        self._running.add(job)
         try:
             if not stale:
                 await self._database.catch_up(CATCH_UP_SECONDS)
@@ -130,7 +148,11 @@ class Backups:
         except (JobCancelled, RequestError, apsw.Error, OSError) as error:
             raise BackupError(str(error)) from error
         finally:
-            self._running -= 1
+            self._end(job)
+
+    def _end(self, job: _Job) -> None:
+        if job in self._running:
+            self._running.remove(job)
             job.close()
 
 

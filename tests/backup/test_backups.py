@@ -97,6 +97,22 @@ async def test_limits_concurrent_backups(solo: SingleNode) -> None:
     assert await anext(backups.stream(stale=True))
 
 
+async def test_cancels_backups_that_are_not_read(
+    solo: SingleNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(backup_service, "STALL_SECONDS", 0.01)
+    backups = Backups(solo.database)
+    streams = [backups.stream(stale=True) for _ in range(backup_service.MAX_BACKUPS)]
+    for stream in streams:
+        await anext(stream)
+    await asyncio.sleep(0.02)  # Timers fire in the order of their deadlines.
+    await _drain(backups.stream(stale=True))
+    for stream in streams:
+        with pytest.raises(BackupError, match="read nothing"):
+            await anext(stream)
+    await until_copies_removed(solo)
+
+
 async def test_removes_leftover_copies_at_startup(solo: SingleNode) -> None:
     leftover = solo.replica_loop.stores.datadir.directory / "backup-7.copy"
     leftover.write_bytes(b"half a copy")

@@ -104,6 +104,7 @@ CONSTANTS = {
     ),
     "Unread responses per connection": "raftsql.session.responses.MAX_QUEUED_BYTES",
     "Concurrent backups per node": "raftsql.backup.backups.MAX_BACKUPS",
+    "Time that a client may leave a backup unread": "raftsql.backup.backups.STALL_SECONDS",
     "Connections per node": "raftsql.net.listener.RESERVED_FILE_DESCRIPTORS",
     "Unauthenticated connections per node": "raftsql.limits.budget.MAX_ADMITTED",
     "Time to authenticate": "raftsql.limits.budget.TIMEOUT_SECONDS",
