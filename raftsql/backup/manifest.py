@@ -1,8 +1,10 @@
 """The manifest of a backup of all databases.
 
 `raftsql backup --all` writes one backup file for each database, and then `manifest.json`. A
-directory without a manifest is incomplete. The manifest lists each database with the digest of its
+directory without a manifest is unusable. The manifest lists each database with the digest of its
 file, and with its users. It contains password verifiers, so it is encrypted like the other files.
+
+The shell reads the names and times too, in `raftsql_shell.origins`.
 """
 
 from __future__ import annotations
@@ -31,6 +33,8 @@ class SavedUser(msgspec.Struct, frozen=True):
 class SavedDatabase(msgspec.Struct, frozen=True):
     name: str
     file: str
+    time: str
+    """When the copy began, by the clock of the machine that ran the command."""
     index: int
     """The last log entry that the file contains."""
     size_bytes: int
@@ -39,40 +43,50 @@ class SavedDatabase(msgspec.Struct, frozen=True):
     users: list[SavedUser]
 
 
-class _Manifest(msgspec.Struct, frozen=True):
+class Manifest(msgspec.Struct, frozen=True):
     format: Literal[1]
+    cluster: str
     databases: list[SavedDatabase]
-    digest: str
-    """The digest of `databases`. A damaged verifier would otherwise lock a user out."""
+    missing: dict[str, str]
+    """The databases that could not be copied, each with the reason."""
+    digest: str = ""
+    """The digest of the other fields. A damaged verifier would otherwise lock a user out."""
+
+    @property
+    def names(self) -> list[str]:
+        """The names of all databases, including the missing ones."""
+        return [*(database.name for database in self.databases), *self.missing]
 
 
-def encode_manifest(databases: list[SavedDatabase]) -> bytes:
-    manifest = _Manifest(1, databases, _digest_of(databases))
+def encode_manifest(manifest: Manifest) -> bytes:
+    manifest = msgspec.structs.replace(manifest, digest=_digest_of(manifest))
     return msgspec.json.format(msgspec.json.encode(manifest)) + b"\n"
 
 
-def decode_manifest(data: bytes, location: str) -> list[SavedDatabase]:
-    """Return the databases in the manifest from `location`. Raises BackupFileError."""
+def decode_manifest(data: bytes, location: str) -> Manifest:
+    """Decode and validate the manifest from `location`. Raises BackupFileError."""
     try:
-        manifest = msgspec.json.decode(data, type=_Manifest)
+        manifest = msgspec.json.decode(data, type=Manifest)
     except (msgspec.DecodeError, UnicodeError) as error:
         problem = str(error)
     else:
         if not (problem := _problem_of(manifest)):
-            return manifest.databases
+            return manifest
     raise BackupFileError(f"{location} is damaged: {problem}; use another copy of the backup")
 
 
-def _problem_of(manifest: _Manifest) -> str:
-    if manifest.digest != _digest_of(manifest.databases):
+def _problem_of(manifest: Manifest) -> str:
+    if manifest.digest != _digest_of(manifest):
         return "its digest does not match its contents"
-    for database in manifest.databases:
-        if routing.name_error(database.name) or "/" in database.file:
-            return "it contains an invalid name"
-    if [database.name for database in manifest.databases].count(routing.MAIN) != 1:
+    if any(map(routing.name_error, manifest.names)):
+        return "it contains an invalid database name"
+    if any("/" in each.file or not each.file.isprintable() for each in manifest.databases):
+        return "it contains an invalid file name"
+    if manifest.names.count(routing.MAIN) != 1:
         return "it must list the database main once"
     return ""
 
 
-def _digest_of(databases: list[SavedDatabase]) -> str:
-    return blake3(msgspec.json.encode(databases, order="deterministic")).hexdigest()
+def _digest_of(manifest: Manifest) -> str:
+    contents = msgspec.structs.replace(manifest, digest="")
+    return blake3(msgspec.json.encode(contents, order="deterministic")).hexdigest()

@@ -36,6 +36,7 @@ from raftsql.engine.sqlite import system_tables
 from raftsql.sql.access import Access
 from raftsql_common.routing import DIRECTORY, MAIN
 from raftsql_shell.admin import AdminClient
+from raftsql_shell.origins import Origin
 from raftsql_shell.output import CommandError, Progress
 
 MAX_LISTED_FILES: Final = 20
@@ -64,6 +65,12 @@ class OpenArchive(NamedTuple):
     cluster: str
     key: ArchiveKey | None
     """The key that signed the files, or None with --skip-authentication."""
+
+    def origin_at(self, point: PointInTime) -> Origin:
+        """Describe a point. Only the archive of `main` records the ID of the cluster."""
+        database, _ = _owner_of(self.location)
+        cluster = self.cluster if database == MAIN else ""
+        return Origin(cluster, database, format_time(point.clock_ms))
 
 
 class Rebuilt(NamedTuple):
@@ -248,14 +255,16 @@ def _time_range(files: _Files) -> str:
     return f"{format_time(min(clocks))} to {format_time(max(clocks))}"
 
 
-def choose_point(admin: AdminClient, options: argparse.Namespace) -> tuple[Archive, PointInTime]:
+def choose_point(
+    admin: AdminClient, options: argparse.Namespace
+) -> tuple[OpenArchive, PointInTime]:
     """Return the archive and the point in time that the options select."""
     if options.at is not None and options.source is None:
         wait_until_archived(admin, options.at)
-    archive = choose_archive(admin, options).archive
+    opened = choose_archive(admin, options)
     if options.at is None:
-        return archive, archive.point_after_entry(options.entry)
-    return archive, archive.point_at_time(options.at)
+        return opened, opened.archive.point_after_entry(options.entry)
+    return opened, opened.archive.point_at_time(options.at)
 
 
 def wait_until_archived(admin: AdminClient, at_ms: int) -> None:

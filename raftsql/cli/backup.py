@@ -23,7 +23,7 @@ from typing import Any, Final
 import apsw
 
 from raftsql.api.status import printable_line
-from raftsql.backup import encryption, files, manifest
+from raftsql.backup import encryption, files
 from raftsql.backup.archive import (
     END_OF_TIME_MS,
     ArchiveError,
@@ -44,6 +44,7 @@ from raftsql.cli.archive import (
 )
 from raftsql.cli.backup_all import backup_all
 from raftsql.cli.backup_files import (
+    confirm_restore,
     decrypted,
     download,
     identity_flag,
@@ -74,7 +75,8 @@ from raftsql_shell.backup import (
     send,
 )
 from raftsql_shell.credentials import parse_and_prompt
-from raftsql_shell.output import CommandError, Progress, confirm, reason
+from raftsql_shell.origins import Origin, check_origin, local_origin_of, origin_of
+from raftsql_shell.output import CommandError, Progress, reason
 from raftsql_shell.reports import differences, only_main
 
 
@@ -212,7 +214,7 @@ def _restore_flags(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "file", nargs="?",
         help="SQLite file or backup to restore, as a path or object store URL. May be compressed "
-        "or encrypted. With --all, a directory that `backup --all` wrote",
+        "or encrypted. With --all or --only, a directory that `backup --all` wrote",
     )  # fmt: skip
     point_in_time_flags(parser, required=False)
     add_arguments(
@@ -221,9 +223,18 @@ def _restore_flags(parser: argparse.ArgumentParser) -> None:
         | YES
         | switch("--changed", "Ignore the page checksums of a backup that another tool has edited"),
     )
-    parser.add_argument(
+    selection = parser.add_mutually_exclusive_group()
+    selection.add_argument(
         "--exclude", action="append", default=[], metavar="NAME",
         help="With --all, leave out a database whose backup is unusable. May be repeated",
+    )  # fmt: skip
+    selection.add_argument(
+        "--only", action="append", default=[], metavar="NAME",
+        help="Like --all, but restore only this database, with its users. May be repeated",
+    )  # fmt: skip
+    selection.add_argument(
+        "--source-database", metavar="NAME",
+        help="Accept a file or archive of this database, although the URL names another one",
     )  # fmt: skip
 
 
@@ -233,32 +244,58 @@ def _restore(admin: AdminClient, options: argparse.Namespace) -> int:
         raise CommandError(
             "restore needs exactly one source; pass a backup file, --at TIME or --entry N"
         )
-    if options.all:
+    if options.only and admin.database not in (MAIN, *options.only):
+        raise CommandError(
+            f"the URL names the database {admin.database}, but --only replaces"
+            f" {', '.join(options.only)}; remove the name from the URL"
+        )
+    if options.all or options.only:
         return restore_all(admin.main, options)
     if options.exclude:
         raise CommandError("--exclude requires --all")
     if has_point:
         return _restore_point(admin, options)
     if os.path.isdir(options.file):
-        raise CommandError(f"{options.file} is a directory; to restore all databases, add --all")
-    if any((Path(options.file).parent / name).exists() for name in manifest.NAMES):
-        note("this file has no users; `restore --all` restores its whole directory, with the users")
+        raise CommandError(
+            f"{options.file} is a directory; add --all to restore all databases, or --only NAME"
+        )
     with local_path(options.file) as stored, decrypted(stored, options.file, options) as path:
         check_closed(path)
         _check_header(path, options.file)
-        if not options.yes:
-            _confirm(admin, options.file)
-        return _restore_file(admin, path, options.file, admin.other_databases(), options)
+        others = admin.other_databases()
+        origin = _origin_of(options.file, others)
+        check_origin(options.file, origin, options.source_database or admin.database)
+        if origin.cluster:
+            note(f"this file has no users; restore its directory with --only {origin.database}"
+                 " to restore them too")  # fmt: skip
+        elif "://" not in options.file:
+            modified = format_time(stored.stat().st_mtime_ns // 1_000_000)
+            origin = origin._replace(time=f"{modified} by the file's modification time")
+        _confirm(admin, options.file, origin, options)
+        return _restore_file(admin, path, options.file, others, options)
+
+
+def _origin_of(file: str, databases: list[str]) -> Origin:
+    if "://" not in file:
+        return local_origin_of(Path(file), databases)
+    directory, _, name = file.rpartition("/")
+
+    def read(other: str) -> bytes:
+        with local_path(f"{directory}/{other}") as path:
+            return path.read_bytes()
+
+    return origin_of(name, read, databases)
 
 
 def _restore_point(admin: AdminClient, options: argparse.Namespace) -> int:
     if options.source is not None:
-        check_owner(options.source, admin.database)
-    archive, point = choose_point(admin, options)
+        check_owner(options.source, options.source_database or admin.database)
+    elif options.source_database:
+        raise CommandError("--source-database requires a file or --from")
+    opened, point = choose_point(admin, options)
     name = f"the archived state at {point}"
-    if not options.yes:
-        _confirm(admin, name)
-    with rebuilt_backup(archive, point, Path(gettempdir())) as rebuilt:
+    _confirm(admin, f"entry {point.entry} in {opened.location}", opened.origin_at(point), options)
+    with rebuilt_backup(opened.archive, point, Path(gettempdir())) as rebuilt:
         if rebuilt.access.is_enabled and not admin.call("List")["users"]:
             raise CommandError(
                 "the archived database required a login, but this cluster has no users; restore"
@@ -325,10 +362,10 @@ _ARCHIVE_FORMATS: Final = {
 _SQL_WORDS: Final = (b"PRAGMA ", b"BEGIN", b"CREATE ", b"INSERT ", b"--", b"/*")
 
 
-def _confirm(admin: AdminClient, name: str) -> None:
-    if not sys.stdin.isatty():
-        raise CommandError(f"restore replaces the whole {admin.label}; pass --yes to confirm")
-    confirm(f"Replace the whole {admin.label} with {name}?")
+def _confirm(admin: AdminClient, source: str, origin: Origin, options: argparse.Namespace) -> None:
+    target = f"database {admin.database}"
+    plan = [f"source: {source} ({origin})", f"target: {target} at {','.join(admin.address.nodes)}"]
+    confirm_restore(plan, f"the whole {target}", options)
 
 
 DIFFERENT: Final = 1
@@ -499,10 +536,10 @@ def _branch(admin: AdminClient, options: argparse.Namespace) -> int:
         raise CommandError(str(error)) from error
     if not parent.is_dir():
         raise CommandError(f"parent directory does not exist: {parent}")
-    archive, point = choose_point(admin, options)
+    opened, point = choose_point(admin, options)
     # An existing directory may be a mount point, whose parent is read-only or on another disk.
     scratch = Path(gettempdir()) if directory.exists() else parent
-    with rebuilt_backup(archive, point, scratch) as rebuilt:
+    with rebuilt_backup(opened.archive, point, scratch) as rebuilt:
         bootstrap_branch(directory, rebuilt.path, Files())
     if options.json:
         result = {"entry": point.entry, "time": format_time(point.clock_ms)}

@@ -1,7 +1,11 @@
 """`raftsql backup --all`, which copies every database and its users into a directory.
 
-All files are first written under temporary names. Only then is an old manifest deleted, and the new
-one is stored last. A directory therefore has a manifest only while it holds a complete backup.
+A directory's manifest describes intact files at every moment. All files are first written under
+temporary names, and the manifest is stored after the files that it lists. To overwrite a backup,
+the command stores the new one twice: under unused names, and then under the usual ones.
+
+A database that can't be copied doesn't stop the others. The manifest records it as missing. Such a
+backup never overwrites another one, and goes to a subdirectory instead.
 """
 
 from __future__ import annotations
@@ -9,16 +13,22 @@ from __future__ import annotations
 import argparse
 import errno
 import json
+import os
+import re
+import secrets
 import time
-from contextlib import ExitStack
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
 from io import BytesIO
 from pathlib import Path
 from tempfile import gettempdir
 from typing import Final
 
+from msgspec.structs import replace
+
 from raftsql.backup import encryption, files, manifest
-from raftsql.backup.archive import ENCRYPTED_EXTENSION
-from raftsql.backup.manifest import SavedDatabase, SavedUser
+from raftsql.backup.archive import ENCRYPTED_EXTENSION, format_time
+from raftsql.backup.manifest import Manifest, SavedDatabase, SavedUser
 from raftsql.cli.backup_files import download, size_and_time, write_backup
 from raftsql.storage.files import Files
 from raftsql_common.routing import MAIN
@@ -28,9 +38,18 @@ from raftsql_shell.output import CommandError, pluralize
 
 _EXTENSIONS: Final = {"": "", "gzip": ".gz", "zstd": ".zst"}
 
+INCOMPLETE_DIRECTORY: Final = "incomplete"
+"""The subdirectory for an incomplete backup, if the directory already has a backup."""
+
+_BACKUP_FILE: Final = re.compile(r"[a-z0-9_-]+(\.new-[0-9a-f]{8})?\.db(?:\.gz|\.zst)?(?:\.age)?")
+"""The name of a database's file. The group is set in the names that an overwrite stores first."""
+
 
 def backup_all(main: AdminClient, options: argparse.Namespace) -> int:
-    """Back up every database into the directory `options.file`, and return the exit code."""
+    """Back up every database into the directory `options.file`, and return the exit code.
+
+    Raises CommandError if a database is missing, after storing the others.
+    """
     if options.sql or options.file == "-":
         raise CommandError("--all writes a directory of SQLite files; omit --sql, and don't use -")
     if not options.encrypt_to:
@@ -49,18 +68,43 @@ def backup_all(main: AdminClient, options: argparse.Namespace) -> int:
     if options.encrypt_to:  # An earlier plain copy would defeat the encryption.
         replaced += [f"{name}.db{suffix}" for name in names for suffix in _EXTENSIONS.values()]
     scratch = _prepare(destination, replaced, force=options.force)
+    cluster = main.leader()["cluster"]
 
     with ExitStack() as stack:
-        saved, written = [], {}
+        saved, missing, written = [], {}, {}
         for name, file in names.items():
-            written[file] = stack.enter_context(files.temporary_file(scratch))
-            saved.append(_save(main.for_database(name), node, written[file], file, options))
-        listing = stack.enter_context(files.temporary_file(scratch))
-        _write_manifest(saved, listing, options.encrypt_to)
-        written[manifest.NAMES[bool(options.encrypt_to)]] = listing
-        _store(destination, written, replaced)
-    _report(saved, time.monotonic() - started, options)
+            path = written[name] = stack.enter_context(files.temporary_file(scratch))
+            try:
+                saved.append(_save(main.for_database(name), node, path, file, options))
+            except CommandError as error:
+                missing[name] = str(error)
+                path.unlink()  # The other databases may need the space.
+        if not saved:
+            raise CommandError(f"no backup was saved:{_list_reasons(missing)}")
+        backup, location = Manifest(1, cluster, saved, missing), options.file
+        if missing and _has_backup(destination):
+            location = _incomplete_location(location)
+        _store(files.destination(location), backup, written, replaced, options.encrypt_to)
+    _report(backup, location, time.monotonic() - started, options)
+    if missing:
+        kept = "" if location == options.file else f", and the one in {options.file} was kept"
+        raise CommandError(
+            f"the backup in {location} is INCOMPLETE{kept}:" + _list_reasons(missing)
+        )
+    _delete_incomplete(files.destination(_incomplete_location(location)))
     return 0
+
+
+def _list_reasons(missing: dict[str, str]) -> str:
+    return "".join(f"\n  {reason}" for reason in missing.values())
+
+
+def _incomplete_location(location: str) -> str:
+    return f"{location.rstrip('/')}/{INCOMPLETE_DIRECTORY}"
+
+
+def _has_backup(destination: files.Destination) -> bool:
+    return any(file.name in manifest.NAMES for file in destination.list_files())
 
 
 def _prepare(destination: files.Destination, names: list[str], *, force: bool) -> Path:
@@ -83,7 +127,8 @@ def _save(
     admin: AdminClient, node: str, target: Path, file: str, options: argparse.Namespace
 ) -> SavedDatabase:
     """Write the backup of one database to `target`, and return its entry in the manifest."""
-    problem = f"cannot back up {admin.database}, so no backup was saved"
+    problem = f"cannot back up {admin.database}"
+    began = format_time(time.time_ns() // 1_000_000)
     try:
         if options.compression or options.encrypt_to:
             # The target directory of an encrypted backup must never contain plaintext.
@@ -103,45 +148,95 @@ def _save(
             f"{problem}: not enough disk space in {target.parent} or in {gettempdir()}"
         ) from error
     users = [SavedUser(**account) for account in accounts]
-    return SavedDatabase(
-        admin.database, file, received.index, received.size_bytes, received.digest.hex(), users
-    )
+    index, size, digest = received.index, received.size_bytes, received.digest.hex()
+    return SavedDatabase(admin.database, file, began, index, size, digest, users)
 
 
-def _write_manifest(saved: list[SavedDatabase], path: Path, recipients: list[str]) -> None:
-    content = manifest.encode_manifest(saved)
-    with path.open("wb") as out:
-        if recipients:
-            encryption.encrypt(BytesIO(content), out, recipients)
-        else:
-            out.write(content)
+def _store(
+    destination: files.Destination,
+    backup: Manifest,
+    written: dict[str, Path],
+    replaced: list[str],
+    recipients: list[str],
+) -> None:
+    """Store the databases' temporary files and the manifest, and delete the `replaced` files."""
+    if isinstance(destination, files.Directory):
+        Files().make_directory(destination.path)
+    if _has_backup(destination):
+        mark = f".new-{secrets.token_hex(4)}."
+        renamed = [replace(each, file=each.file.replace(".", mark, 1)) for each in backup.databases]
+        for each in renamed:
+            _put(destination, written[each.name], each.file)
+        _put_manifest(destination, replace(backup, databases=renamed), recipients)
+    for each in backup.databases:
+        _put(destination, written[each.name], each.file)
+    _put_manifest(destination, backup, recipients)
+    unused = {*replaced} - {*manifest.NAMES, *(each.file for each in backup.databases)}
+    _delete(destination, lambda match: match[0] in unused or bool(match[1]))
 
 
-def _store(destination: files.Destination, written: dict[str, Path], replaced: list[str]) -> None:
-    """Delete an earlier backup, starting with its manifest, and then name the files in order."""
-    existing = {file.name for file in destination.list_files()}
-    for name in replaced:
-        if name in existing and (name in manifest.NAMES or name not in written):
-            destination.delete(name)
-    for name, path in written.items():
-        if isinstance(destination, files.Directory):
-            files.publish(path, destination.path / name)
-        else:
-            destination.put(path, name)
+def _put(destination: files.Destination, path: Path, name: str) -> None:
+    """Store a file under `name`, and keep `path`. A hard link avoids a copy where possible."""
+    if isinstance(destination, files.Directory):
+        link = path.with_name(f"{path.name}-link")
+        try:
+            with suppress(OSError):
+                os.link(path, link)
+            if link.exists():
+                files.publish(link, destination.path / name)
+                return
+        finally:
+            link.unlink(missing_ok=True)
+    destination.put(path, name)
 
 
-def _report(saved: list[SavedDatabase], seconds: float, options: argparse.Namespace) -> None:
+def _put_manifest(destination: files.Destination, backup: Manifest, recipients: list[str]) -> None:
+    """Store a plain or an encrypted manifest, and then delete one of the other kind."""
+    content = manifest.encode_manifest(backup)
+    with files.temporary_file(Path(gettempdir())) as path:
+        with path.open("wb") as out:
+            if recipients:
+                encryption.encrypt(BytesIO(content), out, recipients)
+            else:
+                out.write(content)
+        destination.put(path, manifest.NAMES[bool(recipients)])
+    other = manifest.NAMES[not recipients]
+    if any(file.name == other for file in destination.list_files()):
+        destination.delete(other)
+
+
+def _delete(destination: files.Destination, is_unused: Callable[[re.Match[str]], bool]) -> None:
+    for file in destination.list_files():
+        if (match := _BACKUP_FILE.fullmatch(file.name)) and is_unused(match):
+            destination.delete(file.name)
+
+
+def _delete_incomplete(destination: files.Destination) -> None:
+    """Delete the incomplete backup in a subdirectory, which a complete one has superseded."""
+    manifests = [file.name for file in destination.list_files() if file.name in manifest.NAMES]
+    if not manifests:
+        return
+    _delete(destination, lambda _: True)
+    for name in manifests:
+        destination.delete(name)
+    if isinstance(destination, files.Directory):
+        with suppress(OSError):  # The operator has put other files there.
+            destination.path.rmdir()
+
+
+def _report(backup: Manifest, location: str, seconds: float, options: argparse.Namespace) -> None:
+    saved = backup.databases
     if options.json:
         fields = ("name", "file", "index", "size_bytes", "digest")
         databases = [
             {field: getattr(each, field) for field in fields} | {"users": len(each.users)}
             for each in saved
         ]
-        result = {"directory": options.file, "databases": databases}
+        result = {"directory": location, "databases": databases, "missing": backup.missing}
         print(json.dumps(result | {"seconds": round(seconds, 3)}))
         return
     for each in saved:
         users = pluralize(len(each.users), "user")
         print(f"{each.name}: backed up through entry {each.index}, with {users}")
     amount = size_and_time(sum(each.size_bytes for each in saved), seconds)
-    print(f"{options.file}: backed up {pluralize(len(saved), 'database')}, {amount}")
+    print(f"{location}: backed up {pluralize(len(saved), 'database')}, {amount}", flush=True)

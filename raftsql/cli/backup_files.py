@@ -17,7 +17,7 @@ from raftsql.engine.files.snapshot import Disk, open_immutable
 from raftsql.replica.database import IncrementalSync
 from raftsql_shell.admin import AdminClient
 from raftsql_shell.backup import receive
-from raftsql_shell.output import CommandError
+from raftsql_shell.output import CommandError, confirm
 
 
 def download(admin: AdminClient, node: str, copy: Path, options: argparse.Namespace) -> Any:
@@ -40,6 +40,17 @@ def _syncing(parts: Iterator[Any], path: Path) -> Iterator[Any]:
 def note(text: str) -> None:
     """Print something that the operator should know, apart from the command's result."""
     print(f"note: {text}", file=sys.stderr)
+
+
+def confirm_restore(plan: list[str], replaced: str, options: argparse.Namespace) -> None:
+    """Print the sources and the target of a restore, and ask unless the operator passed --yes."""
+    stream = sys.stdout if options.yes and not options.json else sys.stderr
+    print("\n".join(plan), file=stream, flush=True)
+    if options.yes:
+        return
+    if not sys.stdin.isatty():
+        raise CommandError(f"restore replaces {replaced}; pass --yes to confirm")
+    confirm(f"Replace {replaced}?")
 
 
 def size_and_time(size_bytes: int, seconds: float) -> str:

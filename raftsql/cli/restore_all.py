@@ -1,4 +1,4 @@
-"""`raftsql restore --all`, which recreates every database and its users.
+"""`raftsql restore --all`, which recreates every database and its users, and `--only`.
 
 The order of the steps makes an interruption at any point safe:
 
@@ -25,7 +25,7 @@ from typing import Any, Final
 import msgspec
 from blake3 import blake3
 
-from raftsql.cli.backup_files import note, size_and_time
+from raftsql.cli.backup_files import confirm_restore, note, size_and_time
 from raftsql.cli.database import CHANGE_SECONDS
 from raftsql.cli.restore_sources import Source, from_archive, from_directory
 from raftsql.databases.catalog import MAX_DATABASES
@@ -33,7 +33,7 @@ from raftsql.replica.database import SPARE_BYTES
 from raftsql_common.routing import MAIN
 from raftsql_shell.admin import AdminClient, Unauthenticated
 from raftsql_shell.backup import restore
-from raftsql_shell.output import CommandError, confirm, pluralize
+from raftsql_shell.output import CommandError, pluralize
 
 TEMPORARY_ADMIN: Final = "raftsql-restore"
 
@@ -41,11 +41,13 @@ _INCOMPLETE: Final = "the restore is INCOMPLETE; run the same command again"
 
 
 def restore_all(main: AdminClient, options: argparse.Namespace) -> int:
-    """Restore every database from a directory or an archive, and return the exit code."""
+    """Restore the selected databases from a directory or an archive, and return the exit code."""
     if options.entry is not None:
         raise CommandError("each database has its own log; use --at instead of --entry with --all")
     if options.changed:
         raise CommandError("--all restores only unchanged files; omit --changed")
+    if options.source_database:
+        raise CommandError("--all restores each database under its name; omit --source-database")
     started = time.monotonic()
     with ExitStack() as stack:
         if options.file is None:
@@ -57,8 +59,7 @@ def restore_all(main: AdminClient, options: argparse.Namespace) -> int:
         main, existing = _log_in(main, password)
         needs_admin = _needs_admin(main, sources)
         _check_capacity(main, sources, existing)
-        if not options.yes:
-            _confirm([source.name for source in sources if source.name in existing])
+        _confirm(main, sources, options)
         try:
             if needs_admin:
                 add = {"password": password, "role": "ROLE_ADMIN"}
@@ -105,6 +106,11 @@ def _needs_admin(main: AdminClient, sources: list[Source]) -> bool:
     """Return whether the temporary admin must be added. Raise CommandError if that can't help."""
     if _user_names(main) or not any(source.required_login for source in sources):
         return False
+    if sources[0].name != MAIN:
+        raise CommandError(
+            "the backup required a login, but this cluster has no users; restore main too, or add"
+            " an admin first with `raftsql user add`"
+        )
     if not sources[0].users:
         raise CommandError(
             "the cluster required a login later, but had no admin at that time; add an admin to"
@@ -129,11 +135,13 @@ def _check_capacity(main: AdminClient, sources: list[Source], existing: dict[str
             )
 
 
-def _confirm(replaced: list[str]) -> None:
-    what = f"the data and the users of {', '.join(replaced)}"
-    if not sys.stdin.isatty():
-        raise CommandError(f"restore replaces {what}; pass --yes to confirm")
-    confirm(f"Replace {what}?")
+def _confirm(main: AdminClient, sources: list[Source], options: argparse.Namespace) -> None:
+    names = [source.name for source in sources]
+    plan = [f"source: {options.file or options.source or 'the configured archive'}"]
+    plan += [f"  {source.origin}" for source in sources]
+    cluster = f"cluster {main.leader()['cluster']} at {','.join(main.address.nodes)}"
+    plan.append(f"target: {', '.join(names)} in {cluster}")
+    confirm_restore(plan, f"the data and the users of {', '.join(names)}", options)
 
 
 def _restore(
@@ -151,11 +159,11 @@ def _restore(
             index = restore(admin, source.path)
         except CommandError as error:
             raise type(error)(f"cannot restore {source.name}: {error}") from error
-        result = {"name": source.name, "source": source.origin, "index": index}
+        result = {"name": source.name, "source": source.label, "index": index}
         results.append(result | {"size_bytes": source.path.stat().st_size, "users": 0})
         if not options.json:
-            print(f"{source.name}: restored {source.origin}", flush=True)
-    if any(source.users for source in sources):
+            print(f"{source.name}: restored {source.label}", flush=True)
+    if any(source.users or (options.only and source.required_login) for source in sources):
         # `main` is first, because its old admins could hide users of the other databases.
         for admin, source, result in zip(clients, sources, results, strict=True):
             if source.users or source.name != MAIN:

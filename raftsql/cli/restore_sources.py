@@ -8,11 +8,11 @@ from __future__ import annotations
 import argparse
 import errno
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from io import BytesIO
 from pathlib import Path
 from tempfile import gettempdir
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import apsw
 import msgspec
@@ -21,7 +21,7 @@ from blake3 import blake3
 from raftsql.auth import secret
 from raftsql.backup import encryption, files, manifest
 from raftsql.backup.archive import ENCRYPTED_EXTENSION, ArchiveError, PointInTime
-from raftsql.backup.manifest import SavedDatabase, SavedUser
+from raftsql.backup.manifest import Manifest, SavedDatabase, SavedUser
 from raftsql.cli.archive import (
     Now,
     OpenArchive,
@@ -38,9 +38,16 @@ from raftsql.cli.backup_files import decrypted, local_path, note
 from raftsql.engine.files import restore
 from raftsql.sql.access import Access
 from raftsql_common.routing import MAIN
+from raftsql_driver import Error, connect
 from raftsql_shell.admin import AdminClient
 from raftsql_shell.backup import check_closed
+from raftsql_shell.credentials import expand_url
+from raftsql_shell.origins import Origin
 from raftsql_shell.output import CommandError, Progress, reason
+
+_USER_TABLES: Final = (
+    r"SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name NOT LIKE 'sqlite\_%' ESCAPE '\'"
+)
 
 
 class Source(NamedTuple):
@@ -50,24 +57,31 @@ class Source(NamedTuple):
     path: Path
     """A plain SQLite file."""
     users: list[SavedUser]
-    origin: str
+    label: str
     """The file or the point in time that the data comes from, for display."""
+    origin: Origin
     required_login: bool
 
 
 def from_directory(stack: ExitStack, options: argparse.Namespace) -> list[Source]:
     """Return the databases of a backup directory. `stack` deletes the temporary files."""
-    saved = _read_manifest(options)
-    _check_excluded([database.name for database in saved], options)
+    backup = _read_manifest(options)
+    _check_selection(backup.names, options)
+    if missing := [name for name in backup.missing if _is_selected(name, options)]:
+        saved = ", ".join(database.name for database in backup.databases)
+        raise CommandError(
+            f"{options.file} is an incomplete backup that lacks {', '.join(missing)}, so nothing"
+            f" was changed; select some of the other databases ({saved}) with --only or --exclude"
+        )
     sources = []
-    for database in saved:
-        if database.name not in options.exclude:
-            with _reading(database.name):
-                sources.append(_unpack(stack, database, options))
+    for database in backup.databases:
+        if _is_selected(database.name, options):
+            with _reading(database.name, options):
+                sources.append(_unpack(stack, backup, database, options))
     return sources
 
 
-def _read_manifest(options: argparse.Namespace) -> list[SavedDatabase]:
+def _read_manifest(options: argparse.Namespace) -> Manifest:
     directory, destination = options.file.rstrip("/"), files.destination(options.file)
     if isinstance(destination, files.Directory) and not destination.path.is_dir():
         raise CommandError(f"no such directory: {directory}; to restore one file, omit --all")
@@ -92,7 +106,9 @@ def _read_manifest(options: argparse.Namespace) -> list[SavedDatabase]:
     return manifest.decode_manifest(data, location)
 
 
-def _unpack(stack: ExitStack, database: SavedDatabase, options: argparse.Namespace) -> Source:
+def _unpack(
+    stack: ExitStack, backup: Manifest, database: SavedDatabase, options: argparse.Namespace
+) -> Source:
     location = f"{options.file.rstrip('/')}/{database.file}"
     path = stack.enter_context(local_path(location))
     path = stack.enter_context(decrypted(path, location, options))
@@ -107,16 +123,19 @@ def _unpack(stack: ExitStack, database: SavedDatabase, options: argparse.Namespa
             f"{location} does not match the manifest, so it is damaged or from another backup"
         )
     _inspect(path)
-    return Source(database.name, path, database.users, location, bool(database.users))
+    origin = Origin(backup.cluster, database.name, database.time)
+    # The admins of `main` close every database, including one without users of its own.
+    required_login = MAIN in backup.missing or any(each.users for each in backup.databases)
+    return Source(database.name, path, database.users, location, origin, required_login)
 
 
 def from_archive(stack: ExitStack, main: AdminClient, options: argparse.Namespace) -> list[Source]:
     """Rebuild the databases that existed at `options.at`. `stack` deletes the temporary files."""
     root = _open_root(main, options)
-    with _reading(MAIN):
-        first, rebuilt = _rebuild(stack, MAIN, root, options.at)
+    with _reading(MAIN, options):
+        first, rebuilt = _rebuild(stack, root.cluster, root, options.at)
     names = [entry.name for entry in rebuilt.databases]
-    _check_excluded(names, options)
+    _check_selection([MAIN, *names], options)
     # The archive of `main` may have ended early, and would then lack the newest databases.
     others = [
         e.name for e in archived_databases(root.location) if e.id not in rebuilt.catalog.dropped
@@ -126,20 +145,21 @@ def from_archive(stack: ExitStack, main: AdminClient, options: argparse.Namespac
             f"the archive also contains {', '.join(unknown)}, which main did not list at that time"
             " and which is therefore left out"
         )
-    sources = [first]
+    sources = [first] if _is_selected(MAIN, options) else []
     for entry in rebuilt.databases:
-        if entry.name not in options.exclude:
-            with _reading(entry.name):
+        if _is_selected(entry.name, options):
+            with _reading(entry.name, options):
                 opened = open_archive(location_of(root.location, entry), entry.id, options)
-                sources.append(_rebuild(stack, entry.name, opened, options.at)[0])
+                sources.append(_rebuild(stack, root.cluster, opened, options.at)[0])
     return sources
 
 
 def _open_root(main: AdminClient, options: argparse.Namespace) -> OpenArchive:
     """Open the archive of `main`.
 
-    A new cluster may already write to the archive of the cluster that it replaces. Its own files
-    are of no use if they start after the requested time, or if that time is now.
+    A new cluster may write to the archive of the cluster that it replaces, whose files never
+    expire. If an archive has several clusters, the operator must choose. The exception is an empty
+    cluster, which has nothing to lose: it takes the only other cluster.
     """
     leader, location, cluster = main.leader(), options.source, options.cluster
     own, is_now = leader["cluster"], isinstance(options.at, Now)
@@ -149,11 +169,10 @@ def _open_root(main: AdminClient, options: argparse.Namespace) -> OpenArchive:
         location = leader["archive"]["destination"]
         cluster = cluster or (None if is_now and set(list_clusters(location)) - {own} else own)
     elif cluster is None:
-        starts = {c: min(f.clock_ms for f in found) for c, found in list_clusters(location).items()}
-        usable = [each for each, start in starts.items() if start <= options.at]
-        if is_now and len(usable) > 1 and own in usable:
-            usable.remove(own)
-        cluster = usable[0] if len(usable) == 1 else None
+        clusters = set(list_clusters(location))
+        if len(clusters) > 1 and _is_empty(main, options):
+            clusters.discard(own)
+        cluster = clusters.pop() if len(clusters) == 1 else None
     check_owner(location, MAIN)
     if cluster == own:
         if is_now or options.source is not None:
@@ -161,13 +180,25 @@ def _open_root(main: AdminClient, options: argparse.Namespace) -> OpenArchive:
                 "this is the cluster's own archive; for a lost cluster, check --from and --cluster"
             )
         for database in main.call("ListDatabases")["databases"]:
-            if database["name"] not in options.exclude:
+            if database["name"] == MAIN or _is_selected(database["name"], options):
                 wait_until_archived(main.for_database(database["name"]), options.at)
     return open_archive(location, cluster, options)
 
 
+def _is_empty(main: AdminClient, options: argparse.Namespace) -> bool:
+    """Return whether the cluster is known to have no tables, and no database besides `main`."""
+    if main.other_databases():
+        return False
+    url, password = expand_url(options.url), main.address.password or None
+    try:
+        with closing(connect(url, password=password, autocommit=True)) as connection:
+            return not connection.execute(_USER_TABLES).fetchall()
+    except Error:
+        return False
+
+
 def _rebuild(
-    stack: ExitStack, name: str, opened: OpenArchive, at_ms: int
+    stack: ExitStack, cluster: str, opened: OpenArchive, at_ms: int
 ) -> tuple[Source, Rebuilt]:
     archive = opened.archive
     point = archive.point_at_time(at_ms)
@@ -175,8 +206,9 @@ def _rebuild(
     _inspect(rebuilt.path)
     users = _decrypt_users(rebuilt.access, opened)
     required_login = rebuilt.access.is_enabled or _had_users_later(opened, point)
-    source = Source(name, rebuilt.path, users, f"the archived state at {point}", required_login)
-    return source, rebuilt
+    label, origin = f"the archived state at {point}", opened.origin_at(point)
+    origin = origin._replace(cluster=cluster)
+    return Source(origin.database, rebuilt.path, users, label, origin, required_login), rebuilt
 
 
 def _had_users_later(opened: OpenArchive, point: PointInTime) -> bool:
@@ -212,7 +244,14 @@ def _decrypt_users(access: Access, opened: OpenArchive) -> list[SavedUser]:
     return saved
 
 
-def _check_excluded(names: list[str], options: argparse.Namespace) -> None:
+def _is_selected(name: str, options: argparse.Namespace) -> bool:
+    return name in options.only if options.only else name not in options.exclude
+
+
+def _check_selection(names: list[str], options: argparse.Namespace) -> None:
+    for name in options.only:
+        if name not in names:
+            raise CommandError(f"cannot restore {name}: the backup has only {', '.join(names)}")
     for name in options.exclude:
         if name == MAIN:
             raise CommandError("cannot exclude main, which has the admins of all databases")
@@ -230,10 +269,11 @@ def _inspect(path: Path) -> None:
 
 
 @contextmanager
-def _reading(name: str) -> Iterator[None]:
+def _reading(name: str, options: argparse.Namespace) -> Iterator[None]:
     """Name the database in any error."""
     problem = f"cannot restore {name}, so nothing was changed"
-    hint = "" if name == MAIN else f"\nTo restore the other databases, add --exclude {name}"
+    can_exclude = name != MAIN and not options.only
+    hint = f"\nTo restore the other databases, add --exclude {name}" if can_exclude else ""
     try:
         yield
     except (CommandError, ArchiveError, encryption.DecryptionError, apsw.Error, OSError) as error:

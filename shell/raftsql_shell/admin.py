@@ -115,9 +115,9 @@ class AdminClient:
         return self._address.database
 
     @property
-    def label(self) -> str:
-        """The words "database NAME" for a prompt, or only "database" for `main`."""
-        return "database" if self.database == routing.MAIN else f"database {self.database}"
+    def address(self) -> ConnInfo:
+        """The parsed URL."""
+        return self._address
 
     @cached_property
     def main(self) -> AdminClient:

@@ -13,13 +13,16 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
+from blake3 import blake3
+from msgspec.structs import replace
 from pyrage.x25519 import Identity
 
 import raftsql
 from raftsql.backup import files
-from raftsql.backup.manifest import decode_manifest
+from raftsql.backup.manifest import Manifest, decode_manifest, encode_manifest
 from raftsql.cli import backup_all, restore_all
 from raftsql.cli.main import INTERRUPTED, main
+from raftsql_driver.conninfo import parse
 from raftsql_shell.admin import AdminClient
 from raftsql_shell.output import CommandError
 from tests.backup.tenants import (
@@ -92,6 +95,14 @@ def from_archive(archive: Path, key_directory: Path, at: str = "now") -> list[st
     return ["--at", at, "--from", str(archive), "--archive-key-file", key, "--yes"]
 
 
+def manifest_in(directory: Path) -> Manifest:
+    return decode_manifest((directory / "manifest.json").read_bytes(), "the manifest")
+
+
+def contents_of(directory: Path) -> dict[str, bytes]:
+    return {path.name: path.read_bytes() for path in directory.iterdir() if path.is_file()}
+
+
 def test_backup_has_private_sqlite_file_for_each_database(old: Old) -> None:
     plain, encrypted = old.directory / "plain", old.directory / "encrypted"
     assert {path.name for path in plain.iterdir()} == {
@@ -101,7 +112,7 @@ def test_backup_has_private_sqlite_file_for_each_database(old: Old) -> None:
         assert query_file(plain / f"{name}.db", "SELECT * FROM t") == [(name,)]
     for path in (plain, encrypted, *plain.iterdir(), *encrypted.iterdir()):
         assert path.stat().st_mode & 0o077 == 0
-    for database in decode_manifest((plain / "manifest.json").read_bytes(), "the manifest"):
+    for database in manifest_in(plain).databases:
         content = (plain / database.file).read_bytes()
         assert not any(user.name.encode() in content for user in database.users)
     assert all(path.read_bytes().startswith(b"age-") for path in encrypted.iterdir())
@@ -182,6 +193,64 @@ def test_restore_keeps_connections_of_unchanged_users(old: Old) -> None:
         assert connection.execute("SELECT * FROM t").fetchall() == [("orders",)]
 
 
+@pytest.mark.parametrize("kind", ["directory", "archive"])
+def test_restores_one_dropped_database_with_its_users(old: Old, tmp_path: Path, kind: str) -> None:
+    source = [str(old.directory / "plain"), "--yes"]
+    if kind == "archive":
+        source = from_archive(old.directory / "saved", old.directory)
+    with new_cluster(tmp_path) as nodes:
+        query(nodes.url, "CREATE TABLE t AS SELECT 'untouched'")
+        assert "required a login" in nodes.run("restore", *source, "--only", "orders").err
+        add_user(nodes.url, "root", "admin")
+        result = nodes.run("restore", *source, "--only", "orders", url=url_of(nodes))
+        assert result.code == 0, result.err
+        cluster = manifest_in(old.directory / "plain").cluster
+        assert f"cluster {cluster}, database orders, time 20" in result.out
+        assert query(url_of(nodes, "orders-app", "orders"), "SELECT * FROM t") == [("orders",)]
+        assert users_of(nodes, "orders") == ["orders-app", "orders-report", "root"]
+        assert (names(url_of(nodes)), users_of(nodes, "main")) == (["main", "orders"], ["root"])
+        assert query(url_of(nodes), "SELECT * FROM t") == [("untouched",)]
+
+
+def test_restores_file_of_another_database_only_on_request(old: Old, tmp_path: Path) -> None:
+    plain, url = old.directory / "plain", url_of(old.nodes)
+    alone = shutil.copy(plain / "orders.db", tmp_path)
+    assert "database orders, not of main" in old.nodes.run("restore", alone, "--yes", url=url).err
+    with new_cluster(tmp_path) as nodes:
+        query(nodes.url, "CREATE TABLE t AS SELECT 'untouched'")
+        options = "--yes", "--identity", old.directory / "identity"
+        for file in (plain / "orders.db", old.directory / "encrypted/orders.db.gz.age"):
+            result = nodes.run("restore", file, *options)
+            assert (result.code, "database orders, not of main" in result.err) == (1, True)
+        command = "restore", plain / "orders.db", "--source-database", "orders"
+        unconfirmed = nodes.run(*command).err
+        assert f"cluster {manifest_in(plain).cluster}, database orders, time 20" in unconfirmed
+        assert "target: database main" in unconfirmed
+        assert query(nodes.url, "SELECT * FROM t") == [("untouched",)]
+        assert nodes.run(*command, "--yes").code == 0
+        assert query(nodes.url, "SELECT * FROM t") == [("orders",)]
+
+
+def test_only_empty_cluster_selects_the_lost_cluster_in_its_archive(
+    old: Old, tmp_path: Path
+) -> None:
+    archive = shutil.copytree(old.directory / "saved", tmp_path / "archive")
+    key = str(old.directory / "archive-key")
+    lost = manifest_in(old.directory / "plain").cluster
+    with new_cluster(tmp_path, "--archive-to", str(archive), "--archive-key-file", key) as nodes:
+        wait_until_archived(lambda: nodes.status(1))
+        *source, yes = from_archive(archive, old.directory)
+        assert f"cluster {lost}, database main" in nodes.run("restore", "--all", *source).err
+        query(nodes.url, "CREATE TABLE t AS SELECT 'untouched'")
+        for at in ("now", old.before_users):
+            result = nodes.run("restore", "--all", *from_archive(archive, old.directory, at))
+            assert (result.code, "choose one with --cluster" in result.err) == (1, True)
+        assert query(nodes.url, "SELECT * FROM t") == [("untouched",)]
+        result = nodes.run("restore", "--only", "main", *source, yes, "--cluster", lost)
+        assert result.code == 0, result.err
+        assert query(url_of(nodes), "SELECT * FROM t") == [("main",)]
+
+
 def test_plain_commands_name_the_databases_that_they_leave_out(old: Old, tmp_path: Path) -> None:
     for command in (["backup"], ["restore", "--yes"]):
         result = old.nodes.run(*command, tmp_path / "main.db", "--json", url=url_of(old.nodes))
@@ -214,24 +283,33 @@ def test_anonymous_client_cannot_import_users(untouched: AdminCluster) -> None:
 # Interrupted and failed backups.
 
 
-@pytest.mark.parametrize("published", range(len(DATABASES) + 1))
-def test_interrupted_backup_has_no_manifest(
-    old: Old, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, published: int
+def test_interrupted_overwrite_leaves_a_complete_backup(
+    old: Old, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The backup overwrites an earlier one, whose manifest must not describe the mixture."""
+    """Each run is interrupted one file later than the previous run."""
     target, publish = shutil.copytree(old.directory / "plain", tmp_path / "backup"), files.publish
-    remaining = iter(range(published))
+    before, allowed, remaining = set(contents_of(target)), 0, 0
 
     def interrupted(file: Path, name: Path) -> None:
-        if next(remaining, None) is None:
-            raise KeyboardInterrupt
+        nonlocal remaining
         publish(file, name)
+        if not remaining:
+            raise KeyboardInterrupt
+        remaining -= 1
 
     monkeypatch.setattr(files, "publish", interrupted)
     command = ["backup", "--all", str(target), "--url", url_of(old.nodes)]
     assert main(command) == 1
-    assert main([*command, "--force"]) == INTERRUPTED
-    assert {path.name for path in target.iterdir()} == {f"{name}.db" for name in DATABASES}
+    code = INTERRUPTED
+    while code == INTERRUPTED:
+        # Make the new file of the first database differ from the one that it replaces.
+        query(url_of(old.nodes, database="billing"), "INSERT INTO private VALUES (1)")
+        code = main([*command, "--force"])
+        saved, contents = manifest_in(target).databases, contents_of(target)
+        assert len(saved) == len(DATABASES)
+        assert all(blake3(contents[each.file]).hexdigest() == each.digest for each in saved)
+        allowed = remaining = allowed + 1
+    assert (code, allowed, set(contents)) == (0, 2 * len(DATABASES) + 1, before)
 
 
 def test_encrypted_backup_replaces_plain_files(old: Old, tmp_path: Path) -> None:
@@ -246,7 +324,7 @@ def test_full_disk_keeps_the_earlier_backup(
     old: Old, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     target, download = shutil.copytree(old.directory / "plain", tmp_path / "b"), backup_all.download
-    before = {path: path.read_bytes() for path in target.iterdir()}
+    before = contents_of(target)
 
     def fill_disk(admin: AdminClient, *arguments: Any) -> Any:
         if admin.database == "orders":
@@ -256,7 +334,34 @@ def test_full_disk_keeps_the_earlier_backup(
     monkeypatch.setattr(backup_all, "download", fill_disk)
     assert main(["backup", "--all", str(target), "--force", "--url", url_of(old.nodes)]) == 1
     assert "not enough disk space" in capsys.readouterr().err
-    assert {path: path.read_bytes() for path in target.iterdir()} == before
+    assert contents_of(target) == before
+    assert list(manifest_in(target / "incomplete").missing) == ["orders"]
+    monkeypatch.undo()
+    assert main(["backup", "--all", str(target), "--force", "--url", url_of(old.nodes)]) == 0
+    assert {path.name for path in target.iterdir()} == set(before)
+
+
+def test_busy_database_does_not_stop_the_backup_of_the_others(
+    untouched: AdminCluster, tmp_path: Path
+) -> None:
+    with new_cluster(tmp_path) as nodes:
+        for name in ("billing", "orders"):
+            call(nodes.url, "CreateDatabase", name=name)
+        url = url_of(nodes, "", "orders")
+        # The backup must be larger than the buffers between the node and the client.
+        query(url, "CREATE TABLE t AS SELECT zeroblob(4e6) FROM json_each('[1,2,3,4,5,6,7,8]')")
+        unread = [AdminClient(parse(url)).backup() for _ in range(2)]
+        for stream in unread:
+            next(stream)
+        result = nodes.run("backup", "--all", tmp_path / "b")
+        unread.clear()
+    assert (result.code, "orders: too many backups" in result.err) == (1, True)
+    assert set(contents_of(tmp_path / "b")) == {"billing.db", "main.db", "manifest.json"}
+    for options in (["--all"], ["--only", "orders"]):
+        result = untouched.run("restore", tmp_path / "b", "--yes", *options)
+        assert (result.code, "incomplete backup that lacks orders" in result.err) == (1, True)
+    result = untouched.run("restore", tmp_path / "b", "--all", "--exclude", "orders")
+    assert "the users of main, billing; pass --yes" in result.err
 
 
 # Bad input.
@@ -271,12 +376,19 @@ def change_role(path: Path) -> None:
     path.write_text(path.read_text().replace('"write"', '"admin"'))
 
 
+def add_nul_to_file_names(path: Path) -> None:
+    backup = manifest_in(path.parent)
+    databases = [replace(each, file=f"{each.file}\0") for each in backup.databases]
+    path.write_bytes(encode_manifest(replace(backup, databases=databases)))
+
+
 @pytest.mark.parametrize(
     ("file", "damage", "message"),
     [
         ("plain/manifest.json", Path.unlink, "not a complete backup"),
         ("plain/manifest.json", flip_last_byte, "manifest.json is damaged"),
         ("plain/manifest.json", change_role, "manifest.json is damaged"),
+        ("plain/manifest.json", add_nul_to_file_names, "invalid file name"),
         ("plain/orders.db", Path.unlink, "orders.db: No such file"),
         ("plain/orders.db", flip_last_byte, "orders.db does not match the manifest"),
         ("plain/orders.db", lambda p: shutil.copy(p.with_stem("billing"), p), "does not match"),
@@ -306,9 +418,11 @@ def test_rejects_wrong_keys_and_options(old: Old, untouched: AdminCluster, tmp_p
     write_key_file(tmp_path, b"another-key" * 4)
     plain, encrypted, saved = (old.directory / name for name in ("plain", "encrypted", "saved"))
     cases: list[tuple[list[Any], str]] = [
-        ([plain], "the data and the users of main; pass --yes"),
+        ([plain], "the data and the users of main, billing, orders; pass --yes"),
         ([plain / "main.db", "--yes"], "omit --all"),
         ([plain, "--yes", "--exclude", "oders"], "no such database"),
+        ([plain, "--yes", "--only", "oders"], "the backup has only"),
+        (from_archive(saved, old.directory, "2020-01-01"), "the archive begins with"),
         ([encrypted, "--yes"], "pass the file with its private key"),
         ([encrypted, "--yes", "--identity", tmp_path / "identity"], "was not encrypted to"),
         ([saved, "--yes"], "is an archive"),

@@ -45,6 +45,38 @@ def test_backup_and_restore_round_trip(
     assert server.restored
 
 
+@pytest.mark.parametrize(
+    ("name", "content", "is_refused"),
+    [
+        ("manifest.json", '{"cluster": "c", "databases": [%s]}', True),
+        ("manifest.json", '{"cluster": "c", "databa', True),
+        ("manifest.json.age", "age-encryption.org/v1", True),
+        ("manifest.json", '{"name": "a web application"}', False),
+    ],
+)
+def test_restore_rejects_file_of_another_database(
+    server: ShellServer,
+    shell: CapturingShell,
+    tmp_path: Path,
+    name: str,
+    content: str,
+    is_refused: bool,
+) -> None:
+    (tmp_path / "orders.db").write_bytes(b"a copy")
+    entry = '{"name": "orders", "file": "orders.db", "time": "noon"}'
+    (tmp_path / name).write_text(content.replace("%s", entry))
+    output = shell.type(f".restore {tmp_path}/orders.db --yes")
+    assert ("database orders, not of main" in output) is is_refused
+    assert bool(server.restored) is not is_refused
+
+
+def test_schema_shows_no_control_characters(shell: CapturingShell) -> None:
+    shell.type('CREATE TABLE "a\x1b[2J"(b);')
+    output = shell.type(".schema")
+    assert "[2J" in output
+    assert "\x1b" not in output
+
+
 def test_backup_rejects_path_with_existing_wal(shell: CapturingShell, tmp_path: Path) -> None:
     (tmp_path / "copy.db-wal").write_bytes(b"of another database")
     assert "copy.db-wal" in shell.type(f".backup {tmp_path}/copy.db")

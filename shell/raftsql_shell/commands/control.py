@@ -359,17 +359,23 @@ def restore_(shell: Shell, file: str, yes: str = "") -> None:
     The restore is atomic across all nodes. The prompt asks for confirmation unless you pass --yes.
     In a script, --yes is required.
     """
-    from raftsql_shell import backup
+    from raftsql_shell import backup, origins
 
-    path = expand_path(file)
+    path, admin = expand_path(file), shell.client.admin
     _require_no_transaction(shell)
+    others = admin.other_databases()
+    origin = origins.local_origin_of(path, others)
+    origins.check_origin(str(path), origin, admin.database)
+    target = f"the whole database {admin.database}"
+    if origin.database:
+        shell.note(f"source: {path} ({origin})")
     if not yes:
         if not shell.interactive:
-            raise CommandError(".restore replaces the whole database; add --yes to confirm")
-        confirm(f"Replace the whole {shell.client.admin.label} with {path}?")
-    index = backup.restore(shell.client.admin, path)
-    shell.note(f"restored {path} at index {index}")
-    if others := shell.client.admin.other_databases():
+            raise CommandError(f".restore replaces {target}; add --yes to confirm")
+        confirm(f"Replace {target} with {path}?")
+    index = backup.restore(admin, path)
+    shell.note(f"restored {path} into {admin.database} at index {index}")
+    if others:
         shell.note(backup.left_out_note("restore", others))
 
 
