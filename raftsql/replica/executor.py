@@ -25,6 +25,8 @@ If the thread acquires that lock, it hands the result over directly. If the even
 lock first, it has stopped waiting.
 """
 
+JobQueue = SimpleQueue[Job | None]
+
 
 class SerialExecutor:
     """Runs jobs in order. If a job raises, the executor calls `failed` and runs no further jobs."""
@@ -50,7 +52,7 @@ class SerialExecutor:
         self._start()
 
     def _start(self) -> None:
-        self._jobs: SimpleQueue[Job | None] = SimpleQueue()
+        self._jobs = JobQueue()
         self._awaited_results: SimpleQueue[Any] = SimpleQueue()
         self._queued = 0
         self._cancelled = False

@@ -252,7 +252,7 @@ def running_cluster(directory: Path, clock: Clock) -> Iterator[Cluster]:
     seeds = count(1)
     with ExitStack() as patches:
         patches.enter_context(patch("random.SystemRandom", lambda: random.Random(next(seeds))))
-        patches.enter_context(patch("raftsql.replica.executor.SimpleQueue", JobQueue))
+        patches.enter_context(patch("raftsql.replica.executor.JobQueue", JobQueue))
         patches.enter_context(
             patch("raftsql.replica.reads.read_executor.WorkerProcess", ReadWorker)
         )
