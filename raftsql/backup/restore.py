@@ -75,7 +75,6 @@ class Restores:
         self._database = database
         self._file_transfer = file_transfer
         self._mode = mode
-        self._is_busy = False
         self._proposal: asyncio.Future[Any] | None = None
         """The proposal of the latest restore, which continues even if its client disconnects.
 
@@ -88,23 +87,24 @@ class Restores:
 
     async def run(self, parts: AsyncIterator[Any]) -> AsyncGenerator[admin_pb2.RestoreProgress]:
         """Restore the uploaded file, and yield progress reports. Raises CallRejected."""
-        if self._is_busy or (self._proposal is not None and not self._proposal.done()):
+        files = self._database.files
+        if files.is_restoring or (self._proposal is not None and not self._proposal.done()):
             raise RestoreRejected("another restore is in progress")
         loop, received_bytes = asyncio.get_running_loop(), 0
-        self._is_busy, is_finished, deadline = True, False, math.inf
+        files.is_restoring, is_finished, deadline = True, False, math.inf
         is_proposed = False  # Once a log entry may refer to the file, it must not be deleted.
 
         def is_expired() -> bool:
             return is_finished or loop.time() > deadline
 
-        upload = RestoreUpload(self._database.files.restores, self._mode, is_expired)
+        upload = RestoreUpload(files.restores, self._mode, is_expired)
         try:
             yield _progress("receiving the file", 0)  # A relaying follower waits for this.
             async for received_bytes in self._receive(parts, upload):
                 yield _progress("receiving the file", received_bytes)
             yield _progress("checking the file", received_bytes)
             last = self._database.log.last_index
-            await self._while_leading(self._database.files.wait_for_earlier_restores(last))
+            await self._while_leading(files.wait_for_earlier_restores(last))
             deadline = loop.time() + INSPECT_SECONDS
             try:
                 restore = await self._thread.run(upload.inspect)
@@ -126,7 +126,7 @@ class Restores:
         except (InspectionTimeout, OSError) as error:
             raise RestoreRejected(str(error)) from error
         finally:
-            self._is_busy, is_finished = False, True
+            files.is_restoring, is_finished = False, True
             if not is_proposed:  # The cleanup runs after the thread's current job.
                 self._thread.submit(upload.abandon)
 

@@ -205,12 +205,16 @@ class Reconciler:
             log.debug("cannot follow main yet: %s", error)
 
     async def _transfer(self, target: NodeId) -> None:
+        now_ms, files = self._database.now_ms, self._database.files
+        if files.is_restoring:
+            return
         # A member that has stored the log can't serve until it has also applied the log.
-        now_ms = self._database.now_ms
         if target in self._group.impaired_peers() or now_ms() < self._next_transfer_ms:
             return
         try:
-            await self._group.transfer_leadership(target, seconds=TRANSFER_SECONDS)
+            await self._group.transfer_leadership(
+                target, seconds=TRANSFER_SECONDS, give_up=lambda: files.is_restoring
+            )
         except TransferFailed:
             self._next_transfer_ms = now_ms() + TRANSFER_PAUSE_MS
 

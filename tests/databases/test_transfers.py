@@ -19,7 +19,7 @@ from raftsql.sql.access import NO_USERS
 def database() -> Mock:
     """An idle database that node 1 leads. Node 2 has stored the whole log."""
     database = Mock(log=Mock(committed_index=5), state=Mock(access=NO_USERS))
-    database.group.leader = 1
+    database.group.leader, database.files.is_restoring = 1, False
     database.group.membership = Membership({n: Member("", f"{n}-a") for n in (1, 2)})
     database.group.impaired_peers.return_value = set()
     database.group.transfer_leadership = AsyncMock(side_effect=TransferFailed("too late"))
@@ -46,5 +46,13 @@ def test_failed_transfer_is_repeated_only_after_a_pause(database: Mock) -> None:
     reconciler = preferring_node_2(database)
     for now_ms, transfers in ((0, 1), (500, 1), (60_000, 2)):
         database.now_ms.return_value = now_ms
+        asyncio.run(reconciler.step())
+        assert database.group.transfer_leadership.call_count == transfers
+
+
+def test_transfer_waits_for_a_restore(database: Mock) -> None:
+    reconciler = preferring_node_2(database)
+    for is_restoring, transfers in ((True, 0), (False, 1)):
+        database.files.is_restoring = is_restoring
         asyncio.run(reconciler.step())
         assert database.group.transfer_leadership.call_count == transfers

@@ -26,6 +26,8 @@ class DatabaseFiles:
 
     def __init__(self, loop: ReplicaLoop) -> None:
         self._loop = loop
+        self.is_restoring = False
+        """Whether this leader is preparing a restore, which a change of leader would abort."""
 
     @property
     def directory(self) -> Path:
