@@ -463,14 +463,14 @@ NO_OP_PRAGMAS: Final = {
     "SYNCHRONOUS": NoOpPragma("0 1 2 3 OFF NORMAL FULL EXTRA"),
     "TEMP_STORE": NoOpPragma("0 1 2 DEFAULT FILE MEMORY"),
     "THREADS": NoOpPragma("", 0),
-    "TRUSTED_SCHEMA": NoOpPragma(f"{_ON} {_OFF}"),
+    "TRUSTED_SCHEMA": NoOpPragma(_ON),
     "WAL_AUTOCHECKPOINT": NoOpPragma("", 0),
 }
 """PRAGMAs that applications commonly set after connecting. The listed values are accepted and
 ignored, because they match the node's behavior or only tune performance and storage. Any other
 value is rejected. SQLite also ignores `page_size` and `auto_vacuum` for an existing file, and
-answers `journal_mode` with the mode that stays in effect. `trusted_schema` protects an
-application's own functions, which a node never calls."""
+answers `journal_mode` with the mode that stays in effect. `trusted_schema` can't be turned off,
+because a view may call the functions that a client has registered."""
 
 
 def no_op_pragma(name: str, value: str) -> NoOpPragma | None:

@@ -71,7 +71,7 @@ def test_journal_mode_answers_with_mode_in_effect(mode: str) -> None:
     assert setting.row == {"journal_mode": "wal"}
 
 
-@pytest.mark.parametrize("name", ["automatic_index", "secure_delete", "trusted_schema"])
+@pytest.mark.parametrize("name", ["automatic_index", "secure_delete"])
 def test_accepts_turning_off_harmless_setting(name: str) -> None:
     assert isinstance(statement_info(f"PRAGMA {name} = OFF").setting, FixedSetting)
 

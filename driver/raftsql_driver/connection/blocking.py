@@ -413,6 +413,7 @@ class Connection(BaseConnection["Cursor[RowT]"], CallbackMethods, Generic[RowT])
         source: Connection[Any] = Connection.__new__(Connection)
         source._connect_to(self._state.address, {})
         with closing(source), closing(sqlite3.connect("", isolation_level=None)) as local:
+            source._state.bookmark = self._state.bookmark  # This rejects a recreated database.
             with source.transaction("DEFERRED"):
                 copy_database(source.execute, local)
             local.backup(target, pages=pages, progress=progress, sleep=sleep)

@@ -65,13 +65,13 @@ class ClientQueries:
             return None
         return Wait((yield Send(node, run, stream.serial)), run, node, stream.serial, deadline)
 
-    def is_schema_unchanged(self, asked: Wait) -> Steps[bool]:
-        """Return whether the response to `ask_schema_version` confirms the known schema."""
+    def is_schema_unchanged(self, asked: Wait, known: int | None) -> Steps[bool]:
+        """Return whether the response to `ask_schema_version` is the version `known`."""
         page = yield asked
         if type(page) is not Page:
             return False
         ((version,),) = decode_rows(page.rows)
-        return bool(version == self._state.features.schema_version)
+        return bool(version == known)
 
     def need(
         self, sql: str, traits: StatementTraits, parameters: Any, deadline: float

@@ -136,6 +136,7 @@ class Executor:
             level = conninfo.LEVELS[state.consistency]
             if transactions.begins_before(traits, level) is not Begin.NO:
                 return False
+        known = state.features.schema_version  # Another thread or task may update it.
         if (asked := (yield from self._client.ask_schema_version(deadline, consistency))) is None:
             return False
         try:
@@ -143,10 +144,10 @@ class Executor:
             yield from self.submit(cursor, sql, traits, run, deadline, alone=True)
         except Error as error:
             is_from_sqlite = error._error_code == ErrorCode.SQL
-            if not is_from_sqlite or (yield from self._client.is_schema_unchanged(asked)):
+            if not is_from_sqlite or (yield from self._client.is_schema_unchanged(asked, known)):
                 raise
         else:
-            if (yield from self._client.is_schema_unchanged(asked)):
+            if (yield from self._client.is_schema_unchanged(asked, known)):
                 return True
         cursor._reset_result()
         return False

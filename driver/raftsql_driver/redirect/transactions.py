@@ -104,13 +104,10 @@ class RedirectedTransactions(TransactionControl):
         A program that lowers the busy timeout wants to learn that the database is locked, instead
         of waiting until the cluster rolls back the lock's holder. It still waits for a leader.
 
-        BEGIN also ends a replacement, because the program has evidently given up the lost job.
+        BEGIN doesn't end a replacement, because it may belong to the rest of the lost job.
         """
         if self._loss is not None and self.current is not None:
-            error, has_written = _not_committed(self._loss), not self.current.reads_only
-            yield from self.rollback()
-            if has_written:
-                raise error
+            return
         seconds = self._state.busy_timeout or 0.0
         if begin is Begin.IMMEDIATE and seconds < DEFAULT_BUSY_SECONDS:
             soon = min(deadline, self._state.deadline(max(seconds, MIN_BUSY_SECONDS)))

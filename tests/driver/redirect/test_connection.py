@@ -306,12 +306,12 @@ def test_reads_after_lost_transaction_hold_no_lock(server: FakeServer, program: 
     assert server.database.writer is None
 
 
-def test_begin_ends_lost_transaction(server: FakeServer, program: Any) -> None:
+def test_begin_does_not_let_half_a_job_commit(server: FakeServer, program: Any) -> None:
     lose_transaction(server, program)
-    lose_transaction(server, program)
+    program.execute("BEGIN")
     program.execute("INSERT INTO t(a) VALUES (3)")
-    with pytest.raises(raftsql.TransactionLost):  # The program must learn that this row is lost.
-        program.execute("BEGIN")
+    with pytest.raises(raftsql.TransactionLost):
+        program.execute("COMMIT")
     program.executescript("BEGIN; INSERT INTO t(a) VALUES (4); COMMIT")
     assert server.query("SELECT a FROM t") == [(4,)]
 
