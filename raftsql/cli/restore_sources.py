@@ -8,11 +8,11 @@ from __future__ import annotations
 import argparse
 import errno
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, contextmanager
 from io import BytesIO
 from pathlib import Path
 from tempfile import gettempdir
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 import apsw
 import msgspec
@@ -38,16 +38,10 @@ from raftsql.cli.backup_files import decrypted, local_path, note
 from raftsql.engine.files import restore
 from raftsql.sql.access import Access
 from raftsql_common.routing import MAIN
-from raftsql_driver import Error, connect
 from raftsql_shell.admin import AdminClient
 from raftsql_shell.backup import check_closed
-from raftsql_shell.credentials import expand_url
 from raftsql_shell.origins import Origin
 from raftsql_shell.output import CommandError, Progress, reason
-
-_USER_TABLES: Final = (
-    r"SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name NOT LIKE 'sqlite\_%' ESCAPE '\'"
-)
 
 
 class Source(NamedTuple):
@@ -158,8 +152,7 @@ def _open_root(main: AdminClient, options: argparse.Namespace) -> OpenArchive:
     """Open the archive of `main`.
 
     A new cluster may write to the archive of the cluster that it replaces, whose files never
-    expire. If an archive has several clusters, the operator must choose. The exception is an empty
-    cluster, which has nothing to lose: it takes the only other cluster.
+    expire. If an archive has several clusters, the operator must choose.
     """
     leader, location, cluster = main.leader(), options.source, options.cluster
     own, is_now = leader["cluster"], isinstance(options.at, Now)
@@ -167,12 +160,10 @@ def _open_root(main: AdminClient, options: argparse.Namespace) -> OpenArchive:
         if not leader.get("archive"):
             raise CommandError("the cluster has no archive; specify an archive with --from")
         location = leader["archive"]["destination"]
-        cluster = cluster or (None if is_now and set(list_clusters(location)) - {own} else own)
-    elif cluster is None:
-        clusters = set(list_clusters(location))
-        if len(clusters) > 1 and _is_empty(main, options):
-            clusters.discard(own)
-        cluster = clusters.pop() if len(clusters) == 1 else None
+        if cluster is None and not (is_now and len(list_clusters(location)) > 1):
+            cluster = own
+    elif cluster is None and len(clusters := list_clusters(location)) == 1:
+        (cluster,) = clusters
     check_owner(location, MAIN)
     if cluster == own:
         if is_now or options.source is not None:
@@ -183,18 +174,6 @@ def _open_root(main: AdminClient, options: argparse.Namespace) -> OpenArchive:
             if database["name"] == MAIN or _is_selected(database["name"], options):
                 wait_until_archived(main.for_database(database["name"]), options.at)
     return open_archive(location, cluster, options)
-
-
-def _is_empty(main: AdminClient, options: argparse.Namespace) -> bool:
-    """Return whether the cluster is known to have no tables, and no database besides `main`."""
-    if main.other_databases():
-        return False
-    url, password = expand_url(options.url), main.address.password or None
-    try:
-        with closing(connect(url, password=password, autocommit=True)) as connection:
-            return not connection.execute(_USER_TABLES).fetchall()
-    except Error:
-        return False
 
 
 def _rebuild(

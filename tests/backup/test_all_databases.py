@@ -231,7 +231,7 @@ def test_restores_file_of_another_database_only_on_request(old: Old, tmp_path: P
         assert query(nodes.url, "SELECT * FROM t") == [("orders",)]
 
 
-def test_only_empty_cluster_selects_the_lost_cluster_in_its_archive(
+def test_operator_must_select_the_lost_cluster_in_a_shared_archive(
     old: Old, tmp_path: Path
 ) -> None:
     archive = shutil.copytree(old.directory / "saved", tmp_path / "archive")
@@ -240,7 +240,9 @@ def test_only_empty_cluster_selects_the_lost_cluster_in_its_archive(
     with new_cluster(tmp_path, "--archive-to", str(archive), "--archive-key-file", key) as nodes:
         wait_until_archived(lambda: nodes.status(1))
         *source, yes = from_archive(archive, old.directory)
-        assert f"cluster {lost}, database main" in nodes.run("restore", "--all", *source).err
+        assert "choose one with --cluster" in nodes.run("restore", "--all", *source, yes).err
+        unconfirmed = nodes.run("restore", "--all", *source, "--cluster", lost).err
+        assert f"cluster {lost}, database main" in unconfirmed
         query(nodes.url, "CREATE TABLE t AS SELECT 'untouched'")
         for at in ("now", old.before_users):
             result = nodes.run("restore", "--all", *from_archive(archive, old.directory, at))

@@ -63,6 +63,7 @@ def test_recovers_every_database_after_mistakes_and_after_loss_of_all_nodes(tmp_
         follow(tmp_path, nodes, "raftsql restore --at '", point_in_time)
         assert_restored(nodes)
         wait_for_archives(nodes)
+        lost = nodes.status(1)["cluster"]
 
     (tmp_path / "new-secret").write_text(os.urandom(32).hex())
     flags = *flags, "--secret-file", str(tmp_path / "new-secret")
@@ -73,7 +74,12 @@ def test_recovers_every_database_after_mistakes_and_after_loss_of_all_nodes(tmp_
             lambda: len({path.name[:24] for path in tmp_path.glob("archive/*.base.age")}) == 2,
             "a base backup of the new cluster",
         )
-        follow(tmp_path, nodes, "raftsql restore --all --at now", "--identity identity.txt")
+        follow(
+            tmp_path,
+            nodes,
+            "raftsql restore --all --at now",
+            f"--identity identity.txt --cluster {lost}",
+        )
         listing = follow(tmp_path, nodes, "raftsql database list")
         assert all(name in listing for name in DATABASES)
         assert_restored(nodes)
