@@ -82,7 +82,7 @@ def backup_all(main: AdminClient, options: argparse.Namespace) -> int:
         if not saved:
             raise CommandError(f"no backup was saved:{_list_reasons(missing)}")
         backup, location = Manifest(1, cluster, saved, missing), options.file
-        if missing and _has_backup(destination):
+        if missing and any(file.name in replaced for file in destination.list_files()):
             location = _incomplete_location(location)
         _store(files.destination(location), backup, written, replaced, options.encrypt_to)
     _report(backup, location, time.monotonic() - started, options)
