@@ -263,7 +263,7 @@ def _restore(admin: AdminClient, options: argparse.Namespace) -> int:
         check_closed(path)
         _check_header(path, options.file)
         others = admin.other_databases()
-        origin = _origin_of(options.file, others)
+        origin = _origin_of(options.file, admin.all_databases())
         check_origin(options.file, origin, options.source_database or admin.database)
         if origin.cluster:
             note(f"this file has no users; restore its directory with --only {origin.database}"

@@ -39,8 +39,8 @@ def origin_of(file: str, read: Callable[[str], bytes], databases: Container[str]
     Args:
         file: The name of the file, without its directory.
         read: Returns the contents of another file in that directory, or raises OSError.
-        databases: The other databases of the cluster. A file that is named after one of them is
-            assumed to belong to it.
+        databases: The databases of the cluster. A file that is named after one of them is assumed
+            to belong to it.
     """
     stem = file.partition(".")[0]
     named = Origin(database="" if routing.name_error(stem) else stem)

@@ -364,7 +364,7 @@ def restore_(shell: Shell, file: str, yes: str = "") -> None:
     path, admin = expand_path(file), shell.client.admin
     _require_no_transaction(shell)
     others = admin.other_databases()
-    origin = origins.local_origin_of(path, others)
+    origin = origins.local_origin_of(path, admin.all_databases())
     origins.check_origin(str(path), origin, admin.database)
     target = f"the whole database {admin.database}"
     if origin.database:
