@@ -393,7 +393,8 @@ def charted(results: Results) -> dict[str, str]:
 
 BLOCKS: dict[str, Callable[[Results], str]] = {
     **{f.__name__: f for f in (conditions, summary, targets, transactions, large, details, runs)},
-    **{f.__name__: f for f in (databases, isolation, availability, pauses, migrations, disruptions)},
+    **{f.__name__: f for f in (databases, isolation)},
+    **{f.__name__: f for f in (availability, pauses, migrations, disruptions)},
     **{name: partial(scaling, dimension=each) for name, each in SCALING_NAMES.items()},
 }
 
