@@ -361,7 +361,9 @@ class Replica:
         self.node.check_fitness(self.io.now_ms(), is_busy=is_busy)
         now = self.node.now
         self.node.limit_memory()
-        self.writes.expire(now, committed=self.node.log.committed, lock=self.lock)
+        self.writes.expire(
+            now, committed=self.node.log.committed, describe_wait=self.lock.describe_wait
+        )
         self.reads.expire(now)
         if self.suspended:
             self.reads.stop(self.suspended)

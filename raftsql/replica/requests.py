@@ -20,7 +20,6 @@ from raftsql.engine.transactions.read_set import ReadSet
 from raftsql.raft.messages import Entry, NodeId, Position
 from raftsql.raft.node import Node
 from raftsql.raft.ready import Proposed, ReadGranted
-from raftsql.replica.write_queue.lock import WriteLock
 from raftsql.sql.commands import (
     ZERO_COUNTERS,
     Batch,
@@ -391,14 +390,14 @@ class PendingWrites:
         for index in [index for index in self._by_index if index <= upto]:
             self._unknown(self._by_index.pop(index), "a snapshot replaced the write's log entry")
 
-    def expire(self, now_ms: int, *, committed: int, lock: WriteLock) -> None:
+    def expire(self, now_ms: int, *, committed: int, describe_wait: Callable[[int], str]) -> None:
         """Fail the writes that timed out or were cancelled. `committed` is the commit index."""
         if any(is_abandoned(write, now_ms) for write in self.queued):
             kept = [w for w in self.queued if not is_abandoned(w, now_ms)]
             for write in self.queued:
                 if is_abandoned(write, now_ms):
                     write.reply.rejected(
-                        *out_of_time(lock.describe_wait(now_ms), cancelled=write.cancelled)
+                        *out_of_time(describe_wait(now_ms), cancelled=write.cancelled)
                     )
             self.queued = deque(kept)
             self._queued_bytes = sum(len(write.body) for write in kept)

@@ -164,9 +164,9 @@ def test_timeout_before_and_after_proposal() -> None:
     queued, patient = make_write(deadline_ms=100), make_write()
     pending.enqueue(queued)
     pending.enqueue(patient)
-    pending.expire(99, committed=4, lock=WriteLock())
+    pending.expire(99, committed=4, describe_wait=WriteLock().describe_wait)
     assert reply_of(queued).response_count == reply_of(proposed).response_count == 0
-    pending.expire(100, committed=4, lock=WriteLock())
+    pending.expire(100, committed=4, describe_wait=WriteLock().describe_wait)
     assert reply_of(queued).error_code is ErrorCode.TIMEOUT
     assert "database is locked" in reply_of(queued).messages[0]
     assert reply_of(proposed).error_code is ErrorCode.OUTCOME_UNKNOWN
@@ -183,7 +183,7 @@ def test_timeout_message_distinguishes_apply_from_replication() -> None:
         make_write(deadline_ms=100),
     )
     propose(pending, stored, sent, first=5)
-    pending.expire(100, committed=5, lock=WriteLock())
+    pending.expire(100, committed=5, describe_wait=WriteLock().describe_wait)
     assert "applied" in reply_of(stored).messages[0]
     assert "majority" in reply_of(sent).messages[0]
 
