@@ -291,6 +291,7 @@ CLASS_BY_ERROR_CODE: Final[dict[int, type[Error]]] = {
     ErrorCode.BAD_REQUEST: ProgrammingError,
     ErrorCode.UNAUTHENTICATED: AuthenticationFailed,
     ErrorCode.SHUTTING_DOWN: Unavailable,
+    ErrorCode.IN_PROGRESS: OutcomeUnknown,  # The driver normally keeps waiting.
 }
 
 TRANSIENT: Final = frozenset({ErrorCode.NOT_LEADER, ErrorCode.OVERLOADED, ErrorCode.SHUTTING_DOWN})
