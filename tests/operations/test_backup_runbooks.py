@@ -63,7 +63,7 @@ def test_recovers_every_database_after_mistakes_and_after_loss_of_all_nodes(tmp_
         follow(tmp_path, nodes, "raftsql restore --at '", point_in_time)
         assert_restored(nodes)
         wait_for_archives(nodes)
-        lost = nodes.status(1)["cluster"]
+        lost = call(url_of(nodes), "Status")["cluster"]
 
     (tmp_path / "new-secret").write_text(os.urandom(32).hex())
     flags = *flags, "--secret-file", str(tmp_path / "new-secret")
