@@ -86,13 +86,13 @@ def _finds_no_session_result(
     return None
 
 
-def _ignores_holder(self: WriteLock) -> None:
+def _ignores_holder(self: WriteLock, now_ms: int) -> None:
     batch = self._next_batch
     if self.holder is not None and batch is not None and batch.can_execute:
         self._queue.remove(batch)
         self._queue.appendleft(batch)
         self.holder = None
-    _grant(self)
+    _grant(self, now_ms)
 
 
 _grant = WriteLock.grant
