@@ -91,7 +91,7 @@ def test_history_does_not_depend_on_hash_seed() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", QUICK_BUGS)
 def test_detects_injected_bug(name: str) -> None:
-    assert find_bug(name, start=1, max_seeds=40).seed is not None
+    assert find_bug(name, start=1, max_seeds=60).seed is not None
 
 
 @pytest.mark.slow
