@@ -296,7 +296,7 @@ KNOWN_SEEDS: dict[str, int] = {
     "the chunks of a deposed leader are applied": 3,
     "a node that copied an entry counts toward the majority": 9,
     "a snapshot from the leader overwrites a stuck node": 2,
-    "a stuck node with a longer log never campaigns": 131,
+    "a stuck node with a longer log never campaigns": 70,
     "a stuck leader keeps its leadership": 39,
 }
 """A seed that is known to detect each of these bugs. `find_bug` tries the known seed first."""

@@ -127,6 +127,7 @@ class ReplicaSimulation:
         """The nodes that have applied each entry themselves, with the leader's result."""
         self.kept_index = 0
         """The last KEEP_DATA entry that its chosen node has applied."""
+        self._ends_with_lost_entries = corrupt and seed % 10 == 0
         self.corrupt_node = 1 + seed % NODES if corrupt else 0
         """The ID of the node whose rows are repeatedly deleted, or 0 if no node is corrupted."""
         self.may_diverge = corrupt or (mixed and self.builds != EQUIVALENT_BUILDS)
@@ -345,6 +346,20 @@ class ReplicaSimulation:
             target = self.rng.choice(others)
             leader.post(leader.incarnation, lambda: _transfer(leader, target))
 
+    def _lose_leaders_last_entries(self) -> None:
+        """Wait a while for a leader whose followers are stuck, and crash it with a shorter log."""
+        for _ in range(FAULTS_MS // 5):
+            leader = self.leader()
+            nodes = [p.node for p in self.processes.values() if p is not leader and p.replica]
+            stored = [node.log.stored for node in nodes if node and node.is_stuck]
+            if leader and leader.node and not leader.node.is_stuck and len(stored) == NODES - 1:
+                if min(stored) > leader.node.log.stored:
+                    self.crashed(leader)
+                    return
+                leader.disk_delay_us = SLOW_DISK_US
+                leader.disk_sick_until = self.timeline.now + SLOW_DISK_US
+            self._advance(5)
+
     def _cut(self) -> None:
         nodes = list(self.processes)
         self.rng.shuffle(nodes)
@@ -369,6 +384,8 @@ class ReplicaSimulation:
             verifier.run()
             Operator(self, verifier).run()
         self._advance(FAULTS_MS)
+        if self._ends_with_lost_entries:
+            self._lose_leaders_last_entries()
         self.workload_running = False
         self.power_loss_probability = 0.0
         self.network.heal()
