@@ -177,13 +177,18 @@ class Peers:
             return
         # The other nodes may be stopping too. Give up once no quorum is left.
         quorum_lost = self._spawn(wait_until_no_quorum(group, self._me.dialer))
-        try:
-            await group.transfer_leadership(
-                NO_NODE, seconds=MAX_HAND_OVER_SECONDS, give_up=quorum_lost.done
-            )
-        except (ProposalDropped, TransferFailed) as error:
-            if group.leads and not quorum_lost.done():
-                log.warning("stopping without a successor: %s", error)
+        now, term = asyncio.get_running_loop().time, 0
+        deadline = now() + MAX_HAND_OVER_SECONDS
+        # This node may lose leadership and win it again, because no other node can serve yet.
+        while group.leads and group.term != term:
+            term = group.term
+            try:
+                await group.transfer_leadership(
+                    NO_NODE, seconds=deadline - now(), give_up=quorum_lost.done
+                )
+            except (ProposalDropped, TransferFailed) as error:
+                if group.leads and group.term == term and not quorum_lost.done():
+                    log.warning("stopping without a successor: %s", error)
         quorum_lost.cancel()
 
     # Addresses.
