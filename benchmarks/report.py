@@ -55,7 +55,7 @@ SUMMARY = [
     "insert-1", "insert-processes", "insert-tasks", "read-1", "read-processes", "tpc-b", *FAILOVERS,
 ]  # fmt: skip
 """The scenarios in the README. They must include workloads in which raftsql loses."""
-SUMMARY_EVENTS = "leader-hang", "leader-1s", "restart", "vacuum"
+SUMMARY_EVENTS = "leader-hang", "restart", "vacuum", "stop"
 """The availability events in the README."""
 SERIALIZABLE_BASELINES = {CONCURRENT: RAFTSQL, LOGIN_CONCURRENT: LOGIN}
 """For each system with concurrent transactions, the one that differs only in its mode."""
@@ -271,12 +271,14 @@ def _pauses(cell: Cell | None) -> str:
 
 
 def _pause_table(results: Results, events: Sequence[Event]) -> str:
+    cells = [cell for event in events for cell in _cells(results, event.scenario)]
+    systems = [name for name in plan.FAILOVER if any(cell.system == name for cell in cells)]
     rows = [
-        [event.title, *(_pauses(results.find(event.scenario, LOOPBACK, s)) for s in plan.FAILOVER)]
+        [event.title, *(_pauses(results.find(event.scenario, LOOPBACK, s)) for s in systems)]
         for event in events
         if _cells(results, event.scenario)
     ]
-    return table(["Event", *plan.FAILOVER], rows)
+    return table(["Event", *systems], rows)
 
 
 def availability(results: Results) -> str:
