@@ -66,6 +66,10 @@ DONE: Final = encode(Done(-1, 0))
 """The encoded result of COMMIT, and of any other command without a row count. The row count is -1,
 as in Python's sqlite3."""
 
+MAX_REPLAYED_BYTES: Final = 8 << 10
+"""Maximum size of the plain statements that a transaction replays if the next one fails. In a
+longer transaction, each write gets a savepoint, which costs two more statements."""
+
 MAX_QUOTED_CHARACTERS: Final = 200
 """Maximum number of characters of a statement to quote in an error message."""
 
@@ -169,8 +173,9 @@ class OpenTransaction:
             if len(body) > MAX_PLAIN_BYTES or self.logged.size > CHUNK_BYTES - 2 * MAX_PLAIN_BYTES:
                 raise Detour(Obstacle.TOO_LARGE)
             self._clock_ms, rowid = clock_ms, self.counters.last_insert_rowid
+            is_long = self.logged.size > MAX_REPLAYED_BYTES or not self.is_plain
             # After a step has failed, its whole trial is repeated anyway.
-            use_savepoint = not is_step and bool(self.logged.size or uncommitted.executed)
+            use_savepoint = is_long and not is_step
             done = plain.run(plan, statement, clock_ms, seed, rowid, use_savepoint=use_savepoint)
             if not plan.effects.is_query:
                 self.logged.append(plain.logged(plan, body, clock_ms, seed))

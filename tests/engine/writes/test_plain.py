@@ -162,21 +162,25 @@ def test_savepoint_after_full_text_write_keeps_plans(harness: Harness) -> None:
 
 
 @pytest.mark.parametrize(("resolution", "kept_rows"), [("ABORT", 0), ("FAIL", 1)])
-def test_caught_constraint_error_replays_nothing(
-    harness: Harness, resolution: str, kept_rows: int
+@pytest.mark.parametrize(("plain", "general"), [(1, 0), (200, 0), (0, 1)])
+def test_caught_constraint_error_replays_only_a_few_plain_statements(
+    harness: Harness, plain: int, general: int, resolution: str, kept_rows: int
 ) -> None:
     machine = prepare(harness, ADD_BOOK).machine
     sql = f"INSERT OR {resolution} INTO author (name, books) VALUES (NULL, 0), ('first', 0)"
     make_plan(machine, sql)
     transaction = machine.begin_transaction(Settings.FOREIGN_KEYS)
-    transaction.execute_plain(plain_path(machine), Statement(ADD_BOOK, [2]), CLOCK_MS, 1)
+    for _ in range(plain):
+        transaction.execute_plain(plain_path(machine), Statement(ADD_BOOK, [2]), CLOCK_MS, 1)
+    for _ in range(general):
+        execute(transaction, ADD_BOOK.replace("?", "2"))
     with pytest.raises(Detour) as caught:
         transaction.execute_plain(plain_path(machine), Statement(sql), CLOCK_MS, 1)
     assert caught.value.obstacle is Obstacle.FAILS
-    assert machine.in_transaction, "the earlier statements must not be unwound"
+    assert machine.in_transaction or plain == 1, "the earlier statements must not be unwound"
     assert "UNIQUE" in execute(transaction, sql).message
     harness.commit(transaction)
-    assert harness.rows("SELECT count(*) FROM book") == [(2,)]
+    assert harness.rows("SELECT count(*) FROM book") == [(1 + plain + general,)]
     assert harness.rows("SELECT count(*) FROM author") == [(2 + kept_rows,)]
 
 
